@@ -1,23 +1,25 @@
 //! Sets the `cfg` flag of a test build from the environment variable `KVINDEX_TEST_BUILD`.
 //!
-//! Test builds change hash seeds or the log's format. They are not Cargo features, because `--all-features` or any
-//! crate of a dependency graph could switch a feature on. The simulation uses this script too.
+//! Test builds change hash seeds or the log's format. They are not Cargo features, because
+//! `--all-features` or any crate of a dependency graph could switch a feature on. The simulation
+//! uses this script too.
 
 use std::env;
 use std::process::ExitCode;
 
 const VARIABLE: &str = "KVINDEX_TEST_BUILD";
 
-/// The values of the variable, each with its flag.
+/// Accepted values of the environment variable, each with the `cfg` flag that it sets.
 const TEST_BUILDS: [(&str, &str); 2] = [
-    // For the simulation: fixed hash seeds, and a bug that it can switch on to see that it finds it.
+    // Simulation build: fixed hash seeds, and a bug that the simulation can enable to check that it
+    // detects it.
     ("mutations", "kvindex_mutations"),
-    // For the test of upgrades: adds a version 2 with another entry format and other rules.
+    // Upgrade test build: adds a version 2 with a different entry format and different rules.
     ("next-version", "kvindex_next_version"),
 ];
 
 fn main() -> ExitCode {
-    // With this line, Cargo runs the script again only if the variable or the script has changed.
+    // Rerun this script only if the variable or the script changes.
     println!("cargo::rerun-if-env-changed={VARIABLE}");
     for (_, flag) in TEST_BUILDS {
         println!("cargo::rustc-check-cfg=cfg({flag})");

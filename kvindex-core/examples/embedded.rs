@@ -1,4 +1,5 @@
-//! The index as a library, with events that the program brings itself: a store, a removal, a snapshot and an eviction.
+//! Uses the index as a library, with events that the program supplies itself. Shows a store, a
+//! removal, a snapshot and an eviction.
 //!
 //! Run it with `cargo run -p kvindex-core --example embedded`.
 
@@ -7,7 +8,7 @@ use kvindex_core::{
     KvIndex, Query, StreamId, WorkerId, WorkerSpec,
 };
 
-/// Bytes that the index may take. A real program would apply this limit every few seconds.
+/// Memory limit of the index in bytes. A real program would enforce it every few seconds.
 const MAX_INDEX_BYTES: usize = 1 << 30;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -16,8 +17,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     index.register(WorkerSpec::new(worker.clone(), "llama"))?;
     let stream = StreamId::new(worker, DpRank(0));
 
-    // The engine caches two blocks of four tokens, with the engine hashes 11 and 12. Like vLLM since 0.17, it would
-    // show salts and images in its events, so the match has no doubts.
+    // The engine caches two blocks of four tokens, with the engine hashes 11 and 12. Like vLLM
+    // since 0.17, it would show salts and images in its events, so the match has no doubts.
     let prompt: Vec<u32> = (100..112).collect();
     let hashes = vec![EngineBlockHash(11), EngineBlockHash(12)];
     let stored = BlockStored::new(hashes, prompt[..8].to_vec(), 4).with_carries_extra_keys(true);
@@ -48,7 +49,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         );
     }
 
-    // A snapshot brings the index back after a restart of this program.
+    // A snapshot restores the index after a restart of this program.
     let snapshot = index.snapshot();
     let restored = KvIndex::restore(&snapshot, IndexLimits::default())?;
     assert_eq!(restored.find(&query)?.workers[0].matched_tokens, 4);

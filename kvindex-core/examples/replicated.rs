@@ -1,4 +1,5 @@
-//! An index on three nodes: it stores two blocks, loses its leader, and still matches them.
+//! Replicates an index on three nodes, stores two blocks, stops the leader, and shows that the
+//! blocks still match.
 //!
 //! Run it with `cargo run -p kvindex-core --features replication --example replicated`.
 
@@ -29,7 +30,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     nodes[&NodeId(1)].initialize(voters).await?;
 
-    // Any node takes changes. The engine has cached two blocks of four tokens.
+    // Any node accepts writes. Here the engine cached two blocks of four tokens.
     let index = &nodes[&NodeId(2)];
     let worker = WorkerId::new("vllm-0")?;
     let spec = WorkerSpec::new(worker.clone(), "llama");
@@ -47,7 +48,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let query = Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
     for (node, index) in &nodes {
-        // The barrier waits for a new leader. Without it, a query answers at once, but may be stale.
+        // The barrier waits for a new leader. Without it, a query answers at once, but may be
+        // stale.
         index.barrier().await?;
         let best = &index.local().find(&query)?.workers[0];
         println!(
@@ -62,7 +64,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// A minimal transport, with one TCP connection for each call. A real program would use its own RPC system.
+/// A minimal transport, with one TCP connection for each call. A real program would use its own RPC
+/// system.
 mod tcp {
     use bytes::Bytes;
     use kvindex_core::replication::{ReplicatedIndex, Transport, TransportError};

@@ -1,7 +1,7 @@
-//! Builder methods for the types that get new fields as engines change.
+//! Builder methods for the types that gain fields as engines evolve.
 
-/// Defines a method for each listed field that replaces its value. A comment before a method becomes the first
-/// part of its documentation.
+/// Defines a builder-style setter for each listed field. A doc comment before a method becomes the
+/// first part of its documentation.
 macro_rules! builder_methods {
     ($($(#[$doc:meta])* $method:ident($field:ident: $type:ty),)*) => {$(
         $(#[$doc])*

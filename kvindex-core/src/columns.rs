@@ -1,5 +1,5 @@
-//! Serializes a column of hashes as one byte string with 8 little-endian bytes per hash, so its size depends only on
-//! the number of hashes.
+//! Serializes a column of hashes as one byte string with 8 little-endian bytes per hash, so its
+//! size depends only on the number of hashes.
 
 use serde::de::{Error, Visitor};
 use serde::{Deserializer, Serializer};
@@ -10,7 +10,8 @@ use std::marker::PhantomData;
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
 use crate::inline_vec::InlineVec;
 
-/// Hashes of an event's blocks. Up to two are stored inline, which covers most events of a decoding engine.
+/// Hashes of an event's blocks. Up to two are stored inline, which covers most events of a decoding
+/// engine.
 pub type Column<T> = InlineVec<T, 2>;
 
 /// A newtype of a 64-bit value.
@@ -84,8 +85,9 @@ impl<T: HashWord, C: FromIterator<T> + IntoIterator<Item = T>> Visitor<'_> for C
     }
 }
 
-/// Serializes an optional hash as a column of at most one. It then has the same bytes as in other columns, so
-/// compression finds a parent that the same entry has stored before.
+/// Serializes an optional hash as a column of zero or one hashes. The bytes are the same as in
+/// other columns, so compression can deduplicate a parent hash that occurs earlier in the same log
+/// entry.
 pub(crate) mod optional {
     use super::{Column, Deserializer, Error, HashWord, Serializer};
 

@@ -1,15 +1,17 @@
 //! Changes of an index as values, for programs that need more control than
 //! [`KvIndex::apply_batch`](crate::KvIndex::apply_batch) gives.
 //!
-//! `apply_batch` infers restarts and lost batches from the batch numbers. If your program knows better, for example
-//! because it replays lost batches, it can say what has happened with a [`Command`], and pass that to
-//! [`KvIndex::apply`](crate::KvIndex::apply). `kvindex-ingest` does so.
+//! `apply_batch` infers restarts and lost batches from the batch numbers. If your program knows
+//! better, for example because it replays lost batches, it can say what has happened with a
+//! [`Command`], and pass that to [`KvIndex::apply`](crate::KvIndex::apply). `kvindex-ingest` does
+//! so.
 //!
-//! Commands contain hashes instead of token ids, and carry their own timestamps. So the same commands in the same order
-//! always build the same index, and they can be logged or sent to replicas.
+//! Commands contain hashes instead of token ids, and carry their own timestamps. So the same
+//! commands in the same order always build the same index, and they can be logged or sent to
+//! replicas.
 //!
-//! In this example, two batches are lost. The index would drop the stream's blocks, but the program prefers to keep
-//! them:
+//! In this example, two batches are lost. The index would drop the stream's blocks, but the program
+//! prefers to keep them:
 //!
 //! ```
 //! use kvindex_core::command::GapPolicy;
@@ -52,22 +54,25 @@ use crate::worker::WorkerSpec;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Command {
-    /// Adds a worker under this registration number, or replaces the description of a known one, which keeps its number
-    /// and its blocks. A worker of another tenant or model than before starts without blocks.
+    /// Adds a worker under this registration number, or replaces the description of a known one,
+    /// which keeps its number and its blocks. A worker of another tenant or model than before
+    /// starts without blocks.
     ///
     /// A worker whose engine is too old is refused, and removed if it is known.
-    /// [`Outcome::unsupported_engine`](crate::Outcome::unsupported_engine) counts that, and [`WorkerSpec::validate`]
-    /// returns the reason.
+    /// [`Outcome::unsupported_engine`](crate::Outcome::unsupported_engine) counts that, and
+    /// [`WorkerSpec::validate`] returns the reason.
     Register(Box<WorkerSpec>, Registration),
     /// Removes a worker with all its blocks. No effect if the worker is unknown.
     Unregister {
         /// The worker to remove.
         worker: WorkerId,
     },
-    /// Event batches of one stream. Each batch is applied once, identified by generation and sequence number. A jump in
-    /// the numbers counts as a [`Gap`](Self::Gap) with [`GapPolicy::Purge`].
+    /// Event batches of one stream. Each batch is applied once, identified by generation and
+    /// sequence number. A jump in the numbers counts as a [`Gap`](Self::Gap) with
+    /// [`GapPolicy::Purge`].
     Events(StreamEvents),
-    /// Starts a new generation of a stream after an engine restart: the old cache is lost, so its blocks are removed.
+    /// Starts a new generation of a stream after an engine restart: the old cache is lost, so its
+    /// blocks are removed.
     NewGeneration {
         /// The restarted stream.
         stream: StreamId,
@@ -95,12 +100,13 @@ pub enum Command {
         /// Registration of the worker that the command was created for.
         registration: Registration,
     },
-    /// Evicts blocks of one owner from the index, to keep the index below its size limit. Matches of the stream may
-    /// then be too short, never too long. [`KvIndex::plan_eviction_to`](crate::KvIndex::plan_eviction_to)
-    /// selects the blocks.
+    /// Evicts blocks of one owner from the index, to keep the index below its size limit. Matches
+    /// of the stream may then be too short, never too long.
+    /// [`KvIndex::plan_eviction_to`](crate::KvIndex::plan_eviction_to) selects the blocks.
     Evict(EvictedBlocks),
-    /// Removes all blocks of a stream whose engine has dropped them without an event. The index cannot verify that, so
-    /// the stream's coverage is incomplete until the engine announces a cleared cache or restarts.
+    /// Removes all blocks of a stream whose engine has dropped them without an event. The index
+    /// cannot verify that, so the stream's coverage is incomplete until the engine announces a
+    /// cleared cache or restarts.
     Clear {
         /// The stream to clear.
         stream: StreamId,
@@ -110,8 +116,9 @@ pub enum Command {
 }
 
 impl Command {
-    /// Returns the command that registers a worker where registrations have no numbers. With a replicated log, each has
-    /// one, for example the index of its log entry, so that events of an earlier registration are ignored.
+    /// Creates a command that registers a worker without a registration number. With a replicated
+    /// log, each registration has a number, for example the index of its log entry, so that events
+    /// of an earlier registration are ignored.
     #[must_use]
     pub fn register(worker: WorkerSpec) -> Self {
         Self::Register(Box::new(worker), Registration::default())
@@ -151,8 +158,8 @@ impl Command {
 pub struct EvictedBlocks {
     /// Stream that holds the blocks.
     pub stream: StreamId,
-    /// Generation that the hashes belong to. The command has no effect in another generation, where the same hashes may
-    /// identify other blocks.
+    /// Generation that the hashes belong to. The command has no effect in another generation, where
+    /// the same hashes may identify other blocks.
     pub generation: Generation,
     /// Tier that holds the blocks.
     pub tier: Tier,
@@ -168,7 +175,7 @@ pub struct EvictedBlocks {
 }
 
 impl EvictedBlocks {
-    /// Creates an eviction without a time, for any registration of the stream's worker.
+    /// Creates an eviction without a timestamp, for any registration of the stream's worker.
     #[must_use]
     pub fn new(
         stream: StreamId,
@@ -201,10 +208,10 @@ impl EvictedBlocks {
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum GapPolicy {
-    /// Remove them. Matches may then be too short, never too long.
+    /// Remove the blocks. Matches may then be too short, never too long.
     #[default]
     Purge,
-    /// Keep them and report [`Coverage::Suspect`](crate::Coverage::Suspect) with every match.
+    /// Keep the blocks and report [`Coverage::Suspect`](crate::Coverage::Suspect) with every match.
     KeepAsSuspect,
 }
 
@@ -224,17 +231,18 @@ pub struct StreamEvents {
     pub stream: StreamId,
     /// Generation that the batches belong to.
     pub generation: Generation,
-    /// When the batches were received, in milliseconds since the Unix epoch. Reported by `explain` and used to compute
-    /// lag.
+    /// When the batches were received, in milliseconds since the Unix epoch. Reported by `explain`
+    /// and used to compute lag.
     pub at_ms: u64,
     /// The batches, in ascending order of sequence number.
     pub batches: Batches,
-    /// XXH3-64 of the last batch's payload as the engine sent it; `None` if it was not computed. With it, another
-    /// subscriber to the same stream can check that it reads the same generation.
+    /// XXH3-64 of the last batch's payload as the engine sent it; `None` if it was not computed.
+    /// With it, another subscriber to the same stream can check that it reads the same generation.
     #[serde(with = "crate::columns::optional")]
     pub payload_digest: Option<u64>,
-    /// Registration of the worker that the command was created for. The command is ignored if the worker has been
-    /// registered again since then, because the new registration may be a different engine.
+    /// Registration of the worker that the command was created for. The command is ignored if the
+    /// worker has been registered again since then, because the new registration may be a different
+    /// engine.
     pub registration: Registration,
 }
 
@@ -249,7 +257,8 @@ pub struct Batch {
 }
 
 impl StreamEvents {
-    /// Creates the events of a stream, without a time and a payload digest, for any registration of its worker.
+    /// Creates the events of a stream, without a timestamp or payload digest, for any registration
+    /// of its worker.
     #[must_use]
     pub fn new(stream: StreamId, generation: Generation, batches: Batches) -> Self {
         Self {
@@ -304,7 +313,8 @@ impl Batch {
     }
 }
 
-/// Upper bound of a change's encoded numbers and flags, in bytes. Names and hashes are added to it.
+/// Upper bound on the encoded size of a change's numbers and flags, in bytes. Excludes names and
+/// hashes.
 const CHANGE_BYTES: usize = 96;
 /// Upper bound of the encoded stream id and command fields, in bytes, including the worker's id.
 const STREAM_BYTES: usize = MAX_NAME_BYTES + 128;
@@ -369,11 +379,11 @@ pub enum Change {
         #[serde(with = "crate::columns")]
         hashes: Column<EngineBlockHash>,
     },
-    /// The event could not be decoded. It may have been a removal, so from here on the index may list blocks that the
-    /// engine has removed. A clear, a restart or a purge corrects that.
+    /// The event could not be decoded. It may have been a removal, so from here on the index may
+    /// list blocks that the engine has removed. A clear, a restart or a purge corrects that.
     Unreadable,
-    /// One tier, or every tier, was cleared. Its blocks leave the answers at once; freeing them takes O(blocks).
-    /// [`Change::cleared`] creates it.
+    /// One tier, or every tier, was cleared. Its blocks stop matching at once; freeing them takes
+    /// O(blocks). [`Change::cleared`] creates this variant.
     #[non_exhaustive]
     Cleared {
         /// The cleared tier; `None` for every tier.
@@ -381,8 +391,8 @@ pub enum Change {
     },
 }
 
-/// A chain of stored blocks: one parent and two hash columns, 16 bytes per block. An empty chain announces only that a
-/// group exists, and its kind.
+/// A chain of stored blocks: one parent and two hash columns, 16 bytes per block. An empty chain
+/// announces only that a group exists, and its kind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StoredChain {
@@ -409,20 +419,21 @@ pub struct StoredChain {
     /// Engine hashes of the blocks, first to last.
     #[serde(with = "crate::columns")]
     pub engine_hashes: Column<EngineBlockHash>,
-    /// Local hashes of all hash blocks that the event's tokens cover: `hashes_per_block` per block if the event lists
-    /// every block. More if a hybrid model's group announced only some of the blocks, without identifying them. Empty
-    /// if the event does not show which tokens belong to which block.
+    /// Local hashes of all hash blocks that the event's tokens cover: `hashes_per_block` per block
+    /// if the event lists every block. More if a hybrid model's group announced only some of the
+    /// blocks, without identifying them. Empty if the event does not show which tokens belong to
+    /// which block.
     #[serde(with = "crate::columns")]
     pub local_hashes: Column<LocalBlockHash>,
-    /// True if the engine has not announced the chain: `kvindex-ingest` inferred it from the store that follows. It
-    /// means that the engine holds at least one copy of each block, so it never adds a further copy. Only a stream that
-    /// has missed events applies it.
+    /// True if the engine has not announced the chain: `kvindex-ingest` inferred it from the store
+    /// that follows. It means that the engine holds at least one copy of each block, so it never
+    /// adds a further copy. Only a stream that has missed events applies it.
     pub is_recovered: bool,
 }
 
 impl StoredChain {
-    /// Creates a chain at the start of a prompt: of the base model, on the device, in group 0, with the default hash
-    /// scheme and one local hash per block.
+    /// Creates a chain at the start of a prompt: of the base model, on the device, in group 0, with
+    /// the default hash scheme and one local hash per block.
     #[must_use]
     pub fn new(
         block_size: u32,

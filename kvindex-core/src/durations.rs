@@ -1,4 +1,5 @@
-//! Duration histogram for metrics. Uses plain atomics, so recording is cheap and needs no metrics library.
+//! Duration histogram for metrics. Uses plain atomics, so recording is cheap and needs no metrics
+//! library.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,7 +21,8 @@ pub struct Durations {
 /// The counts of a [`Durations`] histogram at one moment.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DurationCounts {
-    /// (upper bound in seconds, number of durations in this bucket), not cumulative. The last bound is infinite.
+    /// (upper bound in seconds, number of durations in this bucket), not cumulative. The last bound
+    /// is infinite.
     pub buckets: Vec<(f64, u64)>,
     /// Sum of all durations in seconds.
     pub sum: f64,

@@ -1,8 +1,9 @@
-//! Properties of an engine that its events do not show. They are part of its [`WorkerSpec`](crate::WorkerSpec).
+//! Properties of an engine that its events do not show. They are part of its
+//! [`WorkerSpec`](crate::WorkerSpec).
 //!
-//! Usually, the [`EngineKind`] is all that you need. [`ClearPolicy`] matters for engines that offload blocks to host
-//! memory or disk, [`GroupSpec`] for some hybrid models, and [`HiddenIdentity`] if you want matches without [that
-//! doubt](crate::Doubt::HiddenIdentity).
+//! Usually, the [`EngineKind`] is all that you need. [`ClearPolicy`] matters for engines that
+//! offload blocks to host memory or disk, [`GroupSpec`] for some hybrid models, and
+//! [`HiddenIdentity`] if you want matches without [that doubt](crate::Doubt::HiddenIdentity).
 
 use std::fmt;
 
@@ -13,20 +14,22 @@ use crate::hash::{HashScheme, ItemForm};
 use crate::ids::Group;
 use crate::named_values::named_values;
 
-/// The first SGLang release whose block hashes cover a block's prefix. Earlier ones hash only its content.
+/// The first SGLang release whose block hashes cover a block's prefix. Earlier ones hash only its
+/// content.
 pub(crate) const OLDEST_SGLANG: Release = Release::new(0, 5, 6);
 
-/// The release that a build from source reports if its checkout has no tags. It says nothing about the build's age.
+/// The release that a build from source reports if its checkout has no tags. It says nothing about
+/// the build's age.
 const UNTAGGED_BUILD: Release = Release::new(0, 0, 0);
 
 /// A release of an engine, such as 0.33.0. Later releases compare greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Release {
-    /// First number.
+    /// Major version.
     pub major: u32,
-    /// Second number.
+    /// Minor version.
     pub minor: u32,
-    /// Third number.
+    /// Patch version.
     pub patch: u32,
 }
 
@@ -82,7 +85,8 @@ pub enum EngineKind {
     Vllm,
     /// SGLang.
     Sglang,
-    /// Another server with OpenAI's API, such as llama.cpp. If it has events, they must have vLLM's format and meaning.
+    /// Another server with OpenAI's API, such as llama.cpp. If it has events, they must have vLLM's
+    /// format and meaning.
     Other,
 }
 
@@ -95,7 +99,8 @@ impl EngineKind {
         self.into()
     }
 
-    /// Checks that the index supports this release of the engine. An unknown release is taken for a recent one.
+    /// Checks that the index supports this release of the engine. An unknown release is assumed to
+    /// be recent.
     ///
     /// # Errors
     /// Returns an error for SGLang before 0.5.6.
@@ -116,8 +121,9 @@ impl EngineKind {
     }
 }
 
-/// What the index must know about an engine to hash its events. [`WorkerSpec::profile`](crate::WorkerSpec::profile)
-/// returns it, and a [`StreamHasher`](crate::StreamHasher) takes it.
+/// Engine properties that the index needs to hash events.
+/// [`WorkerSpec::profile`](crate::WorkerSpec::profile) returns the profile, and a
+/// [`StreamHasher`](crate::StreamHasher) takes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct EngineProfile {
@@ -127,12 +133,12 @@ pub struct EngineProfile {
     pub version: Option<Release>,
     /// Which tiers an `AllBlocksCleared` event clears.
     pub cleared: ClearPolicy,
-    /// Tokens that one local hash covers in a hybrid model: the greatest common divisor of the registered groups' block
-    /// sizes. `None` if no groups were registered.
+    /// Tokens that one local hash covers in a hybrid model: the greatest common divisor of the
+    /// registered groups' block sizes. `None` if no groups were registered.
     pub hash_block_size: Option<u32>,
 }
 
-// Support for another engine starts here, with an `EngineKind` and a case in each method. It also needs a decoder.
+// To support another engine, add an `EngineKind`, a case in each method below, and a decoder.
 impl EngineProfile {
     builder_methods! {
         with_kind(kind: EngineKind),
@@ -140,11 +146,12 @@ impl EngineProfile {
         with_cleared(cleared: ClearPolicy),
     }
 
-    /// Returns true if requests can change block hashes in a way that events never show: SGLang's `extra_key`, or with
-    /// an adapter the path that it was loaded from (part of vLLM's hashes since 0.31).
+    /// Returns true if requests can change block hashes in a way that events never show: SGLang's
+    /// `extra_key`, or with an adapter the path that it was loaded from (part of vLLM's hashes
+    /// since 0.31).
     pub(crate) fn hides_identity(&self, adapter: Option<&str>) -> bool {
         match self.kind {
-            // Nothing is known about the hashes of another engine.
+            // Nothing is known about the hashes of an `Other` engine.
             EngineKind::Sglang | EngineKind::Other => true,
             EngineKind::Vllm => {
                 adapter.is_some()
@@ -155,8 +162,8 @@ impl EngineProfile {
         }
     }
 
-    /// Returns true if requests can make the engine announce cache hits (vLLM's `kv_cache_report_mode`, 0.26 and
-    /// later).
+    /// Returns true if requests can make the engine announce cache hits (vLLM's
+    /// `kv_cache_report_mode`, 0.26 and later).
     pub(crate) fn may_announce_hits(&self) -> bool {
         match self.kind {
             EngineKind::Vllm => self
@@ -166,8 +173,8 @@ impl EngineProfile {
         }
     }
 
-    /// Returns true if a group whose events state no kind may have a sliding window. vLLM states kinds from 0.22 on.
-    /// SGLang announces only pages of full attention.
+    /// Returns true if a group whose events state no kind may have a sliding window. vLLM states
+    /// kinds from 0.22 on. SGLang announces only pages of full attention.
     pub(crate) fn may_hide_windows(&self) -> bool {
         match self.kind {
             EngineKind::Vllm | EngineKind::Other => true,
@@ -175,8 +182,8 @@ impl EngineProfile {
         }
     }
 
-    /// Returns true if a group announced as a sliding window may belong to a speculative drafter, see
-    /// [`GroupKind::DrafterWindow`].
+    /// Returns true if a group announced as a sliding window may belong to a speculative drafter,
+    /// see [`GroupKind::DrafterWindow`].
     pub(crate) fn may_have_drafter_windows(&self) -> bool {
         match self.kind {
             EngineKind::Vllm => self
@@ -186,8 +193,8 @@ impl EngineProfile {
         }
     }
 
-    /// Returns true if offload tiers may store several blocks at a time and use them only together (vLLM's
-    /// offloading).
+    /// Returns true if offload tiers may store several blocks at a time and use them only together
+    /// (vLLM's offloading).
     pub(crate) fn offloads_in_chunks(&self) -> bool {
         match self.kind {
             EngineKind::Vllm => true,
@@ -195,8 +202,9 @@ impl EngineProfile {
         }
     }
 
-    /// Returns what the engine's block hashes cover besides tokens, according to its release and to an event: whether
-    /// it [carries extra keys](crate::BlockStored::carries_extra_keys), and the number of its lookahead tokens.
+    /// Returns what the engine's block hashes cover besides tokens, according to its release and to
+    /// an event: whether it [carries extra keys](crate::BlockStored::carries_extra_keys), and the
+    /// number of its lookahead tokens.
     #[must_use]
     pub fn hash_scheme(&self, keys: EventKeys, lookahead: u8) -> HashScheme {
         match self.kind {
@@ -231,8 +239,8 @@ impl EngineProfile {
     }
 }
 
-/// Which tiers an `AllBlocksCleared` event clears. The event does not contain a tier. vLLM sends it after resetting the
-/// device cache, whether or not the offload tiers were reset too.
+/// Which tiers an `AllBlocksCleared` event clears. The event does not contain a tier. vLLM sends it
+/// after resetting the device cache, whether or not the offload tiers were reset too.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, strum::IntoStaticStr,
 )]
@@ -249,8 +257,9 @@ pub enum ClearPolicy {
 
 named_values!(ClearPolicy: Device, AllTiers);
 
-/// Whether requests may use features that change block hashes but do not appear in events: SGLang's `extra_key`, salts
-/// and images before vLLM 0.17, an adapter name that is loaded from another path (vLLM 0.31 and later).
+/// Whether requests may use features that change block hashes but do not appear in events: SGLang's
+/// `extra_key`, salts and images before vLLM 0.17, an adapter name that is loaded from another path
+/// (vLLM 0.31 and later).
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, strum::IntoStaticStr,
 )]
@@ -258,10 +267,11 @@ named_values!(ClearPolicy: Device, AllTiers);
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum HiddenIdentity {
-    /// They may. Matches by tokens that could be wrong because of it carry a [`Doubt`](crate::Doubt).
+    /// Requests may use such features. Matches by tokens that could therefore be wrong carry a
+    /// [`Doubt`](crate::Doubt).
     #[default]
     Possible,
-    /// The operator has confirmed that no request uses them.
+    /// The operator has confirmed that no request uses such features.
     Unused,
 }
 
@@ -278,10 +288,12 @@ pub enum GroupKind {
     SlidingWindow,
     /// The state at the prefix's end.
     Mamba,
-    /// The blocks that overlap the window before the end of the whole request. Used by layers of a speculative drafter
-    /// (DFlash, vLLM 0.35 and later). Events announce them as sliding windows, so this kind must be registered.
+    /// The blocks that overlap the window before the end of the whole request. Used by layers of a
+    /// speculative drafter (DFlash, vLLM 0.35 and later). Events announce them as sliding windows,
+    /// so this kind must be registered.
     DrafterWindow,
-    /// A kind that this version does not know. Treated as [`Full`](Self::Full), so matches are never too long.
+    /// A kind that this version does not know. Treated as [`Full`](Self::Full), so matches are
+    /// never too long.
     Other,
 }
 
@@ -329,8 +341,8 @@ impl GroupSpec {
     }
 }
 
-/// Parses `0.33.0`, `v0.5.4.post1` or `0.11`. Returns `None` if the text does not start with two numbers, and for
-/// `0.0.0`, which a build without tags reports whatever its age.
+/// Parses `0.33.0`, `v0.5.4.post1` or `0.11`. Returns `None` if the text does not start with two
+/// numbers, and for `0.0.0`, which a build without tags reports whatever its age.
 #[must_use]
 pub fn parse_version(text: &str) -> Option<Release> {
     let mut parts = text.trim_start_matches('v').split('.').map(|part| {

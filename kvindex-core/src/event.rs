@@ -1,5 +1,5 @@
-//! KV events as announced by engines: decoded, but not hashed yet. A [`StreamHasher`] replaces their token ids
-//! by hashes.
+//! KV events as announced by engines: decoded, but not hashed yet. A [`StreamHasher`] replaces
+//! their token ids by hashes.
 
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -17,24 +17,26 @@ use crate::limits::{MAX_BLOCK_SIZE, MAX_OWNERS_PER_STREAM, MAX_SALT_BYTES};
 
 /// The events of one engine step, in the order in which the engine emitted them.
 ///
-/// Pass it to [`KvIndex::apply_batch`](crate::KvIndex::apply_batch). `kvindex_ingest::decode` creates it from the bytes
-/// that vLLM or SGLang publish. [`KvEvent`] shows how to build one by hand.
+/// Pass it to [`KvIndex::apply_batch`](crate::KvIndex::apply_batch). `kvindex_ingest::decode`
+/// creates it from the bytes that vLLM or SGLang publish. [`KvEvent`] shows how to build one by
+/// hand.
 #[derive(Debug, Clone, PartialEq, Default)]
 #[non_exhaustive]
 pub struct EventBatch {
-    /// Wall clock of the engine's host, in milliseconds since the Unix epoch; 0 if unknown. Not used for ordering.
+    /// Wall clock of the engine's host, in milliseconds since the Unix epoch; 0 if unknown. Not
+    /// used for ordering.
     pub engine_time_ms: u64,
     /// Data-parallel rank stated in the batch; `None` in old versions.
     pub dp_rank: Option<DpRank>,
     /// The events, in order.
     pub events: Vec<KvEvent>,
-    /// True if the engine sent further events that could not be decoded. One of them may have been a removal, so the
-    /// stream's coverage becomes [`Suspect`](crate::Coverage::Suspect).
+    /// True if the engine sent further events that could not be decoded. One of them may have been
+    /// a removal, so the stream's coverage becomes [`Suspect`](crate::Coverage::Suspect).
     pub has_unreadable_events: bool,
 }
 
 impl EventBatch {
-    /// Creates a batch without a time and without a rank.
+    /// Creates a batch without a timestamp or rank.
     #[must_use]
     pub fn new(events: Vec<KvEvent>) -> Self {
         Self {
@@ -98,19 +100,21 @@ pub enum KvEvent {
 
 /// Consecutive blocks of one prompt that were added to a cache. [`KvEvent`] has an example.
 ///
-/// For a plain model, the hashes, the tokens, the block size and the parent are enough to find the blocks. An exact
-/// match also needs [`with_carries_extra_keys(true)`](Self::with_carries_extra_keys), which states that the event
-/// omits no salt or image. The other fields carry what engines announce about tiers, adapters, salts, images and hybrid
-/// models.
+/// For a plain model, the hashes, the tokens, the block size and the parent are enough to find the
+/// blocks. An exact match also needs
+/// [`with_carries_extra_keys(true)`](Self::with_carries_extra_keys), which states that the event
+/// omits no salt or image. The other fields carry what engines announce about tiers, adapters,
+/// salts, images and hybrid models.
 #[derive(Debug, Clone, PartialEq, Default)]
 #[non_exhaustive]
 pub struct BlockStored {
-    /// Engine hashes, first to last. In hybrid models there may be fewer hashes than blocks, or none; then it is
-    /// unknown which blocks they belong to.
+    /// Engine hashes, first to last. In hybrid models there may be fewer hashes than blocks, or
+    /// none; then it is unknown which blocks they belong to.
     pub block_hashes: Vec<EngineBlockHash>,
     /// Engine hash of the block before the first one; `None` at the start of a prompt.
     pub parent: Option<EngineBlockHash>,
-    /// Token ids of all blocks, `block_size` per block. Empty in placeholder events of offload tiers.
+    /// Token ids of all blocks, `block_size` per block. Empty in placeholder events of offload
+    /// tiers.
     pub token_ids: Vec<u32>,
     /// Tokens per block; 0 in placeholder events.
     pub block_size: u32,
@@ -137,8 +141,9 @@ pub struct BlockStored {
 }
 
 impl BlockStored {
-    /// Creates an event about the first blocks of a prompt, on the device. `token_ids` has `block_size` tokens for each
-    /// hash. For later blocks of a prompt, add [their parent](Self::with_parent).
+    /// Creates an event about the first blocks of a prompt, on the device. `token_ids` has
+    /// `block_size` tokens for each hash. For later blocks of a prompt, add [their
+    /// parent](Self::with_parent).
     #[must_use]
     pub fn new(block_hashes: Vec<EngineBlockHash>, token_ids: Vec<u32>, block_size: u32) -> Self {
         Self {
@@ -151,7 +156,8 @@ impl BlockStored {
 
     builder_methods! {
         with_block_hashes(block_hashes: Vec<EngineBlockHash>),
-        /// Makes the blocks continue the block with this engine hash. Without a parent, they begin a prompt.
+        /// Makes the blocks continue the block with this engine hash. Without a parent, they begin
+        /// a prompt.
         with_parent(parent: Option<EngineBlockHash>),
         with_token_ids(token_ids: Vec<u32>),
         with_block_size(block_size: u32),
@@ -161,9 +167,10 @@ impl BlockStored {
         /// adapter](crate::Query::with_lora) find them by their tokens.
         with_lora_name(lora_name: Option<String>),
         with_lora_id(lora_id: Option<u64>),
-        /// States that this vLLM engine shows salts and images in the [extra keys](Self::with_extra_keys) of its
-        /// events. Otherwise equal tokens may hide different blocks, so matches have the doubt
-        /// [`HiddenIdentity`](crate::Doubt::HiddenIdentity) by default.
+        /// States that this vLLM engine shows salts and images in the [extra
+        /// keys](Self::with_extra_keys) of its events. Otherwise equal tokens may hide different
+        /// blocks, so matches have the doubt [`HiddenIdentity`](crate::Doubt::HiddenIdentity) by
+        /// default.
         with_carries_extra_keys(carries_extra_keys: bool),
         with_extra_keys(extra_keys: Vec<Vec<ExtraKey>>),
         with_cache_salt(cache_salt: Option<String>),
@@ -203,15 +210,18 @@ impl BlockRemoved {
     }
 }
 
-/// For the blocks of a batch's salted prompts: the extra keys of the prompt's first hash block.
+/// Maps each block of a batch's salted prompts to its salt: the extra keys of the prompt's first
+/// hash block.
 type Salts<'a> = BTreeMap<EngineBlockHash, &'a [ExtraKey]>;
 
-/// Replaces the token ids in one stream's events by hashes. Only the result is indexed, logged and sent to other nodes.
+/// Replaces the token ids in one stream's events by hashes. Only the result is indexed, logged and
+/// sent to other nodes.
 ///
-/// Blocks can have different sizes: in the KV-cache groups of a hybrid model, and on tiers that store chunks. All of
-/// them must be hashed in the same unit to form one chain. Like vLLM, the hasher uses the greatest common divisor of
-/// the groups' block sizes on the device. A batch need not show these sizes, so the hasher remembers them, and each
-/// stream needs its own. [`KvIndex::stream_hasher`](crate::KvIndex::stream_hasher) continues a stream of an index.
+/// Blocks can have different sizes: in the KV-cache groups of a hybrid model, and on tiers that
+/// store chunks. All of them must be hashed in the same unit to form one chain. Like vLLM, the
+/// hasher uses the greatest common divisor of the groups' block sizes on the device. A batch need
+/// not show these sizes, so the hasher remembers them, and each stream needs its own.
+/// [`KvIndex::stream_hasher`](crate::KvIndex::stream_hasher) continues a stream of an index.
 ///
 /// # Examples
 /// ```
@@ -249,8 +259,9 @@ impl StreamHasher {
 
     /// Hashes the stream's next batch. O(its tokens).
     ///
-    /// Consecutive removals from the same tier and group become one change. vLLM sends an event for each removed block,
-    /// but the index removes a list of blocks several times faster, range by range.
+    /// Consecutive removals from the same tier and group become one change. vLLM sends an event for
+    /// each removed block, but the index removes a list of blocks several times faster, range by
+    /// range.
     #[must_use]
     pub fn hash(&mut self, batch: &EventBatch) -> Changes {
         for stored in batch.stored().filter(|stored| stored.tier == Tier::Device) {
@@ -280,20 +291,23 @@ impl StreamHasher {
         changes
     }
 
-    /// Returns the KV-cache groups that the stream has announced on the device, each with its tokens per block.
+    /// Returns the KV-cache groups that the stream has announced on the device, each with its
+    /// tokens per block.
     #[must_use]
     pub fn device_block_sizes(&self) -> &[(Group, u32)] {
         &self.device_block_sizes
     }
 
-    /// Returns the tokens that one local hash covers; 0 if no block size of the device is known yet.
+    /// Returns the tokens that one local hash covers; 0 if no block size of the device is known
+    /// yet.
     pub(crate) fn hash_block_size(&self) -> u32 {
         let registered = self.profile.hash_block_size.unwrap_or(0);
         let announced = self.device_block_sizes.iter().map(|(_, size)| *size);
         announced.fold(registered, gcd)
     }
 
-    /// Records a block size of a group. The largest one counts, because partial blocks have fewer tokens.
+    /// Records a group's block size on the device. Keeps the largest value, because partial blocks
+    /// have fewer tokens.
     pub(crate) fn record_device_block(&mut self, group: Group, tokens: u32) {
         if !(1..=MAX_BLOCK_SIZE).contains(&tokens) {
             return;
@@ -315,7 +329,8 @@ impl EventBatch {
         })
     }
 
-    /// Returns the salts that the batch shows; empty if no event needs the salt of another.
+    /// Collects the salts in the batch's events. Returns an empty map if no event needs to borrow a
+    /// salt from another.
     fn salts(&self) -> Salts<'_> {
         let mut salts = Salts::new();
         if self.stored().any(BlockStored::may_omit_salt) {
@@ -400,22 +415,23 @@ impl BlockStored {
         }
     }
 
-    /// Returns the adapter's name as used in the namespace; `lora_id:N` if the engine sends only a number.
+    /// Returns the adapter's name as used in the namespace; `lora_id:N` if the engine sends only a
+    /// number.
     fn lora(&self) -> Option<String> {
         self.lora_name
             .clone()
             .or_else(|| self.lora_id.map(|id| format!("lora_id:{id}")))
     }
 
-    /// Returns true if the tokens are whole blocks, at least as many as the event has hashes.
+    /// Returns true if the tokens form whole blocks, at least one for each hash in the event.
     pub(crate) fn tokens_fill_blocks(&self) -> bool {
         let size = self.block_size as usize;
         let tokens = self.token_ids.len();
         size > 0 && tokens.is_multiple_of(size) && tokens / size >= self.block_hashes.len()
     }
 
-    /// Returns the local hashes of all hash blocks that the tokens cover, `hashes_per_block` per block. Empty if the
-    /// event does not show which tokens or extra keys belong to which block.
+    /// Returns the local hashes of all hash blocks that the tokens cover, `hashes_per_block` per
+    /// block. Empty if the event does not show which tokens or extra keys belong to which block.
     fn local_hashes(
         &self,
         hashes_per_block: usize,
@@ -441,8 +457,8 @@ impl BlockStored {
             .collect()
     }
 
-    /// Returns one local hash for each `hash_block_size` tokens. Empty if a block has an extra key other than the salt,
-    /// because only the salt's hash block is known: the first of the prompt.
+    /// Returns one local hash for each `hash_block_size` tokens. Empty if a block has an extra key
+    /// other than the salt, because only the salt's hash block is known: the first of the prompt.
     fn hash_all_tokens(
         &self,
         hash_block_size: usize,
@@ -469,15 +485,18 @@ impl BlockStored {
         hashes
     }
 
-    /// Returns the extra keys of the prompt's first block, if the event lists it and they consist of a salt.
+    /// Returns the extra keys of the prompt's first block, if the event lists it and they consist
+    /// of a salt.
     fn salt(&self) -> Option<&[ExtraKey]> {
         let keys = self.extra_keys_of(0);
-        // Each event that borrows the salt hashes it again, and no query has a longer one.
+        // Limit the salt's length: each event that borrows the salt hashes it again, and no query
+        // can have a longer one.
         let is_salt = matches!(keys, [ExtraKey::Text(salt)] if salt.len() <= MAX_SALT_BYTES);
         (self.parent.is_none() && is_salt).then_some(keys)
     }
 
-    /// Returns true if the event starts a prompt and leaves out blocks. Only the first block carries the salt.
+    /// Returns true if the event starts a prompt and leaves out blocks. Only the first block
+    /// carries the salt.
     fn may_omit_salt(&self) -> bool {
         let listed_tokens = self
             .block_hashes
@@ -486,7 +505,8 @@ impl BlockStored {
         self.parent.is_none() && self.token_ids.len() > listed_tokens
     }
 
-    /// Returns the extra keys of block `i` without the adapter's name, which is part of the namespace.
+    /// Returns the extra keys of block `i` without the adapter's name, which is part of the
+    /// namespace.
     fn extra_keys_of(&self, i: usize) -> &[ExtraKey] {
         let keys = self.extra_keys.get(i).map_or(&[][..], Vec::as_slice);
         match (&self.lora_name, keys) {
@@ -495,8 +515,8 @@ impl BlockStored {
         }
     }
 
-    /// Returns everything besides tokens that the hash of block `i` covers: its extra keys, the salt if it is a first
-    /// block, and the lookahead tokens.
+    /// Returns everything besides tokens that the hash of block `i` covers: its extra keys, the
+    /// salt if it is a first block, and the lookahead tokens.
     fn identity_of(&self, i: usize) -> Vec<ExtraKey> {
         let mut keys = self.extra_keys_of(i).to_vec();
         if i == 0

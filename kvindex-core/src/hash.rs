@@ -1,4 +1,5 @@
-//! Block hashes. The index computes them itself, so you need this module only to [query by hashes](crate::Prompt).
+//! Block hashes. The index computes them itself, so you need this module only to [query by
+//! hashes](crate::Prompt).
 //!
 //! | hash | identifies | computed by |
 //! |---|---|---|
@@ -24,14 +25,16 @@
 //!
 //! # Algorithm
 //!
-//! The algorithm is that of the Mooncake indexer standard and of NVIDIA Dynamo, so hashes that their clients compute
-//! for plain tokens can be used as they are.
+//! The algorithm is that of the Mooncake indexer standard and of NVIDIA Dynamo, so hashes that
+//! their clients compute for plain tokens can be used as they are.
 //!
 //! - The local hash is XXH3-64 with seed 1337 of the token ids as little-endian `u32`.
-//! - The sequence hash of the first block is its local hash. That of a later block is XXH3-64 with seed 1337 of the
-//!   previous sequence hash and the block's local hash, 8 little-endian bytes each.
+//! - The sequence hash of the first block is its local hash. That of a later block is XXH3-64 with
+//!   seed 1337 of the previous sequence hash and the block's local hash, 8 little-endian bytes
+//!   each.
 //!
-//! XXH3 is not a cryptographic hash. A client that chooses its tokens can cause a collision, and with it a wrong match.
+//! XXH3 is not a cryptographic hash. A client that chooses its tokens can cause a collision, and
+//! with it a wrong match.
 
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -44,7 +47,8 @@ use crate::builders::builder_methods;
 /// Seed of local and sequence hashes, defined by the standard.
 pub const HASH_SEED: u64 = 1337;
 
-/// XXH3 hashes a longer input with a secret, which it derives from the seed in each call.
+/// Longest input that XXH3 hashes directly with the seed. Longer inputs need a secret, which XXH3
+/// would derive from the seed on every call.
 const MAX_SEEDED_BYTES: usize = 240;
 /// The secret for [`HASH_SEED`], derived once.
 const HASH_SECRET: [u8; 192] = const_custom_default_secret(HASH_SEED);
@@ -69,21 +73,21 @@ hash_newtype! {
     LocalBlockHash
 }
 hash_newtype! {
-    /// Identifies a block and its whole prefix. Equal sequence hashes in one namespace mean equal prompts up to the end
-    /// of the block, unless they collide.
+    /// Identifies a block and its whole prefix. Equal sequence hashes in one namespace mean equal
+    /// prompts up to the end of the block, unless they collide.
     SequenceHash
 }
 hash_newtype! {
-    /// The engine's own hash of a block. Used to find the parent of a stored block, the target of a removal, and for
-    /// queries by engine hashes. Integer hashes are used unchanged (negative ones by their bits), byte strings are
-    /// converted by [`EngineBlockHash::from_bytes`].
+    /// The engine's own hash of a block. Used to find the parent of a stored block, the target of a
+    /// removal, and for queries by engine hashes. Integer hashes are used unchanged (negative ones
+    /// by their bits), byte strings are converted by [`EngineBlockHash::from_bytes`].
     EngineBlockHash
 }
 
 impl EngineBlockHash {
-    /// Converts a byte hash to the big-endian integer in its last 8 bytes. vLLM derives its integer hashes in the same
-    /// way, so both forms of a hash give the same value. Returns `None` for lengths that no engine emits (less than 8
-    /// or more than 64 bytes).
+    /// Converts a byte hash to the big-endian integer in its last 8 bytes. vLLM derives its integer
+    /// hashes in the same way, so both forms of a hash give the same value. Returns `None` for
+    /// lengths that no engine emits (less than 8 or more than 64 bytes).
     ///
     /// ```
     /// use kvindex_core::EngineBlockHash;
@@ -112,7 +116,8 @@ pub enum ExtraKey {
     Item {
         /// Content hash of the item, as computed by the engine.
         identifier: String,
-        /// Start of the item minus start of the block, in tokens. Negative if the item starts in an earlier block.
+        /// Start of the item minus start of the block, in tokens. Negative if the item starts in an
+        /// earlier block.
         offset: i64,
     },
     /// Raw bytes: the digest of prompt embeddings.
@@ -160,7 +165,8 @@ impl BlockHasher {
         Self::default()
     }
 
-    /// Returns the hash of one block's tokens and extra keys. Without extra keys, it equals the standard's hash.
+    /// Returns the hash of one block's tokens and extra keys. Without extra keys, it equals the
+    /// standard's hash.
     ///
     /// ```
     /// use kvindex_core::hash::{BlockHasher, LocalBlockHash};
@@ -201,9 +207,11 @@ pub(crate) fn to_le_bytes(tokens: &[u32]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Hashes the whole blocks of little-endian tokens without extra keys, and collects what `map` returns for each.
+/// Hashes each whole block of little-endian `tokens`, without extra keys, and collects the results
+/// of `map`.
 ///
-/// The block sizes that engines use get a loop of their own, because XXH3 has no branches if its input size is constant.
+/// Common engine block sizes have specialized loops, because XXH3 is branch-free for a constant
+/// input size.
 pub(crate) fn hash_blocks<T, C: FromIterator<T>>(
     tokens: &[u8],
     block_size: usize,
@@ -249,12 +257,13 @@ impl SequenceHash {
 
 #[cfg(test)]
 thread_local! {
-    /// The bits that a sequence hash keeps on this thread. Unit tests clear most of them to cause collisions.
+    /// Mask applied to every sequence hash on this thread. Unit tests clear most bits to force
+    /// collisions.
     pub(crate) static SEQUENCE_HASH_MASK: std::cell::Cell<u64> = const { std::cell::Cell::new(u64::MAX) };
 }
 
-/// What an engine's block hashes cover besides tokens, as far as its events show it. Part of the namespace, so that
-/// blocks which are identified differently never match by accident.
+/// What an engine's block hashes cover besides tokens, as far as its events show it. Part of the
+/// namespace, so that blocks which are identified differently never match by accident.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -282,7 +291,8 @@ impl HashScheme {
 )]
 #[non_exhaustive]
 pub enum ItemForm {
-    /// Not at all: different images have equal placeholder tokens and cannot be distinguished.
+    /// Events do not identify items. Different images have equal placeholder tokens and cannot be
+    /// distinguished.
     #[default]
     Hidden,
     /// By the item's hash alone (vLLM 0.17 and 0.18).

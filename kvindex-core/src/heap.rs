@@ -1,7 +1,8 @@
-//! Estimates of heap memory. The allocator's overhead is included, because it is significant with many small runs.
+//! Estimates of heap memory. The allocator's overhead is included, because it is significant with
+//! many small runs.
 
-/// Returns the bytes that an allocation of this size takes from the system: glibc adds 8, rounds up to 16, and takes at
-/// least 32.
+/// Returns the bytes that an allocation of this size takes from the system: glibc adds 8, rounds up
+/// to 16, and takes at least 32.
 pub(crate) fn allocated(bytes: usize) -> usize {
     if bytes == 0 {
         0
@@ -15,7 +16,8 @@ pub(crate) fn vec_bytes<T>(capacity: usize) -> usize {
     allocated(capacity * size_of::<T>())
 }
 
-/// Returns the approximate memory of a B-tree, in bytes: nodes of eleven entries, two thirds full if there are several.
+/// Estimates the heap usage of a B-tree in bytes. Assumes nodes of eleven entries, two thirds full
+/// if there are several.
 pub(crate) fn btree_bytes<K, V>(len: usize) -> usize {
     let nodes = if len <= 11 { len.min(1) } else { len / 7 };
     nodes * allocated(11 * (size_of::<K>() + size_of::<V>()) + 16)
@@ -26,7 +28,7 @@ pub(crate) fn difference(before: usize, after: usize) -> isize {
     after as isize - before as isize
 }
 
-/// Returns true if a table has become so much smaller than its capacity that it should be shrunk.
+/// Returns true if a table uses so little of its capacity that it should be shrunk.
 pub(crate) fn is_oversized(len: usize, capacity: usize) -> bool {
     capacity > 64 && len * 8 < capacity
 }

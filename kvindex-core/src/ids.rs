@@ -1,7 +1,8 @@
-//! Identifiers of workers, streams, batches and tiers. Each has its own type, so that two numbers cannot be swapped.
+//! Identifiers of workers, streams, batches and tiers. Each has its own type, so that two numbers
+//! cannot be swapped.
 //!
-//! A [`WorkerId`] and a [`DpRank`] form the [`StreamId`] of a stream. Within a stream, a [`Generation`] and a
-//! [`BatchSeq`] identify a batch of events.
+//! A [`WorkerId`] and a [`DpRank`] form the [`StreamId`] of a stream. Within a stream, a
+//! [`Generation`] and a [`BatchSeq`] identify a batch of events.
 //!
 //! ```
 //! use kvindex_core::{DpRank, StreamId, WorkerId};
@@ -47,7 +48,8 @@ pub enum NameError {
 /// Checks a name provided by a user. `field` is the kind of name that the error reports.
 ///
 /// # Errors
-/// Returns an error if `name` is empty, longer than [`MAX_NAME_BYTES`] or contains a control character.
+/// Returns an error if `name` is empty, longer than [`MAX_NAME_BYTES`] or contains a control
+/// character.
 pub fn check_name(field: &'static str, name: &str) -> Result<(), NameError> {
     if name.is_empty() {
         return Err(NameError::Empty { field });
@@ -66,7 +68,8 @@ pub fn check_name(field: &'static str, name: &str) -> Result<(), NameError> {
 
 /// The id of an engine, which you choose: for example `vllm-0`, or a pod's UID. Cheap to clone.
 ///
-/// Do not use an address, because a later engine may get the same one, and would inherit the blocks.
+/// Do not use an address, because a later engine may get the same one, and would inherit the
+/// blocks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct WorkerId(Arc<str>);
@@ -75,7 +78,8 @@ impl WorkerId {
     /// Creates a worker id.
     ///
     /// # Errors
-    /// Returns an error if `name` is empty, has more than [`MAX_NAME_BYTES`] bytes, or contains a control character.
+    /// Returns an error if `name` is empty, has more than [`MAX_NAME_BYTES`] bytes, or contains a
+    /// control character.
     pub fn new(name: impl Into<String>) -> Result<Self, NameError> {
         let name = name.into();
         check_name("worker id", &name)?;
@@ -126,22 +130,24 @@ macro_rules! number {
 }
 
 number! {
-    /// Data-parallel rank of a worker; 0 for an engine without data parallelism. Each rank has its own cache, event
-    /// stream and sequence numbers.
+    /// Data-parallel rank of a worker; 0 for an engine without data parallelism. Each rank has its
+    /// own cache, event stream and sequence numbers.
     DpRank(u32)
 }
 number! {
-    /// Number of a KV-cache group of a hybrid model, vLLM's `group_idx`. Other models have only group 0.
+    /// Number of a KV-cache group of a hybrid model, vLLM's `group_idx`. Other models have only
+    /// group 0.
     Group(u16)
 }
 number! {
-    /// Number of a worker's registration, valid until the worker is unregistered. A worker that is registered again
-    /// under the same id gets a new number. 0 if registrations are not numbered; it matches every registration.
+    /// Number of a worker's registration, valid until the worker is unregistered. A worker that is
+    /// registered again under the same id gets a new number. 0 if registrations are not numbered;
+    /// it matches every registration.
     Registration(u64)
 }
 number! {
-    /// Number of an engine's cache, from one engine start to the next. A restart begins the next generation with an
-    /// empty cache.
+    /// Number of an engine's cache, from one engine start to the next. A restart begins the next
+    /// generation with an empty cache.
     Generation(u64)
 }
 number! {
@@ -159,7 +165,8 @@ pub struct StreamId {
 }
 
 impl StreamId {
-    /// Creates the id of one rank's stream. An engine without data parallelism has only `DpRank(0)`.
+    /// Creates the id of one rank's stream. An engine without data parallelism has only
+    /// `DpRank(0)`.
     #[must_use]
     pub fn new(worker: WorkerId, dp_rank: DpRank) -> Self {
         Self { worker, dp_rank }
@@ -172,7 +179,8 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// Where an engine stores a copy of a block. The known tiers are ordered from the fastest to the slowest.
+/// Where an engine stores a copy of a block. The known tiers are ordered from the fastest to the
+/// slowest.
 ///
 /// ```
 /// use kvindex_core::Tier;
@@ -205,8 +213,8 @@ pub enum Tier {
     Host,
     /// A local disk whose removals the engine announces.
     Disk,
-    /// A store that drops blocks without an event, such as a folder of files, an object store or a pool. Several workers
-    /// may [share](crate::WorkerSpec::shared_store) it.
+    /// A store that drops blocks without an event, such as a folder of files, an object store or a
+    /// pool. Several workers may [share](crate::WorkerSpec::shared_store) it.
     External,
     /// A medium that this version does not know, by its lower-case name.
     #[strum(transparent)]
@@ -214,9 +222,10 @@ pub enum Tier {
 }
 
 impl Tier {
-    /// Converts an engine's medium name, in any case, to a tier. `None` means device memory, because old events carry
-    /// no medium. Known names: vLLM `GPU`, `CPU`, `STORAGE`, `FS`, `OBJ`; SGLang `CPU_PINNED`, `DISK`, `EXTERNAL`;
-    /// the indexer standard's `cpu`. Of an unknown name, the first 64 characters are kept.
+    /// Converts an engine's medium name, in any case, to a tier. `None` means device memory,
+    /// because old events carry no medium. Known names: vLLM `GPU`, `CPU`, `STORAGE`, `FS`, `OBJ`;
+    /// SGLang `CPU_PINNED`, `DISK`, `EXTERNAL`; the indexer standard's `cpu`. Of an unknown name,
+    /// the first 64 characters are kept.
     #[must_use]
     pub fn from_medium(medium: Option<&str>) -> Self {
         let Some(medium) = medium else {
@@ -235,8 +244,8 @@ impl Tier {
     /// Returns true if an event announces each block that leaves this tier.
     ///
     /// Otherwise the index cannot know how long a block stays. A match that needs such blocks has
-    /// [a doubt](crate::Doubt::ExternalStore). An index at its size limit drops them first, and the stream's
-    /// [coverage](crate::Coverage) stays complete.
+    /// [a doubt](crate::Doubt::ExternalStore). An index at its size limit drops them first, and the
+    /// stream's [coverage](crate::Coverage) stays complete.
     #[must_use]
     pub fn announces_removals(&self) -> bool {
         *self != Self::External

@@ -1,4 +1,5 @@
-//! The list type of commands. It wraps `SmallVec`, so that the version of that crate is not part of the API.
+//! The list type of commands. It wraps `SmallVec`, so that the version of that crate is not part of
+//! the API.
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;

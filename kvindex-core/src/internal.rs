@@ -1,4 +1,5 @@
-//! What the other crates of kvindex need beyond the API. Anything here may change in any release, also in a patch.
+//! Internal items for the other kvindex crates. Anything here may change in any release, including
+//! a patch release.
 
 #[cfg(feature = "replication")]
 pub mod replication;

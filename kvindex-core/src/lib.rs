@@ -1,12 +1,14 @@
-//! An index of the KV caches of LLM inference engines. Give it a prompt, and it returns how many leading tokens each
-//! engine has already cached. A router can then send the request to the engine that has the least to compute.
+//! An index of the KV caches of LLM inference engines. Give it a prompt, and it returns how many
+//! leading tokens each engine has already cached. A router can then send the request to the engine
+//! that has the least to compute.
 //!
-//! The index learns this from the KV events that vLLM and SGLang publish. This crate is only the index: it opens no
-//! socket and decodes no message.
+//! The index learns this from the KV events that vLLM and SGLang publish. This crate is only the
+//! index: it opens no socket and decodes no message.
 //!
-//! **To follow real engines, start with `FleetIndex` in [`kvindex-ingest`](https://docs.rs/kvindex-ingest).** It
-//! connects to them, fetches lost events, limits the memory, and tells you how far each match can be trusted. Use
-//! [`KvIndex`] directly if your program receives the events itself. Both take the same [`Query`].
+//! **To follow real engines, start with `FleetIndex` in
+//! [`kvindex-ingest`](https://docs.rs/kvindex-ingest).** It connects to them, fetches lost events,
+//! limits the memory, and reports how far each match can be trusted. Use [`KvIndex`] directly if
+//! your program receives the events itself. Both take the same [`Query`].
 //!
 //! # Example
 //!
@@ -40,20 +42,25 @@
 //!
 //! # Concepts
 //!
-//! - A **worker** is one engine, as [registered](WorkerSpec) in the index. Each of its data-parallel ranks has its own
-//!   cache, and publishes a **stream** of numbered [batches of events](EventBatch). Most workers have only rank 0. The
-//!   index returns one match for each stream.
-//! - A **block** is the unit in which an engine caches, often 16 tokens. A block can be reused only if all tokens
-//!   before it are equal too, so a **match** is always a prefix of the prompt, in whole blocks.
-//! - A [**tier**](Tier) is where a block is stored: on the device, in host memory, on disk, or in a shared store.
-//! - A **hybrid model** has layers with different caching rules, such as sliding windows. The engine caches them in
-//!   several **groups**. A match is the longest prefix that all groups can serve.
-//! - An **entry** records that one **owner** holds one block. An owner is a combination of stream, tier and group.
-//! - Blocks match only within one **namespace**: the same tenant, model, LoRA adapter and block size, hashed in the
-//!   same way.
+//! - A **worker** is one engine, as [registered](WorkerSpec) in the index. Each of its
+//!   data-parallel ranks has its own cache, and publishes a **stream** of numbered [batches of
+//!   events](EventBatch). Most workers have only rank 0. The index returns one match for each
+//!   stream.
+//! - A **block** is the unit in which an engine caches, often 16 tokens. A block can be reused only
+//!   if all tokens before it are equal too, so a **match** is always a prefix of the prompt, in
+//!   whole blocks.
+//! - A [**tier**](Tier) is where a block is stored: on the device, in host memory, on disk, or in a
+//!   shared store.
+//! - A **hybrid model** has layers with different caching rules, such as sliding windows. The
+//!   engine caches them in several **groups**. A match is the longest prefix that all groups can
+//!   serve.
+//! - An **entry** records that one **owner** holds one block. An owner is a combination of stream,
+//!   tier and group.
+//! - Blocks match only within one **namespace**: the same tenant, model, LoRA adapter and block
+//!   size, hashed in the same way.
 //!
-//! The crate has no tokenizer. Get a request's token ids from the engine, for example from vLLM's `POST /tokenize`,
-//! because a chat template changes them.
+//! The crate has no tokenizer. Get a request's token ids from the engine, for example from vLLM's
+//! `POST /tokenize`, because a chat template changes them.
 //!
 //! # When a match is exact
 //!
@@ -63,40 +70,43 @@
 //! - its [`Coverage`] is complete, so the index has lost no batches or blocks, and
 //! - it has no [`Doubt`], so the engine's events were not ambiguous.
 //!
-//! [`WorkerMatch::is_exact_as_of_last_batch`] checks all three. The index cannot know what has happened since that
-//! batch: if an engine dies, its blocks still match until you [unregister](KvIndex::unregister) it. `kvindex-ingest`
-//! watches the connections, and adds that knowledge to each match as a trust state.
+//! [`WorkerMatch::is_exact_as_of_last_batch`] checks all three. The index cannot know what has
+//! happened since that batch: if an engine dies, its blocks still match until you
+//! [unregister](KvIndex::unregister) it. `kvindex-ingest` watches the connections, and adds that
+//! knowledge to each match as a trust state.
 //!
-//! If a match is shorter than you expect, [`KvIndex::explain`] says where it ends and why. [`KvIndex::no_match`] finds
-//! mistakes in the query, such as an unknown model.
+//! If a match is shorter than you expect, [`KvIndex::explain`] says where it ends and why.
+//! [`KvIndex::no_match`] finds mistakes in the query, such as an unknown model.
 //!
 //! # Memory
 //!
-//! In a large fleet, an entry takes about 45 bytes. The index drops a block when the engine does, so it grows with the
-//! engines' caches, and it has no limit of its own. To set one, call [`KvIndex::evict_to`] regularly. The streams that
-//! lose blocks then have an incomplete coverage.
+//! In a large fleet, an entry takes about 45 bytes. The index drops a block when the engine does,
+//! so it grows with the engines' caches, and it has no limit of its own. To set one, call
+//! [`KvIndex::evict_to`] regularly. The streams that lose blocks then have an incomplete coverage.
 //!
 //! [`KvIndex::snapshot`] saves the index as bytes, and [`KvIndex::restore`] reads them.
 //!
 //! # Threads
 //!
-//! All methods take `&self`, so threads can share an index in an [`Arc`](std::sync::Arc). Queries run in parallel. A
-//! large change does not hold them up, because it is applied in steps of about a thousand blocks, with queries between.
+//! All methods take `&self`, so threads can share an index in an [`Arc`](std::sync::Arc). Queries
+//! run in parallel. A large change does not hold them up, because it is applied in steps of about a
+//! thousand blocks, with queries between.
 //!
-//! Changes run one at a time in each *shard*, and by default there is one. If one thread cannot apply all your events,
-//! create [several shards](KvIndex::with_shards).
+//! Changes run one at a time in each *shard*, and by default there is one. If one thread cannot
+//! apply all your events, create [several shards](KvIndex::with_shards).
 //!
 //! # Features
 //!
 //! No feature is on by default. The crate then needs no async runtime and starts no threads.
 //!
-//! - `replication` adds the module of that name. Its `ReplicatedIndex` keeps the same index on several nodes with Raft. It needs tokio.
+//! - `replication` adds the module of that name. Its `ReplicatedIndex` keeps the same index on
+//!   several nodes with Raft. It needs tokio.
 //!
 //! # What to read next
 //!
 //! - [`query`]: adapters, salts, images, filters, and how to read the result.
 //! - [`KvEvent`] and [`KvIndex::apply_batch`]: stores, removals, lost batches and restarts.
-//! - [`worker`]: what to tell the index about an engine.
+//! - [`worker`]: how to describe an engine to the index.
 //! - [`command`]: for programs that replay lost batches, or detect restarts themselves.
 
 #![forbid(unsafe_code)]

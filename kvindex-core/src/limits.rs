@@ -1,30 +1,33 @@
 //! The limits of an index, each with its reason.
 //!
-//! The constants are far above what engines and prompts need, and protect the index from malformed input. A name or a
-//! query that exceeds one gets an error. Blocks beyond the limits of block size, owners or namespaces are not stored,
-//! and are counted in [`Outcome::refused`](crate::Outcome::refused).
+//! The constants are far above what engines and prompts need, and protect the index from malformed
+//! input. A name or a query that exceeds one gets an error. Blocks beyond the limits of block size,
+//! owners or namespaces are not stored, and are counted in
+//! [`Outcome::refused`](crate::Outcome::refused).
 //!
 //! [`IndexLimits`] has the limits that you can choose. None of them bounds the total memory:
 //! [`KvIndex::evict_to`](crate::KvIndex::evict_to) does that.
 
 use crate::builders::builder_methods;
 
-/// Maximum length of a name (worker, model, tenant, LoRA adapter, label) in bytes. Kubernetes names have at most 253.
+/// Maximum length of a name (worker, model, tenant, LoRA adapter, label) in bytes. Kubernetes names
+/// have at most 253.
 pub const MAX_NAME_BYTES: usize = 256;
 
-/// Maximum length of a cache salt in bytes. Salts are hashed and not stored, so the limit only rejects malformed
-/// requests.
+/// Maximum length of a cache salt in bytes. Salts are hashed and not stored, so the limit only
+/// rejects malformed requests.
 pub const MAX_SALT_BYTES: usize = 4096;
 
 /// Maximum block size in tokens. Engines use 1 to 256.
 pub const MAX_BLOCK_SIZE: u32 = 4096;
 
-/// Maximum number of blocks in one stored event. Enough for a prefill of a million tokens in one-token pages. A longer
-/// event is treated as malformed.
+/// Maximum number of blocks in one stored event. Enough for a prefill of a million tokens in
+/// one-token pages. A longer event is treated as malformed.
 pub const MAX_BLOCKS_PER_EVENT: usize = 1 << 20;
 
-/// Maximum size of a batch in a log entry, in bytes. Enough for an event that stores 2^20 blocks while as many are
-/// removed. Larger batches count as lost. Peer messages may have up to 64 MiB, so every entry can be replicated.
+/// Maximum size of a batch in a log entry, in bytes. Enough for an event that stores 2^20 blocks
+/// while as many are removed. Larger batches count as lost. Peer messages may have up to 64 MiB, so
+/// every entry can be replicated.
 pub const MAX_BATCH_BYTES: usize = 32 << 20;
 
 /// Maximum number of tokens in a query: several times the longest context windows in use.
@@ -33,33 +36,36 @@ pub const MAX_PROMPT_TOKENS: usize = 4 << 20;
 /// Maximum number of data-parallel ranks of one worker.
 pub const MAX_DP_RANKS: u32 = 1024;
 
-/// Maximum number of blocks in one run of the index. Bounds the cost of editing a run's segments and of a binary search
-/// in it. A prompt of 100,000 tokens in 16-token blocks takes two runs.
+/// Maximum number of blocks in one run of the index. Bounds the cost of editing a run's segments
+/// and of a binary search in it. A prompt of 100,000 tokens in 16-token blocks takes two runs.
 pub const MAX_RUN_BLOCKS: usize = 4096;
 
-/// Maximum number of (tier, group) pairs of one stream. Engines choose tier names freely, so a limit is needed. The
-/// largest hybrid models have about a dozen groups on four tiers.
+/// Maximum number of (tier, group) pairs of one stream. Engines choose tier names freely, so a
+/// limit is needed. The largest hybrid models have about a dozen groups on four tiers.
 pub const MAX_OWNERS_PER_STREAM: usize = 64;
 
-/// Maximum number of namespaces in which one worker has blocks at any time. Engines choose adapter names freely, so a
-/// limit is needed. It is per worker, so that no worker's blocks depend on what others store.
+/// Maximum number of namespaces in which one worker has blocks at any time. Engines choose adapter
+/// names freely, so a limit is needed. It is per worker, so that no worker's blocks depend on what
+/// others store.
 pub const MAX_NAMESPACES_PER_WORKER: usize = 1 << 14;
 
-/// Maximum number of block sizes and hash schemes in which one worker has blocks of one adapter. A query must hash its
-/// prompt once for each.
+/// Maximum number of block sizes and hash schemes in which one worker has blocks of one adapter. A
+/// query must hash its prompt once for each.
 pub const MAX_HASHINGS_PER_WORKER: usize = 64;
 
 /// Maximum number of block sizes and hash schemes of all workers that a query by tokens searches.
 pub const MAX_HASHINGS_PER_QUERY: usize = 2 * MAX_HASHINGS_PER_WORKER;
 
-/// Number of panics after which a stream's events are ignored until its next generation. Each recovery copies the whole
-/// shard, so an engine that keeps causing panics would otherwise stop the ingest of the others.
+/// Number of panics after which a stream's events are ignored until its next generation. Each
+/// recovery copies the whole shard, so an engine that keeps causing panics would otherwise stop the
+/// ingest of the others.
 pub const MAX_PANICS_PER_GENERATION: u8 = 3;
 
-/// Sizes of an index's bookkeeping. The defaults suit most programs. Replicas must use equal values, because the limits
-/// decide which commands take effect.
+/// Sizes of an index's bookkeeping. The defaults suit most programs. Replicas must use equal
+/// values, because the limits decide which commands take effect.
 ///
-/// The number of entries has no limit: use [`KvIndex::evict_to`](crate::KvIndex::evict_to) to bound the memory.
+/// The number of entries has no limit: use [`KvIndex::evict_to`](crate::KvIndex::evict_to) to bound
+/// the memory.
 ///
 /// ```
 /// use kvindex_core::{IndexLimits, KvIndex};
@@ -72,10 +78,11 @@ pub const MAX_PANICS_PER_GENERATION: u8 = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct IndexLimits {
-    /// Maximum number of blocks per owner that wait for an unknown parent. Blocks beyond it keep their engine hash, but
-    /// are not linked when the parent arrives.
+    /// Maximum number of blocks per owner that wait for an unknown parent. Blocks beyond it keep
+    /// their engine hash, but are not linked when the parent arrives.
     pub max_orphans_per_owner: usize,
-    /// Number of removals kept in the journal for `explain`, 32 bytes each. Every shard has an equal share.
+    /// Number of removals kept in the journal for `explain`, 32 bytes each. Every shard has an
+    /// equal share.
     pub journal_removals: usize,
     /// Number of gaps and restarts kept in the journal for each stream.
     pub journal_incidents_per_stream: usize,

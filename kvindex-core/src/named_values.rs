@@ -1,4 +1,5 @@
-//! Lists and parses the values of enums. strum's derives would make its traits and its error type part of the API.
+//! Lists and parses the values of enums. strum's derives would make its traits and its error type
+//! part of the API.
 
 /// Error for a word that names no value of an enum, such as an unknown engine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +24,8 @@ pub(crate) fn parse<T: Copy + Into<&'static str>>(
     }
 }
 
-/// Defines `ALL` and `FromStr` for an enum that converts into its name. A missing variant does not compile.
+/// Defines `ALL` and `FromStr` for an enum that converts into its name. Omitting a variant is a
+/// compile error.
 macro_rules! named_values {
     ($name:ident: $($variant:ident),+ $(,)?) => {
         impl $name {

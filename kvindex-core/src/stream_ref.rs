@@ -3,7 +3,8 @@
 use crate::ids::{DpRank, StreamId, WorkerId};
 use crate::query::WorkerMatch;
 
-/// A borrowed [`StreamId`] with the same hash. Looks up a stream in a `hashbrown` table without cloning the worker's id.
+/// A borrowed [`StreamId`] with the same hash. Looks up a stream in a `hashbrown` table without
+/// cloning the worker's id.
 #[derive(Debug, Clone, Copy, Hash)]
 pub struct StreamRef<'a> {
     /// Worker that publishes the stream.

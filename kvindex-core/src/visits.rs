@@ -1,13 +1,16 @@
-//! Counts how many runs and owners the current thread has accessed, in builds with debug assertions. Tests check the
-//! count for every write lock, so that no step does work that grows with the index. They can also make an access panic.
+//! Counts how many runs and owners the current thread has accessed, in builds with debug
+//! assertions. Tests check the count for every write lock, so that no step does work that grows
+//! with the index. They can also make an access panic.
 
 use std::cell::Cell;
 
 thread_local! {
     static VISITS: Cell<u64> = const { Cell::new(0) };
-    /// Count when the current write lock was taken, and the most accesses under one lock.
+    /// The access count when the current write lock was acquired, and the maximum number of
+    /// accesses under one lock.
     static PER_LOCK: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
-    /// Count at which the next injected panic occurs, and the distance to the one after it.
+    /// The access count at which the next injected panic occurs, and the interval between later
+    /// panics.
     static PANIC_AT: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
 }
 
@@ -24,7 +27,7 @@ pub(crate) fn count() {
     }
 }
 
-/// Records that the thread has taken a write lock.
+/// Records that the thread acquired a write lock.
 pub(crate) fn on_lock() {
     if cfg!(debug_assertions) {
         PER_LOCK.set((VISITS.get(), PER_LOCK.get().1));
@@ -45,13 +48,15 @@ pub fn total() -> u64 {
     VISITS.get()
 }
 
-/// Returns the most runs and owners accessed under one write lock since the last call; 0 without debug assertions.
+/// Returns the most runs and owners accessed under one write lock since the last call; 0 without
+/// debug assertions.
 #[must_use]
 pub fn take_most_per_lock() -> u64 {
     PER_LOCK.take().1
 }
 
-/// Makes the current thread panic at its `first` access from now, and then at every `period`-th one. 0 means never.
+/// Makes the current thread panic at its `first` access from now, and then at every `period`-th
+/// one. 0 means never.
 #[cfg(debug_assertions)]
 pub fn inject_panics(first: u64, period: u64) {
     PANIC_AT.set((VISITS.get() + first, period));

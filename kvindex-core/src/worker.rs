@@ -1,13 +1,14 @@
 //! What the index knows about an engine before its first event.
 //!
-//! Describe each engine by a [`WorkerSpec`], and [register](crate::KvIndex::register) it. The fields have three
-//! purposes:
+//! Describe each engine by a [`WorkerSpec`], and [register](crate::KvIndex::register) it. The
+//! fields have three purposes:
 //!
 //! - `model` and `tenant` decide which queries see the worker.
-//! - `engine`, `engine_version` and the policies tell the index how to read its events. Set the first two if you know
-//!   them, because the meaning of some events differs between engines and releases.
-//! - `address`, `role`, `pd_group` and `labels` are for you. Queries can [filter](crate::Filter) by them, and each
-//!   [`WorkerMatch`](crate::WorkerMatch) returns them.
+//! - `engine`, `engine_version` and the policies determine how the index interprets the worker's
+//!   events. Set the first two if you know them, because the meaning of some events differs between
+//!   engines and releases.
+//! - `address`, `role`, `pd_group` and `labels` are for you. Queries can [filter](crate::Filter) by
+//!   them, and each [`WorkerMatch`](crate::WorkerMatch) returns them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -23,8 +24,8 @@ use crate::named_values::named_values;
 /// Tenant of workers and queries that specify none.
 pub const DEFAULT_TENANT: &str = "default";
 
-/// The description of an engine, for [`KvIndex::register`](crate::KvIndex::register). Only `id` and `model` are
-/// required. The default is a recent vLLM in the default tenant.
+/// The description of an engine, for [`KvIndex::register`](crate::KvIndex::register). Only `id` and
+/// `model` are required. The default is a recent vLLM in the default tenant.
 ///
 /// ```
 /// use kvindex_core::{EngineKind, KvIndex, WorkerId, WorkerSpec};
@@ -52,7 +53,8 @@ pub struct WorkerSpec {
     pub tenant: String,
     /// Engine software.
     pub engine: EngineKind,
-    /// Engine release such as `0.33.0`. Decides how to read events whose meaning changed between releases.
+    /// Engine release such as `0.33.0`. Decides how to read events whose meaning changed between
+    /// releases.
     pub engine_version: Option<String>,
     /// Address that a router sends requests to, `ip:port` or `[ip]:port`.
     pub address: Option<String>,
@@ -68,8 +70,8 @@ pub struct WorkerSpec {
     pub labels: BTreeMap<String, String>,
     /// How to count repeated stores of the same block.
     pub copies: CopyPolicy,
-    /// KV-cache groups of a hybrid model, for engines that do not announce the kind of their groups (vLLM 0.20 and
-    /// 0.21). If empty, the groups are learned from the events.
+    /// KV-cache groups of a hybrid model, for engines that do not announce the kind of their groups
+    /// (vLLM 0.20 and 0.21). If empty, the groups are learned from the events.
     #[serde(default)]
     pub groups: Vec<GroupSpec>,
     /// Which tiers an `AllBlocksCleared` event clears.
@@ -78,13 +80,16 @@ pub struct WorkerSpec {
     /// Whether requests may use features that change block hashes but do not appear in events.
     #[serde(default)]
     pub hidden_identity: HiddenIdentity,
-    /// Number of blocks that an offload tier stores and loads as one chunk; `None` to learn it from the events.
+    /// Number of blocks that an offload tier stores and loads as one chunk; `None` to learn it from
+    /// the events.
     #[serde(default)]
     pub offload_chunk: Option<u32>,
-    /// Name of the store behind the worker's [external tier](crate::Tier::External), if other workers use it too.
+    /// Name of the store behind the worker's [external tier](crate::Tier::External), if other
+    /// workers use it too.
     ///
-    /// Workers of one tenant and model that have the same name are matched with each other's blocks on that tier. They
-    /// must have the same weights and KV format. A block stays with its writer, and leaves the index when that restarts.
+    /// Workers of one tenant and model that name the same store are matched with each other's
+    /// blocks on that tier. They must have the same weights and KV format. A block belongs to the
+    /// worker that wrote it, and is removed from the index when that worker restarts.
     #[serde(default)]
     pub shared_store: Option<String>,
 }
@@ -96,7 +101,8 @@ impl WorkerSpec {
         with_tenant(tenant: String),
         /// Reads the worker's events by the rules of this engine. The default is vLLM.
         with_engine(engine: EngineKind),
-        /// Reads the worker's events by the rules of this release, such as `0.33.0`. The default is a recent one.
+        /// Reads the worker's events by the rules of this release, such as `0.33.0`. The default is
+        /// a recent one.
         with_engine_version(engine_version: Option<String>),
         /// Records where requests for the worker go. The index never connects to it.
         with_address(address: Option<String>),
@@ -106,13 +112,15 @@ impl WorkerSpec {
         with_pd_group(pd_group: Option<String>),
         with_labels(labels: BTreeMap<String, String>),
         with_copies(copies: CopyPolicy),
-        /// Declares the KV-cache groups of a hybrid model. Most engines announce them, and do not need this.
+        /// Declares the KV-cache groups of a hybrid model. Most engines announce them, and do not
+        /// need this.
         with_groups(groups: Vec<GroupSpec>),
-        /// States which tiers the engine empties when it announces a cleared cache. The default is only the device.
+        /// States which tiers the engine empties when it announces a cleared cache. The default is
+        /// only the device.
         with_cleared(cleared: ClearPolicy),
-        /// With [`HiddenIdentity::Unused`], confirms that no request changes block hashes in a way that events do not
-        /// show. Matches then lose [that doubt](crate::Doubt::HiddenIdentity), unless the query itself has such an
-        /// input.
+        /// With [`HiddenIdentity::Unused`], confirms that no request changes block hashes in a way
+        /// that events do not show. Matches then lose [that doubt](crate::Doubt::HiddenIdentity),
+        /// unless the query itself has such an input.
         with_hidden_identity(hidden_identity: HiddenIdentity),
         with_offload_chunk(offload_chunk: Option<u32>),
         with_shared_store(shared_store: Option<String>),
@@ -189,8 +197,8 @@ impl WorkerSpec {
     /// [`Command::Register`](crate::Command::Register), which returns no error.
     ///
     /// # Errors
-    /// Returns an error for the first name that is empty, too long or contains control characters, or if the engine is
-    /// too old.
+    /// Returns an error for the first name that is empty, too long or contains control characters,
+    /// or if the engine is too old.
     pub fn validate(&self) -> Result<(), InvalidWorker> {
         check_name("model", &self.model)?;
         check_name("tenant", &self.tenant)?;

@@ -1,5 +1,5 @@
-//! Vectors in chunks. Growing never moves existing items, and unused memory is freed chunk by chunk, so no change costs
-//! more than a chunk.
+//! Chunked vectors. Growing never moves existing items, and unused memory is freed chunk by chunk,
+//! so the cost of any operation is bounded by the chunk size.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ impl<T> Default for ChunkedVec<T> {
     }
 }
 
-/// Returns the chunk of an item, and its index there.
+/// Splits an item's index into the chunk index and the offset within that chunk.
 fn split(at: u32) -> (usize, usize) {
     ((at >> BITS) as usize, at as usize & (CHUNK - 1))
 }
@@ -39,14 +39,15 @@ impl<T> ChunkedVec<T> {
         self.chunks.get_mut(chunk)?.get_mut(at)
     }
 
-    /// Returns the items with their numbers, except those of freed chunks.
+    /// Iterates over the items with their indices, skipping freed chunks.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, &T)> {
         (0u32..)
             .zip(&self.chunks)
             .flat_map(|(chunk, items)| (chunk << BITS..).zip(items))
     }
 
-    /// Returns the item with this number. Creates it, and all items before it in its chunk, if it does not exist.
+    /// Returns the item at index `at`. If it does not exist, fills its chunk with defaults up to
+    /// and including `at`.
     pub(crate) fn get_or_default(&mut self, at: u32) -> &mut T
     where
         T: Default,
@@ -84,7 +85,7 @@ impl<T> ChunkedVec<T> {
         }
     }
 
-    /// Returns one past the highest item number, which is the number of items if no chunk was freed.
+    /// Returns the highest index plus one, which equals the number of items if no chunk was freed.
     pub(crate) fn len(&self) -> usize {
         self.chunks
             .last()
@@ -151,24 +152,24 @@ impl<T> FromIterator<T> for ChunkedVec<T> {
     }
 }
 
-/// Allocates numbers for items of a [`ChunkedVec`] that cannot be moved. Returned numbers are reused, those of the
-/// first chunks first, so that the last chunks become empty.
+/// Allocates ids for items of a [`ChunkedVec`] that cannot be moved. Released ids are reused,
+/// lowest chunk first, so that the last chunks become empty.
 #[derive(Debug, Default)]
 pub(crate) struct IdAllocator {
     chunks: Vec<ChunkIds>,
-    /// Chunks with unused numbers.
+    /// Indices of the chunks that have free ids.
     open: BTreeSet<u32>,
 }
 
 #[derive(Debug, Default)]
 struct ChunkIds {
-    /// Numbers from here on were never used.
+    /// High-water mark: offsets from here on were never allocated.
     end: u16,
     free_list: Vec<u16>,
 }
 
 impl IdAllocator {
-    /// Returns the number that the next [`allocate`](Self::allocate) will return.
+    /// Returns the id that the next [`allocate`](Self::allocate) will return.
     pub(crate) fn peek(&self) -> u32 {
         let chunk = self
             .open
@@ -197,7 +198,7 @@ impl IdAllocator {
         number
     }
 
-    /// Makes a number available again. Returns true if no number of its chunk is in use any more.
+    /// Releases an id for reuse. Returns true if its whole chunk is now unused.
     pub(crate) fn release(&mut self, number: u32) -> bool {
         let (chunk, at) = split(number);
         let ids = &mut self.chunks[chunk];
@@ -252,7 +253,7 @@ mod tests {
         for step in 0..200_000 {
             x = x.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             let number = x >> 8 & 0x7fff;
-            // Grows to some ten thousand numbers, then shrinks to none.
+            // Grow to tens of thousands of ids, then shrink to none.
             if step < 60_000 && x >> 31 == 0 || !used.contains(&number) && step < 100_000 {
                 let next = numbers.peek();
                 assert!(numbers.allocate() == next && used.insert(next));

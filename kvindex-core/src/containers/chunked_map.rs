@@ -1,5 +1,5 @@
-//! A hash map in which no change takes long: entries are in chunks, one after the other, and a [`NumberTable`] finds
-//! them. The order of its entries depends only on the changes made to it.
+//! A hash map without long resize pauses. Entries are stored densely in chunks and indexed by a
+//! [`NumberTable`]. Iteration order depends only on the sequence of operations.
 
 use std::hash::Hash;
 
@@ -44,7 +44,7 @@ impl<K: Copy + Eq + Hash, V> ChunkedMap<K, V> {
         self.find(key).map(|at| &mut self.entries[at].1)
     }
 
-    /// Adds an entry. Returns false and changes nothing if there is one with this key.
+    /// Inserts an entry. Returns false and changes nothing if the key already exists.
     pub(crate) fn insert(&mut self, key: K, value: V) -> bool {
         let at = self.entries.len() as u32;
         let new = self
@@ -80,7 +80,8 @@ impl<K: Copy + Eq + Hash, V> ChunkedMap<K, V> {
         Some(std::mem::replace(&mut self.entries[at], last).1)
     }
 
-    /// Frees the last chunk of entries, for a map that is no longer used. Returns false if there was none.
+    /// Frees the last chunk of entries, to drop a discarded map incrementally. Returns false if no
+    /// chunk was left.
     pub(crate) fn free_some(&mut self) -> bool {
         !self.entries.take_last_chunk().is_empty()
     }

@@ -1,8 +1,9 @@
 //! Seeds of the index's hash tables.
 //!
-//! Engines choose the keys, so each table has an unpredictable seed. The seed also changes a table's size and order,
-//! and a failed test must be repeatable. So in a build with debug assertions, the environment variable `TEST_SEED`
-//! determines all seeds if it is set. `.cargo/config.toml` sets it for the tests. A release build never reads it.
+//! Engines choose the keys, so each table has an unpredictable seed. The seed also changes a
+//! table's size and order, and a failed test must be repeatable. So in a build with debug
+//! assertions, the environment variable `TEST_SEED` determines all seeds if it is set.
+//! `.cargo/config.toml` sets it for the tests. A release build never reads it.
 
 /// Builds the hashers of maps and sets.
 #[cfg(not(debug_assertions))]
@@ -17,7 +18,8 @@ pub(crate) type TableState = foldhash::quality::RandomState;
 /// Builds the hashers of number tables.
 #[cfg(all(not(kvindex_mutations), debug_assertions))]
 pub(crate) type TableState = repeatable::State<foldhash::quality::SeedableRandomState>;
-/// Builds the hashers of number tables. A simulation must repeat exactly, whichever runs preceded it in its thread.
+/// Builds the hashers of number tables. The seed is fixed, because a simulation must be
+/// reproducible regardless of earlier runs on its thread.
 #[cfg(kvindex_mutations)]
 pub(crate) type TableState = foldhash::quality::FixedState;
 
@@ -34,19 +36,21 @@ mod repeatable {
         LazyLock::new(|| std::env::var("TEST_SEED").ok()?.parse().ok());
 
     thread_local! {
-        /// Number of tables that this thread has created. Each test has its own thread, so other tests do not count.
+        /// Number of tables that this thread has created. Each test has its own thread, so other
+        /// tests do not count.
         static TABLES: Cell<u64> = const { Cell::new(0) };
     }
 
-    /// Returns the seed of this thread's next table, or `None` if `TEST_SEED` is not set. Tables get different seeds,
-    /// so that a test with two indexes notices a result that depends on a table's order.
+    /// Returns the seed of this thread's next table, or `None` if `TEST_SEED` is not set. Tables
+    /// get different seeds, so that a test with two indexes notices a result that depends on a
+    /// table's order.
     fn next_seed() -> Option<u64> {
         let test_seed = (*TEST_SEED)?;
         let table = TABLES.replace(TABLES.get() + 1);
         Some(xxh3_64_with_seed(&table.to_le_bytes(), test_seed))
     }
 
-    /// Builds hashers with a seed that follows from `TEST_SEED`, or else with a random one.
+    /// Builds hashers with a seed derived from `TEST_SEED`, or with a random seed if that is unset.
     #[derive(Debug, Clone)]
     pub(crate) struct State<S>(S);
 

@@ -1,8 +1,9 @@
-//! A table of large values by small numbers that the caller chooses.
+//! A table of large values, indexed by small numbers that the caller chooses.
 
 use crate::heap::{allocated, is_oversized, vec_bytes};
 
-/// Values by number. An unused number takes one word. Indexing panics if the number is unused.
+/// Boxed values, indexed by number. An unused number takes one word. Indexing panics if the number
+/// is unused.
 #[derive(Debug)]
 pub(crate) struct Slab<T>(Vec<Option<Box<T>>>);
 
@@ -55,7 +56,8 @@ impl<T> Slab<T> {
             .filter_map(|(number, value)| Some((number, value.as_deref()?)))
     }
 
-    /// Returns the memory in bytes. `value_bytes` returns the heap memory that a value owns. O(numbers).
+    /// Returns the heap usage in bytes. `value_bytes` returns the heap memory that a value owns.
+    /// O(numbers).
     pub(crate) fn heap_bytes(&self, value_bytes: impl Fn(&T) -> usize) -> usize {
         let values = self
             .iter()

@@ -1,13 +1,14 @@
-//! A hash table that finds numbers below 2^40 by keys that are stored elsewhere. A large table takes 6 to 7 bytes per
-//! number, a fifth more if numbers exceed 32 bits, and more after it has shrunk.
+//! A hash table that maps externally stored keys to numbers below 2^40. A large table takes 6 to 7
+//! bytes per number, a fifth more if numbers exceed 32 bits, and more after shrinking.
 //!
-//! Each slot has a number and a tag, one byte of its key's hash. A number is in one of two buckets, and either bucket
-//! follows from the other and the tag (partial-key cuckoo hashing, Fan et al., "Cuckoo Filter", 2014). Reading a key is
-//! a cache miss, so the table grows without it where it can: each bucket gets another slot, from four up to eight.
+//! Each slot stores a number and a tag, one byte of its key's hash. A number is in one of two
+//! buckets, and either bucket can be computed from the other and the tag (partial-key cuckoo
+//! hashing, Fan et al., "Cuckoo Filter", 2014). Reading a key is a cache miss, so the table grows
+//! without rehashing where possible: it adds a slot to each bucket, from four up to eight.
 //!
-//! The table consists of parts of about 4,000 numbers. One part after the other is split (linear hashing), so no change
-//! moves more than two parts. Hashes have a random seed, because engines choose their keys. So nothing may depend on
-//! the order of the table.
+//! The table consists of parts of about 4,000 numbers. Parts are split one at a time (linear
+//! hashing), so no operation moves more than two parts. Hashes are randomly seeded, because engines
+//! choose the keys, so nothing may depend on the order of the table.
 
 use std::hash::{BuildHasher, Hash};
 
@@ -20,9 +21,9 @@ pub(crate) const NUMBER_BITS: u32 = 40;
 const MIN_WIDTH: usize = 4;
 /// Maximum number of slots per bucket. The tags of a bucket are compared as one word.
 const MAX_WIDTH: usize = 8;
-/// Average number of entries per part above which the table gets another part.
+/// Average number of entries per part above which a part is split.
 const PART_LEN: usize = 4096;
-/// Number of slots whose keys are read at a time.
+/// Number of slots whose keys are read in one batch during a rehash.
 const BATCH: usize = 64;
 /// Tag of an empty slot.
 const EMPTY: u8 = 0;
@@ -33,32 +34,35 @@ const LOW_BITS: u64 = 0x7f7f_7f7f_7f7f_7f7f;
 pub(crate) struct NumberTable {
     hasher: TableState,
     parts: Vec<Part>,
-    /// The smallest mask of low bits that covers the numbers of all parts.
+    /// The smallest mask of low bits that covers all part indices.
     mask: usize,
     len: usize,
-    /// Bytes of the parts' slots.
+    /// Heap usage of all parts' slots in bytes.
     bytes: usize,
 }
 
-/// A part of the table: the numbers whose hashes agree in some bits. Its slots are stored in columns.
+/// A partition of the table, holding the numbers whose hashes share certain bits. Its slots are
+/// stored in columns.
 #[derive(Debug)]
 struct Part {
     buckets: usize,
     /// Slots per bucket.
     width: usize,
-    /// The top bit of each of the first `width` bytes.
+    /// Mask that selects a bucket's slots in a word of tags: the top bit of each of the first
+    /// `width` bytes.
     slot_bits: u64,
-    /// Has [`MAX_WIDTH`] more bytes than there are slots, so that a whole word can be read for the last bucket.
+    /// The tag of each slot, plus [`MAX_WIDTH`] bytes of padding so that a whole word can be read
+    /// for the last bucket.
     tags: Box<[u8]>,
     /// The lower 32 bits of each number.
     low: Box<[u32]>,
     /// The upper 8 bits of each number; empty until a number needs them.
     high: Box<[u8]>,
-    /// Bytes of the three columns.
+    /// Heap usage of `tags`, `low` and `high` in bytes.
     bytes: usize,
 }
 
-/// Returns the part that contains the numbers of `part` until that part is created.
+/// Returns the index of the part that is split to create `part`.
 fn split_source(part: usize) -> usize {
     part ^ 1 << part.ilog2()
 }
@@ -85,9 +89,10 @@ impl Part {
         }
     }
 
-    /// Creates an empty part for this many numbers. It can take twice as many by widening its buckets.
+    /// Creates an empty part sized for `numbers` entries. Widening its buckets can double that
+    /// capacity.
     fn with_capacity(numbers: usize) -> Self {
-        // 2.9 numbers in four slots: at this load, filling the part rarely widens it.
+        // Target 2.9 entries per four-slot bucket. At this load, filling the part rarely widens it.
         Self::new(numbers * 10 / 29 + 1, MIN_WIDTH)
     }
 
@@ -95,7 +100,8 @@ impl Part {
         u64::from(self.high.get(slot).copied().unwrap_or(0)) << 32 | u64::from(self.low[slot])
     }
 
-    /// Copies the numbers of [`BATCH`] slots into `buffer`, and returns them.
+    /// Copies the numbers stored in the [`BATCH`] slots starting at `first` into `buffer`, and
+    /// returns them. Skips empty slots.
     fn numbers_from<'b>(&self, first: usize, buffer: &'b mut [u64; BATCH]) -> &'b [u64] {
         let mut len = 0;
         for slot in first..self.low.len().min(first + BATCH) {
@@ -131,7 +137,8 @@ impl Part {
         [first, self.other_bucket(first, tag(hash))]
     }
 
-    /// Returns the other bucket of a number with this tag. The sum of both depends only on the tag.
+    /// Returns the alternate bucket for an entry with this tag. The sum of the two bucket indices,
+    /// modulo the bucket count, depends only on the tag.
     #[inline]
     fn other_bucket(&self, bucket: usize, tag: u8) -> usize {
         let sum = ((u64::from(u32::from(tag).wrapping_mul(0x9e37_79b1)) * self.buckets as u64)
@@ -148,11 +155,13 @@ impl Part {
         !(((differs & LOW_BITS) + LOW_BITS) | differs) & self.slot_bits
     }
 
-    /// Returns the slots in the buckets of a hash that have its tag. The flag is true for the last such slot.
+    /// Returns the slots in the two buckets of `hash` whose tag matches. The flag is true for the
+    /// last such slot.
     #[inline(always)]
     fn candidates(&self, hash: u64) -> impl Iterator<Item = (usize, bool)> {
         let buckets = self.buckets_of(hash);
-        // One mask for both buckets avoids a branch. Even bits belong to the first bucket, odd bits to the second.
+        // One mask for both buckets avoids a branch. Even bits belong to the first bucket, odd bits
+        // to the second.
         let mut mask =
             self.match_tag(buckets[0], tag(hash)) >> 1 | self.match_tag(buckets[1], tag(hash));
         std::iter::from_fn(move || {
@@ -174,13 +183,15 @@ impl Part {
     #[inline(always)]
     fn vacancy(&self, hash: u64) -> Option<usize> {
         let buckets = self.buckets_of(hash);
-        // Buckets fill from their first slot, so the first free slot of both is usually in the emptier one.
+        // Buckets fill from their first slot, so the first free slot of both is usually in the
+        // emptier one.
         let free = self.match_tag(buckets[0], EMPTY) >> 1 | self.match_tag(buckets[1], EMPTY);
         let bit = (free != 0).then(|| free.trailing_zeros() as usize)?;
         Some(buckets[bit & 1] * self.width + bit / 8)
     }
 
-    /// Adds a number if that needs neither more memory nor a move of another number. Returns false otherwise.
+    /// Adds a number if that requires no allocation and displaces no other number. Returns false
+    /// otherwise.
     #[inline(always)]
     fn try_add(&mut self, hash: u64, number: u64) -> bool {
         let fits = number >> 32 == 0 || !self.high.is_empty();
@@ -198,8 +209,8 @@ impl Part {
         slot.map(|slot| self.put(slot, tag(hash), number)).is_some()
     }
 
-    /// Frees a slot of two full buckets: moves a number to its other bucket, or else widens all buckets. Returns
-    /// `None` if neither is possible.
+    /// Frees a slot in one of two full buckets by moving a number to its alternate bucket, or else
+    /// by widening all buckets. Returns `None` if neither is possible.
     fn free_slot(&mut self, buckets: [usize; 2]) -> Option<usize> {
         let width = self.width;
         for bucket in buckets {
@@ -252,7 +263,8 @@ impl NumberTable {
         self.len == 0
     }
 
-    /// Returns the part for a hash, selected by some of its bits; one bit fewer if that part does not exist yet.
+    /// Returns the index of the part that the bits of `hash` select. Uses one bit fewer if that
+    /// part does not exist yet.
     fn part_of(&self, hash: u64) -> usize {
         let part = (hash >> 8) as usize & self.mask;
         std::hint::select_unpredictable(part < self.parts.len(), part, part & (self.mask >> 1))
@@ -270,7 +282,7 @@ impl NumberTable {
         part.find(hash, |number| key_of(number) == key)
     }
 
-    /// Adds a number. Returns false and changes nothing if there is one with the same key.
+    /// Inserts a number. Returns false and changes nothing if the key already exists.
     #[inline]
     pub(crate) fn insert<K: Copy + Eq + Hash>(
         &mut self,
@@ -303,7 +315,7 @@ impl NumberTable {
         }
     }
 
-    /// Changes a part, and counts its change in size.
+    /// Applies `change` to a part and updates the table's byte count.
     #[inline]
     fn change_part<T>(&mut self, at: usize, change: impl FnOnce(&mut Part) -> T) -> T {
         let part = &mut self.parts[at];
@@ -313,7 +325,7 @@ impl NumberTable {
         result
     }
 
-    /// Adds the numbers of a part that was taken out of the table.
+    /// Reinserts the numbers of a part that was removed from the table.
     fn add_all<K: Copy + Hash>(&mut self, old: &Part, key_of: &impl Fn(u64) -> K) {
         for first in (0..old.low.len()).step_by(BATCH) {
             let mut numbers = [0; BATCH];
@@ -321,7 +333,8 @@ impl NumberTable {
             let Some(number) = numbers.first() else {
                 continue;
             };
-            // Keys are far apart in memory. In a loop that only reads them, the CPU waits for many at a time.
+            // Keys are scattered in memory. Reading them in a separate loop lets the CPU overlap
+            // the cache misses.
             let mut keys = [key_of(*number); BATCH];
             for (key, number) in keys.iter_mut().zip(numbers) {
                 *key = key_of(*number);
@@ -336,7 +349,7 @@ impl NumberTable {
         }
     }
 
-    /// Replaces a part by one for `capacity` numbers.
+    /// Rebuilds a part with space for `capacity` numbers.
     #[cold]
     fn rebuild<K: Copy + Hash>(&mut self, at: usize, capacity: usize, key_of: &impl Fn(u64) -> K) {
         let old = self.change_part(at, |part| {
@@ -385,7 +398,8 @@ impl NumberTable {
         let hash = self.hasher.hash_one(key);
         let at = self.part_of(hash);
         let part = self.parts.get(at)?;
-        // The number is in the table, so the last candidate needs no comparison. That saves a cache miss.
+        // The number is in the table, so the last candidate needs no comparison. That saves a cache
+        // miss.
         let (slot, _) = part
             .candidates(hash)
             .find(|(slot, is_last)| *is_last || part.number(*slot) == number)?;
@@ -426,8 +440,8 @@ impl NumberTable {
         }
     }
 
-    /// Loads the buckets of these keys into the CPU cache. The reads do not depend on each other, so the CPU does many
-    /// at a time.
+    /// Loads the buckets of these keys into the CPU cache. The reads are independent, so the CPU
+    /// overlaps them.
     pub(crate) fn prefetch<K: Hash>(&self, keys: impl ExactSizeIterator<Item = K>) {
         if self.len > 0 && keys.len() > 1 {
             let tags = keys.map(|key| {
@@ -470,7 +484,7 @@ mod tests {
             x = x
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
-            // Grows first, then shrinks.
+            // Grow the table first, then shrink it.
             let number = (x >> 33) % if step < 200_000 { 20_000 } else { 50 } * 3_000_017;
             let key = key_of(number);
             assert_eq!(table.find(key, key_of), model.get(&key).copied());

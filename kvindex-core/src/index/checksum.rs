@@ -1,9 +1,10 @@
-//! The terms that digests are made of. They are the same on every machine.
+//! Hash functions for the terms of a digest. The results are the same on every machine.
 
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A sum of terms that can be added and subtracted in any order. Equal sets have equal sums, whatever their history.
+/// A sum of terms that can be added and subtracted in any order. Equal sets have equal sums,
+/// whatever their history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct RunningSum(pub(crate) u64);
 
@@ -25,7 +26,8 @@ impl FromIterator<u64> for RunningSum {
     }
 }
 
-/// Returns a hash of two words. Two multiplications, because every stored and removed block needs one.
+/// Hashes two words. Uses only two multiplications, because it runs for every stored and removed
+/// block.
 #[inline]
 pub(crate) fn of_pair(first: u64, second: u64) -> u64 {
     let fold = |a: u64, b: u64| {

@@ -1,9 +1,9 @@
-//! Digests: compare the content of two indexes by eight bytes. A digest covers all that affects queries and later
-//! commands. It does not cover the order of other workers' commands, the division into shards and runs, how engine
-//! hashes are stored, ages of runs, times, or the journal. It also leaves out an owner's `has_neighbours`, which
-//! depends on the division into runs.
+//! Eight-byte digests for comparing the content of two indexes. A digest covers everything that
+//! affects queries and later commands. It does not cover the order of other workers' commands, the
+//! division into shards and runs, how engine hashes are stored, run ages, timestamps, or the
+//! journal. It also excludes an owner's `has_neighbours`, which depends on run boundaries.
 //!
-//! Each owner keeps a running sum of its blocks, so no digest reads a block.
+//! Each owner keeps a running checksum of its blocks, so computing a digest reads no blocks.
 
 use super::Index;
 use super::checksum::{self, RunningSum};
@@ -11,7 +11,7 @@ use super::workers::Worker;
 use super::workers::stream::{Owner, Stream};
 use crate::ids::WorkerId;
 
-/// Returns the sum of the digests of some workers. O(their owners).
+/// Returns the sum of the digests of the workers that `keep` selects. O(their owners).
 pub(crate) fn of_workers(index: &Index, keep: impl Fn(&WorkerId) -> bool) -> u64 {
     let kept = index.workers.iter().filter(|worker| keep(&worker.spec.id));
     kept.map(|worker| of_worker(index, worker))

@@ -1,4 +1,5 @@
-//! Bounded log of blocks that owners no longer hold, with causes. Used only by `explain`; not in snapshots or digests.
+//! Bounded log of blocks that owners no longer hold, with causes. Used only by `explain`; not in
+//! snapshots or digests.
 
 use std::collections::VecDeque;
 
@@ -25,7 +26,8 @@ pub(crate) enum RemovalCause {
 
 const CAUSE_BITS: u32 = 4;
 
-/// Maximum number of distinct tiers. Engines choose tier names freely, so their number must be bounded.
+/// Maximum number of distinct tiers. Engines choose tier names freely, so their number must be
+/// bounded.
 const MAX_NAMED_TIERS: usize = 64;
 
 /// A block that an owner no longer holds.
@@ -87,11 +89,12 @@ const MAX_FREED_SCHEMES: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Journal {
     removals: VecDeque<Removal>,
-    /// Block sizes and hash schemes of freed namespaces, newest last. Needed to look up their blocks in the journal.
+    /// Block sizes and hash schemes of freed namespaces, newest last. Needed to look up their
+    /// blocks in the journal.
     freed_schemes: VecDeque<(u32, HashScheme)>,
     max: usize,
-    /// Tiers by number, each with its number of removals. Kept here because the owner may be gone when a removal is
-    /// explained. Number 0 is the device, whose removals are not counted.
+    /// Tiers with their removal counts, indexed by tier number. Stored here because the owner may
+    /// be gone when a removal is explained. Number 0 is the device, whose removals are not counted.
     tiers: Vec<(Tier, usize)>,
     /// Removals up to this time may be missing, in milliseconds since the Unix epoch.
     pub(crate) discarded_until_ms: Option<u64>,
@@ -99,7 +102,8 @@ pub(crate) struct Journal {
 
 impl Journal {
     pub(crate) fn new(limits: &IndexLimits) -> Self {
-        // A count of 1 reserves the numbers of the standard tiers, however many other names engines use.
+        // A count of 1 reserves the numbers of the standard tiers, however many other names engines
+        // use.
         let tiers = [Tier::Device, Tier::Host, Tier::Disk, Tier::External].map(|tier| (tier, 1));
         Self {
             removals: VecDeque::new(),
@@ -152,7 +156,8 @@ impl Journal {
         self.freed_schemes.iter().copied()
     }
 
-    /// Counts a removal from a tier. Returns the tier's number, or [`MAX_NAMED_TIERS`] if all numbers are in use.
+    /// Counts a removal from a tier. Returns the tier's number, or [`MAX_NAMED_TIERS`] if all
+    /// numbers are in use.
     #[inline(never)]
     fn count_tier(&mut self, tier: &Tier) -> usize {
         let known = self.tiers.iter().position(|(known, _)| known == tier);

@@ -1,13 +1,14 @@
-//! The index of one shard: a plain value that commands change. It reads no clock, socket or random source and nothing
-//! of another shard, so replicas that apply the same commands return the same results.
+//! The index of one shard: a plain value that commands modify. It reads no clock, socket, random
+//! source or other shard, so replicas that apply the same commands return the same results.
 //!
 //! From the bottom up, each module imports only earlier ones:
 //!
-//! 1. `engine_hashes/`, `namespaces.rs`, `blocks/`: the blocks of each owner, on top of the prefix tree.
+//! 1. `engine_hashes/`, `namespaces.rs`, `blocks/`: the blocks of each owner, on top of the prefix
+//!    tree.
 //! 2. `workers/`: workers, their streams and owners, and the masks by which queries select them.
-//! 3. This file: `Index`, which is these two and the `journal.rs`.
-//! 4. `apply/`: applies a command. `eviction/`, `snapshot/`, `digest.rs`, `usage.rs` and `recovery.rs` do what they
-//!    say.
+//! 3. This file: `Index`, which combines the blocks, the workers and the journal (`journal.rs`).
+//! 4. Operations on an index: `apply/` (commands), `eviction/`, `snapshot/`, `digest.rs`,
+//!    `usage.rs` and `recovery.rs`.
 
 pub(crate) mod apply;
 pub(crate) mod blocks;
@@ -45,7 +46,7 @@ pub(crate) struct Index {
     pub(crate) workers: Workers,
     pub(crate) blocks: Blocks,
     pub(crate) journal: Journal,
-    /// Deliberate bug: batches that were applied before are applied again. The simulation must detect it.
+    /// Enables a deliberate bug that reapplies duplicate batches. The simulation must detect it.
     #[cfg(kvindex_mutations)]
     pub(crate) applies_again: bool,
 }
@@ -98,8 +99,8 @@ impl Index {
         }
     }
 
-    /// Returns the number of a stream's owner, and creates the owner if it is new. Returns `None` if the stream has too
-    /// many.
+    /// Returns the number of a stream's owner, creating the owner if needed. Returns `None` if the
+    /// stream has too many owners.
     pub(crate) fn open_owner(
         &mut self,
         stream_number: StreamNumber,
@@ -202,7 +203,8 @@ impl Index {
         all
     }
 
-    /// Checks that the tree, the owners, the masks and the counters agree. Call it between two commands. O(index).
+    /// Checks that the tree, the owners, the masks and the counters agree. Call it between two
+    /// commands. O(index).
     pub(crate) fn check(&self) -> Result<(), String> {
         self.blocks.check()?;
         self.workers.check()?;

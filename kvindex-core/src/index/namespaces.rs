@@ -1,8 +1,9 @@
-//! Namespaces by number, and the lookup of all namespaces that a query for one model must search.
+//! Interns namespaces as numbers, and looks up the namespaces that a query for one model must
+//! search.
 //!
-//! Engines choose adapter names freely, so a namespace exists only while an owner uses it, and each worker may use a
-//! limited number. The limits are per worker, so that the effect of a command never depends on another worker. Numbers
-//! of freed namespaces are reused.
+//! Engines choose adapter names freely, so a namespace exists only while an owner uses it, and each
+//! worker may use a limited number. The limits are per worker, so that the effect of a command
+//! never depends on another worker. Numbers of freed namespaces are reused.
 
 use hashbrown::HashTable;
 use smallvec::{SmallVec, smallvec};
@@ -18,12 +19,12 @@ use crate::limits::{MAX_HASHINGS_PER_WORKER, MAX_NAMESPACES_PER_WORKER};
 use crate::namespace::Namespace;
 use crate::tree::run::NamespaceId;
 
-/// Number of a worker's registration in one index. Never reused.
+/// Serial number of a worker's registration within one index. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct WorkerSerial(pub(crate) u32);
 
-/// The tenant, model and adapter of a namespace. A query searches all namespaces with the same key; they differ in
-/// block size and hash scheme.
+/// The tenant, model and adapter of a namespace. A query searches all namespaces with the same key;
+/// they differ in block size and hash scheme.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct NamespaceKey<'a> {
     pub(crate) tenant: &'a str,
@@ -45,7 +46,7 @@ impl<'a> NamespaceKey<'a> {
 struct NamespaceEntry {
     namespace: Namespace,
     digest: u64,
-    /// Number of workers that use it.
+    /// Number of workers that use the namespace.
     workers: u32,
 }
 
@@ -65,15 +66,16 @@ pub(crate) struct Namespaces {
     owners: Map<(WorkerSerial, NamespaceId), usize>,
     /// How many namespaces a worker uses; never 0.
     per_worker: Map<WorkerSerial, usize>,
-    /// Namespaces that were created or lost their last user since [`free_unused`](Self::free_unused) ran.
+    /// Namespaces that were created or lost their last user since
+    /// [`free_unused`](Self::free_unused) ran.
     maybe_unused: Vec<NamespaceId>,
     /// Memory of all tenant, model and adapter names, in bytes.
     name_bytes: usize,
 }
 
 impl Namespaces {
-    /// Returns the number of a namespace that a worker wants to store blocks in. Creates the namespace if it is new.
-    /// Returns `None` if the worker would use too many.
+    /// Returns the number of the namespace in which a worker is about to store blocks, creating the
+    /// namespace if needed. Returns `None` if the worker would exceed its namespace limits.
     pub(crate) fn admit(
         &mut self,
         worker: WorkerSerial,
@@ -99,8 +101,8 @@ impl Namespaces {
         has_capacity.then(|| self.intern(key, block_size, scheme))
     }
 
-    /// Returns the number of a namespace, and creates the namespace if it is new. It must get a user before
-    /// [`free_unused`](Self::free_unused) runs again.
+    /// Returns the number of a namespace, creating the namespace if needed. The caller must add a
+    /// user before [`free_unused`](Self::free_unused) runs again.
     pub(crate) fn intern(
         &mut self,
         key: NamespaceKey<'_>,
@@ -129,7 +131,8 @@ impl Namespaces {
         if id.0 as usize == self.entries.len() {
             self.entries.push(None);
         }
-        // Ordered by namespace, not by time of creation: of several equally long matches, queries return the first.
+        // Order by namespace rather than creation time, because queries return the first of several
+        // equally long matches.
         let at = self
             .with_key(key)
             .partition_point(|other| self[*other] < namespace);
@@ -179,7 +182,8 @@ impl Namespaces {
         }
     }
 
-    /// Frees the namespaces without users, and passes them to `on_freed`. O(uses that ended since the last call).
+    /// Frees the namespaces without users, and passes them to `on_freed`. O(uses that ended since
+    /// the last call).
     #[inline]
     pub(crate) fn free_unused(&mut self, mut on_freed: impl FnMut(&Namespace)) {
         for id in std::mem::take(&mut self.maybe_unused) {
@@ -260,8 +264,8 @@ impl Namespaces {
             + allocated(self.per_worker.allocation_size())
     }
 
-    /// Checks that the namespaces and their counters are exactly those of `uses`, which has one item for each owner and
-    /// namespace.
+    /// Checks the namespaces and their counters against `uses`, which yields one item for each
+    /// owner and namespace that it uses.
     pub(crate) fn check(
         &self,
         uses: impl Iterator<Item = (WorkerSerial, NamespaceId)>,
@@ -299,14 +303,14 @@ fn freed(id: NamespaceId) -> ! {
     panic!("{id:?} was freed")
 }
 
-/// Adds one to a counter that is absent while it is 0. Returns true if it was 0.
+/// Increments a counter, where a missing entry means 0. Returns true if it was 0.
 pub(crate) fn increment<K: Eq + std::hash::Hash>(counters: &mut Map<K, usize>, key: K) -> bool {
     let count = counters.entry(key).or_default();
     *count += 1;
     *count == 1
 }
 
-/// Subtracts one from such a counter, which must not be 0. Returns true if it is 0 now.
+/// Decrements a counter, which must not be 0. Removes its entry and returns true if it reaches 0.
 pub(crate) fn decrement<K: Copy + Eq + std::hash::Hash>(
     counters: &mut Map<K, usize>,
     key: K,

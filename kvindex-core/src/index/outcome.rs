@@ -6,8 +6,8 @@ use crate::hash::SequenceHash;
 use crate::ids::{BatchSeq, Generation, Group, StreamId, Tier, WorkerId};
 use crate::namespace::Namespace;
 
-/// Counts of what a batch, a command or an eviction has changed or ignored. Add outcomes up with `+=`, for example for
-/// metrics.
+/// Counts of what a batch, a command or an eviction has changed or ignored. Add outcomes up with
+/// `+=`, for example for metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Outcome {
@@ -15,7 +15,8 @@ pub struct Outcome {
     pub batches: u64,
     /// Batches ignored because they had been applied before.
     pub duplicates: u64,
-    /// Jumps in the batch numbers that no [`Command::Gap`](crate::Command::Gap) announced. Each is treated as one.
+    /// Jumps in the batch numbers that no [`Command::Gap`](crate::Command::Gap) announced. Each is
+    /// treated as one.
     pub jumps: u64,
     /// Commands ignored because they belong to an older generation.
     pub stale: u64,
@@ -33,15 +34,20 @@ pub struct Outcome {
     pub copies: u64,
     /// Blocks whose last copy was removed.
     pub removed: u64,
-    /// Removals of blocks that the owner did not hold. Normal if the subscription began after the engine's start.
+    /// Removals of blocks that the owner did not hold. Normal if the subscription began after the
+    /// engine's start.
     pub removed_unknown: u64,
-    /// Blocks stored below an unknown parent. They are kept by engine hash until the parent is stored.
+    /// Blocks stored below an unknown parent. They are kept by engine hash until the parent is
+    /// stored.
     pub orphaned: u64,
-    /// Blocks placed later: their parent was stored, or the stream stored the same engine hash with a known position.
+    /// Blocks placed later: their parent was stored, or the stream stored the same engine hash with
+    /// a known position.
     pub joined: u64,
-    /// Blocks that will not get a position, because the owner has too many such blocks.
+    /// Blocks with an unknown parent that cannot wait for it, because the owner has too many
+    /// orphans.
     pub unjoinable: u64,
-    /// Blocks not stored because a limit is exceeded: of namespaces, owners, the block size, or panics of the stream.
+    /// Blocks not stored because a limit is exceeded: of namespaces, owners, the block size, or
+    /// panics of the stream.
     pub refused: u64,
     /// Blocks dropped by cleared caches, new generations, lost batches and unregistered workers.
     pub dropped: u64,
@@ -72,8 +78,9 @@ impl std::ops::AddAssign for Outcome {
     }
 }
 
-/// A normalised change of the index, for subscribers. A block is stored when its owner first holds it at a known
-/// position, and removed when the owner no longer does. Further copies are not reported.
+/// A normalised change of the index, for subscribers. A block is stored when its owner first holds
+/// it at a known position, and removed when the owner no longer does. Further copies are not
+/// reported.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum ChangeEvent<'a> {
     /// An owner now holds consecutive blocks.

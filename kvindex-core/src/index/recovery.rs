@@ -1,9 +1,9 @@
 //! Recovery from a panic in the middle of a command or of an import.
 //!
-//! Runs and engine hashes are shared by all workers of a shard, and a panic can leave them half changed. They cannot be
-//! repaired in place, so the index is replaced. Only registrations and stream positions are copied directly: they are
-//! changed by plain assignments. Blocks of other workers are copied by a snapshot, which is checked before it is
-//! imported.
+//! All workers of a shard share runs and engine hashes, and a panic can leave these partly updated.
+//! They cannot be repaired in place, so the index is replaced. Only registrations and stream
+//! positions are copied directly, because plain assignments update them. Other workers' blocks are
+//! copied through a snapshot, which is validated before import.
 
 use super::Index;
 use super::apply::apply_at_once;
@@ -13,17 +13,18 @@ use super::workers::stream::Coverage;
 use crate::command::{Change, Command};
 use crate::version::Version;
 
-/// A command that has panicked, and the version by whose rules it was applied.
+/// A command that panicked, and the version under whose rules it was applied.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FailedCommand<'a> {
     pub(crate) command: &'a Command,
     pub(crate) version: Version,
 }
 
-/// Returns the replacement for an index in which `failed` has panicked. It has the workers and stream positions that
-/// the command would have left, and no blocks; every stream is [`Coverage::Incomplete`], as after a gap. The result
-/// does not depend on how far the command got, so replicas agree. `failed` is `None` if an import has panicked.
-/// O(streams + size of the command).
+/// Builds a replacement for an index in which `failed` panicked. The replacement has the workers
+/// and stream positions that the command would have produced, but no blocks; every stream is
+/// [`Coverage::Incomplete`], as after a gap. The result does not depend on where the command
+/// panicked, so replicas agree. `failed` is `None` if an import panicked. O(streams + size of the
+/// command).
 pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) -> Index {
     let mut index = Index::new(damaged.limits);
     for worker in damaged.workers.iter() {
@@ -35,7 +36,7 @@ pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) ->
         }
     }
     if let Some(FailedCommand { command, version }) = failed {
-        // Applying a command twice has no further effect, so this completes whatever was done of it.
+        // Commands are idempotent, so this completes the partly applied command.
         apply_at_once(&mut index, &without_blocks(command), version);
     }
     for stream_number in index
@@ -60,7 +61,8 @@ pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) ->
     index
 }
 
-/// Returns a command whose events only announce their KV-cache groups. A forgotten group would make matches too long.
+/// Strips a command's events down to their KV-cache group announcements. These must be kept,
+/// because a missing group would make matches too long.
 fn without_blocks(command: &Command) -> Command {
     let mut command = command.clone();
     if let Command::Events(events) = &mut command {

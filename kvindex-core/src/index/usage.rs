@@ -1,5 +1,5 @@
-//! Counts and memory use of an index. O(workers + owners + namespaces): the sizes of runs and engine hashes are updated
-//! with every change.
+//! Counts and memory use of an index. O(workers + owners + namespaces): the sizes of runs and
+//! engine hashes are updated with every change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +52,8 @@ pub struct TenantUsage {
     pub bytes: usize,
 }
 
-/// Adds the counts of a shard to `stats`, except its namespaces, which other shards may have too.
+/// Adds a shard's counts to `stats`. Skips namespaces, because the same one can occur in several
+/// shards.
 pub(crate) fn add_stats(index: &Index, stats: &mut IndexStats) {
     let (runs, blocks) = index.blocks.tree().counts();
     let owners = index.workers.streams().flat_map(|stream| &stream.owners);
@@ -75,7 +76,7 @@ pub(crate) fn bytes(index: &Index) -> usize {
         + allocated(index.journal.heap_bytes())
 }
 
-/// Returns the entries and the bytes of each tenant of a shard.
+/// Returns the entry count and the memory in bytes of each tenant in a shard.
 pub(crate) fn of_tenants(index: &Index) -> BTreeMap<&str, (usize, usize)> {
     let Index {
         workers, blocks, ..

@@ -33,7 +33,8 @@ pub mod log_store {
     };
 }
 
-/// Returns the status of a leader that has applied its log up to the index `last`, and has no members yet. For tests.
+/// Returns the status of a leader that has applied its log up to the index `last`, and has no
+/// members yet. For tests.
 #[must_use]
 pub fn leader_status(shard: ShardId, leader: NodeId, last: u64) -> ShardStatus {
     ShardStatus {

@@ -1,5 +1,6 @@
-//! Serializes values like `cbor2.dumps(value, canonical=True)` (RFC 8949, section 4.2), the hash input of vLLM's
-//! `sha256_cbor` and `xxhash_cbor`. Unlike pickle, the result does not depend on object identity.
+//! Serializes values like `cbor2.dumps(value, canonical=True)` (RFC 8949, section 4.2), the hash
+//! input of vLLM's `sha256_cbor` and `xxhash_cbor`. Unlike pickle, the result does not depend on
+//! object identity.
 
 use super::value::Value;
 

@@ -1,4 +1,5 @@
-//! Checks whether an engine hashes as a profile predicts, by recomputing the hashes of a stored event.
+//! Checks whether an engine hashes as a profile predicts, by recomputing the hashes of a stored
+//! event.
 
 use super::vllm::{Key, mirror_hash};
 use super::{Digest, HashProfile, KeyForm, MirrorPrompt, SglangFormat, SglangProfile, VllmProfile};
@@ -14,8 +15,8 @@ pub struct Comparison {
     pub equal: usize,
     /// First block with an unexpected hash.
     pub difference: Option<Difference>,
-    /// Whether the hashes cover more than tokens (salt, images, lookahead). If so, equal hashes also confirm the
-    /// release and the event format.
+    /// Whether the hashes cover more than tokens (salt, images, lookahead). If so, equal hashes
+    /// also confirm the release and the event format.
     pub keyed: bool,
 }
 
@@ -26,8 +27,8 @@ pub struct Difference {
     pub expected: EngineBlockHash,
     /// Hash announced by the engine.
     pub announced: EngineBlockHash,
-    /// Whether the event shows everything that the hash covers. If not (salts before vLLM 0.17, SGLang's extra keys), a
-    /// single difference does not prove that the profile is wrong.
+    /// Whether the event shows everything that the hash covers. If not (salts before vLLM 0.17,
+    /// SGLang's extra keys), a single difference does not prove that the profile is wrong.
     pub conclusive: bool,
 }
 
@@ -43,9 +44,10 @@ pub enum ProfileRelease {
 impl HashProfile {
     /// Compares the first `limit` blocks of an event.
     ///
-    /// Returns `None` if the event does not show everything that the hashes cover. This is the case if it has a parent,
-    /// lacks tokens, is not for device memory, belongs to a group that keeps only some blocks, or uses an adapter of
-    /// which the engine hashes more than it announces. Events of SGLang with EAGLE are not compared either.
+    /// Returns `None` if the event does not show everything that the hashes cover. This is the case
+    /// if it has a parent, lacks tokens, is not for device memory, belongs to a group that keeps
+    /// only some blocks, or uses an adapter of which the engine hashes more than it announces.
+    /// Events of SGLang with EAGLE are not compared either.
     #[must_use]
     pub fn compare(
         &self,
@@ -131,9 +133,9 @@ impl VllmProfile {
         })
     }
 
-    /// Returns the block's digest if the engine's hash blocks are smaller than a block, as in hybrid models. A block
-    /// then has the hash of its last hash block, whose size can be any divisor of the block size; equal 64-bit hashes
-    /// are sufficient evidence.
+    /// Retries a block with smaller hash blocks, as hybrid models use, and returns the digest that
+    /// matches `announced`. Such a block has the hash of its last hash block, whose size can be any
+    /// divisor of the block size. A matching 64-bit hash is sufficient evidence.
     fn in_smaller_hash_blocks(
         &self,
         parent: Digest,
@@ -220,8 +222,8 @@ impl SglangProfile {
             .take_while(|(expected, announced)| expected == announced)
             .count();
         let difference = pairs().nth(equal).map(|(expected, announced)| {
-            // In the dynamo format, the hash may cover an extra key that is not announced. The difference is still a
-            // proof if the hash matches the default format.
+            // In the Dynamo format, the hash may cover an extra key that is not announced. The
+            // difference is still conclusive if the hash matches the default format.
             let plain = hashes(&Self {
                 format: SglangFormat::Default,
                 ..*self

@@ -1,4 +1,5 @@
-//! An engine's full block hash. Engines chain blocks by the full digest, not by the 64 bits in events.
+//! An engine's full block hash. Engines chain blocks by the full digest, not by the 64 bits in
+//! events.
 
 use std::fmt;
 

@@ -1,9 +1,9 @@
-//! Computes the block hashes that an engine itself assigns to a prompt. Clients can query by these hashes, and a node
-//! can check whether an engine hashes as configured.
+//! Computes the block hashes that an engine itself assigns to a prompt. Clients can query by these
+//! hashes, and a node can check whether an engine hashes as configured.
 //!
-//! [`KvIndex::find`](crate::KvIndex::find) does not depend on this module: the index computes its own hashes from the
-//! tokens in events, for which the engine's seed, algorithm and release are irrelevant (see
-//! [`SequenceHash`](crate::SequenceHash)).
+//! [`KvIndex::find`](crate::KvIndex::find) does not depend on this module: the index computes its
+//! own hashes from the tokens in events, for which the engine's seed, algorithm and release are
+//! irrelevant (see [`SequenceHash`](crate::SequenceHash)).
 //!
 //! ```
 //! use kvindex_core::engine::Release;
@@ -60,15 +60,15 @@ pub enum HashProfile {
 pub struct MirrorPrompt<'a> {
     /// Token ids. 64 bits wide, because SGLang's placeholders for images can exceed 32 bits.
     pub tokens: &'a [u64],
-    /// LoRA adapter. For SGLang, only whether it is set matters: the adapter's name is then registered for the extra
-    /// key.
+    /// LoRA adapter. For SGLang, only whether it is set matters: the adapter's name is then
+    /// registered for the extra key.
     pub lora: Option<MirrorLora<'a>>,
     /// Cache salt of the request. An empty one counts as none, as in the engines.
     pub cache_salt: Option<&'a str>,
     /// Multimodal items, sorted by offset, without overlaps (vLLM).
     pub items: &'a [MirrorItem<'a>],
-    /// For a prompt given as embeddings: SHA-256 of each block's slice of the tensor, or before vLLM 0.17 the slice
-    /// itself (vLLM 0.12 and later).
+    /// For a prompt given as embeddings: SHA-256 of each block's slice of the tensor, or before
+    /// vLLM 0.17 the slice itself (vLLM 0.12 and later).
     pub prompt_embeds: &'a [&'a [u8]],
     /// SGLang's extra key: the adapter's id, or a namespace chosen by the client.
     pub extra_key: Option<&'a str>,
@@ -143,12 +143,12 @@ impl<'a> MirrorPrompt<'a> {
 }
 
 impl HashProfile {
-    /// Returns the engine's hashes of the prompt's blocks, first to last. Blocks that the engine does not hash are left
-    /// out: a partial last block, or one without all its lookahead tokens.
+    /// Returns the engine's hashes of the prompt's blocks, first to last. Blocks that the engine
+    /// does not hash are left out: a partial last block, or one without all its lookahead tokens.
     ///
     /// # Errors
-    /// Returns an error if the block size is 0, if items are out of order or exceed the prompt, or if a field of the
-    /// adapter is missing that the release hashes.
+    /// Returns an error if the block size is 0, if items are out of order or exceed the prompt, or
+    /// if a field of the adapter is missing that the release hashes.
     pub fn block_hashes(
         &self,
         prompt: &MirrorPrompt<'_>,
@@ -159,8 +159,8 @@ impl HashProfile {
         Ok(hashes)
     }
 
-    /// Continues `hashes`, the first hashes of the same prompt, until it has `blocks` hashes or the prompt ends.
-    /// O(new tokens + items).
+    /// Extends `hashes`, the leading hashes of the same prompt, until it has `blocks` hashes or the
+    /// prompt ends. O(new tokens + items).
     ///
     /// # Errors
     /// See [`Self::block_hashes`]. The errors do not depend on `blocks`.

@@ -1,11 +1,11 @@
-//! Serializes values like CPython's `pickle.dumps(value, protocol=5)`, the hash input of vLLM's `sha256` and `xxhash`.
-//! Pickle has no canonical form, so this reproduces CPython's framing, memo entries, and back references to objects
-//! that were already written (see [`Object`]).
+//! Serializes values like CPython's `pickle.dumps(value, protocol=5)`, the hash input of vLLM's
+//! `sha256` and `xxhash`. Pickle has no canonical form, so this reproduces CPython's framing, memo
+//! entries, and back references to objects that were already written (see [`Object`]).
 
 use super::value::{Object, Value};
 
-/// A frame of at least this length is closed before the next value, and byte strings of at least this length are
-/// written outside of frames. CPython's `FRAME_SIZE_TARGET`.
+/// A frame of at least this length is closed before the next value, and byte strings of at least
+/// this length are written outside of frames. CPython's `FRAME_SIZE_TARGET`.
 const FRAME_TARGET: usize = 64 * 1024;
 /// Shorter frames are written without a header. CPython's `FRAME_SIZE_MIN`.
 const FRAME_MIN: usize = 4;
@@ -30,7 +30,7 @@ struct Pickler<'w, 'v> {
     out: &'w mut Vec<u8>,
     /// Position of the open frame's header in `out`.
     frame: Option<usize>,
-    /// Strings that later ones can refer to, with their memo index.
+    /// Strings available for back references, each with its memo index.
     memo: Vec<(&'v str, Object, u32)>,
     memoized: u32,
 }

@@ -1,4 +1,5 @@
-//! Compares pickles with the output of CPython 3.11, for cases that the engines' test vectors do not cover.
+//! Compares pickles with the output of CPython 3.11, for cases that the engines' test vectors do
+//! not cover.
 #![allow(clippy::unwrap_used)]
 
 use sha2::{Digest as _, Sha256};
@@ -58,7 +59,8 @@ fn empty_tuples_and_long_strings() {
     );
 }
 
-/// Expected: CPython's pickle of `(bytes(32), (1, 2), (b"x" * n,))`. From 64 KiB on, the bytes are between two frames.
+/// Expected: CPython's pickle of `(bytes(32), (1, 2), (b"x" * n,))`. From 64 KiB on, the bytes are
+/// between two frames.
 #[test]
 fn long_bytes_are_written_between_frames() {
     let cases = [
@@ -130,7 +132,8 @@ fn long_blocks_are_split_into_frames() {
     }
 }
 
-/// Expected: CPython's pickle of 300 strings, then the 281st and the sixth object again. Covers memo indexes above 255.
+/// Expected: CPython's pickle of 300 strings, then the 281st and the sixth object again. Covers
+/// memo indexes above 255.
 #[test]
 fn back_references_of_both_widths() {
     let texts: Vec<String> = (0..300).map(|i| format!("{i:03}x")).collect();

@@ -40,8 +40,9 @@ impl HashProfile {
     /// ```
     ///
     /// # Errors
-    /// Returns an error if the algorithm is unknown or not available in the release, if the seed or the hash is
-    /// malformed, if both are given, or if neither is given although the engine's seed is random.
+    /// Returns an error if the algorithm is unknown or not available in the release, if the seed or
+    /// the hash is malformed, if both are given, or if neither is given although the engine's seed
+    /// is random.
     pub fn parse(
         algorithm: &str,
         hash_seed: Option<&str>,
@@ -119,7 +120,8 @@ fn require_release(
     })
 }
 
-/// Checks that Python accepts the seed as `PYTHONHASHSEED`. vLLM hashes it as text, so `7` and `07` differ.
+/// Checks that Python accepts the seed as `PYTHONHASHSEED`. vLLM hashes it as text, so `7` and `07`
+/// differ.
 fn check_seed(seed: &str) -> Result<&str, MirrorError> {
     let digits = !seed.is_empty() && seed.bytes().all(|byte| byte.is_ascii_digit());
     if seed == "random" || (digits && seed.parse::<u32>().is_ok()) {

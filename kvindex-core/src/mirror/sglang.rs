@@ -1,5 +1,5 @@
-//! SGLang's page hashes since 0.5.6: SHA-256 of the previous page's digest and the page's token ids. Also converts them
-//! to the two event formats.
+//! SGLang's page hashes since 0.5.6: SHA-256 of the previous page's digest and the page's token
+//! ids. Also converts them to the two event formats.
 
 use sha2::{Digest as _, Sha256};
 
@@ -20,7 +20,8 @@ use crate::hash::EngineBlockHash;
     strum::VariantArray,
 )]
 pub enum SglangFormat {
-    /// The page hash. Since 0.5.23, combined with the extra key if a LoRA name is registered for it.
+    /// The page hash. Since 0.5.23, combined with the extra key if a LoRA name is registered for
+    /// it.
     #[default]
     #[strum(serialize = "sglang")]
     Default,
@@ -39,8 +40,8 @@ pub struct SglangProfile {
 }
 
 impl SglangProfile {
-    /// Continues `hashes` up to `blocks` hashes of full pages. With EAGLE, a page also needs the token after its last
-    /// one.
+    /// Extends `hashes` to at most `blocks` hashes of full pages. With EAGLE, a page also needs the
+    /// token that follows it.
     pub(super) fn extend_hashes(
         &self,
         prompt: &MirrorPrompt<'_>,
@@ -91,7 +92,7 @@ fn non_empty(text: Option<&str>) -> Option<&str> {
     text.filter(|text| !text.is_empty())
 }
 
-/// Returns the value that precedes the first page of a chain with a salt (0.5.18 and later).
+/// Returns the digest that serves as the parent of a salted chain's first page (0.5.18 and later).
 fn salt_seed(salt: &str) -> [u8; 32] {
     Sha256::new()
         .chain_update(b"sglang-cache-salt-v1\0")
@@ -100,9 +101,9 @@ fn salt_seed(salt: &str) -> [u8; 32] {
         .into()
 }
 
-/// Returns the digest of one page after `parent`. Ids are hashed as 32-bit integers. If one of the page's ids is
-/// larger, all are hashed as 64-bit integers after a marker byte (0.5.23; taken from its source, not covered by a test
-/// vector).
+/// Returns the digest of one page after `parent`. Ids are hashed as 32-bit integers. If one of the
+/// page's ids is larger, all are hashed as 64-bit integers after a marker byte (0.5.23; taken from
+/// its source, not covered by a test vector).
 fn page_digest(parent: Option<&[u8; 32]>, words: impl Iterator<Item = u64> + Clone) -> [u8; 32] {
     let mut hasher = Sha256::new();
     if let Some(parent) = parent {
@@ -117,7 +118,8 @@ fn page_digest(parent: Option<&[u8; 32]>, words: impl Iterator<Item = u64> + Clo
     hasher.finalize().into()
 }
 
-/// Returns the seed of a namespace; `None` without extra key and salt, when page hashes are published unchanged.
+/// Returns the seed of a namespace. Returns `None` if there is neither an extra key nor a salt;
+/// page hashes are then published unchanged.
 fn namespace_seed(extra_key: Option<&str>, salt: Option<&str>) -> Option<[u8; 32]> {
     if extra_key.is_none() && salt.is_none() {
         return None;
@@ -136,8 +138,8 @@ fn namespace_seed(extra_key: Option<&str>, salt: Option<&str>) -> Option<[u8; 32
     Some(hasher.finalize().into())
 }
 
-/// Returns the hash in events: the first 8 bytes of the page's digest, or of its hash in the namespace. SGLang sends
-/// them as a signed integer; [`EngineBlockHash`] has the same bits.
+/// Returns the hash in events: the first 8 bytes of the page's digest, or of its hash in the
+/// namespace. SGLang sends them as a signed integer; [`EngineBlockHash`] has the same bits.
 fn published_hash(digest: &[u8; 32], namespace: Option<&[u8; 32]>) -> EngineBlockHash {
     let first = digest.first_chunk::<8>().copied().unwrap_or_default(); // the digest has 32 bytes
     let Some(seed) = namespace else {

@@ -8,12 +8,13 @@ pub(super) enum Value<'a> {
     Text(&'a str, Object),
     Bytes(&'a [u8]),
     Tuple(Vec<Value<'a>>),
-    /// A tuple of token ids. Stored as a slice, because one [`Value`] per token would cost more than hashing.
+    /// A tuple of token ids. Stored as a slice, because one [`Value`] per token would cost more
+    /// than hashing.
     Tokens(&'a [u64]),
 }
 
-/// Identity of a string object. Pickle writes an object that it has already written as a back reference, but an equal
-/// object as a copy, so identity affects the hash.
+/// Identity of a string object. Pickle writes an object that it has already written as a back
+/// reference, but an equal object as a copy, so identity affects the hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Object {
     /// A literal in the engine's source: always the same object.

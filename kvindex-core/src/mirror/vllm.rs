@@ -1,5 +1,6 @@
-//! vLLM's block hashes since 0.10.2: `H_i = f((H_{i-1}, tokens, extra keys))`, where f is a digest of the serialized
-//! Python tuple. The format of the extra keys changed three times, see [`KeyForm`].
+//! vLLM's block hashes since 0.10.2: `H_i = f((H_{i-1}, tokens, extra keys))`, where f is a digest
+//! of the serialized Python tuple. The format of the extra keys changed three times, see
+//! [`KeyForm`].
 
 use sha2::{Digest as _, Sha256};
 use xxhash_rust::xxh3::xxh3_128;
@@ -40,7 +41,8 @@ impl VllmAlgorithm {
         self.into()
     }
 
-    /// Returns true if the algorithm hashes a pickle, which depends on object identity; see [`RepeatedItems`].
+    /// Returns true if the algorithm hashes a pickle, which depends on object identity; see
+    /// [`RepeatedItems`].
     #[must_use]
     pub fn pickles(self) -> bool {
         matches!(self, Self::Sha256 | Self::Xxhash)
@@ -51,8 +53,8 @@ impl VllmAlgorithm {
         matches!(self, Self::Xxhash | Self::XxhashCbor)
     }
 
-    /// Returns the value that replaces the parent's hash in a first block. `seed` is the engine's `PYTHONHASHSEED`, or
-    /// [`FIXED_SEED`] since 0.29.
+    /// Returns the value that replaces the parent's hash in a first block. `seed` is the engine's
+    /// `PYTHONHASHSEED`, or [`FIXED_SEED`] since 0.29.
     #[must_use]
     pub fn none_hash(self, seed: &str) -> Digest {
         self.digest(&Value::own(seed), &mut Vec::new())
@@ -103,12 +105,14 @@ impl KeyForm {
 
 /// How pickle writes an item that occurs twice in a block.
 ///
-/// Pickle writes a string that is the *same object* as an earlier one as a back reference, but an *equal* string as a
-/// copy. A block that contains the same image twice therefore has two possible hashes, depending on how the request
-/// reached the engine, and events do not show which. CBOR does not have this problem.
+/// Pickle writes a string that is the *same object* as an earlier one as a back reference, but an
+/// *equal* string as a copy. A block that contains the same image twice therefore has two possible
+/// hashes, depending on how the request reached the engine, and events do not show which. CBOR does
+/// not have this problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum RepeatedItems {
-    /// Equal identifiers are separate objects, as in requests whose items were sent to another process one by one.
+    /// Equal identifiers are separate objects, as in requests whose items were sent to another
+    /// process one by one.
     #[default]
     EqualCopies,
     /// Equal identifiers are the same object, as in requests that use one string for several items.
@@ -124,7 +128,8 @@ pub struct VllmProfile {
     pub none_hash: Digest,
     /// Format of the extra keys.
     pub keys: KeyForm,
-    /// Tokens after a block that its hash also covers (0.33 with EAGLE or MTP drafting), otherwise 0.
+    /// Tokens after a block that its hash also covers (0.33 with EAGLE or MTP drafting),
+    /// otherwise 0.
     pub lookahead: usize,
     /// How an item that occurs twice in a block is written.
     pub repeated_items: RepeatedItems,
@@ -142,7 +147,8 @@ pub(super) enum Key<'a> {
 }
 
 impl VllmProfile {
-    /// Continues `hashes` up to `blocks` hashes. Only full blocks that are followed by enough lookahead tokens have one.
+    /// Extends `hashes` to at most `blocks` hashes. Only full blocks followed by enough lookahead
+    /// tokens are hashed.
     pub(super) fn extend_hashes(
         &self,
         prompt: &MirrorPrompt<'_>,
@@ -277,7 +283,7 @@ impl VllmProfile {
     }
 }
 
-/// vLLM's integer hash is the last 8 bytes of the digest.
+/// Pairs a digest with vLLM's integer hash, which is the digest's last 8 bytes.
 pub(super) fn mirror_hash(digest: Digest) -> MirrorHash {
     let wire = EngineBlockHash::from_bytes(digest.as_bytes()).unwrap_or(EngineBlockHash(0)); // the digest has 16 or 32 bytes
     MirrorHash { digest, wire }

@@ -13,16 +13,17 @@ use crate::worker::WorkerSpec;
 
 /// The result of [`KvIndex::find`](crate::KvIndex::find), in two views.
 ///
-/// [`workers`](Self::workers) describes the best streams in full, and is the view that shows whether a match is exact.
-/// [`lengths`](Self::lengths) has only a length for each stream, but costs little even in a large fleet. Both are empty
-/// if no worker serves the model. The [module's page](crate::query) has an example.
+/// [`workers`](Self::workers) describes the best streams in full, and is the view that shows
+/// whether a match is exact. [`lengths`](Self::lengths) has only a length for each stream, but
+/// costs little even in a large fleet. Both are empty if no worker serves the model. The [module's
+/// page](crate::query) has an example.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Matches {
     /// Number of tokens in the prompt; with hashes, blocks times block size.
     pub prompt_tokens: usize,
-    /// The best streams: [`top_k`](crate::Query::with_top_k) of them, or by default all, even those that hold nothing.
-    /// Sorted by matched tokens, most first, then by worker id and rank.
+    /// The best streams: [`top_k`](crate::Query::with_top_k) of them, or by default all, even those
+    /// that hold nothing. Sorted by matched tokens, most first, then by worker id and rank.
     pub workers: Vec<WorkerMatch>,
     /// The length of the match of every stream that the query selects.
     pub lengths: Lengths,
@@ -54,15 +55,16 @@ pub struct WorkerMatch {
     pub worker: Arc<WorkerSpec>,
     /// Data-parallel rank of the stream.
     pub dp_rank: DpRank,
-    /// Tokens per block. In hybrid models, a common divisor of all groups' block sizes. 0 if the stream has not
-    /// announced any block yet.
+    /// Tokens per block. In hybrid models, a common divisor of all groups' block sizes. 0 if the
+    /// stream has not announced any block yet.
     pub block_size: u32,
-    /// Length of the longest prefix that the stream holds without a gap, on all tiers together, in blocks.
+    /// Length of the longest prefix that the stream holds without a gap, on all tiers together, in
+    /// blocks.
     pub matched_blocks: usize,
     /// Length of the same prefix in tokens.
     ///
-    /// If the whole prompt is cached, the engine reports one block less as its `cached_tokens`, because it always
-    /// computes the last token.
+    /// If the whole prompt is cached, the engine reports one block less as its `cached_tokens`,
+    /// because it always computes the last token.
     pub matched_tokens: usize,
     /// The part of the match on each tier, fastest tier first.
     pub tiers: Vec<TierMatch>,
@@ -74,23 +76,25 @@ pub struct WorkerMatch {
 
 /// The part of a match on one tier.
 ///
-/// For example, a stream holds the first two blocks on the device, and the next three in host memory. The device then
-/// has `blocks` 2 and `prefix_blocks` 2, and the host has `blocks` 3 and `prefix_blocks` 5.
+/// For example, a stream holds the first two blocks on the device, and the next three in host
+/// memory. The device then has `blocks` 2 and `prefix_blocks` 2, and the host has `blocks` 3 and
+/// `prefix_blocks` 5.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TierMatch {
     /// Tier that holds the blocks.
     pub tier: Tier,
-    /// Number of matched blocks on this tier. A block with copies on several tiers counts on each. Of the blocks that
-    /// other workers have written to a [shared store](crate::WorkerSpec::shared_store), only those count that make the
-    /// match longer.
+    /// Number of matched blocks on this tier. A block with copies on several tiers counts on each.
+    /// Of the blocks that other workers have written to a [shared
+    /// store](crate::WorkerSpec::shared_store), only those count that make the match longer.
     pub blocks: usize,
     /// Length of the longest prefix on this tier and all faster ones together, in blocks.
     pub prefix_blocks: usize,
 }
 
 impl TierMatch {
-    /// Creates the part of a match that has `blocks` blocks on `tier`, and `prefix_blocks` with the faster tiers.
+    /// Creates the part of a match that has `blocks` blocks on `tier`, and `prefix_blocks` with the
+    /// faster tiers.
     #[must_use]
     pub fn new(tier: Tier, blocks: usize, prefix_blocks: usize) -> Self {
         Self {
@@ -101,10 +105,11 @@ impl TierMatch {
     }
 }
 
-/// The length of the match of every stream that a query selects, whatever its [`top_k`](crate::Query::with_top_k) is.
+/// The length of the match of every stream that a query selects, whatever its
+/// [`top_k`](crate::Query::with_top_k) is.
 ///
-/// Use it to score all engines by a rule of your own. Lengths have no doubts, so they do not show whether a match is
-/// exact.
+/// Use it to score all engines by a rule of your own. Lengths have no doubts, so they do not show
+/// whether a match is exact.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -122,14 +127,16 @@ impl TierMatch {
 #[derive(Debug, Clone, Default)]
 pub struct Lengths {
     pub(super) all: Vec<Length>,
-    /// For each shard that has the model: the end of its lengths in `all`, and the ids of its streams.
+    /// One entry per shard that has the model: the end offset of its lengths in `all`, and its
+    /// stream ids.
     pub(super) shards: SmallVec<[(usize, Arc<StreamIds>); 8]>,
     pub(super) min_blocks: usize,
-    /// If the query asked for them: one for each stream of [`Self::iter`], in that order.
+    /// One stamp per stream, in the order of [`Self::iter`]; `None` unless the query requested
+    /// stamps.
     pub(super) stamps: Option<Vec<LengthStamp>>,
 }
 
-/// What a [`StampedLength`] has beyond the length itself.
+/// The additional per-stream data needed to build a [`StampedLength`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LengthStamp {
     pub(super) stamp: StreamStamp,
@@ -137,7 +144,8 @@ pub(super) struct LengthStamp {
     pub(super) device_tokens: u32,
 }
 
-/// The match of one stream in short form. It lacks the doubts, so it does not show whether it is exact.
+/// The match of one stream in short form. It lacks the doubts, so it does not show whether it is
+/// exact.
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
 pub struct StampedLength<'a> {
@@ -153,8 +161,8 @@ pub struct StampedLength<'a> {
     pub stamp: StreamStamp,
 }
 
-/// Tiers of up to sixteen streams whose prefix, together with the faster tiers, has one length. The last tier has
-/// the stream's whole match.
+/// A prefix length shared by a set of tiers of up to sixteen streams. A tier's length includes the
+/// faster tiers, so the last tier's length is the stream's whole match.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Length {
     pub(super) tiers: Word,
@@ -163,26 +171,28 @@ pub(super) struct Length {
     pub(super) found_by: FoundBy,
 }
 
-/// What has found a [`Length`], by its number in the shard's [`Measured`](super::measure::Measured).
+/// The source of a [`Length`], as an index into the shard's [`Measured`](super::measure::Measured).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FoundBy {
-    /// The tree, along the path of this search.
+    /// Measured by the tree, along the path of the search with this index.
     Search(u32),
-    /// This match of streams with the same layout.
+    /// Computed by the layout match with this index in `by_layout`.
     Layout(u32),
-    /// A shared store, which continues this match of the stream's own tiers.
+    /// Extended by a shared store. Holds the index of the stream's original match in
+    /// `before_store`.
     Store(u32),
 }
 
 impl Lengths {
-    /// Returns each stream with its matched tokens, in no particular order. Leaves out streams with fewer than
-    /// [`min_blocks`](crate::Query::min_blocks). O(streams).
+    /// Returns each stream with its matched tokens, in no particular order. Leaves out streams with
+    /// fewer than [`min_blocks`](crate::Query::min_blocks). O(streams).
     pub fn iter(&self) -> impl Iterator<Item = (&StreamId, usize)> {
         self.of_tier(LAST_TIER, self.min_blocks)
     }
 
-    /// Returns each stream with the tokens that it can serve from `tier` and the faster tiers, in no particular order.
-    /// Tiers with unknown names count as external. Ignores [`min_blocks`](crate::Query::min_blocks). O(streams).
+    /// Returns each stream with the tokens that it can serve from `tier` and the faster tiers, in
+    /// no particular order. Tiers with unknown names count as external. Ignores
+    /// [`min_blocks`](crate::Query::min_blocks). O(streams).
     pub fn up_to(&self, tier: &Tier) -> impl Iterator<Item = (&StreamId, usize)> + use<'_> {
         let tier_number = STANDARD_TIERS.iter().position(|known| known == tier);
         self.of_tier(
@@ -191,8 +201,8 @@ impl Lengths {
         )
     }
 
-    /// Like [`iter`](Self::iter), with the state of each stream at the time of its match. Returns `None` unless the
-    /// query had [`stamp_lengths`](crate::Query::stamp_lengths).
+    /// Like [`iter`](Self::iter), with the state of each stream at the time of its match. Returns
+    /// `None` unless the query had [`stamp_lengths`](crate::Query::stamp_lengths).
     #[must_use]
     pub fn stamped(&self) -> Option<impl Iterator<Item = StampedLength<'_>>> {
         Some(
@@ -273,11 +283,11 @@ impl WorkerMatch {
         }
     }
 
-    /// Returns its place in the order of an answer.
+    /// Returns the key by which matches are sorted in a query result.
     pub(crate) fn rank(&self) -> Rank<'_> {
         (Reverse(self.matched_tokens), &self.worker.id, self.dp_rank)
     }
 }
 
-/// A stream's place in the order of an answer. The best one is the smallest.
+/// Sort key of a stream in a query result. The best match sorts first.
 pub(crate) type Rank<'a> = (Reverse<usize>, &'a WorkerId, DpRank);

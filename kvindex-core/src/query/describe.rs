@@ -1,5 +1,5 @@
-//! Step 3 of a query: describes a selected stream. [`Survivor::read`] copies the facts out of the index, and
-//! [`Survivor::into_match`] builds the row from them without a lock.
+//! Step 3 of a query: describes a selected stream. [`Survivor::read`] copies the data out of the
+//! index, and [`Survivor::into_match`] builds the `WorkerMatch` from it without holding a lock.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::tree::lengths::{Path, add_up_tiers};
 use crate::tree::owner_set::{FIRST_TIER, LAST_TIER, StreamNumber, TIERS_PER_STREAM, Word};
 use crate::worker::WorkerSpec;
 
-/// A stream that is among the best so far, with all that its row needs.
+/// A stream that is among the best so far, with all data needed to build its `WorkerMatch`.
 #[derive(Debug)]
 pub(super) struct Survivor {
     worker: Arc<WorkerSpec>,
@@ -33,7 +33,7 @@ pub(super) struct Survivor {
     block_size: u32,
     blocks: usize,
     tiers: TierCounts,
-    /// Doubts that apply in any case.
+    /// Doubts that apply unconditionally.
     doubts: Doubts,
     /// Doubts that apply if slower tiers made the match longer.
     doubts_beyond_device: Doubts,
@@ -41,7 +41,8 @@ pub(super) struct Survivor {
 
 #[derive(Debug)]
 enum TierCounts {
-    /// For each standard tier on which the stream has an owner: the matched blocks there, and the prefix up to that tier.
+    /// (Matched blocks on the tier, prefix length including faster tiers) for each standard tier;
+    /// `None` where the stream has no owner.
     Standard([Option<(u32, u32)>; TIERS_PER_STREAM as usize]),
     Listed(Vec<TierMatch>),
 }
@@ -62,7 +63,8 @@ impl TierCounts {
 }
 
 impl Survivor {
-    /// Reads a stream whose match has this length. O(segments) if it has several tiers.
+    /// Copies the details of a stream whose match is `length` out of the index. O(segments) if the
+    /// stream has several tiers.
     pub(super) fn read(
         index: &Index,
         model: &Model,
@@ -103,7 +105,8 @@ impl Survivor {
         let has_chunks = masks.whole_chunks & stream_number.word().bits != 0;
         let scheme = match length.found_by {
             FoundBy::Search(_) if length.blocks == 0 => None,
-            // The length is right, but only whole chunks count for the slower tiers.
+            // The length is correct, but the per-tier counts need a layout match, because slower
+            // tiers count only whole chunks.
             FoundBy::Search(_) if has_chunks => {
                 let searches = &mut measured.searches.all;
                 let found = match_alone(index, hashed, searches, stream, ChunkGuess::Cautious);
@@ -133,7 +136,7 @@ impl Survivor {
         survivor
     }
 
-    /// Adds the blocks up to `length` to the external tier.
+    /// Extends the match to `length`, and attributes the added blocks to the external tier.
     fn continued_in_store(self, length: Length) -> Self {
         let blocks = length.blocks as usize;
         let mut tiers = self.tiers.into_list();
@@ -153,7 +156,8 @@ impl Survivor {
         }
     }
 
-    /// Takes over the stream's part of a match. Returns the hash scheme of the matched blocks, if there are any.
+    /// Copies this stream's result from a layout match. Returns the hash scheme of the matched
+    /// blocks, if any.
     fn set_hit(
         &mut self,
         found: &LayoutMatch,
@@ -172,7 +176,8 @@ impl Survivor {
         found.scheme
     }
 
-    /// Adds a doubt if the size of a tier's chunks is a guess, and another size gives a longer match.
+    /// Adds a doubt if the size of a tier's chunks is a guess, and another size gives a longer
+    /// match.
     fn check_guessed_chunks(
         &mut self,
         index: &Index,
@@ -192,7 +197,8 @@ impl Survivor {
         }
     }
 
-    /// `scheme` is that of the matched blocks, if there are any.
+    /// Adds the doubts that apply to this stream and query. `scheme` is the hash scheme of the
+    /// matched blocks, if any.
     fn add_doubts(
         &mut self,
         index: &Index,
@@ -249,7 +255,8 @@ impl Survivor {
                 self.doubts_beyond_device.insert(Doubt::HiddenIdentity);
             }
         }
-        // In an ordinary model, a block with an unknown parent cannot extend a match, so it causes no doubt.
+        // In an ordinary model, a block with an unknown parent cannot extend a match, so it causes
+        // no doubt.
         let has_unplaced = |owner: &Owner| {
             held(owner).hashes.unplaced_count()
                 > if is_hybrid {
@@ -299,7 +306,8 @@ impl Survivor {
     }
 }
 
-/// Adds a stamp for each measured stream that has `min_blocks`. O(streams).
+/// Appends a stamp to `out` for each measured stream that matches at least `min_blocks` blocks.
+/// O(streams).
 pub(super) fn stamp_lengths(
     index: &Index,
     Measured {
@@ -337,7 +345,7 @@ pub(super) fn stamp_lengths(
     }
 }
 
-/// Counts the blocks that each of a stream's `owners` holds of its match of `blocks`.
+/// Counts how many of a stream's `blocks` matched blocks each of its `owners` holds.
 fn count_tiers(tree: &PrefixTree, path: &Path, owners: Word, blocks: u32) -> TierCounts {
     let mut tiers = [None; TIERS_PER_STREAM as usize];
     let is_single = owners.bits.is_power_of_two();

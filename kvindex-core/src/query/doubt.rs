@@ -6,9 +6,9 @@ use crate::named_values::named_values;
 
 /// A reason why a match may differ from the engine's actual cache although every event was applied.
 ///
-/// A doubt is no error, and the match may well be right. For example, every hit by tokens at an SGLang engine has
-/// [`HiddenIdentity`](Self::HiddenIdentity), unless the worker was registered with
-/// [`HiddenIdentity::Unused`](crate::engine::HiddenIdentity::Unused).
+/// A doubt is no error, and the match may well be right. For example, every hit by tokens at an
+/// SGLang engine has [`HiddenIdentity`](Self::HiddenIdentity), unless the worker was registered
+/// with [`HiddenIdentity::Unused`](crate::engine::HiddenIdentity::Unused).
 ///
 /// ```
 /// use kvindex_core::Doubt;
@@ -23,34 +23,37 @@ use crate::named_values::named_values;
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum Doubt {
-    /// Requests to this engine may use features that change block hashes but do not appear in events: SGLang's
-    /// `extra_key`, salts and images in old versions, an adapter loaded from another path. Equal tokens may then have
-    /// different blocks. The match may be too long. Only for queries by tokens or sequence hashes.
+    /// Requests to this engine may use features that change block hashes but do not appear in
+    /// events: SGLang's `extra_key`, salts and images in old versions, an adapter loaded from
+    /// another path. Equal tokens may then have different blocks. The match may be too long. Only
+    /// for queries by tokens or sequence hashes.
     HiddenIdentity,
-    /// The engine announces cache hits like new copies (vLLM's report mode `full`). The index distinguishes them by the
-    /// order of events, which is not reliable. The match may be too long or too short.
+    /// The engine announces cache hits like new copies (vLLM's report mode `full`). The index
+    /// distinguishes them by the order of events, which is not reliable. The match may be too long
+    /// or too short.
     RepeatedReports,
-    /// It is unknown which blocks one of the model's KV-cache groups needs. The index assumes all, or all in the
-    /// sliding window. The match may be too short.
+    /// It is unknown which blocks one of the model's KV-cache groups needs. The index assumes all,
+    /// or all in the sliding window. The match may be too short.
     UnknownGroups,
-    /// The engine announced blocks without their position in a prompt. The match may be too short. Only for queries by
-    /// tokens or sequence hashes.
+    /// The engine announced blocks without their position in a prompt. The match may be too short.
+    /// Only for queries by tokens or sequence hashes.
     UnplacedBlocks,
-    /// The engine cleared its cache without stating whether offload tiers were cleared too. The match may be too long,
-    /// or too short if the worker's clear policy is to clear all tiers.
+    /// The engine cleared its cache without stating whether offload tiers were cleared too. The
+    /// match may be too long, or too short if the worker's clear policy is to clear all tiers.
     SilentClear,
-    /// A tier moves blocks in chunks whose size is inferred from events, and another size would give a longer match.
-    /// The match may be too short.
+    /// A tier moves blocks in chunks whose size is inferred from events, and another size would
+    /// give a longer match. The match may be too short.
     GuessedChunk,
-    /// The query's hashes cover a different number of tokens than the engine's blocks, so they cannot be found. The
-    /// match may be too short. Only for queries by hashes.
+    /// The query's hashes cover a different number of tokens than the engine's blocks, so they
+    /// cannot be found. The match may be too short. Only for queries by hashes.
     OtherBlockSize,
-    /// The match needs blocks on the [external tier](crate::Tier::External), which does not announce removals. The match
-    /// may be too long.
+    /// The match needs blocks on the [external tier](crate::Tier::External), which does not
+    /// announce removals. The match may be too long.
     ExternalStore,
-    /// The index has missed events, and has recovered prefixes on the assumption that the model has full attention. The
-    /// events of vLLM before 0.22 do not show that. If the model has only a sliding window, the match may be too long.
-    /// Registered [groups](crate::WorkerSpec::groups) settle the question.
+    /// The index has missed events, and has recovered prefixes on the assumption that the model has
+    /// full attention. The events of vLLM before 0.22 do not show that. If the model has only a
+    /// sliding window, the match may be too long. Registered [groups](crate::WorkerSpec::groups)
+    /// settle the question.
     AssumedFullAttention,
 }
 

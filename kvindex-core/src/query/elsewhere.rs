@@ -1,5 +1,5 @@
-//! Searches other namespaces for a prompt's blocks: those of other LoRA adapters, and the prompt's own without its salt
-//! and images. `explain` reports the difference.
+//! Searches other namespaces for a prompt's blocks: those of other LoRA adapters, and the prompt's
+//! own without its salt and images. `explain` reports the difference.
 
 use super::hashed::{HashedQuery, namespaces_of};
 use super::prompt::{BlockHashing, Prompt, Query};
@@ -60,8 +60,8 @@ pub(super) fn other_namespaces<'r>(index: &'r Index, query: &Query<'_>) -> Vec<O
     others.take(MAX_OTHER_NAMESPACES).collect()
 }
 
-/// Returns, for each stream, a description of the first other namespace in which it holds more tokens than its match;
-/// `None` if there is none.
+/// Returns, for each stream, a description of the first other namespace in which it holds more
+/// tokens than its match; `None` if there is none.
 pub(super) fn longer_match_elsewhere(
     index: &Index,
     hashed: &HashedQuery<'_>,

@@ -4,11 +4,13 @@ use super::answer::WorkerMatch;
 use crate::index::workers::stream::Coverage;
 
 impl WorkerMatch {
-    /// Returns true if the engine had exactly this prefix after the last batch that the index has applied: there is
-    /// such a batch, the coverage is [complete](Coverage::Complete), and the match has no [doubts](Self::doubts).
+    /// Returns true if the engine had exactly this prefix after the last batch that the index has
+    /// applied: there is such a batch, the coverage is [complete](Coverage::Complete), and the
+    /// match has no [doubts](Self::doubts).
     ///
-    /// The index does not know what has happened since, so this stays true for an engine that is gone. The crate
-    /// `kvindex-ingest` also watches the connection: if it feeds your index, use its `TrustedMatch::is_exact`.
+    /// The index does not know what has happened since, so this stays true for an engine that is
+    /// gone. The crate `kvindex-ingest` also watches the connection: if it feeds your index, use
+    /// its `TrustedMatch::is_exact`.
     ///
     /// # Examples
     /// ```

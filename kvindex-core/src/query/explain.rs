@@ -1,5 +1,5 @@
-//! `explain`: where each match ends, and why. The reasons come from a journal of limited size, so older ones may be
-//! missing.
+//! `explain`: where each match ends, and why. The reasons come from a journal of limited size, so
+//! older ones may be missing.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -17,7 +17,8 @@ use crate::index::journal::{Incident, Removal, RemovalCause};
 use crate::index::workers::groups::Required;
 use crate::index::workers::stream::Stream;
 
-/// The result of [`KvIndex::explain`](crate::KvIndex::explain): where the match of each stream ends, and why.
+/// The result of [`KvIndex::explain`](crate::KvIndex::explain): where the match of each stream
+/// ends, and why.
 ///
 /// ```
 /// use kvindex_core::Query;
@@ -60,10 +61,10 @@ pub struct WorkerExplanation {
 
 /// Why a match ends. `Display` gives a short text for people.
 ///
-/// Past events come from a journal of [limited size](crate::IndexLimits::journal_removals), which snapshots do not
-/// include. Times are in milliseconds since the Unix epoch. The index takes them from its commands; with
-/// [`KvIndex::apply_batch`](crate::KvIndex::apply_batch), that is the batch's
-/// [`engine_time_ms`](crate::EventBatch::engine_time_ms).
+/// Past events come from a journal of [limited size](crate::IndexLimits::journal_removals), which
+/// snapshots do not include. Times are in milliseconds since the Unix epoch. The index takes them
+/// from its commands; with [`KvIndex::apply_batch`](crate::KvIndex::apply_batch), that is the
+/// batch's [`engine_time_ms`](crate::EventBatch::engine_time_ms).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {
@@ -92,7 +93,8 @@ pub enum Reason {
         /// Batch that contains the clear.
         batch: BatchSeq,
     },
-    /// Batches were lost. Either the block was dropped because of that, or one of them may have stored it.
+    /// Batches were lost. Either the block was dropped because of that, or one of them may have
+    /// stored it.
     LostInGap {
         /// When the loss was recorded.
         at_ms: u64,
@@ -111,8 +113,8 @@ pub enum Reason {
         /// When the restart was recorded.
         at_ms: u64,
     },
-    /// The groups that need every block hold this one, but another KV-cache group lacks the blocks that it needs to
-    /// continue from any later position.
+    /// The groups that need every block hold this one, but another KV-cache group lacks the blocks
+    /// that it needs to continue from any later position.
     GroupLacks {
         /// Group that lacks blocks.
         group: Group,
@@ -175,8 +177,9 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Selects the hashing of a shard's removed namespaces, to search the journal, and of the other namespaces that may
-/// hold the same tokens. Returns the latter.
+/// Adds the hashings that `explain` needs: those of the shard's freed namespaces, to search the
+/// journal, and those of other namespaces that may hold the same tokens. Returns these other
+/// namespaces.
 pub(crate) fn select_hashings<'r>(
     index: &'r Index,
     hashed: &mut HashedQuery<'_>,
@@ -241,7 +244,8 @@ struct Explainer<'a, 'q> {
 }
 
 impl Explainer<'_, '_> {
-    /// Returns where the match ends; the reason is filled in later.
+    /// Builds an explanation with the position at which the match ends. The reason is filled in
+    /// later.
     fn outline(&self, matched: WorkerMatch) -> WorkerExplanation {
         let prompt_blocks = match self.hashed.query.prompt {
             Prompt::EngineHashes(hashes) => hashes.len(),
@@ -346,7 +350,8 @@ impl Explainer<'_, '_> {
         )
     }
 
-    /// Returns the group that ends the match of a hybrid model; `None` if it is a group that needs every block.
+    /// Returns the group that ends the match of a hybrid model; `None` if it is a group that needs
+    /// every block.
     fn lacking_group(&self, stream: &Stream, matched: &WorkerMatch) -> Option<(Group, String)> {
         let search = self.search(matched)?;
         if !stream.is_hybrid() {
@@ -415,7 +420,8 @@ fn last_gap(stream: &Stream) -> Option<Reason> {
         })
 }
 
-/// Returns the newest journal entry of each block at which a match ends. O(journal), for all streams together.
+/// Returns the newest journal entry of each block at which a match ends. O(journal), for all
+/// streams together.
 fn newest_removals(
     index: &Index,
     hashed: &HashedQuery<'_>,

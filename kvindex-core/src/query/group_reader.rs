@@ -1,5 +1,5 @@
-//! Step 1 of [`hybrid`](super::hybrid): reads which blocks of a prompt one KV-cache group holds, and which of them it
-//! can use if its tiers store chunks.
+//! Step 1 of [`hybrid`](super::hybrid): reads which blocks of a prompt one KV-cache group holds,
+//! and which of them it can use if its tiers store chunks.
 
 use smallvec::{SmallVec, smallvec};
 
@@ -13,7 +13,8 @@ use crate::index::workers::stream::Chunk;
 use crate::tree::owner_set::OwnerSet;
 use crate::visits;
 
-/// A segment of a path: its end in the prompt, in blocks, and its owners; `None` for blocks that are not in the tree.
+/// A segment of a path: its end in the prompt, in blocks, and its owners; `None` for blocks that
+/// are not in the tree.
 pub(super) type PathSegment<'a> = (usize, Option<&'a OwnerSet>);
 
 /// The path of a prompt through one namespace.
@@ -24,21 +25,22 @@ pub(super) struct ScaledPath<'a> {
     pub(super) segments: &'a [PathSegment<'a>],
 }
 
-/// Where the owners of a prompt's blocks are read.
+/// Where to look up which owners hold a prompt's blocks.
 #[derive(Clone, Copy)]
 pub(super) enum HeldSource<'a> {
-    /// In the tree. The namespaces may have different block sizes, and a block counts on any path.
+    /// The prompt's paths through the tree. Their namespaces may have different block sizes, and a
+    /// block counts if it is on any path.
     Paths(&'a [ScaledPath<'a>]),
-    /// In each owner's table of engine hashes, block by block.
+    /// Each owner's table of engine hashes, queried block by block.
     EngineHashes(&'a Blocks, &'a [EngineBlockHash]),
 }
 
 /// The size to assume for chunks whose size is not known for certain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ChunkGuess {
-    /// The size with which a match is never too long.
+    /// The size that never overestimates the match.
     Cautious,
-    /// The size that serves most.
+    /// The size that yields the longest match.
     Best,
 }
 
@@ -49,7 +51,8 @@ pub(super) enum Chunking {
     AllListed(usize),
     /// The engine hash at the end of a chunk of this size stands for all its blocks.
     LastListed(usize),
-    /// The same, with the largest size that fits the held hashes. Only for [`Lanes::OneStream`].
+    /// Like `LastListed`, with the largest size consistent with the held hashes. Only for
+    /// [`Lanes::OneStream`].
     Largest,
 }
 
@@ -78,7 +81,7 @@ impl Chunking {
         (chunking.size() > block).then_some(chunking)
     }
 
-    /// Returns the most hash blocks that a chunk may have.
+    /// Returns the maximum size of a chunk, in hash blocks.
     pub(super) fn size(self) -> usize {
         match self {
             Self::AllListed(size) | Self::LastListed(size) => size,
@@ -86,7 +89,8 @@ impl Chunking {
         }
     }
 
-    /// Returns the blocks that are usable if the tiers of `lanes` have these chunks. `block` is the group's block size.
+    /// Returns the blocks that are usable when the tiers in `lanes` use this chunking. `block` is
+    /// the group's block size in hash blocks.
     fn usable(self, held: HeldRanges, lanes: u64, block: usize) -> HeldRanges {
         if held.iter().all(|(_, holding)| holding & lanes == 0) {
             return held;
@@ -117,9 +121,9 @@ pub(super) struct GroupReader<'a> {
     /// Tokens per hash block.
     pub(super) hash_block_size: u32,
     pub(super) guess: ChunkGuess,
-    /// Hash blocks between the lengths that a match may have.
+    /// Granularity of match lengths, in hash blocks.
     pub(super) step: usize,
-    /// No match is longer than this many hash blocks.
+    /// Upper bound on the match length, in hash blocks.
     pub(super) limit: usize,
 }
 
@@ -129,12 +133,14 @@ struct Extent {
     /// Only the hash blocks that end at multiples of this size matter.
     granularity: usize,
     end: usize,
-    /// The group's block size, if nothing that a stream holds after a missing block matters.
+    /// The group's block size if reading a stream can stop at its first missing block; otherwise
+    /// `None`.
     stop_at_missing: Option<usize>,
 }
 
 impl GroupReader<'_> {
-    /// Returns the lanes whose own tier can serve each block. The result is right for all blocks that a match can need.
+    /// Returns, for each block, the lanes whose own tier can serve it. The result is accurate for
+    /// all blocks that a match can need.
     pub(super) fn usable_blocks(&self) -> HeldRanges {
         if self.group.owners.is_empty() {
             return HeldRanges::default();
@@ -203,7 +209,7 @@ impl GroupReader<'_> {
         })
     }
 
-    /// Returns those of `lanes` whose owner has an engine hash.
+    /// Returns the subset of `lanes` whose owner holds `hash`.
     fn look_up(&self, blocks: &Blocks, hash: EngineBlockHash, lanes: u64) -> u64 {
         let mut holding = 0;
         for owners in &self.group.owners {
@@ -216,8 +222,9 @@ impl GroupReader<'_> {
         holding
     }
 
-    /// Reads the parts of a prompt. Each comes with its end, in blocks of `scale` hash blocks. `holders` returns those
-    /// of the given lanes that hold a part.
+    /// Builds the held ranges from consecutive `parts` of a prompt. Each part is paired with its
+    /// end, in blocks of `scale` hash blocks. `holders` returns the subset of the given lanes that
+    /// hold a part.
     fn read<P>(
         &self,
         parts: impl Iterator<Item = (usize, P)>,
@@ -259,12 +266,13 @@ impl GroupReader<'_> {
 }
 
 impl Extent {
-    /// Extends the part so that it has the whole chunk of each block up to `limit`.
+    /// Widens the extent to cover the whole chunk of each block up to `limit`.
     fn add_chunks(&mut self, chunking: Chunking, limit: usize) {
         self.end = self.end.max(limit.saturating_add(chunking.size()));
         match chunking {
             Chunking::AllListed(_) => {}
-            // The only hash of such a chunk follows blocks that seem to be missing.
+            // Only the chunk's last block is listed, so its earlier blocks look missing and must
+            // not stop the read.
             Chunking::LastListed(size) => {
                 self.granularity = gcd(self.granularity, size);
                 self.stop_at_missing = None;

@@ -1,4 +1,5 @@
-//! A query with the hashes of its prompt. The prompt is hashed once for all shards, and while no lock is held.
+//! A query with the hashes of its prompt. The prompt is hashed once for all shards, and while no
+//! lock is held.
 
 use smallvec::SmallVec;
 use std::borrow::Cow;
@@ -15,7 +16,8 @@ const MIN_HASHED_BYTES: usize = 64;
 /// Estimated cost of a query, known before its prompt is hashed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct QueryCost {
-    /// Bytes to hash. The prompt is hashed once for each block size and hash scheme of its model's workers.
+    /// Bytes to hash. The prompt is hashed once for each block size and hash scheme of its model's
+    /// workers.
     pub hashed_bytes: usize,
     /// Number of block hashes that the query computes and keeps in memory.
     pub blocks: usize,
@@ -27,7 +29,8 @@ pub struct QueryCost {
 #[derive(Debug)]
 pub(crate) struct HashedQuery<'q> {
     pub(crate) query: &'q Query<'q>,
-    /// Length of the prompt. A query that was made from hashes has no tokens to count.
+    /// Length of the prompt in tokens. Stored separately, because a query built from hashes has no
+    /// tokens to count.
     pub(super) prompt_tokens: usize,
     prompts: SmallVec<[HashedPrompt<'q>; 1]>,
 }
@@ -37,7 +40,7 @@ struct HashedPrompt<'q> {
     hashing: BlockHashing,
     /// Whether the prompt's own namespaces use this hashing, or used it before they were removed.
     is_own: bool,
-    /// `None` until [`HashedQuery::hash`] is called.
+    /// The prompt's sequence hashes; `None` until [`HashedQuery::hash`] is called.
     hashes: Option<Cow<'q, [SequenceHash]>>,
 }
 
@@ -50,7 +53,7 @@ impl<'q> HashedQuery<'q> {
         }
     }
 
-    /// Returns another query for the same prompt, which borrows the hashes.
+    /// Reuses these hashes, without copying, for another query with the same prompt.
     pub(super) fn for_query<'a>(&'a self, query: &'a Query<'a>) -> HashedQuery<'a> {
         let borrowed = |prompt: &'a HashedPrompt<'q>| HashedPrompt {
             hashing: prompt.hashing,
@@ -64,7 +67,8 @@ impl<'q> HashedQuery<'q> {
         }
     }
 
-    /// Selects the hashing of the namespaces that may hold the prompt in a shard.
+    /// Selects the hashing (block size and hash scheme) of each namespace in the shard that may
+    /// hold the prompt.
     pub(crate) fn select(&mut self, index: &Index) -> Result<(), QueryError> {
         for (_, hashing) in namespaces_of(index, self.query) {
             self.add_own(hashing);
@@ -147,12 +151,12 @@ impl<'q> HashedQuery<'q> {
             .unwrap_or_default()
     }
 
-    /// Returns true if a hashing is selected.
+    /// Returns true if at least one hashing is selected.
     pub(super) fn has_hashing(&self) -> bool {
         !self.prompts.is_empty()
     }
 
-    /// Selects a hashing whose hashes are known already.
+    /// Selects a hashing and supplies its precomputed hashes.
     pub(super) fn set_hashes(&mut self, hashing: BlockHashing, hashes: &'q [SequenceHash]) {
         self.add(hashing).hashes = Some(Cow::Borrowed(hashes));
     }

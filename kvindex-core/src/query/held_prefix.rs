@@ -1,5 +1,5 @@
-//! The longest cached prefix of a prompt: its hashes, where other chains branch off, and how many streams hold how much
-//! of it. Used for statistics about frequently requested prefixes.
+//! The longest cached prefix of a prompt: its hashes, where other chains branch off, and how many
+//! streams hold how much of it. Used for statistics about frequently requested prefixes.
 
 use super::answer::FoundBy;
 use super::hashed::HashedQuery;
@@ -18,7 +18,7 @@ pub struct HeldPrefix<'a> {
     found: FoundPrefixes,
 }
 
-/// What the shards hold of a prompt. Lengths are in tokens.
+/// Accumulates the prefixes of a prompt found across shards. Lengths are in tokens.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FoundPrefixes {
     longest: Option<(usize, BlockHashing)>,
@@ -83,8 +83,8 @@ impl FoundPrefixes {
 }
 
 impl HeldPrefix<'_> {
-    /// Returns the lengths, in blocks, at which the index starts a new run, mostly because other chains branch off
-    /// there. The last one is the length of the whole prefix.
+    /// Returns the lengths, in blocks, at which the index starts a new run, mostly because other
+    /// chains branch off there. The last one is the length of the whole prefix.
     pub fn branch_points(&self) -> impl Iterator<Item = usize> {
         let whole = self.hashes.len();
         let size = self.block_size as usize;

@@ -1,16 +1,17 @@
-//! Records which [lanes](crate::index::workers::layout::Lanes) hold which part of a prompt, as a list of ranges with
-//! constant lanes. The cost depends on the number of changes along the prompt, not on blocks × lanes. For example, if
-//! lane 0 holds hash blocks 0 to 99 and lane 1 holds 90 to 99, there are two ranges: `0..90` with lane 0, and `90..100`
-//! with both.
+//! Records which [lanes](crate::index::workers::layout::Lanes) hold which part of a prompt, as a
+//! list of ranges with constant lanes. The cost depends on the number of changes along the prompt,
+//! not on blocks × lanes. For example, if lane 0 holds hash blocks 0 to 99 and lane 1 holds 90 to
+//! 99, there are two ranges: `0..90` with lane 0, and `90..100` with both.
 
 use std::ops::Range;
 
 use crate::engine::gcd;
 
-/// Ranges for which a new list has room. Sixteen streams with different prefixes and windows need about as many.
+/// Initial capacity of a range list. Sixteen streams with different prefixes and windows need about
+/// this many ranges.
 const USUAL_RANGES: usize = 64;
 
-/// Adjacent ranges from hash block 0 on.
+/// Contiguous ranges starting at hash block 0, each with the lanes that hold it.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct HeldRanges(Vec<LaneRange>);
 
@@ -21,13 +22,13 @@ struct LaneRange {
     held: u64,
 }
 
-/// All hash blocks after the last range.
+/// Sentinel for the hash blocks after the last range, which no lane holds.
 const REST: LaneRange = LaneRange {
     end: usize::MAX,
     held: 0,
 };
 
-/// Returns the largest multiple of `size` up to `position`. Most sizes are 1, which needs no division.
+/// Rounds `position` down to a multiple of `size`. Skips the division in the common case of size 1.
 #[inline]
 pub(super) fn round_down(position: usize, size: usize) -> usize {
     if size <= 1 {
@@ -37,7 +38,7 @@ pub(super) fn round_down(position: usize, size: usize) -> usize {
     }
 }
 
-/// Returns the least common multiple, or `usize::MAX` if it is larger.
+/// Returns the least common multiple, saturating at `usize::MAX`.
 #[inline]
 pub(super) fn lcm(a: usize, b: usize) -> usize {
     if a == b {
@@ -48,7 +49,7 @@ pub(super) fn lcm(a: usize, b: usize) -> usize {
 }
 
 impl HeldRanges {
-    /// Returns an empty list that is about to be filled.
+    /// Creates an empty list with preallocated capacity.
     pub(super) fn new() -> Self {
         Self(Vec::with_capacity(USUAL_RANGES))
     }
@@ -97,7 +98,7 @@ impl HeldRanges {
             .map(move |(i, range)| (start(i)..range.end, range.held))
     }
 
-    /// Replaces the lanes of each range by what `change` makes of them.
+    /// Applies `change` to the lanes of each range.
     pub(super) fn map(mut self, change: impl Fn(u64) -> u64) -> Self {
         for range in &mut self.0 {
             range.held = change(range.held);
@@ -123,7 +124,8 @@ impl HeldRanges {
         merged
     }
 
-    /// Returns the whole blocks of `size` hash blocks. A block is held by the lanes that hold its last hash block.
+    /// Returns the whole blocks of `size` hash blocks. A block is held by the lanes that hold its
+    /// last hash block.
     pub(super) fn blocks(&self, size: usize) -> Self {
         let mut blocks = Self::default();
         self.0
@@ -132,7 +134,8 @@ impl HeldRanges {
         blocks
     }
 
-    /// Returns the last hash block of each whole block of `size` hash blocks, with the lanes that hold it.
+    /// Returns the last hash block of each whole block of `size` hash blocks, with the lanes that
+    /// hold it.
     pub(super) fn ends(self, size: usize) -> Self {
         if size == 1 {
             return self;
@@ -147,8 +150,8 @@ impl HeldRanges {
         ends
     }
 
-    /// Returns the greatest common divisor, in hash blocks, of the ends of all blocks (of `size` hash blocks) that
-    /// `lanes` hold.
+    /// Returns the greatest common divisor, in hash blocks, of the ends of all blocks (of `size`
+    /// hash blocks) that `lanes` hold.
     pub(super) fn common_length(&self, lanes: u64, size: usize) -> usize {
         let held = self.iter().filter(|(_, held)| held & lanes != 0);
         let blocks =
@@ -157,12 +160,14 @@ impl HeldRanges {
         blocks.fold(0, |common, blocks| blocks.take(2).fold(common, gcd)) * size
     }
 
-    /// Returns the whole chunks of `size` hash blocks. A chunk is held by the lanes that hold all of it.
+    /// Returns the whole chunks of `size` hash blocks. A chunk is held by the lanes that hold all
+    /// of it.
     pub(super) fn chunks(&self, size: usize) -> Self {
         let mut chunks = Self::default();
         let mut open = u64::MAX;
         for range in &self.0 {
-            // First the chunk that began in an earlier range, then the chunks inside this range.
+            // Complete the chunk that began in an earlier range, then add the chunks inside this
+            // range.
             open &= range.held;
             let whole = range.end / size * size;
             if whole > chunks.end() {
@@ -178,7 +183,8 @@ impl HeldRanges {
         chunks
     }
 
-    /// Returns the number of hash blocks in whole blocks (of `size` hash blocks) that `lane` holds before `end`.
+    /// Returns the number of hash blocks in whole blocks (of `size` hash blocks) that `lane` holds
+    /// before `end`.
     pub(super) fn held(&self, lane: u64, end: usize, size: usize) -> usize {
         let held = self.iter().filter(|(_, held)| held & lane != 0);
         held.map(|(hash_blocks, _)| {

@@ -1,14 +1,15 @@
-//! The hit of a stream: the longest prefix that all its KV-cache groups can serve, by the rule of vLLM's KV cache
-//! coordinator. Full attention needs every block, a sliding window the blocks in the window, and a Mamba group the
-//! state at the end. A block counts on whichever tier it is held.
+//! The hit of a stream: the longest prefix that all its KV-cache groups can serve, by the rule of
+//! vLLM's KV cache coordinator. Full attention needs every block, a sliding window the blocks in
+//! the window, and a Mamba group the state at the end. A block counts on whichever tier it is held.
 //!
-//! Lengths are measured in hash blocks. Their size, vLLM's `hash_block_size`, is a common divisor of the block sizes. A
-//! block counts as held at its last hash block. For example, with hash blocks of 16 tokens, a group's first block of 64
-//! tokens is held at the fourth hash block.
+//! Lengths are measured in hash blocks. Their size, vLLM's `hash_block_size`, is a common divisor
+//! of the block sizes. A block counts as held at its last hash block. For example, with hash blocks
+//! of 16 tokens, a group's first block of 64 tokens is held at the fourth hash block.
 //!
 //! # Example
 //!
-//! Engines A and B have a full-attention group, and a group whose window covers two blocks. The prompt has six blocks.
+//! Engines A and B have a full-attention group, and a group whose window covers two blocks. The
+//! prompt has six blocks.
 //!
 //! ```text
 //!                                           engine A       engine B
@@ -22,29 +23,32 @@
 //! 4. choose    the longest                        5          3
 //! ```
 //!
-//! A has dropped the window's first blocks, and does not need them. B holds the window's block 6, but a match of that
-//! length needs block 5 as well.
+//! A has dropped the window's first blocks, and does not need them. B holds the window's block 6,
+//! but a match of that length needs block 5 as well.
 //!
-//! The steps are [`GroupReader::usable_blocks`], [`Need::served_lengths`], [`Matcher::hits`] and [`longest_of_lanes`].
+//! The steps are [`GroupReader::usable_blocks`], [`Need::served_lengths`], [`Matcher::hits`] and
+//! [`longest_of_lanes`].
 //!
 //! # Cost
 //!
-//! Each `x` above is one bit of a word, a [lane](Lanes), so every step handles all tiers of sixteen streams at once. A
-//! row is stored as [`HeldRanges`], so steps 2 to 4 take time only where a row changes. Step 1 reads each segment of
-//! the tree once for each group, and only up to the longest length that the groups before it serve.
+//! Each `x` above is one bit of a word, a [lane](Lanes), so every step handles all tiers of sixteen
+//! streams at once. A row is stored as [`HeldRanges`], so steps 2 to 4 take time only where a row
+//! changes. Step 1 reads each segment of the tree once for each group, and only up to the longest
+//! length that the groups before it serve.
 
 use super::group_reader::{ChunkGuess, GroupReader, HeldSource};
 use super::held_ranges::{HeldRanges, lcm, round_down};
 use crate::index::workers::groups::{GroupShape, Required};
 use crate::index::workers::layout::{Lanes, LayoutGroup, LayoutWord};
 
-/// How a prompt is measured.
+/// A prompt's length, and the unit in which its matches are measured.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PromptScale {
     /// Tokens per hash block; not 0.
     pub(super) hash_block_size: u32,
     pub(super) prompt_tokens: usize,
-    /// Whether the request ends after `prompt_tokens`. Hashes do not show the tokens after the last whole block.
+    /// Whether the request ends after `prompt_tokens`. Hashes do not show the tokens after the last
+    /// whole block.
     pub(super) is_whole_request: bool,
 }
 
@@ -59,7 +63,8 @@ pub(super) struct Matcher<'a> {
     pub(super) guess: ChunkGuess,
 }
 
-/// Lanes whose hit has the same length. The hit of a lane includes the blocks on the stream's faster tiers.
+/// Lanes whose hit has the same length. The hit of a lane includes the blocks on the stream's
+/// faster tiers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LaneLength {
     pub(super) hash_blocks: usize,
@@ -71,11 +76,12 @@ pub(super) struct LaneLength {
 pub(super) struct Hits {
     /// Longest first. Lanes without a hit are left out.
     pub(super) lengths: Vec<LaneLength>,
-    /// Lanes whose hit would be longer if the groups that may belong to a speculative drafter needed nothing.
+    /// Lanes whose hit would be longer if the groups that may belong to a speculative drafter
+    /// needed nothing.
     pub(super) cut_by_drafters: u64,
-    /// The usable blocks of the group whose blocks an answer counts for each tier.
+    /// Usable blocks of the group from which the result's per-tier block counts are taken.
     counted: HeldRanges,
-    /// Hash blocks per block of that group.
+    /// Hash blocks per block of the `counted` group.
     counted_size: usize,
 }
 
@@ -112,7 +118,8 @@ impl Matcher<'_> {
             if without_drafters.is_none() && self.may_be_drafter(&alike[0]) {
                 without_drafters = Some(longest_of_lanes(&served, step));
             }
-            // Groups that need the same blocks are tested together, on the blocks that all of them hold.
+            // Groups that need the same blocks are tested together, on the blocks that all of them
+            // hold.
             let need = Need::of(&alike[0].shape, self.scale);
             let mut held_by_all = None;
             for group in alike {
@@ -133,8 +140,8 @@ impl Matcher<'_> {
         hits
     }
 
-    /// Returns a group in which no lane serves the next length after `matched` hash blocks; preferably one that needs
-    /// every block.
+    /// Returns a group in which no lane serves the next length after `matched` hash blocks;
+    /// preferably one that needs every block.
     pub(super) fn first_lacking(&self, matched: usize) -> Option<GroupShape> {
         let step = self.step();
         let next = (matched / step).checked_add(1)?.checked_mul(step)?;
@@ -155,8 +162,9 @@ impl Matcher<'_> {
         self.scale.prompt_tokens / self.scale.hash_block_size as usize
     }
 
-    /// Returns the hash blocks between the lengths that a match may have: the least common multiple of all block sizes.
-    /// 1 for models with states, because vLLM then also ends matches at partial blocks.
+    /// Returns the granularity of match lengths in hash blocks: the least common multiple of all
+    /// block sizes. Returns 1 for models with Mamba states, because vLLM then also ends matches at
+    /// partial blocks.
     fn step(&self) -> usize {
         let mut step = 1;
         for group in &self.word.groups {
@@ -171,7 +179,8 @@ impl Matcher<'_> {
         step
     }
 
-    /// Returns the group whose blocks an answer counts: the one that needs most, because it limits the length.
+    /// Returns the group used for the result's per-tier block counts: the one that needs the most
+    /// blocks, because it limits the length.
     fn counted_group(&self) -> Option<GroupShape> {
         let shapes = self.word.groups.iter().map(|group| group.shape);
         shapes.min_by_key(precedence)
@@ -206,13 +215,13 @@ impl Matcher<'_> {
     }
 }
 
-/// Returns the key by which the first group that needs every block is the least, or else the first group.
+/// Returns a sort key that puts groups that need every block first, then orders by group number.
 fn precedence(shape: &GroupShape) -> (bool, u16) {
     (shape.required != Required::All, shape.group.0)
 }
 
-/// Returns the blocks of `held` that one more group can use, each on a lane's own tier or on a faster one.
-/// `held` is `None` for the first group.
+/// Intersects `held` with the `usable` blocks of one more group. A block counts for a lane if it is
+/// on that tier or a faster one. `held` is `None` for the first group.
 fn add_group(held: Option<HeldRanges>, usable: HeldRanges, lanes: Lanes) -> HeldRanges {
     let usable = usable.map(|on_own_tier| lanes.add_up_tiers(on_own_tier));
     match held {
@@ -223,7 +232,8 @@ fn add_group(held: Option<HeldRanges>, usable: HeldRanges, lanes: Lanes) -> Held
     }
 }
 
-/// Step 4: returns the longest length that each lane serves, among the multiples of `step`. Longest first.
+/// Step 4: returns the longest length that each lane serves, among the multiples of `step`. Longest
+/// first.
 fn longest_of_lanes(served: &HeldRanges, step: usize) -> Vec<LaneLength> {
     let mut lengths = Vec::with_capacity(16);
     let mut found = 0;
@@ -238,19 +248,21 @@ fn longest_of_lanes(served: &HeldRanges, step: usize) -> Vec<LaneLength> {
     lengths
 }
 
-/// The blocks that a group needs for a match, in one form for all kinds of groups. All fields are in hash blocks.
+/// The blocks that a group needs for a match, in one form for all kinds of groups. All fields are
+/// in hash blocks.
 ///
-/// A match needs its last block, which may be partial, and each whole block that ends within `reach` of its end. It
-/// needs no block that ends within the first `unneeded` hash blocks of the prompt.
+/// A match needs its last block, which may be partial, and each whole block that ends within
+/// `reach` of its end. It needs no block that ends within the first `unneeded` hash blocks of the
+/// prompt.
 #[derive(Debug, Clone, Copy)]
 struct Need {
     block_size: usize,
-    /// At least 1.
+    /// How far back from the end of a match blocks are needed. At least 1.
     reach: usize,
     unneeded: usize,
 }
 
-/// Lanes that lack a block, which all matches up to the length `until` need.
+/// Lanes that lack a block, and so cannot serve a match that ends between that block and `until`.
 #[derive(Debug, Clone, Copy)]
 struct Lacking {
     until: usize,
@@ -288,7 +300,7 @@ impl Need {
     /// Step 2: returns the lanes that can serve a match which ends with each hash block.
     fn served_lengths(&self, held: &HeldRanges) -> HeldRanges {
         let mut served = HeldRanges::uniform(self.unneeded, u64::MAX);
-        // Ascending by `until`. A lane is listed once, for the last block that it lacks.
+        // `lacking` is sorted by `until`. Each lane appears once, for the last block that it lacks.
         let mut lacking = Vec::<Lacking>::with_capacity(16);
         let mut all_lacking = 0;
         for (range, holding) in held.iter() {

@@ -15,7 +15,8 @@ use crate::visits;
 /// Whether each hash block is held.
 type Held = Vec<bool>;
 
-/// An owner: index of its tier, its group, the hash blocks that it holds, and the chunks of its tier.
+/// An owner: index of its tier, its group, the hash blocks that it holds, and the chunks of its
+/// tier.
 type Owned = (usize, usize, Held, Chunk);
 
 const TIERS: [Tier; 3] = [Tier::Device, Tier::Host, Tier::Disk];
@@ -42,7 +43,8 @@ fn may_be_drafter(shape: &GroupShape) -> bool {
     matches!(shape.required, Required::Window(_)) && shape.group.0 % 2 == 1
 }
 
-/// Returns the bit of a tier of a stream in each word of owners. The first stream has the last bits.
+/// Returns the bit of a tier of a stream in each word of owners. The first stream has the last
+/// bits.
 fn owner_bit(stream: usize, tier: usize) -> usize {
     (15 - stream) * 4 + tier
 }
@@ -124,8 +126,8 @@ fn hit(shapes: &[GroupShape], owned: &[Owned], guess: ChunkGuess) -> (usize, u64
     (length, visits::total() - before)
 }
 
-/// Literal implementation of vLLM's rule: whether a group can continue from a boundary at `hash_blocks`. The last
-/// block may be partial.
+/// Literal implementation of vLLM's rule: whether a group can continue from a boundary at
+/// `hash_blocks`. The last block may be partial.
 fn serves(shape: &GroupShape, held: &Held, hash_blocks: usize) -> bool {
     let size = shape.block_size as usize;
     let end = hash_blocks * HASH_BLOCK_SIZE as usize;
@@ -182,7 +184,8 @@ fn served(held: &Held, shape: &GroupShape, chunk: Chunk, guess: ChunkGuess) -> H
     served
 }
 
-/// Matches one stream, hash block by hash block. Returns the length, and the blocks and the prefix of each tier.
+/// Matches one stream, hash block by hash block. Returns the length, and the blocks and the prefix
+/// of each tier.
 fn naive_hit(
     shapes: &[GroupShape],
     owned: &[Owned],
@@ -446,7 +449,8 @@ fn search_stops_at_a_missing_required_block() {
         .collect();
     // Reads are counted only with debug assertions.
     let per_segment = u64::from(cfg!(debug_assertions));
-    // The 32 even groups are read first, then the possible drafters 1, 3, 5 and 7. Group 7 serves no length.
+    // The 32 even groups are read first, then the possible drafters 1, 3, 5 and 7. Group 7 serves
+    // no length.
     assert_eq!(
         hit(&shapes, &owned, ChunkGuess::Cautious),
         (0, (32 + 4) * 1000 * per_segment),

@@ -6,17 +6,19 @@ use super::hashed::HashedQuery;
 use super::prompt::{BlockHashing, Prompt, Query, Tokens};
 use crate::hash::{EngineBlockHash, HashScheme, SequenceHash};
 
-/// All that a lookup needs of a prompt, without its tokens: eight bytes for each block.
+/// A prompt reduced to the hashes that a lookup needs: eight bytes per block, and no tokens.
 ///
 /// [`PreparedQuery::into_keys`](crate::internal::PreparedQuery::into_keys) hashes the prompt, and
-/// [`IndexInternals::lengths`](crate::internal::IndexInternals::lengths) looks it up, in the same index or in a replica.
+/// [`IndexInternals::lengths`](crate::internal::IndexInternals::lengths) looks it up, in the same
+/// index or in a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromptKeys {
     tokens: usize,
-    /// As in the query.
+    /// The block size of the original query, if it had one.
     block_size: Option<u32>,
     form: KeyedPrompt,
-    /// For the test of upgrades: a field in `Schedule` calls between nodes that the ordinary build does not know.
+    /// A field for the upgrade test. It appears in `Schedule` calls between nodes, and the ordinary
+    /// build does not know it.
     #[cfg(kvindex_next_version)]
     #[serde(default)]
     added_field: u8,
@@ -24,7 +26,8 @@ pub struct PromptKeys {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum KeyedPrompt {
-    /// One entry for each way in which the model's workers hash.
+    /// Hashes of a token prompt, one entry per block size and hash scheme that the model's workers
+    /// use.
     Tokens(Vec<HashedBlocks>),
     Sequence(Vec<SequenceHash>),
     Engine(Vec<EngineBlockHash>),
@@ -88,8 +91,8 @@ impl PromptKeys {
         }
     }
 
-    /// Returns the tokens per block and the prompt's sequence hashes; none for engine hashes. If the model's workers hash
-    /// in several ways, it is one of them.
+    /// Returns the tokens per block and the prompt's sequence hashes; none for engine hashes. If
+    /// the model's workers hash in several ways, returns the hashes for one of them.
     #[must_use]
     pub fn into_hashes(self) -> (u32, Vec<SequenceHash>) {
         let block_size = self.block_size.unwrap_or(0);
@@ -103,7 +106,8 @@ impl PromptKeys {
         }
     }
 
-    /// Returns a query that describes no stream. If the prompt had tokens, only [`hashed`](Self::hashed) has its content.
+    /// Builds a lengths-only query (`top_k` is 0). A token prompt is empty in this query;
+    /// [`hashed`](Self::hashed) supplies its hashes.
     pub(crate) fn query<'a>(&'a self, model: &'a str) -> Query<'a> {
         let prompt = match &self.form {
             KeyedPrompt::Sequence(hashes) => Prompt::SequenceHashes(hashes),

@@ -1,5 +1,6 @@
-//! Matches the streams of one shard whose lengths the tree cannot measure. This file decides which paths through the
-//! tree count for which streams, and [`hybrid`](super::hybrid) computes their hits.
+//! Matches the streams of one shard whose lengths the tree cannot measure. This file decides which
+//! paths through the tree count for which streams, and [`hybrid`](super::hybrid) computes their
+//! hits.
 
 use smallvec::SmallVec;
 use std::borrow::Cow;
@@ -37,9 +38,9 @@ pub(super) struct LayoutMatch {
     pub(super) streams: u64,
     /// Tokens per hash block, in which the hits are measured.
     pub(super) hash_block_size: u32,
-    /// The block size that an answer gives for a stream without a hit, in tokens.
+    /// Block size to report for a stream without a hit, in tokens.
     pub(super) miss_block_size: u32,
-    /// `None` for engine hashes.
+    /// Hash scheme of the matched namespaces; `None` for a query by engine hashes.
     pub(super) scheme: Option<HashScheme>,
 }
 
@@ -54,7 +55,7 @@ impl SelectedWord<'_> {
         }
     }
 
-    /// Returns the result for streams that hold nothing of the prompt.
+    /// Returns an empty match for streams that hold no block of the prompt.
     fn miss(&self, streams: u64) -> LayoutMatch {
         LayoutMatch {
             hits: Hits::default(),
@@ -79,13 +80,15 @@ impl SelectedWord<'_> {
         found
     }
 
-    /// Returns the longest hole in the tree, in blocks of `block_size` tokens, after which a block can matter.
+    /// Returns the longest hole in the tree that a search must skip because later blocks can still
+    /// affect the match. Measured in blocks of `block_size` tokens.
     fn longest_hole(&self, block_size: u32, guess: ChunkGuess) -> usize {
         if !self.word.has_full_attention() {
             return usize::MAX;
         }
         let hash_block_size = gcd(self.word.attention_block_size, block_size);
-        // A group that needs every block holds only the last hash block of each, and a chunk may end later still.
+        // A group that needs every block holds only the last hash block of each block, and a chunk
+        // may end even later.
         let mut longest_block: u32 = 1;
         let mut longest_chunk: usize = 0;
         for group in &self.word.groups {
@@ -96,7 +99,8 @@ impl SelectedWord<'_> {
             for owners in &group.owners {
                 match Chunking::of(owners.chunk, group, hash_block_size, guess) {
                     None => {}
-                    // The group lacks a block of a chunk that has a hole, so the rest of that chunk does not matter.
+                    // A hole makes the chunk unusable for this group, so the rest of the chunk does
+                    // not matter.
                     Some(Chunking::AllListed(_)) if needs_every_block => {}
                     Some(chunking) => {
                         let scale = (block_size / hash_block_size) as usize;
@@ -110,7 +114,7 @@ impl SelectedWord<'_> {
 }
 
 impl LayoutMatch {
-    /// Returns the lane that has the whole hit of one of the streams.
+    /// Returns the stream's slowest lane, whose hit includes all of its tiers.
     pub(super) fn last_lane(&self, stream: &Stream) -> u64 {
         let lanes = match self.lanes {
             Lanes::SixteenStreams => stream.number.word().bits,
@@ -138,7 +142,8 @@ impl LayoutMatch {
     }
 }
 
-/// Returns the lane and the owners of each tier of a stream, or only of the tier with the name `only`.
+/// Returns the lane and the owners of each tier of a stream, or only of the tier with the name
+/// `only`.
 fn counted_lanes<'a>(
     stream: &'a Stream,
     lanes: Lanes,
@@ -149,7 +154,7 @@ fn counted_lanes<'a>(
         .filter(move |(_, owners)| only.is_none_or(|name| owners[0].tier.name() == name))
 }
 
-/// The segments of one search. They are listed once, because each group of each word reads them.
+/// The path segments of one search. Collected once, because every group of every word reads them.
 struct SearchedPath<'a> {
     hashing: BlockHashing,
     segments: Vec<PathSegment<'a>>,
@@ -171,18 +176,19 @@ impl<'a> SearchedPath<'a> {
     }
 }
 
-/// A prompt's paths through one shard, long enough to match some selected words.
+/// A prompt's paths through one shard, extended far enough to match the selected words.
 pub(super) struct PromptPaths<'a> {
     index: &'a Index,
     prompt: Prompt<'a>,
     prompt_tokens: usize,
     guess: ChunkGuess,
-    /// Sorted by hash scheme; not empty.
+    /// One path per search, sorted by hash scheme. Never empty.
     paths: SmallVec<[SearchedPath<'a>; 1]>,
 }
 
 impl<'a> PromptPaths<'a> {
-    /// Continues the searches after holes in the tree, as far as `words` need it.
+    /// Extends the searches past holes in the tree as far as `words` require, and collects their
+    /// paths.
     pub(super) fn new(
         index: &'a Index,
         hashed: &'a HashedQuery<'_>,
@@ -220,8 +226,8 @@ impl<'a> PromptPaths<'a> {
         }
     }
 
-    /// Adds the matches of the selected streams to `found`. A stream has one for each hash scheme in which it holds
-    /// blocks of the prompt, and at least one.
+    /// Appends the matches of the selected streams to `found`: one for each hash scheme in which a
+    /// stream holds blocks of the prompt, and at least one per stream.
     pub(super) fn match_word(&self, selected: &SelectedWord<'_>, found: &mut Vec<LayoutMatch>) {
         if let Prompt::EngineHashes(hashes) = self.prompt {
             self.match_engine_hashes(selected, hashes, found);
@@ -232,8 +238,8 @@ impl<'a> PromptPaths<'a> {
         }
     }
 
-    /// Matches each stream on the paths on which it holds blocks, so that the namespaces of other engines change
-    /// neither its block size nor its cost.
+    /// Matches each stream on the paths on which it holds blocks, so that the namespaces of other
+    /// engines change neither its block size nor its cost.
     fn match_in_own_namespaces(&self, selected: &SelectedWord<'_>, found: &mut Vec<LayoutMatch>) {
         let mut without_blocks = selected.streams;
         // Blocks with the same hash scheme are combined, even if their sizes differ.
@@ -246,7 +252,8 @@ impl<'a> PromptPaths<'a> {
             let mut left = holders.iter().fold(0_u64, |all, streams| all | streams);
             without_blocks &= !left;
             while left != 0 {
-                // Takes one stream, and with it all that hold blocks on the same paths.
+                // Pick one stream, and group it with all streams that hold blocks on the same
+                // paths.
                 let first: u64 = 1 << left.trailing_zeros();
                 let mut alike = left;
                 let mut own_paths = SmallVec::<[&SearchedPath<'_>; 4]>::new();
@@ -274,7 +281,8 @@ impl<'a> PromptPaths<'a> {
         streams: u64,
         paths: &[&SearchedPath<'_>],
     ) -> LayoutMatch {
-        // Lengths are measured in a divisor of every group's block: a window that covers two blocks needs both.
+        // Measure lengths in a divisor of every group's block size, because a window that covers
+        // two blocks needs both.
         let sizes = paths.iter().map(|path| path.hashing.block_size);
         let hash_block_size = sizes.fold(selected.word.attention_block_size, gcd);
         let scaled: SmallVec<[ScaledPath<'_>; 2]> = paths
@@ -302,7 +310,8 @@ impl<'a> PromptPaths<'a> {
             found.push(selected.miss(selected.streams));
             return;
         }
-        // The path has only the hashes that engines share.
+        // The path covers only shared hashes. Streams with private hashes are looked up block by
+        // block.
         let blocks = &self.index.blocks;
         let off_path_lanes = word.lanes_in(blocks.engine_hashes().off_path());
         let off_path = word.lanes.whole_streams(off_path_lanes) & selected.streams;
@@ -346,7 +355,7 @@ impl<'a> PromptPaths<'a> {
     }
 }
 
-/// Matches one stream, and returns the first of its longest matches.
+/// Matches a single stream, and returns its longest match. On a tie, the first one wins.
 pub(super) fn match_alone(
     index: &Index,
     hashed: &HashedQuery<'_>,
@@ -364,8 +373,8 @@ pub(super) fn match_alone(
         .expect("a stream has at least one match")
 }
 
-/// Returns a group of a stream that cannot serve the next length after `matched` blocks of a search; preferably one
-/// that needs every block.
+/// Returns a group of a stream that cannot serve the next length after `matched` blocks of a
+/// search; preferably one that needs every block.
 pub(super) fn first_lacking(
     index: &Index,
     hashed: &HashedQuery<'_>,

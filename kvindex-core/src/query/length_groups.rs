@@ -1,4 +1,5 @@
-//! The lengths of an answer by stream number, for a caller that must not handle each stream's id in each query.
+//! Match lengths keyed by stream number, for callers that cannot afford to handle every stream id
+//! in every query.
 
 use std::sync::Arc;
 
@@ -7,15 +8,15 @@ use crate::ids::StreamId;
 use crate::index::workers::models::StreamIds;
 use crate::tree::owner_set::{FIRST_TIER, TIERS_PER_STREAM, Word};
 
-/// The numbers of one shard's streams, at one time. They mean nothing to another replica.
+/// A snapshot of one shard's stream numbering. The numbers are meaningless on another replica.
 ///
-/// Two values are equal if they are of the same shard, and no stream was added to it or removed between them. Comparing
-/// and cloning are O(1).
+/// Two values are equal if they are of the same shard, and no stream was added to it or removed
+/// between them. Comparing and cloning are O(1).
 #[derive(Debug, Clone)]
 pub struct StreamNumbering(pub(crate) Arc<StreamIds>);
 
 impl StreamNumbering {
-    /// Returns the stream that has each number.
+    /// Returns the stream ids, indexed by stream number.
     #[must_use]
     pub fn ids(&self) -> &[Option<StreamId>] {
         &self.0
@@ -31,13 +32,13 @@ impl PartialEq for StreamNumbering {
 /// Lengths of a prefix in tokens. Each includes the faster tiers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct TierLengths {
-    /// On the device.
+    /// Prefix length on the device.
     pub device: u32,
-    /// With the host's memory.
+    /// Prefix length including host memory.
     pub host: u32,
-    /// With disks.
+    /// Prefix length including disks.
     pub disk: u32,
-    /// With external stores.
+    /// Prefix length including external stores.
     pub all: u32,
     /// Tokens per block; 0 without a match.
     pub block_size: u32,
@@ -46,9 +47,9 @@ pub struct TierLengths {
 /// Up to sixteen streams of one shard, whose matches are equal on all tiers.
 #[derive(Debug, Clone, Copy)]
 pub struct LengthGroup {
-    /// The match of each of them.
+    /// The match lengths that all streams of the group share.
     pub lengths: TierLengths,
-    /// Has the bit of each stream's first tier.
+    /// Mask of the group's streams, with the first tier's bit set for each.
     streams: Word,
 }
 
@@ -60,7 +61,7 @@ impl LengthGroup {
         numbers.map(|number| number.0 as usize)
     }
 
-    /// `tiers` has the length of each tier, fastest first.
+    /// Creates a group from the length of each tier, fastest first.
     fn new(streams: Word, tiers: [&Length; TIERS_PER_STREAM as usize]) -> Self {
         let [device, host, disk, all] = tiers;
         let lengths = TierLengths {
@@ -74,8 +75,8 @@ impl LengthGroup {
     }
 }
 
-/// Returns the streams of each shard that have a match, grouped as the tree has measured them. O(streams ÷ 16) if
-/// their matches are equal. Ignores [`min_blocks`](crate::Query::min_blocks).
+/// Returns the streams of each shard that have a match, grouped as the tree has measured them.
+/// O(streams ÷ 16) if their matches are equal. Ignores [`min_blocks`](crate::Query::min_blocks).
 pub fn grouped_lengths(
     lengths: &Lengths,
 ) -> impl Iterator<Item = (StreamNumbering, Vec<LengthGroup>)> {
@@ -87,10 +88,11 @@ pub fn grouped_lengths(
     })
 }
 
-/// Groups the streams of one shard that have a match. `lengths` has every tier of every stream once.
+/// Groups one shard's matching streams by their lengths. `lengths` must cover every tier of every
+/// stream exactly once.
 fn group(lengths: &[Length]) -> Vec<LengthGroup> {
     let mut groups = Vec::with_capacity(lengths.len());
-    // The lengths of the streams whose tiers differ.
+    // Collects the streams whose length differs between tiers.
     let mut tiered = Vec::new();
     for length in lengths {
         let bits = length.tiers.bits;
@@ -115,7 +117,8 @@ fn group(lengths: &[Length]) -> Vec<LengthGroup> {
     groups
 }
 
-/// Takes a stream, finds the length of each of its tiers, and adds all streams that share these four as one group.
+/// Groups the streams of one word. Repeatedly picks a stream, and groups it with all streams that
+/// have the same four tier lengths.
 fn group_word(lengths: &[Length], groups: &mut Vec<LengthGroup>) {
     let all_bits = lengths
         .iter()

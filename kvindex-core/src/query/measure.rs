@@ -1,5 +1,6 @@
-//! Step 1 of a query: the lengths of all selected streams of one shard. The tree measures those of plain models
-//! ([`PrefixTree::lengths`](crate::tree::PrefixTree::lengths)), and [`PromptPaths`] all others.
+//! Step 1 of a query: the lengths of all selected streams of one shard. The tree measures those of
+//! plain models ([`PrefixTree::lengths`](crate::tree::PrefixTree::lengths)), and [`PromptPaths`]
+//! all others.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -18,15 +19,15 @@ use crate::index::workers::stream::{STANDARD_TIERS, Stream};
 use crate::tree::lengths::Candidates;
 use crate::tree::owner_set::{LAST_TIER, OwnerSet, TIERS_PER_STREAM, Word, all_tiers};
 
-/// The result of step 1 in one shard. Its memory is reused.
+/// The match lengths measured in one shard (step 1 of a query). The buffers are reused.
 #[derive(Debug, Default)]
 pub(super) struct Measured {
     pub(super) searches: Searches,
-    /// Ascending by tokens, then by word.
+    /// Match lengths, in ascending order of tokens, then of word index.
     pub(super) lengths: Vec<Length>,
     /// The matches of the streams that the tree cannot measure.
     pub(super) by_layout: Vec<LayoutMatch>,
-    /// The matches that a shared store has made longer, as they were before.
+    /// Original lengths of the matches that a shared store extended.
     pub(super) before_store: Vec<Length>,
     candidates: Vec<Candidates>,
 }
@@ -93,7 +94,8 @@ impl Measured {
             .sort_by_key(|length| (length.tokens, length.tiers.index));
     }
 
-    /// Returns those of `streams` whose match is longer than its part on the device, and discards their lengths.
+    /// Returns the subset of `streams` whose match extends beyond the device tier, and discards
+    /// their lengths.
     fn take_beyond_device(&mut self, streams: &OwnerSet) -> OwnerSet {
         let mut taken = OwnerSet::default();
         if streams.is_empty() {
@@ -117,7 +119,8 @@ impl Measured {
         taken
     }
 
-    /// Keeps the lengths of each stream from the first search, or the first hash scheme, in which its match is longest.
+    /// Keeps each stream's lengths only from the search or hash scheme with its longest match. On a
+    /// tie, the first one wins.
     fn keep_best_search(&mut self) {
         self.lengths
             .sort_by_key(|length| (Reverse(length.tokens), length.found_by));
@@ -143,7 +146,8 @@ impl Measured {
         }
     }
 
-    /// Adds the lengths of the selected streams that the tree cannot measure, and of those in `needs_chunks`.
+    /// Adds the lengths of the selected streams that the tree cannot measure, and of those in
+    /// `needs_chunks`.
     fn match_layouts(
         &mut self,
         index: &Index,
@@ -181,7 +185,8 @@ impl Measured {
         }
     }
 
-    /// Returns the streams that [`Self::match_layouts`] matches. Adds an empty match for a worker without streams.
+    /// Returns the streams that [`Self::match_layouts`] matches. Adds an empty match for a worker
+    /// without streams.
     fn select_layouts<'m>(
         &mut self,
         index: &Index,
@@ -225,7 +230,8 @@ impl Measured {
     }
 }
 
-/// Calls `add` with the bits of tiers and their length in hash blocks, for all tiers of a match of sixteen streams.
+/// Calls `add` with a mask of tiers and their length in hash blocks, covering all tiers of a
+/// sixteen-stream match.
 fn lengths_of_word(found: &LayoutMatch, add: &mut impl FnMut(u64, usize)) {
     let mut without_hit = found.streams;
     for length in &found.hits.lengths {
@@ -237,7 +243,8 @@ fn lengths_of_word(found: &LayoutMatch, add: &mut impl FnMut(u64, usize)) {
     }
 }
 
-/// Like [`lengths_of_word`], for a match of one stream. Tiers with unknown names count for the slowest standard tier.
+/// Like [`lengths_of_word`], for a match of one stream. Tiers with unknown names count for the
+/// slowest standard tier.
 fn lengths_of_stream(found: &LayoutMatch, stream: &Stream, add: &mut impl FnMut(u64, usize)) {
     let mut bits = 0;
     let mut length = 0;

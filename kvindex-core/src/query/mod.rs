@@ -1,8 +1,9 @@
 //! Queries, and what they return.
 //!
-//! A [`Query`] names a model and a prompt. [`KvIndex::find`](crate::KvIndex::find) returns its [`Matches`]: how long a
-//! prefix of the prompt each stream holds. [`KvIndex::explain`](crate::KvIndex::explain) returns an [`Explanation`],
-//! which also says why each prefix is not longer.
+//! A [`Query`] names a model and a prompt. [`KvIndex::find`](crate::KvIndex::find) returns its
+//! [`Matches`]: how long a prefix of the prompt each stream holds.
+//! [`KvIndex::explain`](crate::KvIndex::explain) returns an [`Explanation`], which also says why
+//! each prefix is not longer.
 //!
 //! ```
 //! use kvindex_core::Query;
@@ -20,8 +21,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! A query must name everything by which the engine distinguishes cached blocks, or it finds the blocks of another
-//! request:
+//! A query must name everything by which the engine distinguishes cached blocks, or it finds the
+//! blocks of another request:
 //!
 //! | the request has | give it to |
 //! |---|---|

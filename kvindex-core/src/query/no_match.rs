@@ -11,8 +11,9 @@ use crate::tree::owner_set::LAST_TIER;
 /// Maximum number of models that [`NoMatch::UnknownModel`] lists.
 const MAX_LISTED_MODELS: usize = 10;
 
-/// Why a query cannot match, whatever the content of its prompt is. [`KvIndex::no_match`](crate::KvIndex::no_match)
-/// returns it, to tell a mistake in the query from an ordinary cache miss.
+/// Why a query cannot match, whatever the content of its prompt is.
+/// [`KvIndex::no_match`](crate::KvIndex::no_match) returns it, to distinguish a mistake in the
+/// query from an ordinary cache miss.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 #[strum(serialize_all = "snake_case")]
@@ -23,7 +24,7 @@ pub enum NoMatch {
     UnknownModel {
         /// The tenant's first ten models, by name.
         known: Vec<String>,
-        /// Number of its other models.
+        /// Number of the tenant's models that `known` omits.
         more: usize,
     },
     /// The filter accepts no worker of the model, or names an unknown tier.
@@ -77,21 +78,22 @@ fn model_list(known: &[String], more: usize) -> String {
     }
 }
 
-/// What the shards have for a query.
+/// Tracks which preconditions for a match (model, filter, tier, block size) any shard meets.
 #[derive(Debug, Default)]
 pub(crate) struct Preconditions {
     has_model: bool,
-    /// The tenant's models, as long as no shard has that of the query.
+    /// Names of the tenant's models. Collected only until a shard with the query's model is found.
     models: BTreeSet<String>,
     has_selected: bool,
     has_tier: bool,
-    /// Tokens of the smallest block.
+    /// Smallest block size found, in tokens.
     smallest_block: Option<u32>,
     has_block_size: bool,
 }
 
 impl Preconditions {
-    /// Adds what one shard has. O(words of the model), or O(its streams) for a tier with an unknown name.
+    /// Records which preconditions one shard meets. O(words of the model), or O(its streams) for a
+    /// non-standard tier.
     pub(crate) fn add(&mut self, index: &Index, query: &Query<'_>) {
         let Some(model) = index.workers.models().get(query.tenant, query.model) else {
             return self.models.extend(
@@ -108,7 +110,7 @@ impl Preconditions {
             .flat_map(|word| word.streams.stream_numbers(LAST_TIER))
             .peekable();
         self.has_selected |= streams.peek().is_some();
-        // A standard tier may just be empty.
+        // Check only non-standard tier names. A standard tier is valid even if it is empty.
         let named = query
             .filter
             .tier

@@ -80,7 +80,8 @@ pub struct PromptItem<'a> {
 }
 
 impl<'a> PromptItem<'a> {
-    /// Creates the item that has `length` placeholder tokens, the first of them at position `offset` of the prompt.
+    /// Creates the item that has `length` placeholder tokens, the first of them at position
+    /// `offset` of the prompt.
     #[must_use]
     pub fn new(identifier: &'a str, offset: u64, length: u64) -> Self {
         Self {
@@ -93,8 +94,8 @@ impl<'a> PromptItem<'a> {
 
 /// A prompt, as token ids or as hashes of its blocks.
 ///
-/// Token ids are the usual form, and [`Query::tokens`] is a shortcut for them. Call [`Prompt::tokens`] if the request has
-/// a cache salt or images:
+/// Token ids are the usual form, and [`Query::tokens`] is a shortcut for them. Call
+/// [`Prompt::tokens`] if the request has a cache salt or images:
 ///
 /// ```
 /// use kvindex_core::query::Tokens;
@@ -133,8 +134,8 @@ pub enum Prompt<'a> {
         /// Multimodal items in the prompt.
         items: &'a [PromptItem<'a>],
     },
-    /// Sequence hashes of the prompt's blocks, first to last; see [`SequenceHash::chain`]. Requires the query's block
-    /// size.
+    /// Sequence hashes of the prompt's blocks, first to last; see [`SequenceHash::chain`]. Requires
+    /// the query's block size.
     SequenceHashes(&'a [SequenceHash]),
     /// The engine's own block hashes, first to last. Requires the query's block size.
     EngineHashes(&'a [EngineBlockHash]),
@@ -152,8 +153,8 @@ impl<'a> Prompt<'a> {
     }
 }
 
-/// Restricts a query to some workers, or to one tier. A worker must meet all conditions that are set; the default
-/// filter accepts every worker.
+/// Restricts a query to some workers, or to one tier. A worker must meet all conditions that are
+/// set; the default filter accepts every worker.
 ///
 /// ```
 /// use kvindex_core::{Filter, Query};
@@ -184,23 +185,24 @@ pub struct Filter<'a> {
 
 impl<'a> Filter<'a> {
     builder_methods! {
-        /// Accepts only the workers with one of these ids or [addresses](crate::WorkerSpec::address). An empty list
-        /// accepts every worker.
+        /// Accepts only the workers with one of these ids or
+        /// [addresses](crate::WorkerSpec::address). An empty list accepts every worker.
         with_candidates(candidates: &'a [&'a str]),
         /// Accepts only the workers that were registered with this [role](crate::WorkerSpec::role).
         with_role(role: Option<&'a str>),
         /// Accepts only the workers of this [P/D group](crate::WorkerSpec::pd_group).
         with_pd_group(pd_group: Option<&'a str>),
-        /// Accepts only the workers that have all of these [labels](crate::WorkerSpec::labels), each given as key and
-        /// value.
+        /// Accepts only the workers that have all of these [labels](crate::WorkerSpec::labels),
+        /// each given as key and value.
         with_labels(labels: &'a [(&'a str, &'a str)]),
-        /// Counts only the blocks on the tier with this [name](crate::Tier::name), such as `device`.
+        /// Counts only the blocks on the tier with this [name](crate::Tier::name), such as
+        /// `device`.
         with_tier(tier: Option<&'a str>),
     }
 }
 
-/// How a prompt is split into blocks and hashed in a namespace. Does not include the adapter's name, so most namespaces
-/// use the same one.
+/// How a namespace splits a prompt into blocks and hashes them. Excludes the adapter's name, so
+/// most namespaces share one hashing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BlockHashing {
     /// Tokens per block.
@@ -213,8 +215,8 @@ pub(crate) struct BlockHashing {
 /// A prompt to look up, and the workers to search.
 ///
 /// Create it with [`Query::tokens`], adjust it with the `with_*` methods, and pass it to
-/// [`KvIndex::find`](crate::KvIndex::find) or [`KvIndex::explain`](crate::KvIndex::explain), which check it. A query
-/// only borrows its parts, so creating one allocates nothing.
+/// [`KvIndex::find`](crate::KvIndex::find) or [`KvIndex::explain`](crate::KvIndex::explain), which
+/// check it. A query only borrows its parts, so creating one allocates nothing.
 ///
 /// ```
 /// use kvindex_core::Query;
@@ -262,19 +264,22 @@ pub struct Query<'a> {
     pub block_size: Option<u32>,
     /// Workers to search.
     pub filter: Filter<'a>,
-    /// Maximum number of streams to describe, best first; `None` for all. The lengths of all are returned anyway.
+    /// Maximum number of streams to describe, best first; `None` for all. The lengths of all are
+    /// returned anyway.
     pub top_k: Option<usize>,
     /// Minimum number of matched blocks. Streams with fewer are left out.
     pub min_blocks: usize,
-    /// Whether the lengths of all streams get [stamps](crate::query::Lengths::stamped). O(streams).
+    /// Whether to record [stamps](crate::query::Lengths::stamped) with the lengths of all streams.
+    /// O(streams).
     pub stamp_lengths: bool,
 }
 
 impl<'a> Query<'a> {
-    /// Creates a query for all workers of a model, in the default tenant. `model` must equal the name that they were
-    /// [registered](crate::WorkerSpec::new) with.
+    /// Creates a query for all workers of a model, in the default tenant. `model` must equal the
+    /// name that they were [registered](crate::WorkerSpec::new) with.
     ///
-    /// Use it for a prompt with a salt or images, or one that is given as hashes. [`Prompt`] has examples.
+    /// Use it for a prompt with a salt or images, or one that is given as hashes. [`Prompt`] has
+    /// examples.
     #[must_use]
     pub fn new(model: &'a str, prompt: Prompt<'a>) -> Self {
         Self {
@@ -307,39 +312,46 @@ impl<'a> Query<'a> {
     }
 
     builder_methods! {
-        /// Searches the workers of this tenant instead of those of the default tenant. A query never sees two tenants.
+        /// Searches the workers of this tenant instead of those of the default tenant. A query
+        /// never sees two tenants.
         with_tenant(tenant: &'a str),
         /// Searches the workers of another model.
         with_model(model: &'a str),
-        /// Looks for blocks that were computed with this LoRA adapter; `None`, the default, looks for those of the base
-        /// model. vLLM before 0.14 announces only an adapter's number: name it as `lora_id:7` then.
+        /// Looks for blocks that were computed with this LoRA adapter; `None`, the default, looks
+        /// for those of the base model. vLLM before 0.14 announces only an adapter's number: name
+        /// it as `lora_id:7` then.
         ///
-        /// By default, hits with an adapter have the doubt [`HiddenIdentity`](crate::Doubt::HiddenIdentity), so they are
-        /// not exact: vLLM 0.31 and later also hashes the adapter's path, which its events do not show. If each name
-        /// always has the same path, declare that with [`with_hidden_identity`](crate::WorkerSpec::with_hidden_identity).
+        /// By default, hits with an adapter have the doubt
+        /// [`HiddenIdentity`](crate::Doubt::HiddenIdentity), so they are not exact: vLLM 0.31 and
+        /// later also hashes the adapter's path, which its events do not show. If each name always
+        /// has the same path, declare that with
+        /// [`with_hidden_identity`](crate::WorkerSpec::with_hidden_identity).
         with_lora(lora: Option<&'a str>),
         /// Looks up another prompt, with the same workers and options.
         with_prompt(prompt: Prompt<'a>),
-        /// States how many tokens each hash of the prompt covers. A prompt of hashes needs it. A prompt of tokens does
-        /// not, because the index hashes it for each block size in use; if it is given, only blocks of this size match.
+        /// States how many tokens each hash of the prompt covers. A prompt of hashes needs it. A
+        /// prompt of tokens does not, because the index hashes it for each block size in use; if it
+        /// is given, only blocks of this size match.
         with_block_size(block_size: Option<u32>),
-        /// Searches only the workers and the tier that the filter accepts. By default, all are searched.
+        /// Searches only the workers and the tier that the filter accepts. By default, all are
+        /// searched.
         with_filter(filter: Filter<'a>),
-        /// Leaves out the streams that hold fewer leading blocks than this. By default, even streams that hold nothing
-        /// are listed; pass 1 to leave those out.
+        /// Leaves out the streams that hold fewer leading blocks than this. By default, even
+        /// streams that hold nothing are listed; pass 1 to leave those out.
         with_min_blocks(min_blocks: usize),
-        /// Records the state of every stream with its length, for [`Lengths::stamped`](crate::query::Lengths::stamped).
-        /// This adds O(streams) to the query, so it is off by default.
+        /// Records the state of every stream with its length, for
+        /// [`Lengths::stamped`](crate::query::Lengths::stamped). This adds O(streams) to the query,
+        /// so it is off by default.
         with_stamp_lengths(stamp_lengths: bool),
     }
 
     /// Describes only the best `top_k` streams in [`Matches::workers`](crate::Matches::workers).
     /// [`Matches::lengths`](crate::Matches::lengths) still has all streams, so with 0,
-    /// [`KvIndex::find`](crate::KvIndex::find) returns only lengths. `FleetIndex::find` of `kvindex-ingest` has no
-    /// lengths, so with 0 it returns nothing.
+    /// [`KvIndex::find`](crate::KvIndex::find) returns only lengths. `FleetIndex::find` of
+    /// `kvindex-ingest` has no lengths, so with 0 it returns nothing.
     ///
-    /// By default, every stream is described. That is most of a query's cost in a large fleet, so set a limit such as
-    /// 16 there.
+    /// By default, every stream is described. That is most of a query's cost in a large fleet, so
+    /// set a limit such as 16 there.
     #[must_use]
     pub fn with_top_k(mut self, top_k: usize) -> Self {
         self.top_k = Some(top_k);
@@ -349,8 +361,8 @@ impl<'a> Query<'a> {
 
 /// Why a query is invalid.
 ///
-/// A query that cannot match, for example because of an unknown model, is no error. It returns no matches or empty
-/// ones, and [`KvIndex::no_match`](crate::KvIndex::no_match) gives the reason.
+/// A query that cannot match, for example because of an unknown model, is no error. It returns no
+/// matches or empty ones, and [`KvIndex::no_match`](crate::KvIndex::no_match) gives the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum QueryError {
@@ -430,7 +442,8 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Returns the sequence hashes of the prompt's whole blocks; empty if the query has engine hashes. O(tokens).
+    /// Returns the sequence hashes of the prompt's whole blocks; empty if the query has engine
+    /// hashes. O(tokens).
     #[must_use]
     pub fn block_hashes(&self, block_size: u32, scheme: HashScheme) -> Cow<'a, [SequenceHash]> {
         self.sequence_hashes(BlockHashing {
@@ -471,7 +484,8 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Returns the local hashes of a prompt's whole blocks, as an engine's events with this scheme yield them. O(tokens).
+/// Returns the local hashes of a prompt's whole blocks, as an engine's events with this scheme
+/// yield them. O(tokens).
 pub fn local_hashes<'a>(
     tokens: Tokens<'a>,
     salt: Option<&'a str>,
@@ -531,7 +545,8 @@ impl<'a> ItemSweep<'a> {
         }
     }
 
-    /// Returns the items that overlap the tokens `from..to`. Call it with ascending blocks.
+    /// Returns the items that overlap the tokens `from..to`. Blocks must be visited in ascending
+    /// order.
     fn advance(&mut self, from: u64, to: u64) -> &[PromptItem<'a>] {
         let items = self.items;
         let item = |position: usize| items.get(position).copied();
@@ -569,7 +584,8 @@ struct ExtraKeyInputs<'a> {
 }
 
 impl ExtraKeyInputs<'_> {
-    /// Returns the extra keys of the block with the tokens `start..end`, in the order in which vLLM publishes them.
+    /// Returns the extra keys of the block with the tokens `start..end`, in the order in which vLLM
+    /// publishes them.
     fn of_block(&self, start: usize, end: usize) -> Vec<ExtraKey> {
         let from = start as u64;
         let key = |item: &PromptItem<'_>| match self.scheme.items {

@@ -8,14 +8,16 @@ use crate::index::engine_hashes::HashDomain;
 use crate::tree::lengths::{AtHole, Path};
 use crate::tree::run::NamespaceId;
 
-/// Where a prompt's blocks are in one namespace.
+/// The path of a prompt's blocks through one namespace.
 #[derive(Debug)]
 pub(super) struct Search {
-    /// `None` for engine hashes, and in a shard without a namespace for the prompt.
+    /// The searched namespace; `None` for a query by engine hashes, or if the shard has no
+    /// namespace for the prompt.
     namespace: Option<NamespaceId>,
     pub(super) hashing: BlockHashing,
     pub(super) path: Path,
-    /// The path continues after at most this many blocks in a row that no engine holds.
+    /// Longest hole that the path may skip, in blocks. A hole is a stretch of blocks that no engine
+    /// holds.
     pub(super) longest_hole: usize,
 }
 
@@ -27,7 +29,7 @@ pub(super) struct Searches {
 }
 
 impl Searches {
-    /// Looks up the prompt in every namespace that may hold it. There is at least one search afterwards.
+    /// Looks up the prompt in every namespace that may hold it. Always creates at least one search.
     pub(super) fn start(&mut self, index: &Index, hashed: &mut HashedQuery<'_>) {
         self.spare
             .extend(self.all.drain(..).map(|search| search.path));
@@ -84,7 +86,7 @@ impl Search {
         self.namespace.is_some()
     }
 
-    /// Continues after each hole of at most `longest_hole` blocks that no engine holds.
+    /// Extends the path past holes of up to `longest_hole` blocks that no engine holds.
     pub(super) fn skip_holes(
         &mut self,
         index: &Index,

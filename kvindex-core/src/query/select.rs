@@ -9,11 +9,11 @@ use crate::index::workers::models::{Attribute, Model, ModelWord};
 use crate::index::workers::stream::STANDARD_TIERS;
 use crate::tree::owner_set::{FIRST_TIER, LAST_TIER, OwnerSet, StreamNumber, Word};
 
-/// Cost of sorting a stream by its id, in tests of a stream's bit.
+/// Cost per stream of sorting by id, relative to testing one stream's bit.
 const SORT_COST: usize = 8;
 
-/// Returns the masks of a model, reduced to the streams and the tier that a filter accepts. O(words × conditions +
-/// candidates).
+/// Returns the masks of a model, reduced to the streams and the tier that a filter accepts. O(words
+/// × conditions + candidates).
 pub(crate) fn selected<'a>(
     model: &'a Model,
     filter: &Filter<'_>,
@@ -82,8 +82,8 @@ pub(super) struct Cutoff {
     pub(super) min_blocks: usize,
 }
 
-/// Fills `best` with the best streams of a shard, best first, each with its length. `lengths` ascend.
-/// O(words + √(top_k × streams)) on average.
+/// Fills `best` with the best streams of a shard, best first, each with its length. `lengths` must
+/// be in ascending order. O(words + √(top_k × streams)) on average.
 pub(super) fn best_streams(
     workers: &Workers,
     model: &Model,
@@ -108,8 +108,8 @@ pub(super) fn best_streams(
             .map(|length| (length.tiers.bits & LAST_TIER).count_ones());
         let count = sizes.sum::<u32>() as usize;
         let wanted = wanted.min(count);
-        // Ties are ordered by id. Few are sorted. Many, such as all streams with a system prompt, are soon found among
-        // the model's sorted streams.
+        // Break ties by stream id. If few streams tie, sort them. If many do, such as all that hold
+        // a system prompt, scanning the model's presorted streams finds enough of them quickly.
         if count * count * SORT_COST <= wanted * model.ordered().len() {
             let streams = |length: &Length| {
                 length

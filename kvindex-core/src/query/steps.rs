@@ -1,20 +1,23 @@
 //! The read path: the three steps of a query in each shard, and the merge of their results.
 //!
-//! `shards` yields a guard for one shard after the other, so a query holds one read lock at a time.
+//! `shards` yields one shard guard at a time, so a query never holds more than one read lock.
 //!
-//! The prompt is hashed once (`hashed.rs`), and each shard then takes these steps under its read lock:
+//! The prompt is hashed once (`hashed.rs`). These steps then run in each shard, under its read
+//! lock:
 //!
-//! 1. **Lengths** (`measure.rs`): the length of every stream's match, for all tiers at once, sixteen streams a word.
-//!    The tree measures plain models, and their tiers add up in `add_up_tiers` (`tree/lengths.rs`). Hybrid models, and
-//!    matches that may need a tier's chunks, are left to `hybrid.rs`, sixteen streams with the same groups at once. The
-//!    same code matches a stream alone if it has a tier with an unknown name. In a query by engine hashes, it does so
-//!    too for a stream of a plain model that has hashes of its own or another block size. The match
-//!    then continues in the worker's shared store, if it has one (`stores.rs`).
-//! 2. **Select** (`select.rs`): the query's filter as masks, and the best `top_k` streams of all shards so far.
-//! 3. **Describe** (`describe.rs`): tiers, stamp and doubts of those. The rows are built after the last lock is
-//!    released.
+//! 1. **Lengths** (`measure.rs`): computes every stream's match length, for all tiers at once and
+//!    sixteen streams per word. The tree measures plain models, and `add_up_tiers`
+//!    (`tree/lengths.rs`) accumulates their tiers. `hybrid.rs` handles hybrid models and matches
+//!    that may need a tier's chunks, for sixteen streams with the same groups at once. It also
+//!    matches some streams individually: those with a non-standard tier and, in a query by engine
+//!    hashes, those of a plain model with private hashes or a different block size. Finally, the
+//!    worker's shared store, if any, extends the match (`stores.rs`).
+//! 2. **Select** (`select.rs`): applies the query's filter as masks, and keeps the best `top_k`
+//!    streams of all shards so far.
+//! 3. **Describe** (`describe.rs`): reads the tiers, stamp and doubts of those streams. The results
+//!    are built after the last lock is released.
 //!
-//! `explain.rs` takes the same steps and adds the reasons.
+//! `explain.rs` runs the same steps and adds the reason why each match ends.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -32,14 +35,14 @@ use super::stores::StoreContents;
 use crate::index::Index;
 use crate::tree::owner_set::StreamNumber;
 
-/// Buffers that the queries of a thread reuse.
+/// Per-thread buffers that are reused across queries.
 #[derive(Default)]
 struct Scratch {
     measured: Measured,
     best: Vec<(StreamNumber, Length)>,
     /// The lengths of all shards so far.
     lengths: Vec<Length>,
-    /// The best streams of all shards so far. Sorted if there are `top_k`.
+    /// The best streams of all shards so far. Sorted once there are `top_k` of them.
     survivors: Vec<Survivor>,
 }
 
@@ -48,7 +51,8 @@ thread_local! {
 }
 
 impl Scratch {
-    /// Takes the three steps in one shard. Returns false if the shard has no worker of the model.
+    /// Runs the three query steps in one shard. Returns false if the shard has no worker for the
+    /// model.
     fn search(
         &mut self,
         index: &Index,

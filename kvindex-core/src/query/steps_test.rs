@@ -22,7 +22,8 @@ fn chain() -> Vec<SequenceHash> {
     chain.collect()
 }
 
-/// Adds an engine of the same model that stores the first blocks of the chain in groups of these kinds.
+/// Adds an engine of the same model that stores the first blocks of the chain in groups of these
+/// kinds.
 fn engine(index: &KvIndex, name: &str, kinds: &[GroupKind]) {
     engine_with_scheme(index, name, kinds, HashScheme::default());
 }
@@ -66,7 +67,8 @@ fn engine_with_scheme(index: &KvIndex, name: &str, kinds: &[GroupKind], scheme: 
     }));
 }
 
-/// Returns true if a query looked up blocks that no engine holds. Checks that every worker matches all its blocks.
+/// Returns true if a query looked up blocks that no engine holds. Checks that every worker matches
+/// all its blocks.
 fn looks_for_every_block(index: &KvIndex, candidates: &[&str]) -> bool {
     let chain = chain();
     let filter = Filter {
@@ -129,7 +131,8 @@ fn namespace_of_another_engine_does_not_make_the_search_continue_after_gaps() {
     assert_eq!(searches, 2);
 }
 
-/// Returns the runs, segments and owners that a query for all lengths reads. Checks that every stream has its match.
+/// Returns the runs, segments and owners that a query for all lengths reads. Checks that every
+/// stream has its match.
 #[cfg(debug_assertions)]
 fn work_of_a_query(index: &KvIndex) -> u64 {
     let chain = chain();

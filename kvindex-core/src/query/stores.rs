@@ -1,9 +1,11 @@
 //! Shared stores: lets a worker use the blocks that other workers have written to its store.
 //!
-//! A block stays with its writer, on the writer's external tier and in the writer's shard. So a query first visits all
-//! shards, and collects what each store has of the prompt. Each reader's own match then continues in its store.
+//! A block is indexed under the worker that wrote it, on that worker's external tier and in its
+//! shard. So a query first visits all shards to collect the parts of the prompt that each store
+//! holds. It then extends each reader's own match with the content of its store.
 //!
-//! An engine writes only the blocks that the store lacks, so one prompt often has several writers. For example:
+//! An engine writes only the blocks that the store lacks, so one prompt often has several writers.
+//! For example:
 //!
 //! | worker | has written | has on its device | own match | with the store |
 //! |---|---|---|---:|---:|
@@ -11,10 +13,12 @@
 //! | B | tokens 400 to 900 | nothing | 0 | 900 |
 //! | C | nothing | tokens 0 to 400 | 400 | 900 |
 //!
-//! After A has restarted, the index no longer knows that the store has the system prompt. C still gets 900 tokens.
+//! After A restarts, the index no longer knows that the store holds the system prompt. C still
+//! matches 900 tokens.
 //!
-//! Parts are joined only for writers that the tree measures, and not in a query by engine hashes. Any other writer, such
-//! as one of a hybrid model, adds the prefix that it has written from token 0 on.
+//! Parts are joined only for writers that the tree measures, and never in a query by engine hashes.
+//! Any other writer, such as a hybrid model's, contributes only the prefix that it wrote starting
+//! at token 0.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, Range};
@@ -28,20 +32,22 @@ use crate::index::Index;
 use crate::index::workers::models::Model;
 use crate::tree::owner_set::{LAST_TIER, OwnerSet, Word};
 
-/// What the shared stores of a model have of one prompt, by their names. Empty for a model without any.
+/// The parts of one prompt that each of a model's shared stores holds, keyed by store name. Empty
+/// if the model has no shared store.
 #[derive(Debug, Default)]
 pub(super) struct StoreContents(BTreeMap<String, StoreContent>);
 
 #[derive(Debug)]
 struct StoreContent {
-    /// Tokens per block at the first writer.
+    /// Block size of the first writer found, in tokens.
     block_size: u32,
-    /// In tokens. Ascending by their start once all shards are read; they may overlap.
+    /// Token ranges of the prompt that the store holds. They may overlap, and are sorted by start
+    /// once all shards are read.
     ranges: Vec<Range<u32>>,
 }
 
 impl StoreContent {
-    /// Returns where a prefix of `tokens` ends if it continues in the store.
+    /// Returns the length to which the store extends a prefix of `tokens` tokens.
     fn end_from(&self, tokens: u32) -> u32 {
         let mut end = tokens;
         for range in &self.ranges {
@@ -55,8 +61,9 @@ impl StoreContent {
 }
 
 impl StoreContents {
-    /// Reads the stores in all shards, whichever workers the query selects. Overwrites `measured`. With a store, this
-    /// costs a second measurement, and a lookup of each missing block in each shard that has a writer.
+    /// Collects the stores' contents from all shards, regardless of which workers the query
+    /// selects. Overwrites `measured`. If the model has a store, this costs a second measurement,
+    /// plus a lookup of each missing block in each shard that has a writer.
     pub(super) fn read(
         shards: impl Iterator<Item: Deref<Target = Index>>,
         hashed: &HashedQuery<'_>,
@@ -98,7 +105,7 @@ impl StoreContents {
         contents
     }
 
-    /// Adds the longest prefix that one of the `members` has written from token 0 on.
+    /// Adds the longest prefix of the prompt that any one of `members` wrote to the store.
     fn add_prefixes(&mut self, name: &str, members: &OwnerSet, measured: &Measured) {
         let is_of_member = |length: &&Length| whole_matches(length, members) != 0;
         let longest = measured.lengths.iter().rfind(is_of_member);
@@ -107,7 +114,7 @@ impl StoreContents {
         }
     }
 
-    /// Adds each part of the prompt that one of the owners `writers` holds.
+    /// Adds each range of the prompt that an owner in `writers` holds.
     fn add_parts(
         &mut self,
         name: &str,
@@ -148,7 +155,8 @@ impl StoreContents {
         }
     }
 
-    /// Continues the measured matches of one shard in their workers' stores. Only the last tier gets longer.
+    /// Extends one shard's measured matches with the content of their workers' stores. Only the
+    /// last tier's length grows.
     pub(super) fn extend_matches(&self, model: &Model, measured: &mut Measured) {
         let own_count = measured.lengths.len();
         for (name, members) in model.stores() {
@@ -183,12 +191,12 @@ impl StoreContents {
     }
 }
 
-/// Returns the last tier's bits of those `streams` whose whole match has this length.
+/// Returns the last-tier bits of the members of `streams` whose whole match has this length.
 fn whole_matches(length: &Length, streams: &OwnerSet) -> u64 {
     length.tiers.bits & LAST_TIER & streams.bits(length.tiers.index)
 }
 
-/// Returns the owners on the external tier of those `members` that the tree measures.
+/// Returns the external-tier owners of the streams in `members` that the tree measures.
 fn plain_writers(model: &Model, members: &OwnerSet) -> OwnerSet {
     let mut writers = OwnerSet::default();
     for word in model.words() {

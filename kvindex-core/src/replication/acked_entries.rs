@@ -1,10 +1,11 @@
-//! Entries that followers have acknowledged to this node as leader. Used to detect a follower that has lost part of its
-//! log.
+//! Entries that followers have acknowledged to this node as leader. Used to detect a follower that
+//! has lost part of its log.
 //!
-//! A follower that lacks an entry that it acknowledged in the same term runs from an old copy of its data, or lost
-//! unflushed entries in a power failure. Its acknowledgement counted towards commits that it no longer has, and it
-//! could vote for a leader that lacks them. It must therefore not continue under its id. openraft treats such a
-//! follower as a bug of its own: in builds with debug assertions, the healthy leader panics.
+//! A follower that lacks an entry that it acknowledged in the same term runs from an old copy of
+//! its data, or lost unflushed entries in a power failure. Its acknowledgement counted towards
+//! commits that it no longer has, and it could vote for a leader that lacks them. It must therefore
+//! not continue under its id. openraft treats such a follower as a bug of its own: in builds with
+//! debug assertions, the healthy leader panics.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -13,8 +14,8 @@ use std::sync::Arc;
 use super::ids::NodeId;
 use super::raft::{LogId, Vote};
 
-/// The last entry that each follower has acknowledged, and the vote (term and leader) under which it did. Clones share
-/// their state.
+/// The last entry that each follower has acknowledged, and the vote (term and leader) under which
+/// it did. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AckedEntries(Arc<Mutex<BTreeMap<NodeId, (Vote, LogId)>>>);
 

@@ -1,5 +1,6 @@
-//! Whether a replica holds the same state as the other replicas of its shard. The host application compares them and
-//! reports the result; the shard then keeps a diverged replica from spreading its state.
+//! Whether a replica holds the same state as the other replicas of its shard. The host application
+//! compares them and reports the result; the shard then keeps a diverged replica from spreading its
+//! state.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
@@ -8,8 +9,9 @@ use tokio::time::Instant;
 
 use super::settings::RaftSettings;
 
-/// A diverged replica stands for election after this many election timeouts without a leader. By then, the other voters
-/// have had several attempts, so this replica is probably the only one with a complete log.
+/// Number of leaderless election timeouts before a diverged replica stands for election. By then
+/// the other voters have had several attempts, so this replica is probably the only one with a
+/// complete log.
 const DEFERRED_TIMEOUTS: u32 = 5;
 
 /// How the state of a replica compares with that of the shard's voters.
@@ -24,10 +26,10 @@ pub enum Agreement {
     Diverged,
 }
 
-/// The [`Agreement`] of one replica, shared by the parts of its shard.
+/// Holds the [`Agreement`] of one replica. Shared by the components of its shard.
 #[derive(Debug)]
 pub(crate) struct Standing {
-    /// Atomic, because every query reads it.
+    /// The current `Agreement` as a `u8`. Atomic, because every query reads it.
     agreement: AtomicU8,
     last_append: Mutex<Instant>,
     election_delay: Duration,
@@ -54,12 +56,12 @@ impl Standing {
         self.agreement.store(agreement as u8, Relaxed);
     }
 
-    /// Notes that a leader has sent entries or a heartbeat.
+    /// Records that entries or a heartbeat arrived from a leader.
     pub(crate) fn record_append(&self) {
         *self.last_append.lock() = Instant::now();
     }
 
-    /// Returns true while this replica leaves an election to the other voters.
+    /// Returns true while this replica is diverged and waits for another voter to win the election.
     pub(crate) fn defers_election(&self) -> bool {
         self.agreement() == Agreement::Diverged
             && self.last_append.lock().elapsed() < self.election_delay

@@ -5,11 +5,12 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-/// Creates the file at `path`, or replaces it. After a crash, the file has either its old or its new content. `write`
-/// writes to a temporary file next to it: its name with `.tmp`.
+/// Atomically creates or replaces the file at `path`. After a crash, the file has either its old or
+/// its new content. `write` fills a temporary file whose path is `path` plus `.tmp`.
 ///
 /// # Errors
-/// Returns the first error, also of `write`. If the temporary file could not be written, the old file is unchanged.
+/// Returns the first I/O error, including any from `write`. If the temporary file could not be
+/// written, the old file is unchanged.
 pub fn replace_file<T>(
     path: &Path,
     write: impl FnOnce(&mut File) -> io::Result<T>,

@@ -8,10 +8,10 @@ const TAIL_BITS: u32 = 48;
 
 /// Id of a cluster.
 ///
-/// Its 32 hexadecimal digits have three parts. The first 16 are drawn when the cluster is founded, and recoveries keep
-/// them. The next 4 count the recoveries. The last 12 are drawn again at each recovery, so that two recoveries of one
-/// cluster differ. For example, `9070953bcefdea24 0001 5d1c07be22a9` was recovered from
-/// `9070953bcefdea24 0000 cc31644f3e6d`.
+/// Its 32 hexadecimal digits have three parts. The first 16 are chosen at random when the cluster
+/// is founded, and recoveries keep them. The next 4 count the recoveries. The last 12 are chosen
+/// anew at each recovery, so that two recoveries of one cluster differ. For example,
+/// `9070953bcefdea24 0001 5d1c07be22a9` was recovered from `9070953bcefdea24 0000 cc31644f3e6d`.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
 )]
@@ -30,7 +30,7 @@ impl ClusterId {
         Self::from_parts(self.origin(), self.recoveries().saturating_add(1), random)
     }
 
-    /// Returns true if both clusters go back to the same founding, and this one was recovered more often.
+    /// Returns true if both clusters have the same origin, and this one was recovered more often.
     #[must_use]
     pub fn replaces(self, other: Self) -> bool {
         self.origin() == other.origin() && self.recoveries() > other.recoveries()

@@ -5,9 +5,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Command;
 
-/// A command in a shard's log. One log entry can hold many, see [`Replica::encode`](super::Replica::encode).
+/// A command in a shard's log. One log entry can hold many, see
+/// [`Replica::encode`](super::Replica::encode).
 ///
-/// The enum is exhaustive, because a state machine that skipped a command would differ from its replicas.
+/// The enum is exhaustive, because a state machine that skipped a command would differ from its
+/// replicas.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ShardCommand {
     /// Changes the index, which all shards of a node share.

@@ -1,15 +1,17 @@
-//! Replaces the state of a replica by that of another one. The replica keeps its id, its vote and its log.
+//! Replaces the state of a replica by that of another one. The replica keeps its id, its vote and
+//! its log.
 //!
-//! openraft installs only a snapshot that is ahead of the committed log. So a copy bypasses it, and replaces the state
-//! at an unchanged position. For example:
+//! openraft installs only a snapshot that is ahead of the committed log. So a copy bypasses it, and
+//! replaces the state at an unchanged position. For example:
 //!
 //! 1. The replica has applied entry 100 and stops applying. It continues to store entries.
-//! 2. It asks the source for a snapshot at entry 100 or later. The source builds one, which ends at entry 107.
+//! 2. It asks the source for a snapshot at entry 100 or later. The source builds one, which ends at
+//!    entry 107.
 //! 3. The replica downloads and verifies it, and applies its own log up to entry 107.
 //! 4. It imports the snapshot, stores it as its own, and continues with entry 108.
 //!
-//! The stored snapshot changes only in the last step, and atomically. A node that is killed earlier restarts with its
-//! old state.
+//! The stored snapshot changes only in the last step, and atomically. A node that is killed earlier
+//! restarts with its old state.
 
 use futures_util::future::{Either, select};
 use openraft::ServerState;
@@ -28,16 +30,18 @@ use super::snapshot::{ShardSnapshot, SnapshotFile, SnapshotStore, Snapshots, for
 use super::state::ShardState;
 use super::wire::{Request, Response};
 
-/// Timeout of one request. The replica applies nothing meanwhile, so a dead source must be noticed soon.
+/// Timeout of one request. The replica applies nothing meanwhile, so a dead source must be noticed
+/// soon.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the source waits until it has applied the requested entry. After that, the copy fails.
+/// How long the source waits for the requested entry to be applied before the copy fails.
 const SOURCE_LAG_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between two checks while the source builds its snapshot, or this replica applies its log.
+/// Polling interval while the source builds its snapshot, or while this replica applies its log.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time limit of steps 2 and 3. It is enough for a snapshot of 10 GB at 20 MB/s.
+/// Timeout for fetching the snapshot and applying the log up to it (steps 2 and 3). Enough for a
+/// snapshot of 10 GB at 20 MB/s.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Why a shard was not copied. The replica applies its log again.
+/// Why a shard was not copied. The replica resumes applying its log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CopyError {
     /// This node leads the shard. A copy would stop the shard for all nodes.
@@ -54,7 +58,7 @@ impl CopyError {
     }
 }
 
-/// Both ends of the copies of one shard.
+/// Copies one shard's state between replicas, as either the receiver or the source.
 #[derive(Debug)]
 pub(crate) struct Copier {
     pub(crate) shard: ShardId,
@@ -65,7 +69,7 @@ pub(crate) struct Copier {
 }
 
 impl Copier {
-    /// Replaces this replica's state by that of `source`, which `link` reaches.
+    /// Replaces this replica's state with that of `source`, fetched over `link`.
     pub(crate) async fn copy_from(&self, source: NodeId, link: &PeerLink) -> Result<(), CopyError> {
         let pause = self.snapshots.pause_apply().await;
         let leads = pin!(self.until_leader());
@@ -104,7 +108,8 @@ impl Copier {
         })?;
         let index = meta.last_log_id.map_or(0, |at| at.index);
         pause.apply_up_to(index);
-        // openraft's metrics cannot tell: they change only after a batch of entries, which the pause may interrupt.
+        // Poll the pause rather than openraft's metrics. The metrics update only after a whole
+        // batch of entries, which the pause may interrupt.
         while !pause.is_at_limit().await {
             sleep(POLL_INTERVAL).await;
         }
@@ -146,14 +151,15 @@ impl Copier {
             })? {
                 Received::Complete(file) => return Ok(file),
                 Received::Partial if end > offset => offset = end,
-                // The source has replaced its snapshot meanwhile.
+                // The source replaced its snapshot during the download, so start over.
                 Received::OutOfOrder if offset > 0 => offset = 0,
                 _ => return Err(CopyError::failed(CallError::UnexpectedResponse)),
             }
         }
     }
 
-    /// Returns a part of a snapshot that contains entry `min_index`. Starts to build one if the stored one is older.
+    /// Serves one part of a snapshot that includes entry `min_index`. Starts building a snapshot if
+    /// the stored one is older.
     pub(crate) async fn serve(&self, min_index: u64, offset: u64) -> Response {
         if self.standing.agreement() == Agreement::Diverged {
             return Response::Failed(CallError::Diverged.to_string());
@@ -169,7 +175,8 @@ impl Copier {
         let offset = offset.min(total);
         let len = SNAPSHOT_PART.min(total - offset);
         let read = file.read(offset, len as usize).await;
-        // The receiver does not report a damaged file, but asks for it again.
+        // Request a check of the stored snapshot, because the receiver does not report a damaged
+        // file; it only requests it again.
         if read.is_err() || offset + len == total {
             self.snapshots.request_check();
         }

@@ -1,4 +1,4 @@
-//! What a replica runs on: storage, state machine and transport.
+//! The dependencies of a replica: storage, state machine and transport.
 
 use std::fs;
 use std::io::{ErrorKind, Write};
@@ -16,7 +16,8 @@ use super::transport::Transport;
 #[derive(Debug)]
 pub struct ReplicaDeps {
     pub(super) parts: ReplicaParts,
-    /// The file that names the node whose data the stores hold. `None` in memory, and if the host checks that itself.
+    /// Path of the file that records which node owns the stored data. `None` for in-memory stores,
+    /// or if the host application checks the identity itself.
     identity_file: Option<PathBuf>,
 }
 
@@ -39,16 +40,17 @@ impl ReplicaDeps {
         parts.into_deps()
     }
 
-    /// Keeps the log and the snapshots in the folders `log` and `snapshots` of `directory`, and creates them if they
-    /// are missing. An entry is flushed to the disk before the node acknowledges it.
+    /// Keeps the log and the snapshots in the folders `log` and `snapshots` of `directory`, and
+    /// creates them if they are missing. An entry is flushed to the disk before the node
+    /// acknowledges it.
     ///
-    /// `machine` must be empty, because the start restores it from these files. The first start writes its
-    /// [`NodeIdentity`] to the file `identity`, and a later start with another one fails. This call reads the whole
-    /// log, and blocks the thread meanwhile.
+    /// `machine` must be empty, because the start restores it from these files. The first start
+    /// writes its [`NodeIdentity`] to the file `identity`, and a later start with another one
+    /// fails. This call reads the whole log, and blocks the thread meanwhile.
     ///
     /// # Errors
-    /// Returns [`StartError::Damaged`] if the log is damaged, and [`StartError::Other`] if the directory cannot be
-    /// used, for example because another replica has it open.
+    /// Returns [`StartError::Damaged`] if the log is damaged, and [`StartError::Other`] if the
+    /// directory cannot be used, for example because another replica has it open.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -76,7 +78,7 @@ impl ReplicaDeps {
         })
     }
 
-    /// Checks that the state machine and the stored data fit the node.
+    /// Checks that the state machine's shard count and the stored data match the node's identity.
     pub(super) fn check(&self, identity: NodeIdentity) -> Result<(), StartError> {
         if let Some(shards) = self.parts.machine.shard_count()
             && shards != identity.shards
@@ -93,8 +95,8 @@ impl ReplicaDeps {
     }
 }
 
-/// Writes the identity to its file, or compares it with the one that is there. With another node's votes, or another
-/// number of shards, a node would lose acknowledged entries.
+/// Writes the identity file, or verifies it if it exists. A node that started with another node's
+/// votes, or with a different shard count, would lose acknowledged entries.
 fn claim_directory(path: &Path, identity: NodeIdentity) -> Result<(), StartError> {
     let own = format!(
         "node {} of cluster {:x} with {} shards",
@@ -131,7 +133,7 @@ pub struct ReplicaParts {
 }
 
 impl ReplicaParts {
-    /// Returns the parts in the form that a replica starts with.
+    /// Converts the parts into the `ReplicaDeps` needed to start a replica.
     #[must_use]
     pub fn into_deps(self) -> ReplicaDeps {
         ReplicaDeps {

@@ -1,11 +1,13 @@
-//! Byte format of a log entry: its [`Version`] as one byte, then a [`Body`] in [postcard](https://postcard.jamesmunns.com).
+//! Byte format of a log entry: its [`Version`] as one byte, then a [`Body`] in
+//! [postcard](https://postcard.jamesmunns.com).
 //!
-//! The body contains the entry's commands one after another, each in postcard too, and usually compressed with LZ4.
-//! postcard stores neither names nor types: any change of a command's fields or variants needs a new version.
+//! The body contains the entry's commands one after another, each in postcard too, and usually
+//! compressed with LZ4. postcard stores neither names nor types: any change of a command's fields
+//! or variants needs a new version.
 //!
-//! An entry can be decoded without earlier entries. For any input, decoding never panics, and allocates at most a
-//! constant multiple of the input's length. A flipped bit may decode to a different entry; the checksum of the log
-//! record detects that.
+//! An entry can be decoded without earlier entries. For any input, decoding never panics, and
+//! allocates at most a constant multiple of the input's length. A flipped bit may decode to a
+//! different entry; the checksum of the log record detects that.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,15 +16,15 @@ use std::borrow::Cow;
 use super::command::ShardCommand;
 use super::version::{Version, VersionError, Versions};
 
-/// Maximum ratio of uncompressed to compressed size. Bounds the memory that a few bytes can request. Commands that
-/// compress better are stored uncompressed.
+/// Maximum ratio of uncompressed to compressed size. Bounds the allocation that a small input can
+/// cause. Commands that compress better are stored uncompressed.
 const MAX_COMPRESSION: usize = 8;
 
 /// A decoded log entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Entry {
-    /// The cluster's version when the entry was written. Its rules apply to the commands, however late a node applies
-    /// them.
+    /// The cluster's version when the entry was written. Its rules apply to the commands, however
+    /// late a node applies them.
     pub version: Version,
     /// The commands, in order.
     pub commands: Vec<ShardCommand>,
@@ -40,12 +42,13 @@ enum Body<'a> {
     },
 }
 
-/// Why bytes are not a log entry, or commands cannot be encoded as one. The log's records have checksums, so in
-/// production these errors indicate another program version or a bug, not a disk error.
+/// Why bytes are not a log entry, or commands cannot be encoded as one. The log's records have
+/// checksums, so in production these errors indicate another program version or a bug, not a disk
+/// error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
-    /// This program does not speak the entry's version.
+    /// This program does not support the entry's version.
     #[error(transparent)]
     Version(#[from] VersionError),
     /// The entry does not have the format of its version.
@@ -60,7 +63,8 @@ fn invalid(why: impl std::fmt::Display) -> CodecError {
 /// Encodes commands as one log entry, in the format of `version`.
 ///
 /// # Errors
-/// Returns an error if a command cannot be serialized, or if this program does not speak the version.
+/// Returns an error if a command cannot be serialized, or if this program does not support the
+/// version.
 pub fn encode(version: Version, commands: &[ShardCommand]) -> Result<Bytes, CodecError> {
     let mut encoder = EntryEncoder::new();
     for command in commands {
@@ -82,7 +86,8 @@ impl EntryEncoder {
         Self::default()
     }
 
-    /// Returns the current size in bytes, before compression. The finished entry has at most 12 more.
+    /// Returns the current size in bytes, before compression. The finished entry has at most 12
+    /// more.
     #[must_use]
     pub fn size(&self) -> usize {
         self.commands.len()
@@ -134,7 +139,7 @@ impl EntryEncoder {
     }
 }
 
-/// Returns an entry exactly as it was encoded.
+/// Decodes a log entry into exactly the version and commands that were encoded.
 ///
 /// # Errors
 /// Returns an error if the bytes are not an entry that this program can read.

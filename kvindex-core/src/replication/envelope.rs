@@ -1,7 +1,9 @@
-//! The envelope of all messages between nodes: those of the shards, and those of the host application. A request from
-//! another cluster or for another node is rejected before its body is decoded, because processing it could damage data.
+//! The envelope of all messages between nodes: those of the shards, and those of the host
+//! application. A request from another cluster or for another node is rejected before its body is
+//! decoded, because processing it could damage data.
 //!
-//! A request is the format version (u8), its [`Envelope`], and its body as msgpack. Numbers are little-endian:
+//! A request is the format version (u8), its [`Envelope`], and its body as msgpack. Numbers are
+//! little-endian:
 //!
 //! | envelope | bytes |
 //! |---|---|
@@ -9,10 +11,12 @@
 //! | `Member` | 1, cluster (u128) |
 //! | `Shard` | 2, cluster (u128), sender (u64), receiver (u64), shard (u16) |
 //!
-//! A response is the format version, then 0 and its body as msgpack, or 1 and the reason for the rejection as text.
+//! A response is the format version, then 0 and its body as msgpack, or 1 and the reason for the
+//! rejection as text.
 //!
-//! A body's fields have names, so a node skips those that it does not know. A release may therefore add a field with
-//! `#[serde(default)]`, without a new version. Log entries travel inside a body as bytes, in their own format.
+//! A body's fields have names, so a node skips those that it does not know. A release may therefore
+//! add a field with `#[serde(default)]`, without a new version. Log entries travel inside a body as
+//! bytes, in their own format.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::Serialize;
@@ -31,7 +35,7 @@ const FOR_SHARD: u8 = 2;
 const ANSWERED: u8 = 0;
 const REFUSED: u8 = 1;
 
-/// Initial size of a message's buffer, in bytes. A heartbeat fits.
+/// Initial capacity of a message buffer in bytes, enough for a heartbeat.
 const SMALL_MESSAGE_BYTES: usize = 128;
 
 /// The replica of a shard that sends a request.
@@ -48,7 +52,8 @@ pub struct ShardSender {
 /// States which nodes may process a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Envelope {
-    /// Every node, also one that belongs to another cluster or to none. The host application defines the body.
+    /// Any node, even one that belongs to another cluster or to none. The host application defines
+    /// the body.
     AnyNode,
     /// Every member of this cluster. The host application defines the body.
     Member(ClusterId),
@@ -135,7 +140,8 @@ pub enum Refusal {
 /// Why a response cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReplyError {
-    /// The receiver rejected the request without processing it. Contains the text of its [`Refusal`].
+    /// The receiver rejected the request without processing it. Contains the text of its
+    /// [`Refusal`].
     #[error("refused: {0}")]
     Refused(String),
     /// The bytes are not the expected kind of response.
@@ -208,7 +214,8 @@ impl Envelope {
         let Self::Shard { sender, to } = self else {
             return Ok(());
         };
-        // Ids are given out in order, and an admission removes the earlier node at the same address.
+        // Node ids are assigned in ascending order, and accepting a node removes the earlier node
+        // at the same address.
         if to < receiver.node {
             return Err(Refusal::ReplacedNode {
                 ours: receiver.node,
@@ -239,7 +246,8 @@ impl<'a> ReceivedRequest<'a> {
     /// Reads the envelope of a request.
     ///
     /// # Errors
-    /// Returns an error if the bytes do not start with an envelope of this program's format version.
+    /// Returns an error if the bytes do not start with an envelope of this program's format
+    /// version.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, Refusal> {
         let mut body = match bytes {
             [VERSION, rest @ ..] => rest,
@@ -312,8 +320,8 @@ fn new_message() -> BytesMut {
     bytes
 }
 
-/// Encodes `message`. The result is ignored because writing to memory does not fail and msgpack can represent all
-/// values of these types.
+/// Encodes `message`. The result is ignored because writing to memory does not fail and msgpack can
+/// represent all values of these types.
 fn write(bytes: BytesMut, message: &impl Serialize) -> Bytes {
     let mut writer = bytes.writer();
     let _ = rmp_serde::encode::write_named(&mut writer, message);

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Id of a shard (one Raft group), counted from 0. The number of shards is fixed when a cluster is created.
+/// Id of a shard (one Raft group), counted from 0. The number of shards is fixed when a cluster is
+/// created.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
 )]
@@ -15,8 +16,8 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// Id of a node, valid for as long as the node keeps its data. A node that lost its data must rejoin under a new id:
-/// under the old one it would break its earlier votes and acknowledgements.
+/// Id of a node, valid for as long as the node keeps its data. A node that lost its data must
+/// rejoin under a new id: under the old one it would break its earlier votes and acknowledgements.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
 )]

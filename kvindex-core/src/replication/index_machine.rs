@@ -16,7 +16,8 @@ use crate::index::snapshot::pieces::StreamRange;
 use crate::sharded::KvIndex;
 use crate::version::Version;
 
-/// The answer to a proposal: the sum of its commands' outcomes, or why the first of them was not applied.
+/// The result of a proposal: the sum of its commands' outcomes, or the error of the first command
+/// that failed.
 pub(super) type MachineAnswer = Result<Outcome, String>;
 
 /// Applies the log to a [`KvIndex`]. Answers each entry with a [`MachineAnswer`] in msgpack.
@@ -64,7 +65,8 @@ impl IndexMachine {
 
 impl StateMachine for IndexMachine {
     fn apply(&self, shard: ShardId, _: LogPosition, entry: Entry) -> Result<Bytes, String> {
-        // A mistake of the proposer is an answer. As an error, it would stop the shard on every node for good.
+        // Report a proposer's mistake in the answer. Returning an error would permanently stop the
+        // shard on every node.
         let mut total = Outcome::default();
         let mut first_failure = None;
         for command in &entry.commands {

@@ -1,5 +1,5 @@
-//! Reads how far a node's shards are behind and whether they agree with the other nodes, without access to the shards.
-//! Every query does this.
+//! Reads how far a node's shards are behind and whether they agree with the other nodes, without
+//! access to the shards. Every query does this.
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -81,7 +81,8 @@ pub(crate) enum LeaseState {
     Expired,
 }
 
-/// Tells a shard's connections the state of its leader's lease. They are created before the shard.
+/// Exposes the state of the leader lease to a shard's connections. Initialized late, because the
+/// connections are created before the shard.
 #[derive(Clone, Default)]
 pub(crate) struct LeaderLease(Arc<OnceLock<LeaseSource>>);
 
@@ -91,7 +92,7 @@ struct LeaseSource {
 }
 
 impl LeaderLease {
-    /// Starts to follow the shard's metrics. Until then, the lease counts as expired.
+    /// Attaches the shard's metrics. Until this is called, the lease counts as expired.
     pub(super) fn follow(
         &self,
         metrics: WatchReceiverOf<Raft, openraft::RaftMetrics<Raft>>,
@@ -119,10 +120,12 @@ impl fmt::Debug for LeaderLease {
     }
 }
 
-/// Returns the time since a quorum last confirmed this leader, which had applied everything committed by then. `None`
-/// if this node does not lead. A leader cut off from the others still considers itself the leader.
+/// Returns the time since a quorum last confirmed this leader, which had applied everything
+/// committed by then. `None` if this node does not lead. A leader cut off from the others still
+/// considers itself the leader.
 pub(super) fn since_quorum_ack(metrics: &openraft::RaftMetrics<Raft>) -> Option<Duration> {
-    // Until an entry of its own term is applied, a leader does not know what earlier leaders have committed.
+    // Until an entry of its own term is applied, a leader does not know what earlier leaders have
+    // committed.
     let applied = metrics.last_applied.map(|at| at.leader_id.term);
     if metrics.state != ServerState::Leader || applied != Some(metrics.current_term) {
         return None;

@@ -1,5 +1,5 @@
-//! The state machine that log entries are applied to. The host application implements it for the index and all other
-//! replicated state; this module decides when an entry is applied.
+//! The state machine that log entries are applied to. The host application implements it for the
+//! index and all other replicated state; this module decides when an entry is applied.
 
 use bytes::Bytes;
 use std::fmt::Debug;
@@ -22,50 +22,53 @@ pub struct LogPosition {
 /// The state of some consecutive streams of a shard, and of their workers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
-    /// End of the piece's [`StreamRange`]. `None` for the last piece, which also holds the state that belongs to no
-    /// worker.
+    /// End of the piece's [`StreamRange`]. `None` for the last piece, which also holds the state
+    /// that belongs to no worker.
     pub last: Option<StreamId>,
     /// The state, for [`StateMachine::import`].
     pub bytes: Bytes,
 }
 
-/// The replicated state of a node, shared by all its shards. Calls for different shards may be concurrent; calls for
-/// one shard are sequential.
+/// The replicated state of a node, shared by all its shards. Calls for different shards may be
+/// concurrent; calls for one shard are sequential.
 ///
-/// A [`ReplicatedIndex`](super::ReplicatedIndex) has its own. Implement this trait only to replicate other state together
-/// with an index, as `kvindex-server` does.
+/// A [`ReplicatedIndex`](super::ReplicatedIndex) has its own. Implement this trait only to
+/// replicate other state together with an index, as `kvindex-server` does.
 ///
-/// A snapshot consists of one or more [pieces](Piece), so that a large shard can apply entries while it is exported. A
-/// machine that exports everything as one piece never gets a call of [`replay`](Self::replay).
+/// A snapshot consists of one or more [pieces](Piece), so that a large shard can apply entries
+/// while it is exported. [`replay`](Self::replay) is never called on a machine that exports
+/// everything as one piece.
 pub trait StateMachine: Debug + Send + Sync + 'static {
     /// Applies one log entry, by the rules of its [version](Entry::version).
     ///
-    /// Must be deterministic: the same entries in the same order lead to the same state on every node.
-    /// On the leader, the returned bytes are sent to the proposer; other nodes drop them.
+    /// Must be deterministic: the same entries in the same order lead to the same state on every
+    /// node. On the leader, the returned bytes are sent to the proposer; other nodes drop them.
     ///
     /// # Errors
-    /// Returns an error if the entry cannot be decoded or applied. The shard then stops on this node, because skipping
-    /// the entry would make its state differ from that of the other nodes.
+    /// Returns an error if the entry cannot be decoded or applied. The shard then stops on this
+    /// node, because skipping the entry would make its state differ from that of the other nodes.
     fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String>;
 
-    /// Returns the version in which new entries are written. All members must speak it.
+    /// Returns the version in which new entries are written. All members must support it.
     fn version(&self) -> Version {
         Versions::OWN.oldest
     }
 
-    /// Returns the number of shards that the machine works with, or `None` if it works with any.
-    /// [`Replica::start`](super::Replica::start) fails if the cluster has another number. A machine that wraps another
-    /// one should return that one's.
+    /// Returns the number of shards that the machine requires, or `None` if it works with any.
+    /// [`Replica::start`](super::Replica::start) fails if the cluster has a different number. A
+    /// machine that wraps another should forward this call.
     fn shard_count(&self) -> Option<u16> {
         None
     }
 
-    /// Exports the next streams whose ids are greater than `after`, at least one. The shard applies entries only
-    /// between two calls, so a piece should have no more than `max_entries` index entries.
+    /// Exports the next streams whose ids are greater than `after`, at least one. The shard applies
+    /// entries only between two calls, so a piece should have no more than `max_entries` index
+    /// entries.
     fn export(&self, shard: ShardId, after: Option<&StreamId>, max_entries: usize) -> Piece;
 
-    /// Shows a piece that will be imported. Called for all pieces of a snapshot before the first import, so that they
-    /// can share work. It must not change the state; [`import`](Self::import) reports a piece that cannot be used.
+    /// Prepares the import of a piece. Called for all pieces of a snapshot before the first import,
+    /// so that they can share work. It must not change the state; [`import`](Self::import) reports
+    /// a piece that cannot be used.
     fn prepare_import(&self, _piece: &Bytes) {}
 
     /// Replaces the shard's streams in a range, and their workers, by those of a piece.
@@ -74,8 +77,8 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
     /// Returns the reason if the piece cannot be used.
     fn import(&self, shard: ShardId, streams: &StreamRange, piece: &Bytes) -> Result<(), String>;
 
-    /// Applies a part of an entry that was applied between two pieces: the commands for streams up to `last`, and for
-    /// the workers of these streams as a whole.
+    /// Applies a part of an entry that was applied between two pieces: the commands for streams up
+    /// to `last`, and for the workers of these streams as a whole.
     ///
     /// # Errors
     /// See [`StateMachine::apply`].
@@ -87,6 +90,6 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
         last: &StreamId,
     ) -> Result<(), String>;
 
-    /// Reports that a snapshot is imported completely. `at` is the position of its last entry.
+    /// Called after the whole snapshot is imported. `at` is the position of its last entry.
     fn imported(&self, shard: ShardId, at: LogPosition);
 }

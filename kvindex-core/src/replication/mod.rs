@@ -1,11 +1,12 @@
 //! Keeps the same index on several nodes, with Raft.
 //!
-//! A [`ReplicatedIndex`] is fed like a [`KvIndex`](crate::KvIndex), with [`register`](ReplicatedIndex::register) and
-//! [`apply_batch`](ReplicatedIndex::apply_batch), at any node. Every node answers queries from its own copy.
+//! A [`ReplicatedIndex`] is fed like a [`KvIndex`](crate::KvIndex), with
+//! [`register`](ReplicatedIndex::register) and [`apply_batch`](ReplicatedIndex::apply_batch), at
+//! any node. Every node answers queries from its own copy.
 //!
-//! Use it if your program receives the engines' events itself, and has its own network and its own list of nodes.
-//! Otherwise run `kvindex-server`, as a program or embedded. It also follows the engines, finds its peers, and replaces
-//! damaged data.
+//! Use it if your program receives the engines' events itself, and has its own network and its own
+//! list of nodes. Otherwise run `kvindex-server`, as a program or embedded. It also follows the
+//! engines, finds its peers, and replaces damaged data.
 //!
 //! # Example
 //!
@@ -17,27 +18,31 @@
 //!
 //! # Concepts
 //!
-//! A *shard* is one Raft group, with its own log and its own leader. Each worker [belongs to](Replica::shard_of) one
-//! shard, so the events of a stream have one order. Every node runs all shards, and so holds the whole index. Its
-//! answer can be stale; call [`ReplicatedIndex::barrier`] first if it must include all acknowledged changes.
+//! A *shard* is one Raft group, with its own log and its own leader. Each worker [belongs
+//! to](Replica::shard_of) one shard, so the events of a stream have one order. Every node runs all
+//! shards, and so holds the whole index. Its answer can be stale; call [`ReplicatedIndex::barrier`]
+//! first if it must include all acknowledged changes.
 //!
-//! A shard applies no entries while it writes a snapshot, about 40 ns for each block that a worker holds. Queries
-//! continue. More shards make this pause shorter.
+//! A shard applies no entries while it writes a snapshot, about 40 ns for each block that a worker
+//! holds. Queries continue. More shards make this pause shorter.
 //!
 //! # What your program supplies
 //!
 //! - **A tokio runtime** with timers.
-//! - **An identity** for each node: a [`NodeIdentity`]. A node that has lost its data must come back under a new
-//!   [`NodeId`].
+//! - **An identity** for each node: a [`NodeIdentity`]. A node that has lost its data must come
+//!   back under a new [`NodeId`].
 //! - **A network.** A [`Transport`] sends bytes to another node. There, your server passes them to
-//!   [`ReplicatedIndex::handle`] and sends the result back. This module neither encrypts nor authenticates them.
-//! - **The members.** Call [`ReplicatedIndex::initialize`] once to found the cluster. A later node starts without that
-//!   call, and each shard's leader [adds it](Replica::add) and [gives it a vote](Replica::set_voters).
+//!   [`ReplicatedIndex::handle`] and sends the result back. This module neither encrypts nor
+//!   authenticates them.
+//! - **The members.** Call [`ReplicatedIndex::initialize`] once to found the cluster. A later node
+//!   starts without that call, and each shard's leader [adds it](Replica::add) and [gives it a
+//!   vote](Replica::set_voters).
 //! - **The events**, each batch to one node. As with a plain index, unregister dead engines, and
 //!   [limit the memory](ReplicatedIndex::apply).
 //! - **Supervision.** Stop the node once [`Replica::failure`] returns a reason.
 //!
-//! To replicate other state in the same log, implement [`StateMachine`] and start a [`Replica`] yourself.
+//! To replicate other state in the same log, implement [`StateMachine`] and start a [`Replica`]
+//! yourself.
 
 mod acked_entries;
 pub(crate) mod agreement;

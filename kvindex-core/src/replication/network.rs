@@ -29,12 +29,13 @@ use super::wire::{Ballot, Request, Response};
 /// Size of a snapshot part, in bytes.
 pub(super) const SNAPSHOT_PART: u64 = 1 << 20;
 
-/// Timeout of an append with entries, in heartbeat intervals and before the time for its size is added. The follower
-/// responds only after its disk has flushed. With a shorter timeout, the leader would send the same entries again
-/// forever.
+/// Base timeout of a non-empty append, in heartbeat intervals; the transfer time is added to it.
+/// The follower responds only after it flushes its disk, so with a shorter timeout the leader would
+/// resend the same entries forever.
 const FLUSH_HEARTBEATS: u32 = 10;
 
-/// Returns the timeout for an append with `bytes` bytes of entries. Assumes a transfer rate of at least 1 MB/s.
+/// Returns the timeout for an append with `bytes` bytes of entries. Assumes a transfer rate of at
+/// least 1 MB/s.
 fn append_timeout(heartbeat: Duration, bytes: usize) -> Duration {
     match bytes {
         0 => heartbeat,
@@ -42,8 +43,9 @@ fn append_timeout(heartbeat: Duration, bytes: usize) -> Duration {
     }
 }
 
-/// Returns the timeout for the part of a snapshot that ends at byte `end` of `total`. The follower installs the snapshot
-/// before it answers the last part. Assumes that it installs at least 1 MB/s, a tenth of what a slow core does.
+/// Returns the timeout for the snapshot part that ends at byte `end` of `total`. The follower
+/// installs the snapshot before it acknowledges the last part. Assumes an install rate of at least
+/// 1 MB/s, a tenth of the rate on a slow core.
 fn snapshot_part_timeout(for_sending: Duration, end: u64, total: u64) -> Duration {
     if end < total {
         for_sending
@@ -172,8 +174,8 @@ impl PeerLink {
         }
     }
 
-    /// Notifies a follower that it has lost entries that it acknowledged. Returns an error that tells openraft that the
-    /// node is unreachable, because openraft treats the follower's actual response as impossible.
+    /// Notifies a follower that it lost acknowledged entries. Returns `Unreachable`, because
+    /// openraft treats the follower's actual response as impossible.
     async fn report_log_loss(&self, acked: LogId, timeout: Duration) -> RPCError<Raft> {
         let notified = self
             .call(&Request::LogLoss { had: acked.into() }, timeout)
@@ -213,7 +215,8 @@ impl PeerLink {
                 Response::SnapshotTaken(None) if end < total => offset = end,
                 Response::SnapshotTaken(Some(vote)) => return Ok(vote.into()),
                 Response::Failed(reason) => return Err(CallError::Failed(reason)),
-                // The receiver restarted, or another transfer replaced this one. openraft retries later.
+                // The receiver restarted, or another transfer replaced this one. openraft retries
+                // later.
                 _ => return Err(CallError::UnexpectedResponse),
             }
         }
@@ -238,7 +241,8 @@ impl RaftNetworkV2<Raft> for PeerLink {
     ) -> Result<AppendResult<Raft>, RPCError<Raft>> {
         let vote = rpc.vote;
         let previous = rpc.prev_log_id;
-        // Read before the request is sent: the follower may handle the request before it acknowledges later entries.
+        // Read the acknowledged position before sending. A later value could include entries that
+        // the follower acknowledged after it handled this request.
         let acked = self.network.acked_entries.get(self.target, &vote);
         let timeout = append_timeout(
             option.hard_ttl(),
@@ -318,7 +322,8 @@ impl RaftNetworkV2<Raft> for PeerLink {
                 Ok(SnapshotResponse::new(answered))
             }
             Err(error) => {
-                // A damaged file would be rejected forever.
+                // Verify the stored snapshot, because the follower would reject a damaged file on
+                // every retry.
                 if matches!(error, CallError::Failed(_)) {
                     self.network.snapshots.request_check();
                 }

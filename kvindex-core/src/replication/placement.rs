@@ -1,11 +1,11 @@
-//! The shard of a worker. Each log feeds the shard of the index with the same number.
+//! Maps workers to shards. Each log feeds the index shard with the same number.
 
 use super::ids::ShardId;
 use crate::ids::WorkerId;
 use crate::sharded::placement;
 
-/// Returns the shard of `worker` in a cluster with `shards` shards: the one with the highest hash of (worker, shard).
-/// O(shards).
+/// Returns the shard of `worker` in a cluster with `shards` shards: the one with the highest hash
+/// of (worker, shard). O(shards).
 ///
 /// ```
 /// use kvindex_core::WorkerId;

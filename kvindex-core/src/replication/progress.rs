@@ -1,13 +1,15 @@
-//! How far a shard is applied on this node, and how stale reads can be.
+//! Tracks how much of a shard's log this node has applied, and how stale its reads can be.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Minimum time between two pending commits. Skipping one in between overstates the age by at most this.
+/// Minimum interval between two recorded pending commits. Skipping the commits in between
+/// overstates the age by at most this much.
 const RESOLUTION: Duration = Duration::from_millis(10);
-/// Maximum number of pending commits: ten seconds or more. Beyond that, the age is overstated further.
+/// Maximum number of recorded pending commits, enough for at least ten seconds. Once the limit is
+/// reached, the age is overstated further.
 const MAX_PENDING: usize = 1024;
 
 /// How far a node's applied entries are behind the committed ones.
@@ -18,8 +20,9 @@ pub struct ShardLag {
     pub applied: Option<u64>,
     /// Number of entries known to be committed but not applied yet.
     pub entries: u64,
-    /// Upper bound on the staleness of reads on this node: every entry that was known to be committed this long ago is
-    /// applied here. `None` until a commit index that was received since the start is applied.
+    /// Upper bound on the staleness of reads on this node: every entry that was known to be
+    /// committed this long ago is applied here. `None` until a commit index that was received since
+    /// the start is applied.
     pub age: Option<Duration>,
 }
 
@@ -32,10 +35,11 @@ pub(crate) struct LagTracker {
 struct ProgressState {
     applied: Option<u64>,
     committed: Option<u64>,
-    /// Commit indexes that are not applied yet, each with the time at which it was received. Oldest first. Under steady
-    /// load a follower never reaches the newest one, so the age must follow the older ones.
+    /// Unapplied commit indexes and their arrival times, oldest first. Under steady load a follower
+    /// never reaches the newest index, so the age must be derived from the older ones.
     pending: VecDeque<(Option<u64>, Instant)>,
-    /// The latest time at which a commit index was received that is now applied, or a quorum confirmed this leader.
+    /// Latest time as of which this node is known to be up to date: the arrival of a commit index
+    /// that is now applied or, on a leader, the last confirmation by a quorum.
     caught_up_at: Option<Instant>,
 }
 
@@ -77,11 +81,12 @@ impl LagTracker {
         state.update_caught_up();
     }
 
-    /// Returns the lag. On a leader, `quorum` is the time since a quorum last confirmed its leadership; everything
-    /// committed by then is applied.
+    /// Returns the lag. On a leader, `quorum` is the time since a quorum last confirmed its
+    /// leadership; everything committed by then is applied.
     pub(crate) fn lag(&self, quorum: Option<Duration>) -> ShardLag {
         let mut state = self.state.lock();
-        // Otherwise a leader that hands its shard over would count as cut off until its successor has a quorum.
+        // Remember the quorum's last confirmation. Otherwise a leader that transfers its shard
+        // would appear partitioned until its successor reaches a quorum.
         let confirmed_at = quorum.and_then(|age| Instant::now().checked_sub(age));
         state.caught_up_at = state.caught_up_at.max(confirmed_at);
         let behind = match (state.committed, state.applied) {

@@ -29,8 +29,9 @@ impl fmt::Display for EncodedCommands {
 pub(crate) struct Answer(pub(crate) Bytes);
 
 openraft::declare_raft_types!(
-    /// A term has at most one leader, so (term, index) identifies a log entry. The random number generator is seeded:
-    /// with a fixed seed, simulations are reproducible; in production the seed is random.
+    /// Type configuration for openraft. A term has at most one leader, so (term, index) identifies
+    /// a log entry. The random number generator takes a seed, which is fixed in simulations to make
+    /// them reproducible, and random in production.
     pub(crate) Raft:
         D = EncodedCommands,
         R = Answer,

@@ -1,9 +1,10 @@
 //! Makes a stopped replica the only voter of its shards, after its cluster has lost the majority.
 //!
-//! No Raft group runs here. The log of each shard is continued as if this node had won an election and committed all
-//! its entries: a vote in a new term, then a membership of this node alone. For example, a log that ends with entry 41
-//! of term 3 gets entry 42 of term 4. No entry is removed, because the lost leader may have acknowledged an entry
-//! without telling this node that it was committed.
+//! No Raft group runs here. Each shard's log is extended as if this node had won an election and
+//! committed all its entries: first a vote in a new term, then a membership with only this node.
+//! For example, entry 42 of term 4 is appended to a log that ends with entry 41 of term 3. No entry
+//! is removed, because the lost leader may have acknowledged an entry without notifying this node
+//! of the commit.
 
 use futures_util::stream;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
@@ -22,7 +23,7 @@ use super::settings::RaftSettings;
 use super::snapshot::{SnapshotStore, Snapshots};
 use super::state::ShardState;
 
-/// The stored shards of a node that does not run.
+/// The stored shards of a stopped node.
 #[derive(Debug)]
 pub struct StoppedReplica {
     logs: LogStore,
@@ -34,14 +35,16 @@ pub struct StoppedReplica {
 struct StoppedShard {
     id: ShardId,
     log: ShardLog,
-    /// The last entry in the log or the snapshot; `None` if the node has received nothing of this shard.
+    /// The last entry in the log or the snapshot; `None` if the node has received nothing of this
+    /// shard.
     last: Option<LogId>,
-    /// The highest id in any stored membership.
+    /// The highest node id in any stored membership.
     highest_node: NodeId,
 }
 
 impl StoppedReplica {
-    /// Reads and checks all snapshots and log entries. Applies them to `machine`, whether they are committed or not.
+    /// Reads and checks all snapshots and log entries. Applies them to `machine`, whether they are
+    /// committed or not.
     ///
     /// # Errors
     /// Returns an error if the stored data cannot be read, are damaged or are incomplete.
@@ -59,7 +62,8 @@ impl StoppedReplica {
                 .map_err(|error| StartError::of_log(&error))?;
             let state = open_state(id, &snapshots, &machine).await?;
             let shard = StoppedShard::read(id, log, state).await;
-            // The error of a read does not state whether the log is damaged.
+            // Prefer the log store's own failure, because the read error does not indicate whether
+            // the log is damaged.
             let cause = |error| logs.failure().as_ref().map_or(error, StartError::of_log);
             shards.push(shard.map_err(cause)?);
         }
@@ -77,19 +81,21 @@ impl StoppedReplica {
         empty.map(|shard| shard.id).collect()
     }
 
-    /// Returns the highest node id in the stored memberships. A later node must get a higher one, because it reads these
-    /// memberships too, and would take an equal id for its own.
+    /// Returns the highest node id in the stored memberships. A node that joins later needs a
+    /// higher id, because it reads these memberships too and would mistake a former member with the
+    /// same id for itself.
     #[must_use]
     pub fn highest_node(&self) -> NodeId {
         let ids = self.shards.iter().map(|shard| shard.highest_node);
         ids.max().unwrap_or_default()
     }
 
-    /// Commits all stored entries, makes `node` the only member of every shard, and closes the log. Also commits
-    /// `command` in `command_shard`. After an interruption, the replica can be read and changed again. The log stays
-    /// locked until the replica is dropped.
+    /// Commits all stored entries, makes `node` the only member of every shard, and closes the log.
+    /// Also commits `command` in `command_shard`. After an interruption, the replica can be read
+    /// and changed again. The log stays locked until the replica is dropped.
     ///
-    /// The node must not meet its former cluster under the same cluster id afterwards: both would commit entries.
+    /// Afterwards, the node must not contact its former cluster under the same cluster id, because
+    /// both would commit entries.
     ///
     /// # Errors
     /// Returns an error if the log cannot be written. Some shards may be changed already.

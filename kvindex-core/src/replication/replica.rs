@@ -46,8 +46,8 @@ pub struct NodeIdentity {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// Stored data are damaged, or acknowledged entries may be missing. This is permanent: the node must rejoin under a
-    /// new id.
+    /// Stored data are damaged, or acknowledged entries may be missing. This is permanent: the node
+    /// must rejoin under a new id.
     #[error("{0}")]
     Damaged(String),
     /// Any other error; a later attempt may succeed.
@@ -65,11 +65,11 @@ impl StartError {
     }
 }
 
-/// All shards of a cluster on one node. A [`ReplicatedIndex`](super::ReplicatedIndex) starts one, and uses it for an
-/// index.
+/// All shards of a cluster on one node. A [`ReplicatedIndex`](super::ReplicatedIndex) starts one,
+/// and uses it for an index.
 ///
-/// All methods take `&self`, so tasks can share a replica in an [`Arc`]. Call [`shutdown`](Self::shutdown) before
-/// dropping it.
+/// All methods take `&self`, so tasks can share a replica in an [`Arc`]. Call
+/// [`shutdown`](Self::shutdown) before dropping it.
 #[derive(Debug)]
 pub struct Replica {
     identity: NodeIdentity,
@@ -83,16 +83,16 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Starts all shards from their stored state: imports each snapshot into the state machine, and applies the
-    /// committed entries after it. The shards load concurrently. O(stored data).
+    /// Starts all shards from their stored state: imports each snapshot into the state machine, and
+    /// applies the committed entries after it. The shards load concurrently. O(stored data).
     ///
-    /// A node without stored state belongs to no cluster until it is [initialized](Self::initialize), or a leader
-    /// [adds](Self::add) it.
+    /// A node without stored state belongs to no cluster until it is
+    /// [initialized](Self::initialize), or a leader [adds](Self::add) it.
     ///
     /// # Errors
-    /// Returns an error if a log or snapshot cannot be read or used, if the settings are invalid, if the
-    /// [directory](ReplicaDeps::on_disk) belongs to another identity, or if the state machine has another
-    /// [number of shards](StateMachine::shard_count).
+    /// Returns an error if a log or snapshot cannot be read or used, if the settings are invalid,
+    /// if the [directory](ReplicaDeps::on_disk) belongs to another identity, or if the state
+    /// machine has another [number of shards](StateMachine::shard_count).
     pub async fn start(
         identity: NodeIdentity,
         settings: RaftSettings,
@@ -111,7 +111,8 @@ impl Replica {
         match replica.start_shards(settings, deps).await {
             Ok(()) => Ok(replica),
             Err(error) => {
-                // The caller may move the files away now, so all writes must have ended.
+                // Wait for all writes to finish, because the caller may move the files after a
+                // failed start.
                 replica.shutdown().await;
                 Err(error)
             }
@@ -168,7 +169,8 @@ impl Replica {
             let Some(error) = first_error else {
                 return Ok(());
             };
-            // openraft's error does not state whether the log is damaged.
+            // Prefer the log store's own failure, because openraft's error does not indicate
+            // whether the log is damaged.
             Err(logs
                 .failure()
                 .map_or(error, |failure| StartError::of_log(&failure)))
@@ -195,8 +197,8 @@ impl Replica {
         self.shards.get(usize::from(shard.0)).ok_or_else(no_such)
     }
 
-    /// Initializes all shards with these voters, which must include this node. Has no effect on shards that are already
-    /// initialized.
+    /// Initializes all shards with these voters, which must include this node. Has no effect on
+    /// shards that are already initialized.
     ///
     /// Writes one entry to the log of each new shard, and does not wait for a leader.
     ///
@@ -226,22 +228,26 @@ impl Replica {
     /// O(size of the commands).
     ///
     /// # Errors
-    /// Returns an error if a command cannot be serialized, or if this program does not speak the cluster's version.
+    /// Returns an error if a command cannot be serialized, or if this program does not support the
+    /// cluster's version.
     pub fn encode(&self, commands: &[ShardCommand]) -> Result<Bytes, CodecError> {
         entry::encode(self.version(), commands)
     }
 
-    /// Proposes an encoded entry (see [`Replica::encode`]) if this node leads the shard. Returns its log position
-    /// and the result of [`StateMachine::apply`]. A follower does not forward the entry: the host application sends its
-    /// change to the leader, which may have to prepare for it.
+    /// Proposes an encoded entry (see [`Replica::encode`]) if this node leads the shard. Returns
+    /// its log position and the result of [`StateMachine::apply`]. A follower does not forward the
+    /// entry: the host application sends its change to the leader, which may have to prepare for
+    /// it.
     ///
-    /// The call takes one round trip to a majority of the voters, and one flush of their logs. So put many commands
-    /// into one entry. They must all belong to `shard`, see [`shard_of`](Self::shard_of).
+    /// The call takes one round trip to a majority of the voters, and one flush of their logs. So
+    /// put many commands into one entry. They must all belong to `shard`, see
+    /// [`shard_of`](Self::shard_of).
     ///
     /// # Errors
-    /// Returns [`ProposeError::NotLeader`] if the entry must go to another node, and [`ProposeError::Refused`] if the
-    /// shard does not exist or the entry is too large. After [`ProposeError::UnknownOutcome`], for example at the
-    /// `timeout`, the entry may still be applied.
+    /// Returns [`ProposeError::NotLeader`] if the entry must go to another node, and
+    /// [`ProposeError::Refused`] if the shard does not exist or the entry is too large. After
+    /// [`ProposeError::UnknownOutcome`], for example at the `timeout`, the entry may still be
+    /// applied.
     pub async fn propose_as_leader(
         &self,
         shard: ShardId,
@@ -261,10 +267,11 @@ impl Replica {
         proposed
     }
 
-    /// Waits until reads of `shards` on this node satisfy `level`. Shards that do not exist are skipped.
+    /// Waits until reads of `shards` on this node satisfy `level`. Shards that do not exist are
+    /// skipped.
     ///
-    /// On a follower, [`ReadLevel::Lease`] costs a round trip to the leader. [`ReadLevel::Linearizable`] adds one from
-    /// the leader to a majority.
+    /// On a follower, [`ReadLevel::Lease`] costs a round trip to the leader.
+    /// [`ReadLevel::Linearizable`] adds one from the leader to a majority.
     ///
     /// # Errors
     /// Returns an error if a shard has no leader with a quorum within `timeout`.
@@ -287,10 +294,12 @@ impl Replica {
 
     /// Handles a request of another node for one of the shards, and returns the response.
     ///
-    /// `request` is what that node has passed to its [`Transport`](super::Transport). If it is malformed, or meant for
-    /// another cluster or node, the response is a refusal, which is also logged.
+    /// `request` is what that node has passed to its [`Transport`](super::Transport). If it is
+    /// malformed, or meant for another cluster or node, the response is a refusal, which is also
+    /// logged.
     ///
-    /// O(size of the request). A request that appends entries also waits for a flush of this node's log.
+    /// O(size of the request). A request that appends entries also waits for a flush of this node's
+    /// log.
     pub async fn handle(&self, request: &[u8]) -> Bytes {
         self.pass_to_shard(request).await.unwrap_or_else(|refusal| {
             self.log_refusal(&refusal);
@@ -313,8 +322,8 @@ impl Replica {
         })
     }
 
-    /// Logs a rejected request. Repetitions are suppressed, because a misconfigured node sends many requests per
-    /// second.
+    /// Logs a rejected request. Repetitions are suppressed, because a misconfigured node sends many
+    /// requests per second.
     pub(super) fn log_refusal(&self, refusal: &Refusal) {
         let mut last_refusal = self.last_refusal.lock();
         let known =
@@ -347,7 +356,8 @@ impl Replica {
             .map(|shard| shard.status())
     }
 
-    /// Returns why this node cannot continue: its log failed, or a shard stopped because of an error.
+    /// Returns why this node cannot continue: its log failed, or a shard stopped because of an
+    /// error.
     ///
     /// O(shards × members).
     #[must_use]
@@ -359,17 +369,19 @@ impl Replica {
         })
     }
 
-    /// Returns a future that resolves once leader, term or membership of a shard have changed since the call.
+    /// Returns a future that resolves once leader, term or membership of a shard have changed since
+    /// the call.
     ///
     /// O(shards).
     pub fn watch(&self) -> impl Future<Output = ()> + Send + use<> {
         select_all(self.shards.iter().map(|shard| shard.watch().boxed())).map(|_| ())
     }
 
-    /// Adds a node as a learner, or updates the addresses of a member. Only the shard's leader can do this.
+    /// Adds a node as a learner, or updates the addresses of a member. Only the shard's leader can
+    /// do this.
     ///
-    /// Commits one entry, like [`propose_as_leader`](Self::propose_as_leader), but without a timeout. It does not wait
-    /// until the node has received the shard's data.
+    /// Commits one entry, like [`propose_as_leader`](Self::propose_as_leader), but without a
+    /// timeout. It does not wait until the node has received the shard's data.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -383,7 +395,8 @@ impl Replica {
         let known = self
             .shard_status(shard)
             .is_some_and(|status| status.members.contains_key(&node));
-        // Replacing an address is safe because an id always belongs to the same node with the same data.
+        // Replacing an address is safe because an id always belongs to the same node with the same
+        // data.
         let change = if known {
             ChangeMembers::SetNodes(nodes)
         } else {
@@ -392,8 +405,8 @@ impl Replica {
         self.shard(shard)?.change_membership(change).await
     }
 
-    /// Replaces the voters by these members. The other voters become learners. The change needs a majority of both the
-    /// old and the new voters. Only the shard's leader can do this.
+    /// Replaces the voters by these members. The other voters become learners. The change needs a
+    /// majority of both the old and the new voters. Only the shard's leader can do this.
     ///
     /// Commits up to two entries, one after the other, and has no timeout.
     ///
@@ -408,8 +421,9 @@ impl Replica {
         self.shard(shard)?.change_membership(change).await
     }
 
-    /// Completes a change of voters that an earlier leader began. Until then, entries need a majority of both the old
-    /// and the new voters, and other changes are rejected. Only the shard's leader can do this.
+    /// Completes a change of voters that an earlier leader began. Until then, entries need a
+    /// majority of both the old and the new voters, and other changes are rejected. Only the
+    /// shard's leader can do this.
     ///
     /// Commits one entry, and has no timeout.
     ///
@@ -432,12 +446,15 @@ impl Replica {
         self.shard(shard)?.change_membership(change).await
     }
 
-    /// Starts a transfer of leadership to another voter. Has no effect if this node does not lead the shard.
+    /// Starts a transfer of leadership to another voter. Has no effect if this node does not lead
+    /// the shard.
     ///
-    /// It does not wait for the new leader. The shard accepts no entries until there is one.
+    /// The call does not wait for the new leader. The shard accepts no entries until one is
+    /// elected.
     ///
     /// # Errors
-    /// Returns an error if `to` is not another voter, or if the shard does not exist or has stopped.
+    /// Returns an error if `to` is not another voter, or if the shard does not exist or has
+    /// stopped.
     pub async fn transfer_leadership(
         &self,
         shard: ShardId,
@@ -447,7 +464,8 @@ impl Replica {
             .shard_status(shard)
             .map(|status| status.members)
             .unwrap_or_default();
-        // A leader rejects writes while it waits for its successor. A single voter would wait forever.
+        // A leader rejects writes while it waits for its successor. A single voter would wait
+        // forever.
         if to == self.identity.node || !members.get(&to).is_some_and(|member| member.voter) {
             return Err(ProposeError::Refused {
                 shard,
@@ -469,12 +487,14 @@ impl Replica {
         taken.map_err(|reason| ProposeError::Refused { shard, reason })
     }
 
-    /// Takes a snapshot whenever a shard's log has grown by [`RaftSettings::snapshot_after`] bytes and by the size of
-    /// its last snapshot, so that the log can drop its older entries. Runs until the future is dropped.
+    /// Takes a snapshot whenever a shard's log has grown by [`RaftSettings::snapshot_after`] bytes
+    /// and by the size of its last snapshot, so that the log can drop its older entries. Runs until
+    /// the future is dropped.
     ///
     /// Checks the logs once a second, in O(shards).
     pub async fn compact_logs(&self, settings: RaftSettings) {
-        // Size of each log after its last snapshot, in bytes. The entries that are kept can be large.
+        // Size of each log after its last snapshot, in bytes. Growth is measured from this
+        // baseline, because the retained entries can be large.
         let mut baseline = vec![0; self.shards.len()];
         loop {
             sleep(Duration::from_secs(1)).await;

@@ -1,4 +1,5 @@
-//! The calls of a replica that only the server needs: metrics, disk faults, and the repair of a diverged shard.
+//! Replica methods that only the server needs: metrics, disk faults, and the repair of a diverged
+//! shard.
 
 use super::agreement::Agreement;
 use super::copy::CopyError;
@@ -9,7 +10,7 @@ use super::log_store::{DiskFault, DiskSpace, LogError};
 use super::replica::Replica;
 
 impl Replica {
-    /// Returns the calls that only kvindex's own crates use. They can change in any release.
+    /// Returns the methods that only kvindex's own crates use. They can change in any release.
     #[doc(hidden)]
     #[must_use]
     pub fn internal(&self) -> ReplicaInternals<'_> {
@@ -17,7 +18,7 @@ impl Replica {
     }
 }
 
-/// The calls of a [`Replica`] that only the server needs.
+/// The methods of a [`Replica`] that only the server needs.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaInternals<'a>(&'a Replica);
 
@@ -34,13 +35,13 @@ impl<'a> ReplicaInternals<'a> {
         self.0.logs.counters()
     }
 
-    /// Returns the lags of this node in its shards.
+    /// Returns this node's replication lag in each shard.
     #[must_use]
     pub fn lags(self) -> &'a ShardLags {
         &self.0.lags
     }
 
-    /// Returns why this node cannot store anything at the moment.
+    /// Returns the disk fault that currently prevents writes, if any.
     #[must_use]
     pub fn disk_fault(self) -> Option<DiskFault> {
         self.0.logs.disk_fault()
@@ -58,8 +59,8 @@ impl<'a> ReplicaInternals<'a> {
         self.0.logs.failure().filter(LogError::is_damage)
     }
 
-    /// Returns the last value of [`set_agreement`](Self::set_agreement); `Agrees` after a start, and for a shard that does
-    /// not exist.
+    /// Returns the last value of [`set_agreement`](Self::set_agreement); `Agrees` after a start,
+    /// and for a shard that does not exist.
     #[must_use]
     pub fn agreement(self, shard: ShardId) -> Agreement {
         self.0
@@ -67,16 +68,16 @@ impl<'a> ReplicaInternals<'a> {
             .map_or(Agreement::Agrees, |shard| shard.standing().agreement())
     }
 
-    /// Reports how this node's state of a shard compares with that of the voters.
+    /// Records whether this node's state of a shard agrees with that of the voters.
     pub fn set_agreement(self, shard: ShardId, agreement: Agreement) {
         if let Ok(shard) = self.0.shard(shard) {
             shard.standing().set_agreement(agreement);
         }
     }
 
-    /// Replaces this node's state and stored snapshot of a shard by those of the member `source`. The node keeps its
-    /// vote and its log, but applies no entries meanwhile. During the import, a worker can show an earlier state than
-    /// before.
+    /// Replaces this node's state and stored snapshot of a shard by those of the member `source`.
+    /// The node keeps its vote and its log, but applies no entries meanwhile. During the import, a
+    /// worker can show an earlier state than before.
     ///
     /// # Errors
     /// See [`CopyError`].

@@ -1,8 +1,9 @@
 //! A [`KvIndex`] whose changes go through the Raft log.
 //!
-//! A change takes three steps. The node waits until it has applied all acknowledged entries of the shard. It then builds
-//! a [`Command`] by the rules of [`KvIndex`], and sends that to the shard's leader until one has committed it. The
-//! command names its registration, generation and batch number, so a retry cannot apply a batch twice.
+//! A change takes three steps. The node waits until it has applied all acknowledged entries of the
+//! shard. It then builds a [`Command`] by the rules of [`KvIndex`], and sends that to the shard's
+//! leader until one has committed it. The command names its registration, generation and batch
+//! number, so a retry cannot apply a batch twice.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -32,7 +33,7 @@ use crate::{
     StreamId, WorkerId, WorkerSpec,
 };
 
-/// Time limit of one attempt, in election timeouts. After it, another node may lead.
+/// Timeout of one commit attempt, in election timeouts. By then, another node may be the leader.
 const ATTEMPT_ELECTIONS: u32 = 4;
 
 /// Settings of one node of a [`ReplicatedIndex`].
@@ -41,8 +42,8 @@ const ATTEMPT_ELECTIONS: u32 = 4;
 pub struct ReplicatedIndexConfig {
     /// The node's cluster and id, and the number of shards.
     pub identity: NodeIdentity,
-    /// Directory of the log and the snapshots. Default: `None`, which keeps them in memory. The node then forgets its
-    /// votes when it stops, so each start needs a new [`NodeId`].
+    /// Directory of the log and the snapshots. Default: `None`, which keeps them in memory. The
+    /// node then forgets its votes when it stops, so each start needs a new [`NodeId`].
     pub directory: Option<PathBuf>,
     /// Limits of the index. They must be the same on all nodes.
     pub limits: IndexLimits,
@@ -65,8 +66,8 @@ impl ReplicatedIndexConfig {
         }
     }
 
-    /// Keeps the log and the snapshots in `directory`, which is created if it is missing. An entry is flushed to the disk
-    /// before the node acknowledges it.
+    /// Keeps the log and the snapshots in `directory`, which is created if it is missing. An entry
+    /// is flushed to the disk before the node acknowledges it.
     #[must_use]
     pub fn with_directory(mut self, directory: impl Into<PathBuf>) -> Self {
         self.directory = Some(directory.into());
@@ -84,14 +85,15 @@ impl ReplicatedIndexConfig {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError<E = Infallible> {
-    /// The index has refused the change, or a part of it, as a [`KvIndex`] would.
+    /// The index refused all or part of the change, as a [`KvIndex`] would.
     #[error(transparent)]
     Index(E),
-    /// The shard had no leader with a quorum within the [timeout](ReplicatedIndexConfig::timeout). The change may have
-    /// been applied, or may still be.
+    /// The shard had no leader with a quorum within the [timeout](ReplicatedIndexConfig::timeout).
+    /// The change may have been applied, or may still be.
     #[error(transparent)]
     Unavailable(#[from] ReadError),
-    /// The change cannot be replicated, and a retry would fail too. For example, it is too large for a log entry.
+    /// The change cannot be replicated, and a retry would fail too. For example, it is too large
+    /// for a log entry.
     #[error("{shard} has refused the change: {reason}")]
     Refused {
         /// The worker's shard.
@@ -101,7 +103,7 @@ pub enum WriteError<E = Infallible> {
     },
 }
 
-/// Why one attempt to commit a command has failed. Also the leader's response to a forwarded command.
+/// Error of one attempt to commit a command. The leader also returns it for a forwarded command.
 #[derive(Debug, Serialize, Deserialize)]
 enum AttemptError {
     /// The next attempt may succeed, for example at another leader.
@@ -111,12 +113,12 @@ enum AttemptError {
 
 /// One node of an index that is replicated with Raft. The [module's page](super) has an example.
 ///
-/// Any node accepts changes, and forwards them to the leader of the worker's shard. When a change returns `Ok`, a
-/// majority of the nodes has it, and queries on this node see it. Other nodes see it a moment later, or after a
-/// [`barrier`](Self::barrier).
+/// Any node accepts changes, and forwards them to the leader of the worker's shard. When a change
+/// returns `Ok`, a majority of the nodes has it, and queries on this node see it. Other nodes see
+/// it a moment later, or after a [`barrier`](Self::barrier).
 ///
-/// All methods take `&self`, so tasks can share a node in an [`Arc`]. Call [`shutdown`](Self::shutdown) before dropping
-/// it.
+/// All methods take `&self`, so tasks can share a node in an [`Arc`]. Call
+/// [`shutdown`](Self::shutdown) before dropping it.
 #[derive(Debug)]
 pub struct ReplicatedIndex {
     index: Arc<KvIndex>,
@@ -124,19 +126,20 @@ pub struct ReplicatedIndex {
     transport: Arc<dyn Transport>,
     timeout: Duration,
     attempt_timeout: Duration,
-    /// Runs [`Replica::compact_logs`] until the node is dropped.
+    /// Task that runs [`Replica::compact_logs`] until the node is dropped.
     _compaction: JoinSet<()>,
 }
 
 impl ReplicatedIndex {
-    /// Starts a node, and restores its index from its directory. O(stored data); reading the log blocks the thread.
+    /// Starts a node, and restores its index from its directory. O(stored data); reading the log
+    /// blocks the thread.
     ///
-    /// A node without stored data belongs to no cluster until one node calls [`initialize`](Self::initialize), or a
-    /// leader [adds](Replica::add) it.
+    /// A node without stored data belongs to no cluster until one node calls
+    /// [`initialize`](Self::initialize), or a leader [adds](Replica::add) it.
     ///
     /// # Errors
-    /// Returns an error if the stored data cannot be read, if the directory is in use or belongs to another identity, or
-    /// if the settings are invalid.
+    /// Returns an error if the stored data cannot be read, if the directory is in use or belongs to
+    /// another identity, or if the settings are invalid.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -165,8 +168,9 @@ impl ReplicatedIndex {
         })
     }
 
-    /// Founds the cluster with these voters, which must include this node. Each has the address at which the
-    /// [`Transport`] reaches it. Call it on one node; it has no effect if the cluster exists.
+    /// Founds the cluster with these voters, which must include this node. Each has the address at
+    /// which the [`Transport`] reaches it. Call it on one node; it has no effect if the cluster
+    /// exists.
     ///
     /// # Errors
     /// Returns an error if the first log entries cannot be written.
@@ -182,8 +186,8 @@ impl ReplicatedIndex {
         self.replica.initialize(&addresses).await
     }
 
-    /// Returns this node's copy of the index, for queries. Do not change it directly, because it would then differ from
-    /// the other nodes' copies.
+    /// Returns this node's copy of the index, for queries. Do not change it directly, because it
+    /// would then differ from the other nodes' copies.
     #[must_use]
     pub fn local(&self) -> &KvIndex {
         &self.index
@@ -195,11 +199,12 @@ impl ReplicatedIndex {
         &self.replica
     }
 
-    /// Waits until [`local`](Self::local) has every change that any node had acknowledged before this call. Takes a round
-    /// trip to each shard's leader, and one from there to a majority.
+    /// Waits until [`local`](Self::local) has every change that any node had acknowledged before
+    /// this call. Takes a round trip to each shard's leader, and one from there to a majority.
     ///
     /// # Errors
-    /// Returns an error if a shard has no leader with a quorum within the [timeout](ReplicatedIndexConfig::timeout).
+    /// Returns an error if a shard has no leader with a quorum within the
+    /// [timeout](ReplicatedIndexConfig::timeout).
     pub async fn barrier(&self) -> Result<(), ReadError> {
         let shards = (0..self.index.shard_count()).map(ShardId);
         let level = ReadLevel::Linearizable;
@@ -208,8 +213,8 @@ impl ReplicatedIndex {
 
     /// Adds a worker on all nodes, like [`KvIndex::register`].
     ///
-    /// If two calls register different descriptions under one id at the same time, both may succeed. The later one then
-    /// replaces the earlier.
+    /// If two calls register different descriptions under one id at the same time, both may
+    /// succeed. The later one then replaces the earlier.
     ///
     /// # Errors
     /// See [`WriteError`] and [`KvIndex::register`]. The call can be repeated.
@@ -219,7 +224,8 @@ impl ReplicatedIndex {
         self.catch_up(shard, deadline).await?;
         let is_new = self.with_shard(shard, |state| state.needs_registration(&worker));
         if is_new.map_err(WriteError::Index)? {
-            // The log's length grows with each registration, so a late retry of an earlier one's batch is ignored.
+            // Derive the registration number from the log index, which grows with each
+            // registration. A late retry of a batch from an earlier registration is then ignored.
             let status = self.replica.shard_status(shard);
             let applied = status.and_then(|status| status.lag.applied);
             let registration = Registration(applied.unwrap_or(0) + 1);
@@ -246,18 +252,20 @@ impl ReplicatedIndex {
         Ok(())
     }
 
-    /// Applies a batch on all nodes, with the rules of [`KvIndex::apply_batch`] for restarts and gaps.
+    /// Applies a batch on all nodes, with the rules of [`KvIndex::apply_batch`] for restarts and
+    /// gaps.
     ///
-    /// Pass each batch of a stream **once, to one node**, and await the call before you pass the next batch. A batch that
-    /// a second node gets too looks like an engine restart. The next batch may go to any node, and different streams can
-    /// be fed concurrently.
+    /// Pass each batch of a stream **once, to one node**, and await the call before you pass the
+    /// next batch. A batch that a second node gets too looks like an engine restart. The next batch
+    /// may go to any node, and different streams can be fed concurrently.
     ///
-    /// A call takes a few round trips and one flush of the log. During a failover, it waits for the new leader. If it has
-    /// to retry then, the [`Outcome`] may count the batch as a duplicate, although it was applied once.
+    /// A call takes a few round trips and one flush of the log. During a failover, it waits for the
+    /// new leader. If it has to retry then, the [`Outcome`] may count the batch as a duplicate,
+    /// although it was applied once.
     ///
     /// # Errors
-    /// See [`WriteError`] and [`KvIndex::apply_batch`]. After any error, continue with the next batch. If this one was
-    /// lost, the index then sees the gap.
+    /// See [`WriteError`] and [`KvIndex::apply_batch`]. After any error, continue with the next
+    /// batch. If this one was lost, the index then sees the gap.
     pub async fn apply_batch(
         &self,
         stream: &StreamId,
@@ -277,18 +285,21 @@ impl ReplicatedIndex {
         check_applied_batch(stream, batch, outcome).map_err(WriteError::Index)
     }
 
-    /// Applies a command on all nodes, like [`KvIndex::apply`]. To limit the memory, let one node pass the commands of
-    /// [`KvIndex::plan_eviction_to`].
+    /// Applies a command on all nodes, like [`KvIndex::apply`]. To limit the memory, let one node
+    /// pass the commands of [`KvIndex::plan_eviction_to`].
     ///
     /// # Errors
-    /// See [`WriteError`]. A command that does not fit the index is no error; only the [`Outcome`] shows that.
+    /// See [`WriteError`]. A command that does not fit the index is no error; only the [`Outcome`]
+    /// shows that.
     pub async fn apply(&self, command: &Command) -> Result<Outcome, WriteError> {
         self.commit(command, Instant::now() + self.timeout).await
     }
 
-    /// Handles the bytes that another node has passed to its [`Transport`], and returns the response.
+    /// Handles the bytes that another node has passed to its [`Transport`], and returns the
+    /// response.
     ///
-    /// The response to a forwarded change waits for Raft's own requests, so handle requests concurrently.
+    /// The response to a forwarded change waits for Raft's own requests, so handle requests
+    /// concurrently.
     pub async fn handle(&self, request: &[u8]) -> Bytes {
         let forwarded = match ReceivedRequest::parse(request) {
             Ok(parsed) if matches!(parsed.envelope(), Envelope::Member(_)) => parsed,
@@ -308,7 +319,8 @@ impl ReplicatedIndex {
         self.replica.shutdown().await;
     }
 
-    /// Calls `read` between two commands of a shard. That waits while the shard is exported for a snapshot.
+    /// Calls `read` between two commands of a shard. Blocks while the shard is being exported for a
+    /// snapshot.
     fn with_shard<T>(&self, shard: ShardId, read: impl FnOnce(&ShardWriter<'_>) -> T) -> T {
         run_blocking(|| read(&self.index.internal().writer(shard.0)))
     }
@@ -335,7 +347,8 @@ impl ReplicatedIndex {
         self.replica.barrier([shard], level, time_left).await
     }
 
-    /// Sends a command to its shard's leader until one has committed it, and waits until this node has applied it.
+    /// Sends a command to its shard's leader, retrying until it is committed, and waits until this
+    /// node has applied it.
     async fn commit<E>(
         &self,
         command: &Command,

@@ -29,8 +29,9 @@ pub(crate) async fn handle_raft(
         } => {
             let vote: Vote = vote.into();
             let commit: Option<LogId> = commit.map(Into::into);
-            // Until a new leader commits an entry of its own term, its commit position may be too low. So may that of a
-            // leader without a quorum, which goes on sending heartbeats.
+            // The leader's commit position may be stale in two cases: a new leader has not yet
+            // committed an entry of its own term, or a leader lost its quorum but still sends
+            // heartbeats.
             let commit_is_current =
                 has_quorum && commit.is_some_and(|at| at.leader_id.term == vote.leader_id.term);
             let rpc = AppendEntriesRequest {

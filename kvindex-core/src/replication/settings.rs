@@ -24,22 +24,25 @@ use super::ids::ShardId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RaftSettings {
-    /// Interval between a leader's heartbeats. A follower that has just acknowledged entries gets none.
+    /// Interval between a leader's heartbeats. A follower that has just acknowledged entries gets
+    /// none.
     pub heartbeat: Duration,
-    /// Minimum election timeout. A follower starts an election after a random time between the minimum and the maximum
-    /// without a heartbeat.
+    /// Minimum election timeout. A follower starts an election after a random time between the
+    /// minimum and the maximum without a heartbeat.
     pub min_election_timeout: Duration,
     /// Maximum election timeout. Also the duration of a leader's lease.
     pub max_election_timeout: Duration,
     /// Minimum growth of the log since the last snapshot, in bytes, that triggers the next one.
     pub snapshot_after: u64,
-    /// Number of index entries in a piece of a snapshot. The shard waits while a piece is exported, 40 ns per entry.
+    /// Number of index entries in a piece of a snapshot. The shard waits while a piece is exported,
+    /// 40 ns per entry.
     pub piece_entries: usize,
-    /// Number of entries kept in the log although a snapshot contains them, for followers that are only slightly
-    /// behind.
+    /// Number of entries kept in the log although a snapshot contains them, for followers that are
+    /// only slightly behind.
     pub keep_entries: u64,
-    /// Timeout for sending one part of a snapshot. The last part gets another second for each MB of the snapshot, for its
-    /// installation. If a response is lost without an error, the follower does not catch up until this timeout has passed.
+    /// Timeout for sending one part of a snapshot. The last part gets another second for each MB of
+    /// the snapshot, for its installation. If a response is lost without an error, the follower
+    /// does not catch up until this timeout has passed.
     pub install_timeout: Duration,
     /// Seed for the random election timeouts: random in production, fixed in a simulation.
     pub seed: u64,
@@ -61,15 +64,17 @@ impl Default for RaftSettings {
 }
 
 impl RaftSettings {
-    /// Makes a leader send heartbeats at this interval, which must be below the election timeout. Default: 100 ms.
+    /// Makes a leader send heartbeats at this interval, which must be below the election timeout.
+    /// Default: 100 ms.
     #[must_use]
     pub fn with_heartbeat(mut self, interval: Duration) -> Self {
         self.heartbeat = interval;
         self
     }
 
-    /// Makes a follower start an election after a random time in this range without a heartbeat. A shorter time gives a
-    /// quicker fail-over, but needless elections on a slow network. Default: 300 to 600 ms.
+    /// Makes a follower start an election after a random time in this range without a heartbeat. A
+    /// shorter time speeds up failover, but causes needless elections on a slow network. Default:
+    /// 300 to 600 ms.
     #[must_use]
     pub fn with_election_timeout(mut self, timeout: Range<Duration>) -> Self {
         self.min_election_timeout = timeout.start;
@@ -91,24 +96,24 @@ impl RaftSettings {
         self
     }
 
-    /// Keeps this many log entries that a snapshot already contains, so that a follower that is slightly behind needs
-    /// no snapshot. Default: 1,000.
+    /// Keeps this many log entries that a snapshot already contains, so that a follower that is
+    /// slightly behind needs no snapshot. Default: 1,000.
     #[must_use]
     pub fn with_keep_entries(mut self, entries: u64) -> Self {
         self.keep_entries = entries;
         self
     }
 
-    /// Gives a follower this much time to receive one part of a snapshot. The time to install it follows from its size.
-    /// Default: 30 s.
+    /// Sets the timeout for sending one part of a snapshot. The time allowed for installing the
+    /// snapshot is derived from its size. Default: 30 s.
     #[must_use]
     pub fn with_install_timeout(mut self, timeout: Duration) -> Self {
         self.install_timeout = timeout;
         self
     }
 
-    /// Seeds the random election timeouts. Nodes with equal seeds draw equal timeouts and may split their votes, so
-    /// use a random number or the node's id. Default: 0.
+    /// Seeds the random election timeouts. Nodes with equal seeds draw equal timeouts and may split
+    /// their votes, so use a random number or the node's id. Default: 0.
     #[must_use]
     pub fn with_seed(mut self, seed: u64) -> Self {
         self.seed = seed;
@@ -123,14 +128,16 @@ impl RaftSettings {
             heartbeat_min_interval: Some(ms(self.heartbeat_suppression())),
             election_timeout_min: ms(self.min_election_timeout),
             election_timeout_max: ms(self.max_election_timeout),
-            // Snapshots are triggered by bytes instead of entries, because the size of entries varies widely.
+            // Snapshots are triggered by bytes instead of entries, because the size of entries
+            // varies widely.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.keep_entries,
             purge_batch_size: self.keep_entries.clamp(1, 256),
             max_payload_entries: 1024,
             install_snapshot_timeout: ms(self.install_timeout),
             enable_pre_vote: Some(true),
-            // A restarted leader waits like a follower. It has no events in its backlog, so another voter should lead.
+            // A restarted leader waits like a follower. It has no events in its backlog, so another
+            // voter should lead.
             enable_leader_restore: Some(false),
             ..Config::default()
         };
@@ -139,24 +146,26 @@ impl RaftSettings {
             .map_err(|error| format!("invalid heartbeat or election timeout: {error}"))
     }
 
-    /// Returns for how long an acknowledged append replaces the heartbeats to that follower.
+    /// Returns how long heartbeats to a follower are suppressed after it acknowledges an append.
     ///
-    /// The time is shorter than the interval, or a late heartbeat would suppress the next one. openraft also requires
-    /// that both together stay below the election timeout.
+    /// The result must be shorter than the heartbeat interval, or a late heartbeat would suppress
+    /// the next one. openraft also requires the sum of the two to stay below the election timeout.
     fn heartbeat_suppression(&self) -> Duration {
         let slack = self.min_election_timeout.saturating_sub(self.heartbeat);
         self.heartbeat.min(slack) * 3 / 4
     }
 
-    /// Returns the growth of the log that triggers a snapshot, in bytes. It is at least the size of the last snapshot,
-    /// so that snapshots cost no more than the log, and up to a quarter more, depending on node and shard.
+    /// Returns the log growth in bytes that triggers a snapshot. The threshold is at least the size
+    /// of the last snapshot, so that snapshots cost no more than the log. Each node and shard adds
+    /// its own jitter of up to 25 %.
     pub(crate) fn snapshot_threshold(&self, shard: ShardId, last_snapshot: u64) -> u64 {
         let minimum = self.snapshot_after.max(last_snapshot);
         let random = xxhash_rust::xxh3::xxh3_64_with_seed(&shard.0.to_le_bytes(), self.seed);
         minimum.saturating_add(minimum / 1024 * (random % 256))
     }
 
-    /// Returns a different seed for each shard, so that shards do not all hold elections at the same time.
+    /// Returns a different seed for each shard, so that shards do not all hold elections at the
+    /// same time.
     pub(crate) fn seed_of(&self, shard: ShardId) -> u64 {
         self.seed.rotate_left(u32::from(shard.0) % 63) ^ (u64::from(shard.0) << 48)
     }

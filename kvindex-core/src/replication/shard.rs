@@ -1,7 +1,7 @@
 //! One shard on this node: a Raft group and its operations.
 //!
-//! The methods that a replica awaits return boxed futures. Otherwise each crate that uses a replica would compile them
-//! again, with their part of openraft.
+//! The methods that a replica awaits return boxed futures. Otherwise each crate that uses a replica
+//! would recompile them, along with the openraft code that they call.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -42,8 +42,8 @@ use crate::limits::MAX_BATCH_BYTES;
 /// Delay before a retry when there is no leader or its lease has expired.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);
 
-/// Largest log entry, in bytes: the largest batch, and the description of its stream. The leader could store a larger
-/// entry but not send it to any follower.
+/// Maximum size of a log entry in bytes: the largest batch plus the description of its stream. The
+/// leader could store a larger entry, but could not send it to any follower.
 const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES + (64 << 10);
 
 /// Consistency level of a read.
@@ -53,9 +53,11 @@ pub enum ReadLevel {
     /// Reads what this node has applied, which may be stale.
     #[default]
     Local,
-    /// Includes all writes acknowledged before the read, unless clocks drift apart by more than the lease allows.
+    /// Includes all writes acknowledged before the read, unless clocks drift apart by more than the
+    /// lease allows.
     Lease,
-    /// Includes all writes acknowledged before the read, independent of clocks: a quorum confirms the leader.
+    /// Includes all writes acknowledged before the read, independent of clocks: a quorum confirms
+    /// the leader.
     Linearizable,
 }
 
@@ -71,8 +73,8 @@ pub enum ProposeError {
         /// Current leader, if known.
         leader: Option<NodeId>,
     },
-    /// Unknown outcome, because leadership changed or no quorum responded in time. The commands may have been applied,
-    /// or may still be.
+    /// Unknown outcome, because leadership changed or no quorum responded in time. The commands may
+    /// have been applied, or may still be.
     #[error("{shard}: unknown whether the change was applied: {reason}")]
     UnknownOutcome {
         /// Id of the shard.
@@ -90,7 +92,7 @@ pub enum ProposeError {
     },
 }
 
-/// Why a read cannot have the requested consistency level.
+/// Why a read cannot be served at the requested consistency level.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{shard} has no leader with a quorum: {reason}")]
 #[non_exhaustive]
@@ -120,7 +122,7 @@ pub(crate) struct ShardDeps {
     pub(crate) settings: RaftSettings,
     pub(crate) log: ShardLog,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
-    /// Held by the shard of this node that builds a snapshot.
+    /// Node-wide lock that a shard holds while it builds a snapshot.
     pub(crate) build_lock: Arc<tokio::sync::Mutex<()>>,
     pub(crate) machine: Arc<dyn StateMachine>,
     pub(crate) transport: Arc<dyn Transport>,
@@ -139,14 +141,15 @@ pub(crate) struct Shard {
     snapshots: Arc<Snapshots>,
     standing: Arc<Standing>,
     copier: Copier,
-    /// Runs [`repair::run`] until the shard is dropped.
+    /// Task that runs [`repair::run`] until the shard is dropped.
     _repair: JoinSet<()>,
 }
 
 impl Shard {
     /// Starts the shard from its stored state.
     ///
-    /// The future is boxed so that openraft's generic code is compiled once, here, and not in every calling crate.
+    /// The future is boxed so that openraft's generic code is compiled once, here, and not in every
+    /// calling crate.
     #[inline(never)]
     pub(crate) fn start(deps: ShardDeps) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::open(deps))
@@ -239,7 +242,8 @@ impl Shard {
         })
     }
 
-    /// Proposes an encoded entry if this node is the leader. Returns its log position and the result of applying it.
+    /// Proposes an encoded entry if this node is the leader. Returns its log position and the
+    /// result of applying it.
     pub(crate) fn propose_as_leader(
         &self,
         entry: Bytes,
@@ -356,7 +360,8 @@ impl Shard {
         }
     }
 
-    /// Returns the leader named in an error, unless it is this node, which has just rejected the request.
+    /// Returns the leader named in an error, unless it is this node, which has just rejected the
+    /// request.
     fn other_leader(&self, forward: &ForwardToLeader<Raft>) -> Option<NodeId> {
         forward.leader_id.filter(|leader| *leader != self.node)
     }
@@ -490,19 +495,20 @@ impl Shard {
         }
     }
 
-    /// Returns a future that resolves once leader, term or membership have changed since the call and
-    /// [`status`](Self::status) shows the change.
+    /// Returns a future that resolves once leader, term or membership have changed since the call
+    /// and [`status`](Self::status) shows the change.
     pub(crate) fn watch(&self) -> impl Future<Output = ()> + Send + use<> {
         next_change(&self.raft)
     }
 
-    /// Changes the membership. Only the leader can do this. Returns once a quorum of the new members has the change.
+    /// Changes the membership. Only the leader can do this. Returns once the change is replicated
+    /// to a quorum of the new members.
     pub(crate) fn change_membership(
         &self,
         change: ChangeMembers<NodeId, NodeAddress>,
     ) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
-            // A voter that loses its vote stays a learner until it is removed explicitly.
+            // A demoted voter stays a learner until it is removed explicitly.
             let retain = true;
             let shard = self.id;
             match self.raft.change_membership(change, retain).await {

@@ -1,4 +1,5 @@
-//! State machine of a shard for openraft. Applies entries to the [`StateMachine`], and creates and installs snapshots.
+//! State machine of a shard for openraft. Applies entries to the [`StateMachine`], and creates and
+//! installs snapshots.
 
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -105,11 +106,12 @@ pub(super) fn position(id: LogId) -> LogPosition {
     }
 }
 
-/// Size of entries that take about 1 ms to apply, in bytes. After this many, the task yields to heartbeats and votes.
+/// Bytes of entries to apply, about 1 ms of work, before the task yields so that heartbeats and
+/// votes can be handled.
 const YIELD_AFTER_BYTES: usize = 64 << 10;
 
-/// Runs long work without blocking the runtime's other tasks, such as heartbeats and votes. On a single-threaded
-/// runtime, as in simulations, the other tasks have to wait.
+/// Runs long work without blocking the runtime's other tasks, such as heartbeats and votes. On a
+/// single-threaded runtime, as in simulations, the other tasks have to wait.
 pub(super) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -162,8 +164,9 @@ impl RaftStateMachine<Raft> for ShardState {
         ShardSnapshotBuilder(Arc::clone(&self.snapshots))
     }
 
-    /// Replaces the stored snapshot only after the new one is imported. Until then the node can restart from the old
-    /// snapshot and the log after it; an unreadable snapshot would prevent any start.
+    /// Replaces the stored snapshot only after the new one is imported. Until then the node can
+    /// restart from the old snapshot and the log after it; an unreadable snapshot would prevent any
+    /// start.
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,

@@ -33,10 +33,11 @@ pub struct MemberStatus {
     pub address: NodeAddress,
     /// Whether the node is a voter. Otherwise it is a learner.
     pub voter: bool,
-    /// Index of the last entry known to be replicated to the node. `None` if unknown; only the leader tracks it.
+    /// Index of the last entry known to be replicated to the node. `None` if unknown; only the
+    /// leader tracks it.
     pub matched: Option<u64>,
-    /// Time since the leader sent the last message that the node acknowledged. `None` if there is none; only the leader
-    /// tracks it.
+    /// Time since the leader sent the last message that the node acknowledged. `None` if there is
+    /// none; only the leader tracks it.
     pub silent_for: Option<Duration>,
 }
 
@@ -60,8 +61,8 @@ pub struct ShardStatus {
     pub snapshot: Option<u64>,
     /// All voters and learners.
     pub members: BTreeMap<NodeId, MemberStatus>,
-    /// Whether a change of voters is in progress. Until it completes, entries need a majority of both the old and the
-    /// new voters.
+    /// Whether a change of voters is in progress. Until it completes, entries need a majority of
+    /// both the old and the new voters.
     pub changing_voters: bool,
     /// Whether this node knows that the entry with these members is committed.
     pub members_committed: bool,
@@ -77,8 +78,8 @@ impl ShardStatus {
     }
 }
 
-/// Returns a future that resolves once leader, term or membership have changed since the call and the shard's status
-/// shows the change. It never resolves if the shard has stopped.
+/// Returns a future that resolves once leader, term or membership have changed since the call and
+/// the shard's status shows the change. It never resolves if the shard has stopped.
 pub(super) fn next_change(
     raft: &openraft::Raft<Raft, ShardState>,
 ) -> impl Future<Output = ()> + Send + use<> {

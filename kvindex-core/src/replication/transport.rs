@@ -1,5 +1,5 @@
-//! Interface for calls between nodes: request bytes in, response bytes out. The host application implements it, with
-//! gRPC in production and a simulated network in tests.
+//! Interface for calls between nodes: request bytes in, response bytes out. The host application
+//! implements it, with gRPC in production and a simulated network in tests.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -30,8 +30,8 @@ pub enum TransportError {
 
 /// Sends requests to other nodes.
 pub trait Transport: Debug + Send + Sync + 'static {
-    /// Sends `request` to the node at `address` (`host:port`) and waits up to `timeout` for the response. Requests may
-    /// arrive out of order.
+    /// Sends `request` to the node at `address` (`host:port`) and waits up to `timeout` for the
+    /// response. Requests may arrive out of order.
     fn call<'a>(
         &'a self,
         address: &'a str,
@@ -39,8 +39,8 @@ pub trait Transport: Debug + Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, TransportError>>;
 
-    /// Returns whether a call to `address` that can wait, or be sent to another node, should be made now. Raft's own
-    /// messages are sent without this check.
+    /// Returns whether a call to `address` that can wait, or be sent to another node, should be
+    /// made now. Raft's own messages are sent without this check.
     fn admits(&self, _address: &str) -> bool {
         true
     }

@@ -1,27 +1,28 @@
-//! The version of a cluster names its formats and its rules. It is the newest one that all members speak, so that nodes
-//! can be upgraded one at a time. See docs/decisions/0041-cluster-version.md.
+//! A cluster's version determines its formats and rules. It is the newest version that all members
+//! support, so that nodes can be upgraded one at a time. See
+//! docs/decisions/0041-cluster-version.md.
 
 use serde::{Deserialize, Serialize};
 
 pub(super) use crate::version::Version;
 
-/// The versions that a program speaks.
+/// The range of cluster versions that a program supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Versions {
-    /// The first of them.
+    /// The oldest supported version.
     pub oldest: Version,
-    /// The last of them.
+    /// The newest supported version.
     pub newest: Version,
 }
 
 impl Versions {
-    /// The versions of this program.
+    /// The versions that this program supports.
     pub const OWN: Self = Self {
         oldest: Version(1),
         newest: Version::NEWEST,
     };
 
-    /// Checks that a program speaks the version of a cluster.
+    /// Checks that a program supports the version of a cluster.
     ///
     /// # Errors
     /// Returns an error if the program is too old or too new.
@@ -40,7 +41,7 @@ impl Versions {
     }
 }
 
-/// A node does not speak the version of its cluster.
+/// A node does not support the version of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum VersionError {

@@ -1,5 +1,5 @@
-//! Messages between the replicas of a shard, in msgpack. The types are independent of openraft's, whose layout changes
-//! between releases. Golden files in the tests pin the encoding.
+//! Messages between the replicas of a shard, in msgpack. The types are independent of openraft's,
+//! whose layout changes between releases. Golden files in the tests pin the encoding.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -54,7 +54,7 @@ impl From<WireVote> for Vote {
 
 #[derive(Serialize, Deserialize)]
 struct MembershipParts {
-    /// One set, or two during a change of voters.
+    /// The set of voters, or the old and new sets during a change of voters.
     voters: Vec<BTreeSet<NodeId>>,
     /// The addresses of all members, learners included.
     nodes: BTreeMap<NodeId, NodeAddress>,
@@ -158,7 +158,8 @@ pub(crate) enum Request {
         entries: Vec<WireEntry>,
         /// Position up to which the leader has committed.
         commit: Option<WirePosition>,
-        /// Whether a quorum has recently confirmed the leader. If not, another leader may have committed more.
+        /// Whether a quorum has recently confirmed the leader. If not, another leader may have
+        /// committed more.
         has_quorum: bool,
     },
     /// Requests a vote or, with `trial`, a pre-vote.
@@ -204,7 +205,7 @@ pub(crate) enum Request {
         /// Last entry that the follower has acknowledged to the sender, its leader.
         had: WirePosition,
     },
-    /// Asks for a part of a snapshot that is to replace the sender's state.
+    /// Requests a part of the snapshot that will replace the sender's state.
     Copy {
         /// Index of an entry that the snapshot must contain.
         min_index: u64,
@@ -218,9 +219,9 @@ pub(crate) enum Request {
 pub(crate) enum Response {
     /// The entries up to this position are in the log.
     AppendedUpTo(Option<WirePosition>),
-    /// The entry before the first one is missing, or differs.
+    /// The entry that precedes the sent entries is missing from the receiver's log, or differs.
     Conflict,
-    /// Rejected because of a higher vote.
+    /// The request was rejected because the receiver holds this higher vote.
     HigherVote(WireVote),
     /// Response to a vote or pre-vote request.
     Vote {
@@ -233,13 +234,14 @@ pub(crate) enum Response {
     },
     /// The receiver is taking over leadership.
     Transferring,
-    /// The part was received. After the last part, the snapshot is installed and the value is the receiver's vote.
+    /// The part was received. After the last part, the snapshot is installed and the value is the
+    /// receiver's vote.
     SnapshotTaken(Option<WireVote>),
     /// The part does not follow the previous one. The transfer must restart.
     SnapshotLost,
     /// Position that a node must have applied to serve the read.
     ReadPosition(WirePosition),
-    /// Not the leader; contains the current leader, if known. Nothing was changed.
+    /// The receiver is not the leader, and changed nothing. Contains the current leader, if known.
     NotLeader(Option<NodeId>),
     /// The request failed and nothing was changed; contains the reason.
     Failed(String),
@@ -259,7 +261,7 @@ pub(crate) enum Response {
 }
 
 impl Request {
-    /// Creates the append of a leader whose lease is in this state.
+    /// Creates an append request. `lease` is the state of the sending leader's lease.
     pub(crate) fn append(rpc: AppendEntriesRequest<Raft>, lease: LeaseState) -> Self {
         Self::Append {
             vote: (&rpc.vote).into(),
@@ -311,8 +313,8 @@ impl From<VoteResponse<Raft>> for Response {
 }
 
 impl Response {
-    /// Converts to a response to an append request whose entries follow `previous`. Returns `None` for a response of
-    /// another kind.
+    /// Converts to a response to an append request whose entries follow `previous`. Returns `None`
+    /// for a response of another kind.
     pub(crate) fn into_append(self, previous: Option<LogId>) -> Option<AppendResult<Raft>> {
         Some(match self {
             Self::AppendedUpTo(last) => Ok(last.map(Into::into)),

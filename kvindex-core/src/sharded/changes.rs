@@ -11,21 +11,23 @@ use crate::limits::MAX_DP_RANKS;
 use crate::version::Version;
 use crate::worker::WorkerSpec;
 
-/// How far below the size limit each round of an eviction aims, as a divisor of the limit. The memory that an entry
-/// frees is only estimated, so a round may fall short. The last round aims at 0 bytes, and evicts all blocks.
+/// Margin below the size limit that each eviction round targets, as a divisor of the limit. The
+/// memory freed per entry is only an estimate, so a round may fall short. The last round targets 0
+/// bytes, and evicts all blocks.
 const MARGIN_DIVISORS: [usize; 10] = [128, 64, 32, 16, 8, 8, 4, 4, 2, 1];
 
-/// Changes.
 impl KvIndex {
-    /// Adds a worker, so that its batches can be applied and queries list it. Registering an equal description again has no
-    /// effect.
+    /// Adds a worker, so that its batches can be applied and queries list it. Registering an equal
+    /// description again has no effect.
     ///
     /// # Errors
     /// The index is unchanged after an error.
-    /// - [`RegisterError::Invalid`] if a name is invalid or the engine is too old, see [`WorkerSpec::validate`].
-    /// - [`RegisterError::Conflict`] if the id is registered with another description. For another engine under the same id,
-    ///   call [`unregister`](Self::unregister) first. To change an engine's description and keep its blocks,
-    ///   [`apply`](Self::apply) the command [`Command::register`].
+    /// - [`RegisterError::Invalid`] if a name is invalid or the engine is too old, see
+    ///   [`WorkerSpec::validate`].
+    /// - [`RegisterError::Conflict`] if the id is registered with another description. For another
+    ///   engine under the same id, call [`unregister`](Self::unregister) first. To change an
+    ///   engine's description and keep its blocks, [`apply`](Self::apply) the command
+    ///   [`Command::register`].
     ///
     /// # Examples
     /// ```
@@ -76,10 +78,11 @@ impl KvIndex {
         Ok(())
     }
 
-    /// Hashes and applies a batch that a registered worker has published with the number `seq`. Returns the counts of what
-    /// it changed. O(its tokens + blocks that it drops).
+    /// Hashes and applies a batch that a registered worker has published with the number `seq`.
+    /// Returns the counts of what it changed. O(its tokens + blocks that it drops).
     ///
-    /// Pass every batch once and in order, also empty ones, because the numbers show restarts and gaps:
+    /// Pass every batch once and in order, also empty ones, because the numbers show restarts and
+    /// gaps:
     ///
     /// | `seq` | meaning | earlier blocks of the stream | [coverage](crate::Coverage) |
     /// |---|---|---|---|
@@ -87,22 +90,26 @@ impl KvIndex {
     /// | not above the last number | the engine has restarted | are dropped | complete if `seq` is 0, else incomplete |
     /// | above the next number | batches are missing | are dropped | incomplete |
     ///
-    /// So a repeated batch looks like a restart. A restart is missed if the first batch that you receive after it has exactly
-    /// the next number. For these cases, for replays, and to keep blocks after a gap, use [`apply`](Self::apply).
+    /// So a repeated batch looks like a restart. A restart is missed if the first batch that you
+    /// receive after it has exactly the next number. For these cases, for replays, and to keep
+    /// blocks after a gap, use [`apply`](Self::apply).
     ///
     /// # Errors
     /// After these errors the index is unchanged:
     /// - [`ApplyError::UnknownWorker`] if the worker is not registered.
     /// - [`ApplyError::RankTooHigh`] if the stream's rank is [`MAX_DP_RANKS`] or more.
-    /// - [`ApplyError::OtherRank`] if the batch [states a rank](EventBatch::dp_rank), and the stream has another one.
-    ///   If each data-parallel rank is a worker of its own, its stream still has the rank that the engine states.
+    /// - [`ApplyError::OtherRank`] if the batch [states a rank](EventBatch::dp_rank), and the
+    ///   stream has another one. If each data-parallel rank is a worker of its own, its stream
+    ///   still has the rank that the engine states.
     ///
-    /// After these, the batch has been applied as far as possible. Report the error and continue with the next batch:
+    /// After these, the batch has been applied as far as possible. Report the error and continue
+    /// with the next batch:
     /// - [`ApplyError::BlocksRefused`] if blocks exceed one of the [limits](crate::limits).
     /// - [`ApplyError::TokenCount`] if the tokens of an event do not fill its blocks.
     ///
     /// # Panics
-    /// Panics only because of a bug. The index has then dropped the worker's blocks, and can be used again.
+    /// Panics only because of a bug. The index has then dropped the worker's blocks, and can be
+    /// used again.
     ///
     /// # Examples
     /// ```
@@ -137,26 +144,31 @@ impl KvIndex {
         check_applied_batch(stream, batch, outcome)
     }
 
-    /// Returns a hasher for a stream's next batch of `generation`, or `None` if its worker is not registered. The hasher
-    /// knows the block sizes that the index has seen in that generation. [`apply`](Self::apply) has an example.
+    /// Returns a hasher for a stream's next batch of `generation`, or `None` if its worker is not
+    /// registered. The hasher knows the block sizes that the index has seen in that generation.
+    /// [`apply`](Self::apply) has an example.
     #[must_use]
     pub fn stream_hasher(&self, stream: &StreamId, generation: Generation) -> Option<StreamHasher> {
         let index = self.shard(&stream.worker).read();
         index.workers.stream_hasher(stream, generation)
     }
 
-    /// Applies a command, and returns the counts of what it changed. O(blocks that it lists, drops or places).
+    /// Applies a command, and returns the counts of what it changed. O(blocks that it lists, drops
+    /// or places).
     ///
     /// Most programs need only [`register`](Self::register), [`apply_batch`](Self::apply_batch) and
-    /// [`unregister`](Self::unregister). A command says more: it names the generation of its batches, so it can be repeated
-    /// safely, and it can report a restart or a gap. Commands can also be serialized, and the same commands build the same
-    /// index, so they serve for logs and replicas.
+    /// [`unregister`](Self::unregister). A command says more: it names the generation of its
+    /// batches, so it can be repeated safely, and it can report a restart or a gap. Commands can
+    /// also be serialized, and the same commands build the same index, so they serve for logs and
+    /// replicas.
     ///
-    /// A command cannot fail, because every replica must treat it alike. One that does not fit the index is ignored and
-    /// counted, so check [`Outcome::unknown_worker`], [`Outcome::stale`] and [`Outcome::refused`].
+    /// A command cannot fail, because every replica must treat it alike. One that does not fit the
+    /// index is ignored and counted, so check [`Outcome::unknown_worker`], [`Outcome::stale`] and
+    /// [`Outcome::refused`].
     ///
     /// # Panics
-    /// Panics only because of a bug. The index has then dropped the worker's blocks, and can be used again.
+    /// Panics only because of a bug. The index has then dropped the worker's blocks, and can be
+    /// used again.
     ///
     /// # Examples
     /// ```
@@ -189,25 +201,30 @@ impl KvIndex {
         apply_or_recover(&mut self.shard(command.worker()).writer(), command, None)
     }
 
-    /// Evicts blocks until the index takes at most `max_bytes`, as [`bytes`](Self::bytes) counts them. The number of evicted
-    /// entries is in [`Outcome::evicted`].
+    /// Evicts blocks until the index takes at most `max_bytes`, as [`bytes`](Self::bytes) counts
+    /// them. The number of evicted entries is in [`Outcome::evicted`].
     ///
-    /// The largest tenants lose blocks first, and in each shard the least recently stored blocks. The engines still hold them,
-    /// so the affected streams are [incomplete](crate::Coverage::Incomplete) from then on: their matches may be too short.
-    /// The index reads no clock, so [`explain`](Self::explain) dates an eviction by the stream's last batch.
+    /// The largest tenants lose blocks first, and in each shard the least recently stored blocks.
+    /// The engines still hold them, so the affected streams are
+    /// [incomplete](crate::Coverage::Incomplete) from then on: their matches may be too short. The
+    /// index reads no clock, so [`explain`](Self::explain) dates an eviction by the stream's last
+    /// batch.
     ///
-    /// If the index fits, this costs as much as `bytes`. Otherwise it takes up to ten rounds of O(entries), and usually ends
-    /// somewhat below `max_bytes`. Queries continue meanwhile, and changes of one shard at a time wait. In an async program, call it
-    /// on a thread that may block. For an index with replicas, use [`plan_eviction_to`](Self::plan_eviction_to).
+    /// If the index fits, this costs as much as `bytes`. Otherwise it takes up to ten rounds of
+    /// O(entries), and usually ends somewhat below `max_bytes`. Queries continue meanwhile, and
+    /// changes of one shard at a time wait. In an async program, call it on a thread that may
+    /// block. For an index with replicas, use [`plan_eviction_to`](Self::plan_eviction_to).
     ///
-    /// Each round that falls short is followed by one that aims as low or lower. The ninth aims at half of `max_bytes`, and
-    /// the tenth evicts all blocks. So the index can end far below `max_bytes`, or empty, if much of its memory cannot be
-    /// evicted, or if other threads store blocks as fast as they are evicted.
+    /// Each round that falls short is followed by one that aims as low or lower. The ninth aims at
+    /// half of `max_bytes`, and the tenth evicts all blocks. So the index can end far below
+    /// `max_bytes`, or empty, if much of its memory cannot be evicted, or if other threads store
+    /// blocks as fast as they are evicted.
     ///
     /// # Errors
-    /// Returns an [`EvictError`] if the index is still too large after all its blocks were evicted. Workers and the
-    /// [journal of removals](crate::IndexLimits::journal_removals), by default up to 2 MiB, cannot be evicted. Blocks that
-    /// other threads store during the last round count too.
+    /// Returns an [`EvictError`] if the index is still too large after all its blocks were evicted.
+    /// Workers and the [journal of removals](crate::IndexLimits::journal_removals), by default up
+    /// to 2 MiB, cannot be evicted. Blocks that other threads store during the last round count
+    /// too.
     ///
     /// # Examples
     /// ```
@@ -248,11 +265,13 @@ impl KvIndex {
         Ok(outcome)
     }
 
-    /// Returns the commands of one round of [`evict_to`](Self::evict_to), without applying them; none if the index fits.
+    /// Returns the commands of one round of [`evict_to`](Self::evict_to), without applying them;
+    /// none if the index fits.
     ///
-    /// Replicas hold the same blocks in different amounts of memory, so they would differ if each evicted by itself. Let one
-    /// replica plan, and apply the commands to all. The plan is an estimate: check [`bytes`](Self::bytes) afterwards, and plan
-    /// again with a lower size if necessary. O(entries); changes of one shard at a time wait meanwhile.
+    /// Replicas hold the same blocks in different amounts of memory, so they would differ if each
+    /// evicted by itself. Let one replica plan, and apply the commands to all. The plan is an
+    /// estimate: check [`bytes`](Self::bytes) afterwards, and plan again with a lower size if
+    /// necessary. O(entries); changes of one shard at a time wait meanwhile.
     ///
     /// # Examples
     /// ```
@@ -288,9 +307,11 @@ impl KvIndex {
     }
 }
 
-/// The rules of [`KvIndex::register`] and [`KvIndex::apply_batch`], which a replicated index shares.
+/// The logic of [`KvIndex::register`] and [`KvIndex::apply_batch`], shared with the replicated
+/// index.
 impl ShardWriter<'_> {
-    /// Returns true if `worker` is not registered yet, and false if an equal description is.
+    /// Returns true if `worker` is not registered yet, and false if it is registered with an
+    /// identical description.
     pub(crate) fn needs_registration(&self, worker: &WorkerSpec) -> Result<bool, RegisterError> {
         worker.validate()?;
         match self.worker(&worker.id) {
@@ -302,7 +323,8 @@ impl ShardWriter<'_> {
         }
     }
 
-    /// Hashes the next batch of a stream. A batch number that is not above the last one starts a new generation.
+    /// Hashes the next batch of a stream. A batch number that is not above the last one starts a
+    /// new generation.
     pub(crate) fn batch_events(
         &self,
         stream: &StreamId,
@@ -323,7 +345,7 @@ impl ShardWriter<'_> {
     }
 }
 
-/// Returns the outcome of an applied batch, or an error if the index has ignored a part of the batch.
+/// Returns the outcome of an applied batch, or an error if the index ignored part of the batch.
 pub(crate) fn check_applied_batch(
     stream: &StreamId,
     batch: &EventBatch,
@@ -339,7 +361,8 @@ pub(crate) fn check_applied_batch(
     Ok(outcome)
 }
 
-/// Applies a command by the newest rules. After a panic, repairs the shard and resumes the panic.
+/// Applies a command under the rules of the newest version. On a panic, repairs the shard and
+/// resumes unwinding.
 pub(super) fn apply_or_recover(
     writer: &mut ShardWriter<'_>,
     command: &Command,
@@ -383,7 +406,8 @@ fn check_token_counts(stream: &StreamId, batch: &EventBatch) -> Result<(), Apply
     Ok(())
 }
 
-/// Offload tiers announce blocks without tokens, and groups of hybrid models announce more tokens than blocks.
+/// Returns true if an event's token count is consistent with its blocks. Offload tiers announce
+/// blocks without tokens, and groups of hybrid models announce more tokens than their blocks hold.
 fn has_valid_token_count(stored: &BlockStored) -> bool {
     let has_both = !stored.token_ids.is_empty() && !stored.block_hashes.is_empty();
     !has_both || stored.tokens_fill_blocks()

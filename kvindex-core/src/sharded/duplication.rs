@@ -1,8 +1,8 @@
 //! Measures how much of the engines' device caches is duplicated across engines.
 //!
-//! Each shard has its own tree, so no counter knows the distinct blocks of the whole index. They are counted on demand:
-//! all of them in a small index, and otherwise those whose hash is a multiple of a stride. Every shard then samples the
-//! same blocks.
+//! Each shard has its own tree, so no counter tracks the distinct blocks of the whole index. They
+//! are counted on demand: exactly in a small index, and otherwise by sampling the blocks whose hash
+//! is a multiple of a stride. Sampling by hash selects the same blocks in every shard.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -14,10 +14,12 @@ use crate::namespace::Namespace;
 use crate::tree::owner_set::OwnerSet;
 use crate::tree::run::NamespaceId;
 
-/// Approximate size of the sample. A quarter of it gives a standard error below 1 %.
+/// Approximate number of blocks to sample. Even a quarter as many keep the standard error below
+/// 1 %.
 const SAMPLED_BLOCKS: usize = 1 << 16;
 
-/// The tokens in the device caches of some streams. Blocks without a known position are left out.
+/// Token counts of the device caches of a set of streams. Blocks without a known position are
+/// excluded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CacheDuplication {
     /// Cached tokens, counted once for each stream that holds them.
@@ -26,10 +28,10 @@ pub struct CacheDuplication {
     pub distinct_tokens: u64,
 }
 
-/// The counts of the shards that were read so far.
+/// Accumulates the duplication counts across shards.
 #[derive(Debug)]
 struct DuplicationCounter {
-    /// A power of two. A block is sampled if its hash is a multiple of it.
+    /// Sampling stride, a power of two. A block is sampled if its hash is a multiple of the stride.
     stride: u64,
     /// The sampled blocks, each with the digest of its namespace.
     sample: HashSet<(u64, SequenceHash)>,
@@ -37,8 +39,8 @@ struct DuplicationCounter {
 }
 
 impl IndexInternals<'_> {
-    /// Returns the duplication within the selected namespaces. O(blocks). Queries continue meanwhile, and the changes of
-    /// one shard at a time wait.
+    /// Returns the duplication within the selected namespaces. O(blocks). Blocks writes to one
+    /// shard at a time, but not queries.
     pub fn cache_duplication(self, is_selected: &dyn Fn(&Namespace) -> bool) -> CacheDuplication {
         self.index.sample_duplication(is_selected, SAMPLED_BLOCKS)
     }
@@ -107,7 +109,7 @@ impl DuplicationCounter {
     }
 }
 
-/// Returns the selected namespaces of a shard, with their tokens per block.
+/// Returns the block size in tokens of each selected namespace in a shard.
 fn selected_namespaces(
     index: &Index,
     is_selected: &dyn Fn(&Namespace) -> bool,
@@ -119,7 +121,8 @@ fn selected_namespaces(
         .collect()
 }
 
-/// Returns one owner on the device for each stream. For a hybrid model, that is the KV-cache group with most blocks.
+/// Returns one device-tier owner for each stream. For a hybrid model, picks the KV-cache group with
+/// the most blocks.
 fn device_owners(index: &Index) -> OwnerSet {
     let streams = index.workers.streams();
     streams
@@ -152,7 +155,8 @@ mod tests {
 
     const WORKERS: u32 = 6;
 
-    /// Every worker caches the same `shared` tokens, and then `own` tokens of its own. A block has one token.
+    /// Builds an index in which every worker caches `shared` common tokens, followed by `own`
+    /// unique tokens. Each block holds one token.
     fn fleet(shards: u16, shared: u32, own: u32) -> KvIndex {
         let index = KvIndex::with_shards(shards, IndexLimits::default());
         for number in 1..=WORKERS {

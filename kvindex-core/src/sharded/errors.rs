@@ -41,8 +41,8 @@ pub enum ApplyError {
         /// The stream that the batch was passed for.
         stream: StreamId,
     },
-    /// The batch states another rank than its stream has. Each rank has its own cache and its own batch numbers. The
-    /// index is unchanged.
+    /// The batch states a different rank than that of its stream. Each rank has its own cache and
+    /// its own batch numbers. The index is unchanged.
     #[error(
         "the batch is from rank {stated}, not from stream {stream}; pass it for the stream of its rank"
     )]
@@ -52,8 +52,8 @@ pub enum ApplyError {
         /// The rank that the batch states.
         stated: DpRank,
     },
-    /// Blocks exceed one of the [limits](crate::limits). The rest of the batch was applied, and the stream is
-    /// [incomplete](crate::Coverage::Incomplete).
+    /// Blocks exceed one of the [limits](crate::limits). The rest of the batch was applied, and the
+    /// stream is [incomplete](crate::Coverage::Incomplete).
     #[error(
         "{blocks} blocks of stream {stream} were not stored; check the limits of {MAX_BLOCK_SIZE} tokens per block, \
          {MAX_OWNERS_PER_STREAM} tiers and groups per stream, {MAX_NAMESPACES_PER_WORKER} adapters and \
@@ -65,8 +65,9 @@ pub enum ApplyError {
         /// Number of blocks that were not stored.
         blocks: u64,
     },
-    /// The tokens of an event are not whole blocks, or fewer blocks than it has hashes. The batch was applied, but the
-    /// index ignores these tokens, so a query by tokens may not find the event's blocks.
+    /// An event's tokens do not form whole blocks, or form fewer blocks than the event has hashes.
+    /// The batch was applied, but the index ignores these tokens, so a query by tokens may not find
+    /// the event's blocks.
     #[error(
         "an event of stream {stream} has {tokens} tokens for {blocks} blocks of {block_size} tokens; pass the tokens \
          of exactly the stored blocks"
@@ -83,7 +84,8 @@ pub enum ApplyError {
     },
 }
 
-/// Error of [`KvIndex::evict_to`](crate::KvIndex::evict_to): all blocks were evicted, and the index is still too large.
+/// Error of [`KvIndex::evict_to`](crate::KvIndex::evict_to): all blocks were evicted, and the index
+/// is still too large.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the index still takes {bytes} bytes after evicting all blocks, the limit is {max_bytes}; raise the limit, \
@@ -95,6 +97,6 @@ pub struct EvictError {
     pub bytes: usize,
     /// The requested size, in bytes.
     pub max_bytes: usize,
-    /// Number of entries that the call has evicted.
+    /// Number of entries that the call evicted.
     pub evicted: u64,
 }

@@ -1,11 +1,13 @@
-//! Eviction across all shards. The limit and the tenants' shares apply to the whole index: max-min fair in bytes.
-//! Tenants above a common level are reduced to it, and the others lose nothing.
+//! Eviction across all shards. The limit and the tenants' shares apply to the whole index: max-min
+//! fair in bytes. Tenants above a common level are reduced to it, and the others lose nothing.
 //!
-//! A tenant's loss in bytes is converted to entries at its average bytes per entry. That average includes the fixed
-//! memory of its workers and a share of the tables, so tenants at the same level may keep different numbers of entries.
+//! A tenant's loss in bytes is converted to entries at its average bytes per entry. That average
+//! includes the fixed memory of its workers and a share of the tables, so tenants at the same level
+//! may keep different numbers of entries.
 //!
-//! Ages are counted per shard, so the entries that a tenant keeps are divided among the shards first: max-min fair in
-//! entries per stream. For example, a tenant may keep 900 of its 1,600 entries:
+//! Ages are counted per shard, so the entries that a tenant keeps are divided among the shards
+//! first: max-min fair in entries per stream. For example, a tenant may keep 900 of its 1,600
+//! entries:
 //!
 //! | shard | streams | entries | keeps |
 //! |---|---|---|---|
@@ -13,10 +15,12 @@
 //! | 1 | 1 | 600 | 300 |
 //! | 2 | 2 | 300 | 300 |
 //!
-//! The level is 300 entries per stream, and shard 2 is below it. After shard 0 alone has evicted, the division of 900
-//! entries is still the same. So the shards can evict independently, at the same time or in any order.
+//! The level is 300 entries per stream, and shard 2 is below it. After shard 0 alone has evicted,
+//! the division of 900 entries is still the same. So the shards can evict independently, at the
+//! same time or in any order.
 //!
-//! Entries on tiers without removals are divided by themselves, and the others only when none of those is left.
+//! Entries on tiers that announce no removals are divided separately and evicted first. Other
+//! entries are evicted only when none of these remain.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -27,20 +31,24 @@ use crate::ids::WorkerId;
 use crate::index::eviction::{self, EvictionBudget, TenantHolding, TenantHoldings};
 use crate::index::usage::{TenantUsage, Usage};
 
-/// The entries that one shard may keep, from [`IndexInternals::shard_limits`]. Replicas of an index hold the same entries in
-/// different amounts of memory, so a limit in entries means the same on all of them, however often it is applied.
+/// The number of entries that one shard may keep, from [`IndexInternals::shard_limits`]. Replicas
+/// use different amounts of memory for the same entries, so the limit counts entries. It then has
+/// the same effect on every replica, however often it is applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardLimit {
-    /// Entries that all shards together may keep. The shard evicts nothing if they hold no more.
+    /// Number of entries that the whole index may keep. The shard evicts nothing if the index is
+    /// within this limit.
     pub index_entries: usize,
-    /// Entries that each tenant may keep in the shard. Tenants that are not listed keep all.
+    /// Number of entries that each tenant may keep in the shard. Unlisted tenants keep all their
+    /// entries.
     pub tenants: BTreeMap<String, usize>,
 }
 
 impl IndexInternals<'_> {
-    /// Returns how many entries to evict so that the index takes at most `target` bytes. This is an estimate, because
-    /// the memory per entry varies: check again after the eviction. `filter` selects the workers whose blocks may be
-    /// evicted. Costs about as much as [`usage`](Self::usage).
+    /// Returns how many entries to evict so that the index takes at most `target` bytes. This is an
+    /// estimate, because the memory per entry varies: check again after the eviction. `filter`
+    /// selects the workers whose blocks may be evicted. Costs about as much as
+    /// [`usage`](Self::usage).
     #[must_use]
     pub fn eviction_to_bytes(
         self,
@@ -51,8 +59,9 @@ impl IndexInternals<'_> {
         budget_for_bytes(&usage.tenants, usage.bytes.saturating_sub(target))
     }
 
-    /// Returns how many entries to evict so that the index holds at most `target` entries. `filter` selects the workers
-    /// whose blocks may be evicted. Costs about as much as [`usage`](Self::usage).
+    /// Returns how many entries to evict so that the index holds at most `target` entries. `filter`
+    /// selects the workers whose blocks may be evicted. Costs about as much as
+    /// [`usage`](Self::usage).
     #[must_use]
     pub fn eviction_to_entries(
         self,
@@ -69,7 +78,8 @@ impl IndexInternals<'_> {
                 >= above
         });
         let mut budget = budget(&tenants, level);
-        // The level is in bytes, so it may evict many entries too many. The last tenants keep the surplus.
+        // The level is in bytes, so the budget may overshoot by many entries. Return the surplus to
+        // the last tenants.
         let mut surplus = budget.values().sum::<usize>().saturating_sub(above);
         for entries in budget.values_mut().rev() {
             let kept = surplus.min(*entries);
@@ -80,10 +90,11 @@ impl IndexInternals<'_> {
         budget
     }
 
-    /// Returns commands that evict the entries in `budget` from the workers selected by `filter`. Tiers without removals
-    /// go first. In each shard, least recently stored blocks go first, and no block before those that follow it. Queries
-    /// do not change the order. The commands have the same effect on every index that holds the same blocks of these
-    /// workers. O(index); changes of one shard at a time wait meanwhile.
+    /// Returns commands that evict the entries in `budget` from the workers selected by `filter`.
+    /// Tiers without removals are evicted first. Each shard evicts its least recently stored blocks
+    /// first, and never a block before its descendants. Queries do not change the order. The
+    /// commands have the same effect on every index that holds the same blocks of these workers.
+    /// O(index); blocks writes to one shard at a time.
     #[must_use]
     pub fn plan_eviction(
         self,
@@ -107,17 +118,19 @@ impl IndexInternals<'_> {
         commands
     }
 
-    /// Returns the limits of the shards that must evict so that the index takes at most `target` bytes, by shard
-    /// number. This is an estimate, like [`eviction_to_bytes`](Self::eviction_to_bytes), at the same cost.
+    /// Returns the limits of the shards that must evict so that the index takes at most `target`
+    /// bytes, by shard number. This is an estimate, like
+    /// [`eviction_to_bytes`](Self::eviction_to_bytes), at the same cost.
     ///
-    /// No tenant is reduced below its fair share. Empty streams cannot be evicted, so the index stays above `target`
-    /// if they take more than the share of their tenant.
+    /// No tenant is reduced below its fair share. Empty streams cannot be evicted, so the index
+    /// stays above `target` if they take more than the share of their tenant.
     #[must_use]
     pub fn shard_limits(self, target: usize) -> BTreeMap<u16, ShardLimit> {
-        // One reading of each shard: with two, an eviction between them would be subtracted twice.
+        // Read each shard only once. An eviction between two reads would be subtracted twice.
         let mut by_shard = Vec::new();
         let usage = self.usage_and(|index| by_shard.push(eviction::holdings(index, |_| true)));
-        // Tenants without entries count too, so that the others do not pay for their empty streams.
+        // Include tenants without entries, so that the memory of their empty streams is not charged
+        // to other tenants.
         let excess = usage.bytes.saturating_sub(target);
         let level = level_for_bytes(&usage.tenants, excess).max(equal_share(&usage, target));
         let budget = budget(&usage.tenants, level);
@@ -138,9 +151,9 @@ impl IndexInternals<'_> {
         limits
     }
 
-    /// Returns commands that evict blocks of one shard down to its limit, but about `max_entries` at most. The limit
-    /// may come from another replica. The order is that of [`plan_eviction`](Self::plan_eviction). O(shard); its
-    /// changes wait meanwhile.
+    /// Returns commands that shrink one shard to its limit, evicting at most about `max_entries`
+    /// entries. The limit may come from another replica. The order is that of
+    /// [`plan_eviction`](Self::plan_eviction). O(shard); blocks writes to the shard.
     ///
     /// # Panics
     /// Panics if the shard does not exist.
@@ -164,7 +177,7 @@ impl IndexInternals<'_> {
         })
     }
 
-    /// Returns for each shard what the selected workers of each tenant hold.
+    /// Returns each shard's holdings by tenant, counting only the workers selected by `filter`.
     fn holdings(self, filter: impl Fn(&WorkerId) -> bool) -> Vec<TenantHoldings> {
         let shards = self.index.shards.iter();
         shards
@@ -172,8 +185,8 @@ impl IndexInternals<'_> {
             .collect()
     }
 
-    /// Returns the memory use, in which each tenant has the share of its entries and bytes that the selected workers
-    /// hold.
+    /// Returns the memory use, with each tenant's entries and bytes scaled to the share that the
+    /// selected workers hold.
     fn evictable_usage(self, filter: impl Fn(&WorkerId) -> bool) -> Usage {
         let mut by_shard = Vec::new();
         let mut usage = self.usage_and(|index| by_shard.push(eviction::holdings(index, &filter)));
@@ -188,7 +201,7 @@ impl IndexInternals<'_> {
     }
 }
 
-/// Returns what a tenant holds in each shard.
+/// Returns a tenant's holding in each shard.
 fn holdings_of(by_shard: &[TenantHoldings], tenant: &str) -> Vec<TenantHolding> {
     by_shard
         .iter()
@@ -200,7 +213,8 @@ fn total_entries(holdings: &[TenantHolding]) -> usize {
     holdings.iter().map(|holding| holding.entries).sum()
 }
 
-/// Divides a budget among the shards. Returns for each shard the tenants that lose entries there, and how many they keep.
+/// Divides a budget among the shards. Returns for each shard the tenants that lose entries there,
+/// and how many they keep.
 fn kept_by_shard(
     by_shard: &[TenantHoldings],
     budget: &EvictionBudget,
@@ -217,7 +231,8 @@ fn kept_by_shard(
     limits
 }
 
-/// Returns how many entries of a tenant each shard keeps if `evicted` of them go.
+/// Returns how many of a tenant's entries each shard keeps after `evicted` entries are evicted in
+/// total.
 fn kept_after(holdings: &[TenantHolding], mut evicted: usize) -> Vec<usize> {
     let in_order: [fn(&TenantHolding) -> usize; 2] = [
         |holding| holding.without_removals,
@@ -239,7 +254,8 @@ fn kept_after(holdings: &[TenantHolding], mut evicted: usize) -> Vec<usize> {
     kept
 }
 
-/// Returns how many of `keep` entries of a tenant each shard keeps. The module's header has an example.
+/// Divides the `keep` entries that a tenant may keep among the shards. See the module documentation
+/// for an example.
 fn divide(holdings: &[TenantHolding], keep: usize) -> Vec<usize> {
     let kept_at = |holding: &TenantHolding, level: usize| {
         holding.entries.min(holding.streams.saturating_mul(level))
@@ -247,7 +263,8 @@ fn divide(holdings: &[TenantHolding], keep: usize) -> Vec<usize> {
     let total_at =
         |level| -> usize { holdings.iter().map(|holding| kept_at(holding, level)).sum() };
     let level = highest_level(keep, |level| total_at(level) <= keep);
-    // The next level would keep too much, so only the first shards reach it.
+    // Raising every shard to the next level would exceed `keep`, so assign the remainder to the
+    // first shards.
     let mut rest = keep - total_at(level);
     let mut kept = Vec::with_capacity(holdings.len());
     for holding in holdings {
@@ -259,7 +276,8 @@ fn divide(holdings: &[TenantHolding], keep: usize) -> Vec<usize> {
     kept
 }
 
-/// Returns the entries of a shard that exceed the tenants' limits, up to `max_entries` in sum.
+/// Returns how many entries each tenant holds above its limit in a shard, capped at `max_entries`
+/// in total.
 fn budget_for_limits(
     holdings: &TenantHoldings,
     limits: &BTreeMap<String, usize>,
@@ -277,20 +295,21 @@ fn budget_for_limits(
     budget
 }
 
-/// Returns the bytes that each tenant may always keep: an equal part of `target`, less its proportion of overhead.
-/// Overhead shrinks with the tenants that cause it, so its present amount must not take all blocks of a small tenant.
+/// Returns the bytes that each tenant may always keep: an equal share of `target`, minus a
+/// proportional share of overhead. Overhead shrinks with the tenants that cause it, and subtracting
+/// its current size could evict all blocks of a small tenant.
 fn equal_share(usage: &Usage, target: usize) -> usize {
     let of_tenants = usage.bytes - usage.overhead;
     let for_tenants = target as u128 * of_tenants as u128 / usage.bytes.max(1) as u128;
     for_tenants as usize / usage.tenants.len().max(1)
 }
 
-/// Returns the entries that the tenants must lose to free `bytes` bytes.
+/// Returns how many entries to evict from each tenant to free `bytes` bytes.
 fn budget_for_bytes(tenants: &[TenantUsage], bytes: usize) -> EvictionBudget {
     budget(tenants, level_for_bytes(tenants, bytes))
 }
 
-/// Returns the level to which the tenants must be reduced to free `bytes` bytes.
+/// Returns the per-tenant size limit in bytes (the level) that frees `bytes` bytes.
 fn level_for_bytes(tenants: &[TenantUsage], bytes: usize) -> usize {
     let freed_at = |level| -> usize {
         tenants
@@ -305,7 +324,7 @@ fn above_level(tenant: &TenantUsage, level: usize) -> usize {
     tenant.bytes.saturating_sub(level)
 }
 
-/// Returns how many entries a tenant must lose to get down to a level of bytes.
+/// Returns how many entries to evict to reduce a tenant to `level` bytes.
 fn entries_to_evict(tenant: &TenantUsage, level: usize) -> usize {
     let above = above_level(tenant, level) as u128;
     (tenant.entries as u128 * above).div_ceil(tenant.bytes.max(1) as u128) as usize
@@ -404,7 +423,8 @@ mod tests {
 
     #[test]
     fn tenants_with_most_bytes_are_evicted_first() {
-        // `b` has the most entries, but they take little memory: its workers all hold the same blocks.
+        // `b` has the most entries, but they take little memory: its workers all hold the same
+        // blocks.
         let tenants = [
             tenant("a", 1_000, 50_000),
             tenant("b", 9_000, 30_000),

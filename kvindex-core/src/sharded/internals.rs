@@ -16,7 +16,8 @@ use crate::index::{HeldBlock, Index, digest};
 use crate::namespace::Namespace;
 use crate::query::{Filter, Lengths, PromptKeys, Query, QueryError, StreamNumbering, steps};
 
-/// An index with its internal methods, from `KvIndex::internal`. Methods that state no cost are O(log workers) at most.
+/// Handle to the internal methods of an index, returned by `KvIndex::internal`. Methods that state
+/// no cost are O(log workers) at most.
 #[derive(Debug, Clone, Copy)]
 pub struct IndexInternals<'a> {
     pub(super) index: &'a KvIndex,
@@ -29,7 +30,8 @@ impl<'a> IndexInternals<'a> {
         placement::shard_of(worker, self.index.shard_count())
     }
 
-    /// Waits until a shard has no other writer, and returns one. Use it to apply many commands under few locks.
+    /// Returns a shard's writer, blocking until any other writer is dropped. Use it to apply many
+    /// commands with few lock acquisitions.
     ///
     /// # Panics
     /// Panics if the shard does not exist.
@@ -42,7 +44,8 @@ impl<'a> IndexInternals<'a> {
         self.index.shards[usize::from(shard)].try_writer()
     }
 
-    /// Like [`apply`](KvIndex::apply), and calls `on_change` for each change, in order. It must not use the index.
+    /// Like [`apply`](KvIndex::apply), and calls `on_change` for each change, in order. The
+    /// callback must not access the index.
     pub fn apply_observed(
         self,
         command: &Command,
@@ -55,7 +58,8 @@ impl<'a> IndexInternals<'a> {
         )
     }
 
-    /// Returns the number of a worker's registration, see [`Command::Register`], or `None` if it is not registered.
+    /// Returns the number of a worker's registration, see [`Command::Register`], or `None` if it is
+    /// not registered.
     #[must_use]
     pub fn registration(self, worker: &WorkerId) -> Option<Registration> {
         self.index
@@ -66,8 +70,9 @@ impl<'a> IndexInternals<'a> {
             .map(|known| known.registration)
     }
 
-    /// Returns the lengths of all streams of a tenant's model, for a prompt that was hashed before. They equal those of
-    /// [`find`](KvIndex::find), unless the workers have begun to use another block size or hash scheme since.
+    /// Returns the match lengths of an already hashed prompt for all streams of a tenant's model.
+    /// They equal those of [`find`](KvIndex::find), unless the workers started to use another block
+    /// size or hash scheme after the prompt was hashed.
     ///
     /// # Errors
     /// Returns an error if the prompt is invalid, see [`QueryError`].
@@ -82,8 +87,9 @@ impl<'a> IndexInternals<'a> {
         self.measure(&query, prompt)
     }
 
-    /// Like [`lengths`](Self::lengths) for a prompt without an adapter, but only blocks on [`Tier::Host`] count. That is
-    /// the prefix that a peer can pull from each stream. It has only whole chunks, and all that each KV-cache group needs.
+    /// Like [`lengths`](Self::lengths) for a prompt without an adapter, but counts only blocks on
+    /// [`Tier::Host`]. The result is the prefix that a peer can pull from each stream. That prefix
+    /// consists of whole chunks, and includes every chunk that each KV-cache group needs.
     ///
     /// # Errors
     /// Returns an error if the prompt is invalid, see [`QueryError`].
@@ -106,7 +112,8 @@ impl<'a> IndexInternals<'a> {
         Ok(found.lengths)
     }
 
-    /// Returns the current numbers of each shard's streams, as in [`grouped_lengths`](crate::internal::grouped_lengths).
+    /// Returns the current numbers of each shard's streams, as in
+    /// [`grouped_lengths`](crate::internal::grouped_lengths).
     pub fn stream_numberings(self) -> impl Iterator<Item = StreamNumbering> {
         let of_shard = |shard: &IndexShard| Arc::clone(shard.read().workers.ids());
         self.index.shards.iter().map(of_shard).map(StreamNumbering)
@@ -143,8 +150,8 @@ impl<'a> IndexInternals<'a> {
         all
     }
 
-    /// Returns all held blocks, ordered by stream, tier, group and engine hash. Copies one worker's blocks at a time.
-    /// O(index); for dumps and tests.
+    /// Returns all held blocks, ordered by stream, tier, group and engine hash. Copies one worker's
+    /// blocks at a time. O(index); for dumps and tests.
     pub fn held_blocks(self) -> impl Iterator<Item = HeldBlock> {
         self.index
             .workers()
@@ -160,13 +167,15 @@ impl<'a> IndexInternals<'a> {
             .between_commands(|index| index.held_blocks(worker))
     }
 
-    /// Returns the memory use by tenant, accurate to a few per cent. O(workers + owners + namespaces).
+    /// Returns the memory use by tenant, accurate to a few per cent. O(workers + owners +
+    /// namespaces).
     #[must_use]
     pub fn usage(self) -> Usage {
         self.usage_and(|_| {})
     }
 
-    /// Like [`usage`](Self::usage), and calls `read` with each shard in the state in which it is counted.
+    /// Like [`usage`](Self::usage), but also calls `read` on each shard, in the same state that is
+    /// measured.
     pub(super) fn usage_and(self, mut read: impl FnMut(&Index)) -> Usage {
         let mut bytes = 0;
         let mut tenants = BTreeMap::<String, (usize, usize)>::new();
@@ -195,9 +204,9 @@ impl<'a> IndexInternals<'a> {
         }
     }
 
-    /// Returns a digest of the content: workers, streams, and every held block with its copies. Indexes that applied
-    /// the same commands have equal digests, even if commands of different workers came in another order or the number
-    /// of shards differs. O(workers + owners).
+    /// Returns a digest of the content: workers, streams, and every held block with its copies.
+    /// Indexes that applied the same commands have equal digests, even if commands of different
+    /// workers came in another order or the number of shards differs. O(workers + owners).
     #[must_use]
     pub fn digest(self) -> u64 {
         (0..self.index.shard_count())
@@ -213,7 +222,8 @@ impl<'a> IndexInternals<'a> {
             .between_commands(|index| digest::of_workers(index, |_| true))
     }
 
-    /// Returns the [`digest`](Self::digest) of some workers. It does not depend on any other worker.
+    /// Returns the [`digest`](Self::digest) of some workers. It does not depend on any other
+    /// worker.
     #[must_use]
     pub fn digest_of(self, keep: impl Fn(&WorkerId) -> bool) -> u64 {
         let shards = self.index.shards.iter();
@@ -223,8 +233,9 @@ impl<'a> IndexInternals<'a> {
             .0
     }
 
-    /// Returns a digest of the division into runs, and of each run's age and ancestors. Indexes that agree in it and in
-    /// their [`digest`](Self::digest) also evict the same blocks. For tests.
+    /// Returns a digest of the division into runs, and of each run's age and ancestors. Indexes
+    /// with the same layout digest and the same [`digest`](Self::digest) evict the same blocks. For
+    /// tests.
     #[must_use]
     pub fn layout_digest(self) -> u64 {
         self.index
@@ -235,11 +246,11 @@ impl<'a> IndexInternals<'a> {
             .0
     }
 
-    /// Checks that all parts of the index agree. O(index); for tests and simulations.
+    /// Checks that the index is internally consistent. O(index); for tests and simulations.
     ///
     /// # Errors
-    /// Returns an error if they do not agree, with a description of the first difference. Also returns one if a
-    /// sequence hash is stored twice, which is a bug unless the test has made hashes collide.
+    /// Returns an error that describes the first inconsistency. Also fails if a sequence hash is
+    /// stored twice, which is a bug unless the test forced a hash collision.
     pub fn check_invariants(self) -> Result<(), String> {
         self.check_structure()?;
         let check_unique = |index: &Index| index.blocks.tree().check_unique();
@@ -249,7 +260,7 @@ impl<'a> IndexInternals<'a> {
             .try_for_each(|shard| shard.between_commands(check_unique))
     }
 
-    /// Checks the invariants that also hold after collisions.
+    /// Checks the invariants that hold even after hash collisions.
     pub(crate) fn check_structure(self) -> Result<(), String> {
         self.index
             .shards
@@ -257,12 +268,14 @@ impl<'a> IndexInternals<'a> {
             .try_for_each(|shard| shard.between_commands(Index::check))
     }
 
-    /// Announces an [import](KvIndex::import). Call it for all pieces of a large snapshot before importing the first: they
-    /// then share one pass over each shard, also if commands are applied between them. It does not change what an
-    /// import does. Takes about 30 bytes for each run until [`ShardWriter::end_imports`]. O(bytes).
+    /// Prepares an [import](KvIndex::import), without changing its result. Call it for all pieces
+    /// of a large snapshot before importing the first: they then share one pass over each shard,
+    /// even if commands are applied between them. Uses about 30 bytes per run until
+    /// [`ShardWriter::end_imports`]. O(bytes).
     ///
     /// # Errors
-    /// Returns an error if the bytes are not a snapshot, have another format version, or have a wrong checksum.
+    /// Returns an error if the bytes are not a snapshot, have another format version, or have a
+    /// wrong checksum.
     pub fn prepare_import(self, bytes: &[u8]) -> Result<(), SnapshotError> {
         for snapshot in &Snapshot::decode_all(bytes)? {
             for shard in self.index.shards_of(snapshot) {

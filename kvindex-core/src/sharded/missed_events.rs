@@ -22,18 +22,20 @@ pub struct StreamWithMissedEvents {
     pub worker: Arc<WorkerSpec>,
     /// The stream's data-parallel rank.
     pub dp_rank: DpRank,
-    /// Tokens per local hash, and the hash scheme of the device's blocks; `None` before the first such block.
+    /// Tokens per local hash, and the hash scheme of the device's blocks; `None` before the first
+    /// such block.
     pub hashing: Option<(u32, HashScheme)>,
 }
 
-/// How many blocks of a tier have a position in a prompt. The others cannot be matched by tokens.
+/// Counts of a tier's blocks, by whether their position in a prompt is known. Blocks without a
+/// known position cannot be matched by tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TierPlacement {
     /// The tier.
     pub tier: Tier,
-    /// Blocks on the tier.
+    /// Number of blocks on the tier.
     pub blocks: usize,
-    /// Those of them whose position is unknown.
+    /// Number of the tier's blocks whose position is unknown.
     pub unplaced: usize,
 }
 
@@ -95,8 +97,9 @@ impl IndexInternals<'_> {
         tenants
     }
 
-    /// Returns how many leading blocks of `prefix` a stream holds at known positions, on the tier and in the group and
-    /// namespace of `child`. `prefix` has `child.hashes_per_block` hashes for each block. O(runs).
+    /// Returns how many leading blocks of `prefix` a stream holds at known positions, on the tier
+    /// and in the group and namespace of `child`. `prefix` has `child.hashes_per_block` hashes for
+    /// each block. O(runs).
     #[must_use]
     pub fn held_prefix_blocks(
         self,
@@ -110,10 +113,11 @@ impl IndexInternals<'_> {
         held.unwrap_or(0)
     }
 
-    /// Returns the placement of a stream's blocks on each of its tiers, fastest first. O(its owners).
+    /// Returns the placement of a stream's blocks on each of its tiers, fastest first. O(its
+    /// owners).
     ///
-    /// Only groups that need every block count, if there are any. Events of the other groups often do not show
-    /// positions, even if none was missed.
+    /// If any KV-cache groups need every block, only those groups are counted. Events of the other
+    /// groups often do not reveal positions, even if no event was missed.
     #[must_use]
     pub fn placement(self, stream: &StreamId) -> Vec<TierPlacement> {
         let index = self.index.shard(&stream.worker).read();
@@ -139,7 +143,8 @@ impl IndexInternals<'_> {
     }
 }
 
-/// Returns `None` if the stream has no block in the child's group or namespace.
+/// Returns how many leading blocks of `prefix` the stream holds, or `None` if it holds no block in
+/// the group or namespace of `child`.
 fn held_prefix_blocks(
     index: &Index,
     stream: &Stream,

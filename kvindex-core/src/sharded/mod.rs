@@ -1,4 +1,5 @@
-//! The public index: one shard or several, each with its own lock and writer. Each worker belongs to one shard.
+//! The public index: one shard or several, each with its own lock and writer. Each worker belongs
+//! to one shard.
 
 pub(crate) mod changes;
 mod duplication;
@@ -40,12 +41,13 @@ pub use shard::{Recovery, ShardWriter};
 
 /// An index of the KV-cache blocks that each inference engine holds.
 ///
-/// Use it if your program receives the engines' events itself. The crate `kvindex-ingest` does that for you, and also
-/// tells whether an engine is still connected, which an index cannot know.
+/// Use it if your program receives the engines' events itself. The crate `kvindex-ingest` does that
+/// for you, and also reports whether an engine is still connected, which an index cannot know.
 ///
 /// 1. [`register`](Self::register) each engine as a worker.
 /// 2. Pass each batch of its events to [`apply_batch`](Self::apply_batch).
-/// 3. Ask [`find`](Self::find) which workers hold a prefix of a prompt, and [`explain`](Self::explain) why not more.
+/// 3. Ask [`find`](Self::find) which workers hold a prefix of a prompt, and
+///    [`explain`](Self::explain) why not more.
 /// 4. Call [`evict_to`](Self::evict_to) regularly. The index has no size limit of its own.
 ///
 /// # Examples
@@ -68,27 +70,28 @@ pub use shard::{Recovery, ShardWriter};
 /// ```
 ///
 /// # Threads
-/// All methods take `&self`, so threads can share an index in an [`Arc`]. Changes of one [shard](Self::with_shards) run
-/// one after the other. A change lets waiting queries in after about a thousand blocks.
+/// All methods take `&self`, so threads can share an index in an [`Arc`]. Changes of one
+/// [shard](Self::with_shards) run one after the other. A change yields to waiting queries after
+/// about a thousand blocks.
 ///
 /// # Costs
-/// An *owner* is one combination of worker, rank, tier and KV-cache group, and an *entry* is one block of one owner.
-/// Methods that state no cost are O(shards + log workers) at most.
+/// An *owner* is one combination of worker, rank, tier and KV-cache group, and an *entry* is one
+/// block of one owner. Methods that state no cost are O(shards + log workers) at most.
 #[derive(Debug)]
 pub struct KvIndex {
     shards: Box<[IndexShard]>,
 }
 
-/// One shard with the default limits.
+/// Creates an index with one shard and the default limits.
 impl Default for KvIndex {
     fn default() -> Self {
         Self::new(IndexLimits::default())
     }
 }
 
-/// Creation and queries.
 impl KvIndex {
-    /// Creates an empty index with one shard. [`KvIndex::default`] does the same with the default limits.
+    /// Creates an empty index with one shard. [`KvIndex::default`] does the same with the default
+    /// limits.
     ///
     /// # Examples
     /// ```
@@ -102,10 +105,12 @@ impl KvIndex {
         Self::with_shards(1, limits)
     }
 
-    /// Creates an empty index with `shards` shards, at least one. Each worker belongs to one shard, chosen by its id.
+    /// Creates an empty index with `shards` shards, at least one. Each worker belongs to one shard,
+    /// chosen by its id.
     ///
-    /// Use several shards if one thread cannot apply all events: shards are changed in parallel, and a snapshot stops only
-    /// one at a time. In return, a query searches each shard, and each shard stores common prefixes once more.
+    /// Use several shards if one thread cannot apply all events: shards are changed in parallel,
+    /// and a snapshot stops only one at a time. In return, a query searches each shard, and each
+    /// shard stores common prefixes once more.
     ///
     /// # Examples
     /// ```
@@ -134,7 +139,8 @@ impl KvIndex {
         self.shards.len() as u16
     }
 
-    /// Returns the methods that only the other crates of kvindex need. They may change in any release.
+    /// Returns the methods that only the other crates of kvindex need. They may change in any
+    /// release.
     #[doc(hidden)]
     #[must_use]
     pub fn internal(&self) -> IndexInternals<'_> {
@@ -145,19 +151,22 @@ impl KvIndex {
         &self.shards[usize::from(self.internal().shard_of(worker))]
     }
 
-    /// Returns the longest prefix of the prompt that each stream of the query's tenant and model holds. For hybrid
-    /// models, this is the longest prefix that every KV-cache group can serve.
+    /// Returns the longest prefix of the prompt that each stream of the query's tenant and model
+    /// holds. For hybrid models, this is the longest prefix that every KV-cache group can serve.
     ///
-    /// A match is exact as of its stream's last [applied](StreamStamp::applied) batch, if there is one, the coverage is
-    /// [complete](crate::Coverage::Complete), and it has no [doubts](crate::Doubt). A worker appears in the answer also if
-    /// it matches nothing. An unknown model is no error: the answer is empty, and [`no_match`](Self::no_match) says why.
+    /// A match is exact as of its stream's last [applied](StreamStamp::applied) batch, if there is
+    /// one, the coverage is [complete](crate::Coverage::Complete), and it has no
+    /// [doubts](crate::Doubt). A worker appears in the answer also if it matches nothing. An
+    /// unknown model is no error: the answer is empty, and [`no_match`](Self::no_match) says why.
     ///
-    /// The cost is O(tokens) for hashing, plus O(streams ÷ 16) for each place along the prompt where the set of streams that
-    /// hold it changes, plus the rows of the answer. In a large fleet, limit the rows with [`Query::with_top_k`].
-    /// For a hybrid model, the second term applies to each KV-cache group.
+    /// The cost is O(tokens) for hashing, plus O(streams ÷ 16) for each place along the prompt
+    /// where the set of streams that hold it changes, plus the rows of the answer. In a large
+    /// fleet, limit the rows with [`Query::with_top_k`]. For a hybrid model, the second term
+    /// applies to each KV-cache group.
     ///
     /// # Errors
-    /// Returns a [`QueryError`] if the query is invalid, for example if it has hashes but no block size.
+    /// Returns a [`QueryError`] if the query is invalid, for example if it has hashes but no block
+    /// size.
     ///
     /// # Examples
     /// ```
@@ -181,10 +190,11 @@ impl KvIndex {
         Ok(PreparedQuery::new(self, query)?.find(self))
     }
 
-    /// Returns for each stream where its match ends and why. With engine hashes, the reason is not available.
+    /// Returns for each stream where its match ends and why. With engine hashes, the reason is not
+    /// available.
     ///
-    /// Costs a [`find`](Self::find), plus a search of the recent removals and of the model's other namespaces. Use it to
-    /// diagnose a miss, not for each request.
+    /// Costs a [`find`](Self::find), plus a search of the recent removals and of the model's other
+    /// namespaces. Use it to diagnose a miss, not for each request.
     ///
     /// # Errors
     /// Returns a [`QueryError`] if the query is invalid.
@@ -211,8 +221,9 @@ impl KvIndex {
         Ok(PreparedQuery::for_explain(self, query)?.explain(self))
     }
 
-    /// Returns why a query cannot match whatever its prompt contains, or `None` if it can. Call it after an empty answer,
-    /// to tell a wrong model name or filter from a cache miss. It does not hash the prompt. O(streams + namespaces).
+    /// Returns why a query cannot match whatever its prompt contains, or `None` if it can. Call it
+    /// after an empty answer, to distinguish a wrong model name or filter from a cache miss. It
+    /// does not hash the prompt. O(streams + namespaces).
     ///
     /// # Errors
     /// Returns a [`QueryError`] if the query is invalid.
@@ -238,7 +249,6 @@ impl KvIndex {
     }
 }
 
-/// Workers, streams and sizes.
 impl KvIndex {
     /// Returns the description of a worker, or `None` if it is not registered.
     ///
@@ -285,7 +295,8 @@ impl KvIndex {
         self.shard(worker).read().worker_streams(worker)
     }
 
-    /// Returns all registered workers with their streams, ordered by id. O(workers × log workers + owners).
+    /// Returns all registered workers with their streams, ordered by id. O(workers × log workers +
+    /// owners).
     ///
     /// # Examples
     /// ```
@@ -312,8 +323,8 @@ impl KvIndex {
         all
     }
 
-    /// Returns the generation, the last applied batch and the coverage of a stream, or `None` if the index does not know
-    /// the stream.
+    /// Returns the generation, the last applied batch and the coverage of a stream, or `None` if
+    /// the index does not know the stream.
     ///
     /// # Examples
     /// ```
@@ -348,7 +359,8 @@ impl KvIndex {
             .sum()
     }
 
-    /// Returns the numbers of workers, streams and entries, and the memory use. O(workers + owners + namespaces).
+    /// Returns the numbers of workers, streams and entries, and the memory use. O(workers +
+    /// owners + namespaces).
     ///
     /// # Examples
     /// ```
@@ -380,8 +392,9 @@ impl KvIndex {
         }
     }
 
-    /// Returns the memory of the index in bytes, accurate to a few per cent. [`evict_to`](Self::evict_to) limits this
-    /// number. O(workers + owners); waits for the change that each shard is applying.
+    /// Returns the memory of the index in bytes, accurate to a few per cent.
+    /// [`evict_to`](Self::evict_to) limits this number. O(workers + owners); waits for the change
+    /// that each shard is applying.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.shards
@@ -391,10 +404,9 @@ impl KvIndex {
     }
 }
 
-/// Snapshots.
 impl KvIndex {
-    /// Returns an [export](Self::export) of all workers, for [`restore`](Self::restore) or [`import`](Self::import).
-    /// O(entries).
+    /// Returns an [export](Self::export) of all workers, for [`restore`](Self::restore) or
+    /// [`import`](Self::import). O(entries).
     ///
     /// # Examples
     /// ```
@@ -425,11 +437,13 @@ impl KvIndex {
         )
     }
 
-    /// Creates an index with one shard from a [snapshot](Self::snapshot), and checks that its parts agree. For several
-    /// shards, create an empty index and [`import`](Self::import) the snapshot. O(entries).
+    /// Creates an index with one shard from a [snapshot](Self::snapshot), and checks that its parts
+    /// agree. For several shards, create an empty index and [`import`](Self::import) the snapshot.
+    /// O(entries).
     ///
     /// # Errors
-    /// Returns a [`SnapshotError`] if the bytes are not a snapshot, have another format version, or are damaged.
+    /// Returns a [`SnapshotError`] if the bytes are not a snapshot, have another format version, or
+    /// are damaged.
     ///
     /// # Examples
     /// ```
@@ -448,10 +462,11 @@ impl KvIndex {
         Ok(index)
     }
 
-    /// Returns a snapshot of these workers for [`import`](Self::import): their descriptions, their streams' positions, and
-    /// all their blocks. Skips unknown workers.
+    /// Returns a snapshot of these workers for [`import`](Self::import): their descriptions, their
+    /// streams' positions, and all their blocks. Skips unknown workers.
     ///
-    /// O(exported entries). Changes of a shard wait while its workers are read, about 40 ns an entry; queries do not.
+    /// O(exported entries). Changes of a shard wait while its workers are read, about 40 ns an
+    /// entry; queries do not.
     ///
     /// # Examples
     /// ```
@@ -490,14 +505,16 @@ impl KvIndex {
         all.unwrap_or_else(|| export(&self.shards[0].read(), [], &all_streams))
     }
 
-    /// Imports an [export](Self::export) of an index with any number of shards, and returns its workers. It replaces
-    /// everything that this index holds of them; other workers do not change. Queries continue meanwhile.
+    /// Imports an [export](Self::export) of an index with any number of shards, and returns its
+    /// workers. It replaces everything that this index holds of them; other workers do not change.
+    /// Queries continue meanwhile.
     ///
     /// O(entries imported or replaced), and one pass over the block hashes of their shards.
     ///
     /// # Errors
-    /// Returns a [`SnapshotError`] if the bytes are not a snapshot, have another format version, or are damaged or invalid;
-    /// the index is unchanged then. Also returns one if the blocks cannot be added; some of the workers are missing then.
+    /// Returns a [`SnapshotError`] if the bytes are not a snapshot, have another format version, or
+    /// are damaged or invalid; the index is unchanged then. Also returns one if the blocks cannot
+    /// be added; some of the workers are missing then.
     ///
     /// # Examples
     /// ```

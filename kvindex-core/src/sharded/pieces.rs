@@ -1,4 +1,4 @@
-//! Export and import of one shard in pieces, between which it applies commands.
+//! Exports and imports a shard in pieces, so that it can apply commands between them.
 
 use std::collections::BTreeSet;
 
@@ -18,20 +18,20 @@ pub struct ExportedPiece {
     pub bytes: Vec<u8>,
 }
 
-/// The blocks that an import has dropped, because their piece failed its checks or the import panicked.
+/// The blocks that an import dropped, because their piece failed validation or the import panicked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LostBlocks {
-    /// The workers that have lost blocks. They are registered, and the affected streams are incomplete.
+    /// The workers that lost blocks. They remain registered, and the affected streams are
+    /// incomplete.
     pub workers: BTreeSet<WorkerId>,
     /// What went wrong, for a log line.
     pub reason: String,
 }
 
-/// Snapshots in pieces.
 impl IndexInternals<'_> {
-    /// Exports the streams of a shard that follow `after`: up to `max_entries`, but at least one stream. Changes of the
-    /// shard wait meanwhile, about 40 ns an entry; queries do not.
+    /// Exports the streams of a shard that follow `after`: up to `max_entries` entries, but at
+    /// least one stream. Blocks writes to the shard for about 40 ns per entry, but not queries.
     ///
     /// # Panics
     /// Panics if the shard does not exist.
@@ -51,18 +51,21 @@ impl IndexInternals<'_> {
         })
     }
 
-    /// Replaces the streams in `range` of the workers that a [piece](Self::export_piece) contains. Their other streams
-    /// stay, unless they belong to another registration. Other workers do not change.
+    /// Replaces the streams in `range` of the workers that a [piece](Self::export_piece) contains.
+    /// Their other streams stay, unless they belong to another registration. Other workers do not
+    /// change.
     ///
-    /// If the piece fails its checks or the import panics, the streams get their positions without blocks, and the
-    /// result says so.
+    /// If the piece fails validation or the import panics, the streams' positions are imported
+    /// without their blocks, and the result reports the loss.
     ///
     /// # Errors
-    /// Returns an error if the bytes are not a snapshot, have another format version or a wrong checksum. Returns
-    /// [`SnapshotError::Invalid`] if not even the workers can be decoded. The index is unchanged then.
+    /// Returns an error if the bytes are not a snapshot, have another format version or a wrong
+    /// checksum. Returns [`SnapshotError::Invalid`] if not even the workers can be decoded. The
+    /// index is unchanged then.
     ///
     /// # Panics
-    /// Panics if the shard does not exist, or if it cannot even keep its workers. The index must not be used then.
+    /// Panics if the shard does not exist, or if not even its workers can be recovered. The index
+    /// must not be used after that.
     pub fn import_piece(
         self,
         shard: u16,

@@ -1,14 +1,17 @@
-//! Assigns workers to shards by rendezvous hashing. The seed is used nowhere else, so that the assignment does not
-//! correlate with block hashes, a router's choice of replica, or sharding in other layers.
+//! Assigns workers to shards by rendezvous hashing. The seed is used nowhere else, so that the
+//! assignment does not correlate with block hashes, a router's choice of replica, or sharding in
+//! other layers.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::ids::WorkerId;
 
-/// Must never change or be used elsewhere: the placement of stored data depends on it.
+/// Seed of the rendezvous hash. It must never change, because the placement of stored data depends
+/// on it, and must not be used elsewhere.
 const SEED: u64 = 0x6b76_696e_6465_7831;
 
-/// Returns the shard of `worker` among `shards`: the one with the highest hash of (worker, shard). O(shards).
+/// Returns the shard of `worker` among `shards`: the one with the highest hash of (worker, shard).
+/// O(shards).
 pub(crate) fn shard_of(worker: &WorkerId, shards: u16) -> u16 {
     if shards <= 1 {
         return 0;

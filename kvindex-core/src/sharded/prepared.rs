@@ -1,4 +1,4 @@
-//! A query in stages: its cost, the hashes of its prompt, and its answer.
+//! Runs a query in separate stages: cost estimation, prompt hashing and lookup.
 
 use super::KvIndex;
 use super::shard::IndexShard;
@@ -12,11 +12,11 @@ use crate::query::{
 };
 use crate::tree::owner_set::TIERS_PER_STREAM;
 
-/// Number of stamped lengths that cost as much as one described stream.
+/// Number of match lengths with a stream stamp that cost as much as one full row of an answer.
 const STAMPS_PER_ROW: usize = 4;
 
-/// A checked query, for a caller that wants its cost before it runs, or the time of hashing apart from that of the
-/// lookup. [`KvIndex::find`] does the same in one call.
+/// A validated query, for callers that need its cost in advance, or that time hashing and lookup
+/// separately. [`KvIndex::find`] runs all stages in one call.
 ///
 /// ```
 /// use kvindex_core::internal::PreparedQuery;
@@ -33,7 +33,8 @@ const STAMPS_PER_ROW: usize = 4;
 pub struct PreparedQuery<'q>(HashedQuery<'q>);
 
 impl<'q> PreparedQuery<'q> {
-    /// Checks a query and selects how its prompt is hashed. O(shards × namespaces of its model and adapter).
+    /// Checks a query and selects how its prompt is hashed. O(shards × namespaces of its model and
+    /// adapter).
     ///
     /// # Errors
     /// Returns an error if the query is invalid, see [`QueryError`].
@@ -49,7 +50,8 @@ impl<'q> PreparedQuery<'q> {
         Ok(Self(hashed))
     }
 
-    /// Like [`new`](Self::new), for [`explain`](Self::explain), which also searches other namespaces. O(namespaces).
+    /// Like [`new`](Self::new), for [`explain`](Self::explain), which also searches other
+    /// namespaces. O(namespaces).
     ///
     /// # Errors
     /// Returns an error if the query is invalid, see [`QueryError`].
@@ -95,15 +97,17 @@ impl<'q> PreparedQuery<'q> {
         steps::explain(index.shards.iter().map(IndexShard::read), &mut self.0)
     }
 
-    /// Returns the longest prefix that a stream holds; `None` if there is none, and for engine hashes.
+    /// Returns the longest prefix that a stream holds; `None` if there is none, and for engine
+    /// hashes.
     #[must_use]
     pub fn held_prefix(&mut self, index: &KvIndex) -> Option<HeldPrefix<'_>> {
         self.hash();
         steps::held_prefix(index.shards.iter().map(IndexShard::read), &mut self.0)
     }
 
-    /// Hashes the prompt for [`lengths`](super::IndexInternals::lengths). If the model's workers have no block yet, and the query has no block
-    /// size, `usual_block_size` gives the tokens per block, which must not be 0.
+    /// Hashes the prompt for [`lengths`](super::IndexInternals::lengths). If the model's workers
+    /// have no block yet, and the query has no block size, `usual_block_size` gives the tokens per
+    /// block, which must not be 0.
     #[must_use]
     pub fn into_keys(self, usual_block_size: impl FnOnce() -> u32) -> PromptKeys {
         PromptKeys::new(self.0, usual_block_size)
@@ -121,7 +125,7 @@ impl<'q> PreparedQuery<'q> {
     }
 }
 
-/// Returns how many streams of a shard a query may have to match or to describe one by one.
+/// Returns how many of a shard's streams a query may have to match or describe individually.
 fn costly_streams(index: &Index, query: &Query<'_>) -> usize {
     let Some(model) = index.workers.models().get(query.tenant, query.model) else {
         return 0;
@@ -138,7 +142,8 @@ fn costly_streams(index: &Index, query: &Query<'_>) -> usize {
         .iter()
         .map(|word| word.alone.count_ones() / TIERS_PER_STREAM)
         .sum();
-    // Streams with the same layout cost together about as much as one that is matched alone.
+    // All streams that share a layout together cost about as much as one individually matched
+    // stream.
     let matched = alone as usize + model.layouts().count();
     let stamped = if query.stamp_lengths {
         all / STAMPS_PER_ROW

@@ -1,8 +1,9 @@
 //! One shard: an index, its lock and its one writer.
 //!
-//! A query takes the shard's read lock, and no other lock at the same time. The writer takes the write lock for a
-//! bounded amount of work, about a thousand blocks, across as many commands as fit. A writer that never pauses may take
-//! it again before a waiting query has woken; `parking_lot` hands the lock to such queries within about 1 ms.
+//! A query takes the shard's read lock, and no other lock at the same time. The writer takes the
+//! write lock for a bounded amount of work, about a thousand blocks, across as many commands as
+//! fit. A busy writer may reacquire the lock before a waiting query wakes up; `parking_lot` hands
+//! the lock to such queries within about 1 ms.
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::BTreeSet;
@@ -31,12 +32,12 @@ use crate::visits;
 use crate::worker::WorkerSpec;
 
 #[derive(Debug)]
-// Queries write the lock's word, so shards must not share a cache line.
+// Even a read lock writes to the lock's state, so shards must not share a cache line.
 #[repr(align(128))]
 pub(super) struct IndexShard {
     index: RwLock<Index>,
-    /// Held by the writer, and during long reads. Other writers wait here and not at `index`, where a waiting writer
-    /// would block later queries.
+    /// Mutex held by the writer and during long reads. Other writers wait on it rather than on
+    /// `index`, where a waiting writer would block later queries.
     writer: Mutex<PreparedImports>,
     /// This shard's number, and the number of shards.
     number: u16,
@@ -46,19 +47,19 @@ pub(super) struct IndexShard {
 /// Imports that will share one search of the shard.
 #[derive(Debug, Default)]
 struct PreparedImports {
-    /// First blocks of their runs.
+    /// The first block of each run to be imported.
     first_blocks: Vec<SequenceHash>,
 }
 
-/// The only writer of a shard. Queries of the shard wait from its first command until [`unlock`](Self::unlock) or its
-/// drop, except after every thousand blocks or so.
+/// The exclusive writer of a shard. It blocks the shard's queries from its first command until
+/// [`unlock`](Self::unlock) or drop, but yields to them about every thousand blocks.
 #[derive(Debug)]
 pub struct ShardWriter<'a> {
     shard: &'a IndexShard,
     locked: Option<RwLockWriteGuard<'a, Index>>,
-    /// Work since the lock was taken.
+    /// Work done since the write lock was acquired.
     work_done: usize,
-    /// Keeps other writers out.
+    /// Guard of the writer mutex, which excludes other writers.
     prepared: MutexGuard<'a, PreparedImports>,
 }
 
@@ -66,9 +67,10 @@ pub struct ShardWriter<'a> {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Recovery {
-    /// The workers whose blocks were dropped, as they were before.
+    /// The workers whose blocks were dropped, in their state before the recovery.
     pub lost: Vec<WorkerStreams>,
-    /// Why these are all workers of the shard, and not only that of the command.
+    /// The error from copying the other workers' blocks, if any. In that case, all workers of the
+    /// shard lost their blocks.
     pub error: Option<String>,
 }
 
@@ -82,13 +84,13 @@ impl IndexShard {
         }
     }
 
-    /// Locks the shard for a short read. It may be in the middle of a command.
+    /// Locks the shard for a short read. The reader may observe a partly applied command.
     #[inline]
     pub(super) fn read(&self) -> RwLockReadGuard<'_, Index> {
         self.index.read()
     }
 
-    /// Calls `read` between two commands. Meanwhile queries continue and the writer waits.
+    /// Calls `read` between two commands. Blocks the writer, but not queries.
     pub(super) fn between_commands<T>(&self, read: impl FnOnce(&Index) -> T) -> T {
         let _no_writer = self.writer.lock();
         read(&self.index.read())
@@ -114,14 +116,16 @@ impl IndexShard {
 }
 
 impl ShardWriter<'_> {
-    /// Applies a command for a worker of this shard, and calls `on_change` for each change, in order. `on_change` must
-    /// not use the index. O(blocks that the command lists, drops or places).
+    /// Applies a command for a worker of this shard, and calls `on_change` for each change, in
+    /// order. `on_change` must not use the index. O(blocks that the command lists, drops or
+    /// places).
     ///
-    /// The rules of `version` apply: pass that of the command's log entry, or [`Version::NEWEST`] without replicas.
+    /// The rules of `version` apply: pass that of the command's log entry, or [`Version::NEWEST`]
+    /// without replicas.
     ///
     /// # Panics
-    /// Panics if the command registers a worker of another shard, and otherwise only because of a bug. Catch the panic
-    /// and call [`recover`](Self::recover) before the writer is dropped.
+    /// Panics if the command registers a worker of another shard, and otherwise only because of a
+    /// bug. Catch the panic and call [`recover`](Self::recover) before the writer is dropped.
     pub fn apply(
         &mut self,
         command: &Command,
@@ -149,11 +153,12 @@ impl ShardWriter<'_> {
         }
     }
 
-    /// Lets queries in until the next command.
+    /// Releases the write lock, so that queries can run until the next command.
     pub fn unlock(&mut self) {
         if let Some(locked) = self.locked.take() {
             visits::on_unlock();
-            // Not `unlock_fair`: waiting for each woken query after every step halves ingest on a busy machine.
+            // Avoid `unlock_fair`: waiting for each woken query after every step halves ingest
+            // throughput on a busy machine.
             drop(locked);
         }
     }
@@ -195,24 +200,25 @@ impl ShardWriter<'_> {
         })
     }
 
-    /// Replaces the shard's index after `command` has panicked, so that only the blocks of that command's worker are
-    /// lost. Queries continue while the blocks of other workers are copied; their matches are too short then, and
-    /// marked as incomplete. O(shard).
+    /// Rebuilds the shard's index after `command` panicked, so that only that command's worker
+    /// loses its blocks. Queries continue while the other workers' blocks are copied; until then,
+    /// their matches are too short and marked as incomplete. O(shard).
     ///
-    /// `version` is the one that `failed` was applied with.
+    /// `version` is the version that `command` was applied with.
     ///
-    /// After [`MAX_PANICS_PER_GENERATION`](crate::limits::MAX_PANICS_PER_GENERATION) panics, the blocks of the
-    /// command's stream are refused until its next generation.
+    /// After [`MAX_PANICS_PER_GENERATION`](crate::limits::MAX_PANICS_PER_GENERATION) panics, the
+    /// blocks of the command's stream are refused until its next generation.
     ///
     /// # Panics
-    /// Panics if not even the workers and stream positions can be read. The index must not be used then.
+    /// Panics if not even the workers and stream positions can be read. The index must not be used
+    /// then.
     pub fn recover(&mut self, command: &Command, version: Version) -> Recovery {
         let failed = FailedCommand { command, version };
         self.rebuild(Some(failed), |worker| worker == command.worker())
     }
 
-    /// Replaces the shard's index after a panic in the command `failed`, or in an import. Copies the blocks of all
-    /// workers that are not lost.
+    /// Replaces the shard's index after a panic in the command `failed`, or in an import. Copies
+    /// the blocks of all workers for which `is_lost` returns false.
     fn rebuild(
         &mut self,
         failed: Option<FailedCommand<'_>>,
@@ -247,13 +253,14 @@ impl ShardWriter<'_> {
             workers.iter().map(|known| &known.worker.id),
             &all_streams,
         );
-        // Freed early, because each of them is about as large as the new index.
+        // Free the old index and the export early, because each is about as large as the new index.
         drop(damaged);
         let snapshots = Snapshot::read_all(&bytes).map_err(|error| error.to_string())?;
         drop(bytes);
         self.import(&snapshots[0], &all_streams)
             .map_err(|error| error.to_string())?;
-        // The workers have counted their entries themselves. The export differs if the panic has damaged a shared run.
+        // Verify the copy against the workers' own entry counts. They differ if the panic damaged a
+        // shared run.
         let expected: usize = workers.iter().map(|worker| worker.entries()).sum();
         let found = self.read(|index| index.blocks.entry_count());
         if found == expected {
@@ -263,18 +270,20 @@ impl ShardWriter<'_> {
         }
     }
 
-    /// Includes the blocks of a snapshot in the next import's search.
+    /// Adds the first blocks of a snapshot's runs to the next import's search.
     pub(super) fn prepare_import(&mut self, snapshot: &Snapshot) {
         self.prepared.first_blocks.extend(snapshot.first_blocks());
     }
 
-    /// Frees what [`prepare_import`](super::IndexInternals::prepare_import) has collected for this shard.
+    /// Frees the data that [`prepare_import`](super::IndexInternals::prepare_import) collected for
+    /// this shard.
     pub fn end_imports(&mut self) {
         *self.prepared = PreparedImports::default();
         self.track(None);
     }
 
-    /// Checks and imports a snapshot. If that fails or panics, imports only its workers and stream positions.
+    /// Checks and imports a snapshot. If that fails or panics, imports only its workers and stream
+    /// positions.
     pub(super) fn import_or_drop_blocks(
         &mut self,
         mut snapshot: Snapshot,
@@ -315,7 +324,8 @@ impl ShardWriter<'_> {
         imported
     }
 
-    /// Searches the shard, unless an earlier import has done so for this snapshot too. Queries continue meanwhile.
+    /// Searches the shard for the first blocks of the snapshot's runs, unless an earlier import's
+    /// search covered them. The search does not block queries.
     fn track_first_blocks(&mut self, snapshot: &Snapshot) {
         let wanted = self
             .prepared
@@ -353,7 +363,8 @@ impl ShardWriter<'_> {
         self.next_step().0.applies_again = true;
     }
 
-    /// Returns the locked index, and the work done under this lock. Lets waiting queries in first if that is enough.
+    /// Returns the write-locked index and the work done under this lock. If the step budget is
+    /// spent, first releases the lock so that waiting queries can run.
     #[inline]
     fn next_step(&mut self) -> (&mut Index, &mut usize) {
         if self.work_done >= STEP_BUDGET {

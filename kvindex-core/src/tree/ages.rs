@@ -1,10 +1,10 @@
-//! When stores last touched each run, which determines the order of eviction. Kept apart from the runs, because
-//! queries do not need it.
+//! Tracks when a store last touched each run, which determines the eviction order. Ages are stored
+//! separately from the runs, because queries do not need them.
 
 use crate::containers::chunked::ChunkedVec;
 
-/// Counts stores, and keeps the count of the last one for each run. The counter wraps: a run that was not
-/// touched by 4 billion events looks young once.
+/// A logical clock that counts stores, and its value at each run's last store. The clock wraps, so
+/// a run that is untouched for 4 billion events appears young again.
 #[derive(Debug, Default)]
 pub(super) struct Ages {
     clock: u32,
@@ -12,7 +12,7 @@ pub(super) struct Ages {
 }
 
 impl Ages {
-    /// Starts another store.
+    /// Advances the clock by one store.
     pub(super) fn tick(&mut self) {
         self.clock = self.clock.wrapping_add(1);
     }
@@ -28,7 +28,7 @@ impl Ages {
             .wrapping_sub(self.touched.get(run).copied().unwrap_or(0))
     }
 
-    /// Frees the memory of all runs in the chunk of this run number. None of them may exist any more.
+    /// Frees the chunk that contains this run number. The chunk must have no live runs.
     pub(super) fn free_chunk(&mut self, run: u32) {
         self.touched.take_chunk(run);
     }

@@ -1,7 +1,9 @@
-//! The blocks that precede each run, so that eviction can keep a run's prefix for as long as the run.
+//! The blocks that precede each run, so that eviction can keep a run's prefix for as long as the
+//! run.
 //!
-//! They are recorded as sequence hashes, not as positions: an engine may remove a prefix and store it again, and a
-//! snapshot may divide it into other runs. A hash stays correct in both cases and is never updated.
+//! They are recorded as sequence hashes, not as positions: an engine may remove a prefix and store
+//! it again, and a snapshot may divide it into other runs. A hash stays correct in both cases and
+//! is never updated.
 
 use crate::containers::chunked::ChunkedVec;
 use crate::hash::SequenceHash;
@@ -9,14 +11,16 @@ use crate::hash::SequenceHash;
 /// Marks a missing ancestor.
 const NONE: SequenceHash = SequenceHash(0);
 
-/// Some blocks of the prefix before a run, nearest first:
+/// Selected blocks of the prefix that precedes a run, nearest first:
 ///
 /// 1. The parent of the run's first block.
-/// 2. The last block before the run of a group with large blocks; without one, the first block of the parent's run.
-/// 3. A block further up, in case that one is gone too.
+/// 2. For a KV-cache group with large blocks, its last block before the run. Otherwise, the first
+///    block of the parent's run.
+/// 3. An earlier block, as a fallback if the second ancestor is removed too.
 ///
-/// Ordinary models need only the parent. Large blocks and chunks are held at their last hash, so a run that begins
-/// within one can be reachable although its parent has no owner and has left the tree.
+/// Ordinary models need only the parent. A large block or chunk is recorded only at its last hash,
+/// so a run that starts inside one can still be reachable although its parent has no owner and was
+/// removed from the tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ancestors(pub(crate) [SequenceHash; Self::COUNT]);
 
@@ -34,7 +38,8 @@ impl Ancestors {
         self.0.get(number).copied().filter(|hash| *hash != NONE)
     }
 
-    /// Returns these ancestors with the last block before the run of a group with large blocks.
+    /// Returns these ancestors with `block` inserted as the second. `block` is the last block
+    /// before the run in a KV-cache group with large blocks.
     pub(crate) fn with_large_block(self, block: SequenceHash) -> Self {
         let [parent, second, _] = self.0;
         if second == block {
@@ -45,7 +50,8 @@ impl Ancestors {
     }
 }
 
-/// The ancestors of all runs, by run number. Kept apart from the runs, because queries do not need them.
+/// The ancestors of all runs, by run number. Kept apart from the runs, because queries do not need
+/// them.
 #[derive(Debug, Default)]
 pub(super) struct AncestorTable(ChunkedVec<Ancestors>);
 
@@ -58,7 +64,7 @@ impl AncestorTable {
         *self.0.get_or_default(run) = ancestors;
     }
 
-    /// Frees the memory of all runs in the chunk of this run number. None of them may exist any more.
+    /// Frees the chunk that contains this run number. The chunk must have no live runs.
     pub(super) fn free_chunk(&mut self, run: u32) {
         self.0.take_chunk(run);
     }

@@ -1,8 +1,9 @@
-//! The order in which blocks are evicted: least recently stored first, and never before a block that follows them.
+//! The order in which blocks are evicted: least recently stored first, and never before a block
+//! that follows them.
 //!
-//! A block is as young as its youngest descendant. So a system prompt stays for as long as anything is stored below it,
-//! although engines announce it only once. Stores update the age of their own run only; ages are passed on to the
-//! prefixes here, once per eviction.
+//! A block is as young as its youngest descendant. So a system prompt stays for as long as anything
+//! is stored below it, although engines announce it only once. A store updates only the age of its
+//! own run; this module propagates ages to the prefixes, once per eviction.
 
 use super::PrefixTree;
 use super::ancestors::Ancestors;
@@ -13,9 +14,9 @@ use crate::hash::SequenceHash;
 /// A namespace whose blocks may be evicted.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EvictedNamespace {
-    /// Its place in an order of namespaces that is the same on every replica.
+    /// The namespace's position in an ordering that is the same on every replica.
     pub(crate) rank: usize,
-    /// Whether some of its owners can use blocks after a missing one.
+    /// Whether any owner in the namespace can use blocks that follow a missing block.
     pub(crate) has_holes: bool,
 }
 
@@ -29,8 +30,8 @@ struct RunPrefix {
 /// A run with its number and its namespace.
 type NumberedRun<'a> = (u32, &'a Run, EvictedNamespace);
 
-/// Returns all blocks of the namespaces that `select` returns, in the order of eviction. Each range is evicted from its
-/// end. O(runs × log runs + blocks).
+/// Returns all blocks of the namespaces that `select` returns, in the order of eviction. Each range
+/// is evicted from its end. O(runs × log runs + blocks).
 pub(crate) fn eviction_order(
     tree: &PrefixTree,
     select: impl Fn(NamespaceId) -> Option<EvictedNamespace>,
@@ -40,7 +41,7 @@ pub(crate) fn eviction_order(
         .filter_map(|(number, run)| Some((number, run, select(run.namespace)?)));
     let runs: Vec<NumberedRun<'_>> = runs.collect();
     let parents = find_parents(tree, &runs);
-    // By run, the number of leading blocks that are in `order` already.
+    // The number of each run's leading blocks that are already in `order`, indexed by run number.
     let mut listed = vec![0; parents.len()];
     let mut order = Vec::with_capacity(runs.len());
     for whole in youngest_first(tree, &runs) {
@@ -55,12 +56,13 @@ pub(crate) fn eviction_order(
         }
         order[path_start..].reverse();
     }
-    // So far every block is listed after its prefix.
+    // Each block is listed after its prefix, but must be evicted before it.
     order.reverse();
     order
 }
 
-/// Sorts runs by age. Equal ages are ordered by content, because run numbers differ between replicas.
+/// Sorts runs by age, youngest first. Ties are broken by content, because run numbers differ
+/// between replicas.
 fn youngest_first(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> impl Iterator<Item = RunPrefix> {
     let with_key = |(number, run, namespace): &NumberedRun<'_>| {
         let whole = RunPrefix {
@@ -74,8 +76,9 @@ fn youngest_first(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> impl Iterator<
     by_age.into_iter().map(|(_, prefix)| prefix)
 }
 
-/// Returns, by run number, the blocks of another run that precede it. If the parent is not in the tree and queries
-/// continue after missing blocks, these are all blocks of the run that contains the next known ancestor.
+/// Returns the blocks that precede each run in its parent's run, indexed by run number. If the
+/// parent is not in the tree and queries can skip missing blocks, falls back to the whole run that
+/// contains the nearest known ancestor.
 fn find_parents(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> Vec<Option<RunPrefix>> {
     let mut parents = vec![None; tree.run_number_limit() as usize];
     for distance in 0..Ancestors::COUNT {

@@ -1,17 +1,21 @@
-//! Step 1 of a query: the length of the prefix that each stream holds, for all streams and tiers at once.
+//! Step 1 of a query: the length of the prefix that each stream holds, for all streams and tiers at
+//! once.
 //!
-//! The segments along a prompt are read in order, and a stream drops out at the first one that it lacks. This is where
-//! the blocks of a stream's tiers (device, host, disk, external) add up: see [`add_up_tiers`].
+//! The segments along a prompt are read in order, and a stream drops out at the first one that it
+//! lacks. This is where the blocks of a stream's tiers (device, host, disk, external) add up: see
+//! [`add_up_tiers`].
 //!
-//! For example, a stream holds the first two blocks of a prompt on the device, the third on the host, and the fourth
-//! nowhere. Its length is then 2 for the device, and 3 for the host and each slower tier.
+//! For example, a stream holds the first two blocks of a prompt on the device, the third on the
+//! host, and the fourth nowhere. Its length is then 2 for the device, and 3 for the host and each
+//! slower tier.
 
 use super::PrefixTree;
 use super::owner_set::{FIRST_TIER, OwnerSet, Word};
 use super::run::{NamespaceId, RunRange};
 use crate::hash::SequenceHash;
 
-/// Where the blocks of a prompt are in the tree, first to last. Blocks that are not in the tree are left out.
+/// The locations of a prompt's blocks in the tree, in prompt order. Blocks that are not in the tree
+/// are omitted.
 #[derive(Debug, Default)]
 pub(crate) struct Path(Vec<PathRange>);
 
@@ -27,20 +31,23 @@ struct PathRange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AtHole {
     Stop,
-    /// Continues after at most this many missing blocks in a row, at the cost of one lookup for each.
+    /// Continues after at most this many missing blocks in a row, at the cost of one lookup for
+    /// each.
     SkipUpTo(usize),
 }
 
 /// Up to sixteen streams whose prefixes are measured.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Candidates {
-    /// All tiers of the streams. While they are measured: the tiers whose prefix has not ended yet.
+    /// One bit for each tier of each stream. During the measurement, a bit is cleared when that
+    /// tier's prefix ends.
     pub(crate) streams: Word,
-    /// The tiers whose blocks count.
+    /// Mask of the tiers whose blocks count toward the prefix.
     pub(crate) owners: u64,
 }
 
-/// Turns "this tier holds the block" into "this tier or a faster one holds the block", for sixteen streams.
+/// Turns "this tier holds the block" into "this tier or a faster one holds the block", for sixteen
+/// streams.
 #[inline]
 pub(crate) fn add_up_tiers(segment_owners: u64) -> u64 {
     let with_neighbour = segment_owners | (segment_owners << 1) & (FIRST_TIER * 0b1110);
@@ -71,8 +78,8 @@ impl Path {
 impl PrefixTree {
     /// Extends `path` along `hashes`. O(runs) up to the first block that is not in the tree.
     ///
-    /// Only the first blocks of runs are looked up: a block inside a run is reached through the block before it, which
-    /// is also part of the prompt.
+    /// Only the first blocks of runs are looked up: a block inside a run is reached through the
+    /// block before it, which is also part of the prompt.
     pub(crate) fn follow(
         &self,
         namespace: NamespaceId,
@@ -96,10 +103,11 @@ impl PrefixTree {
         }
     }
 
-    /// Measures the prefix that each tier of each candidate holds together with the faster tiers. Calls `on_end` with
-    /// a length in blocks and the tiers whose prefix has that length; every tier once, shortest first.
+    /// Measures the prefix that each tier of each candidate holds together with the faster tiers.
+    /// Calls `on_end` with a length in blocks and the tiers whose prefix has that length. Each tier
+    /// is reported once, shortest prefix first.
     ///
-    /// `candidates` must ascend, and are used up. O(segments × words).
+    /// `candidates` must be in ascending order, and is drained. O(segments × words).
     pub(crate) fn lengths(
         &self,
         path: &Path,
@@ -134,14 +142,16 @@ impl PrefixTree {
             .for_each(|left| on_end(length, left.streams));
     }
 
-    /// Returns the segments of a path, each as its end in the prompt and its owners; `None` for missing blocks.
+    /// Returns the segments of a path, each as its end in the prompt and its owners; `None` for
+    /// missing blocks.
     pub(crate) fn segments<'a>(
         &'a self,
         path: &'a Path,
     ) -> impl Iterator<Item = (usize, Option<&'a OwnerSet>)> {
         let mut ranges = path.0.iter().peekable();
         let mut reached = 0;
-        // The segments left in the current range, the range's end in the prompt, and prompt index minus run offset.
+        // The segments left in the current range, the range's end in the prompt, and prompt index
+        // minus run offset.
         let mut segments = [].iter();
         let mut end = 0;
         let mut shift = 0;

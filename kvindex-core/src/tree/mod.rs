@@ -1,19 +1,22 @@
-//! The prefix tree: which owners hold which chains of blocks. It knows hashes and numbers, and no engine, tenant or
-//! tier name. It touches nothing but its own fields, which are private to this folder.
+//! The prefix tree, which records which owners hold which chains of blocks. It works only with
+//! hashes and numbers, not with engines, tenants or tier names. It accesses only its own fields,
+//! which are private to this folder.
 //!
-//! The tree consists of runs, chains of consecutive blocks, which are found by their first sequence hash. A sequence
-//! hash identifies a block together with its prefix. So a block has one position per namespace, one table of first
-//! blocks replaces a map of children in every node, and comparing one hash proves that all blocks before it are equal
-//! too. A chain that branches off in the middle of a run starts a new run, and the existing run is not split. So a
-//! position stays valid while any owner holds the block.
+//! The tree consists of runs, chains of consecutive blocks, which are found by their first sequence
+//! hash. A sequence hash identifies a block together with its prefix. So a block has one position
+//! per namespace, one table of first blocks replaces a map of children in every node, and comparing
+//! one hash proves that all blocks before it are equal too. A chain that branches off in the middle
+//! of a run starts a new run, and the existing run is not split. So a position stays valid while
+//! any owner holds the block.
 //!
-//! Hashes can collide. A block in the middle of a run is found only through the block before it, so the same hash below
-//! another parent gets a second position, unless it starts a run. Which of the two happens depends on history. Code
-//! that changes the index therefore compares every hash of a chain, and compares blocks by namespace and hash instead
-//! of by position. Only queries rely on one hash for a whole prefix.
+//! Hashes can collide. A block in the middle of a run is found only through the block before it, so
+//! the same hash below another parent gets a second position, unless it starts a run. Which of the
+//! two happens depends on history. Code that changes the index therefore compares every hash of a
+//! chain, and compares blocks by namespace and hash instead of by position. Only queries rely on
+//! one hash for a whole prefix.
 //!
-//! [`PrefixTree::store`], [`PrefixTree::remove`] and [`PrefixTree::clear`] change it. [`PrefixTree::lengths`] answers
-//! queries.
+//! [`PrefixTree::store`], [`PrefixTree::remove`] and [`PrefixTree::clear`] modify the tree.
+//! [`PrefixTree::lengths`] answers queries.
 
 mod ages;
 pub(crate) mod ancestors;
@@ -49,16 +52,17 @@ pub(crate) struct PrefixTree {
     ids: IdAllocator,
     /// Run numbers by namespace and first block.
     heads: NumberTable,
-    /// By owner, the runs in which it holds blocks. Never empty.
+    /// The runs in which each owner holds blocks, indexed by owner number. No set is empty.
     runs_of: Slab<BTreeSet<u32>>,
     sizes: Sizes,
     ages: Ages,
     ancestors: AncestorTable,
-    /// Blocks that can be found in the middle of a run too. Set during imports.
+    /// The search that tracks selected blocks during imports, so that they can be found by hash
+    /// even in the middle of a run.
     tracked: Option<Box<BlockSearch>>,
 }
 
-/// Where the first blocks of a chain are, or where they would be created.
+/// The location of a chain's first blocks, or the location at which they would be created.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Location {
     pub(crate) range: RunRange,
@@ -72,9 +76,9 @@ pub(crate) struct Location {
 pub(crate) struct RunChange {
     pub(crate) run: u32,
     pub(crate) namespace: NamespaceId,
-    /// The run's length if it has changed, 0 if the run is gone.
+    /// The run's new length if it changed; 0 if the run was removed.
     pub(crate) new_len: Option<usize>,
-    /// True if the owner holds no other block of the run.
+    /// True if the owner no longer holds any block of the run.
     pub(crate) has_left: bool,
 }
 
@@ -84,7 +88,6 @@ fn head_of(runs: &ChunkedVec<Run>, run: u64) -> (NamespaceId, SequenceHash) {
     (run.namespace, run.blocks[0])
 }
 
-/// Changes.
 impl PrefixTree {
     /// Adds an owner to existing blocks. Returns true if it held no block of their run before.
     pub(crate) fn store(&mut self, range: RunRange, owner: OwnerNumber) -> bool {
@@ -102,7 +105,8 @@ impl PrefixTree {
                 .insert(range.start.run)
     }
 
-    /// Removes an owner from blocks that it holds, and blocks without owner from the end of their run.
+    /// Removes an owner from blocks that it holds, and trims unowned blocks from the end of their
+    /// run.
     pub(crate) fn remove(&mut self, range: RunRange, owner: OwnerNumber) -> RunChange {
         let number = range.start.run;
         let offsets = range.offsets();
@@ -134,8 +138,8 @@ impl PrefixTree {
         }
     }
 
-    /// Removes an owner from one of its runs; call it until it returns `None`. Passes the owner's blocks in that run to
-    /// `on_removed`, last range first.
+    /// Removes an owner from one of its runs; call it until it returns `None`. Passes the owner's
+    /// blocks in that run to `on_removed`, last range first.
     pub(crate) fn clear(
         &mut self,
         owner: OwnerNumber,
@@ -154,8 +158,8 @@ impl PrefixTree {
         })
     }
 
-    /// Creates the blocks of a location unless they exist. `hashes` is the located chain. The caller must then
-    /// [store](Self::store) the last block, or [trim](Self::trim) the run.
+    /// Creates the blocks of a location unless they exist. `hashes` is the located chain. The
+    /// caller must then [store](Self::store) the last block, or [trim](Self::trim) the run.
     pub(crate) fn create(&mut self, location: Location, hashes: &[SequenceHash]) {
         let Location {
             range,
@@ -230,8 +234,8 @@ impl PrefixTree {
         assert!(is_new, "two runs start with the same block");
     }
 
-    /// Removes blocks without owner from the end of a run. Returns the run's new length if it has changed, 0 if it is
-    /// gone.
+    /// Removes unowned blocks from the end of a run. Returns the run's new length if it changed; 0
+    /// if the run was removed.
     pub(crate) fn trim(&mut self, number: u32) -> Option<usize> {
         let run = self
             .runs
@@ -271,14 +275,14 @@ impl PrefixTree {
     }
 }
 
-/// Lookups.
 impl PrefixTree {
-    /// Returns where the first blocks of the chain `hashes` are. `parent` is `None` for the start of a prompt, and for
-    /// a chain whose parent is in no run.
+    /// Returns where the first blocks of the chain `hashes` are. `parent` is `None` for the start
+    /// of a prompt, and for a chain whose parent is in no run.
     ///
-    /// If the first block does not exist, the location has as many blocks as can be [created](Self::create) together:
-    /// at the end of their parent's run if it is not too long, otherwise in a new run. It ends before a block that
-    /// already starts a run, whose parent was removed earlier.
+    /// If the first block does not exist, the location covers as many blocks as can be
+    /// [created](Self::create) together: at the end of their parent's run if that run is not too
+    /// long, otherwise in a new run. The location ends before any block that already starts a run,
+    /// which happens if that block's parent was removed earlier.
     pub(crate) fn locate(
         &self,
         namespace: NamespaceId,
@@ -338,7 +342,8 @@ impl PrefixTree {
         })
     }
 
-    /// Returns the blocks from `start` on that equal the first of `hashes`. Compares each of them. O(these blocks).
+    /// Returns the longest range at `start` that matches a prefix of `hashes`, comparing every
+    /// hash. O(matched blocks).
     pub(crate) fn equal_range(&self, start: Position, hashes: &[SequenceHash]) -> RunRange {
         let blocks = &self.run(start.run).blocks[start.offset as usize..];
         let pairs = blocks.iter().zip(hashes);
@@ -387,7 +392,8 @@ impl PrefixTree {
         self.run(at.run).blocks[at.offset as usize]
     }
 
-    /// Returns true if a block is at this position. It may have been trimmed since the position was found.
+    /// Returns true if a block exists at this position. The run may have been trimmed since the
+    /// position was found.
     pub(crate) fn contains(&self, at: Position) -> bool {
         self.get(at.run)
             .is_some_and(|run| (at.offset as usize) < run.blocks.len())
@@ -400,8 +406,8 @@ impl PrefixTree {
             .is_some_and(|run| run.owners.contains(at.offset, owner))
     }
 
-    /// Returns the longest start of a range of which `owner` holds either all or no blocks, and true if it holds them.
-    /// The blocks need not exist.
+    /// Returns the longest prefix of `range` in which `owner` holds either all blocks or none, and
+    /// whether it holds them. The blocks need not exist.
     pub(crate) fn uniform_start(&self, range: RunRange, owner: OwnerNumber) -> (RunRange, bool) {
         let number = range.start.run;
         let offsets = range.offsets();
@@ -412,21 +418,20 @@ impl PrefixTree {
         (RunRange::of(number, offsets.start..end), is_held)
     }
 
-    /// Returns a number that is larger than that of any run.
+    /// Returns an exclusive upper bound on run numbers.
     pub(crate) fn run_number_limit(&self) -> u32 {
         self.runs.len() as u32
     }
 
-    /// Returns true if no run exists in the chunk of this run number. Other data that is kept by run in a
-    /// [`ChunkedVec`] can then be freed for this chunk.
+    /// Returns true if the chunk that contains this run number has no live runs. Other per-run data
+    /// in a [`ChunkedVec`] can then be freed for this chunk.
     pub(crate) fn is_chunk_free(&self, number: u32) -> bool {
         self.runs.get(number).is_none()
     }
 }
 
-/// Lookups of blocks whose parent is not known.
 impl PrefixTree {
-    /// Searches the middle of all runs for these blocks. O(tree).
+    /// Finds blocks by hash alone, by scanning all runs from their second block on. O(tree).
     pub(crate) fn search(&self, blocks: impl Iterator<Item = SequenceHash>) -> Box<BlockSearch> {
         let mut search = Box::new(BlockSearch::new(blocks));
         self.runs().for_each(|(number, run)| {
@@ -441,8 +446,8 @@ impl PrefixTree {
         search
     }
 
-    /// Continues a search in all blocks that are created from now on, and returns the previous one. The tree must not
-    /// have changed since the [search](Self::search).
+    /// Installs `search` so that it also scans all blocks created from now on, and returns the
+    /// previous search. The tree must not have changed since the [search](Self::search).
     pub(crate) fn track(&mut self, search: Option<Box<BlockSearch>>) -> Option<Box<BlockSearch>> {
         std::mem::replace(&mut self.tracked, search)
     }
@@ -453,7 +458,8 @@ impl PrefixTree {
             .is_some_and(|tracked| tracked.wants(hash))
     }
 
-    /// Returns the position of a tracked block if it is in the middle of a run, and follows `parent` there.
+    /// Returns the position of a tracked block if it is in the middle of a run, and follows
+    /// `parent` there.
     pub(crate) fn tracked_position(
         &self,
         namespace: NamespaceId,
@@ -461,16 +467,15 @@ impl PrefixTree {
         hash: SequenceHash,
     ) -> Option<Position> {
         let at = self.tracked.as_ref()?.position(namespace, hash)?;
-        // The block may have been removed since, and its position reused.
+        // The block may have been removed since the scan, and its position reused.
         let run = self.get(at.run)?;
         let up_to_block = run.blocks.get(..=at.offset as usize)?;
         (run.namespace == namespace && up_to_block.ends_with(&[parent, hash])).then_some(at)
     }
 }
 
-/// What [`eviction_order`] is computed from.
 impl PrefixTree {
-    /// Makes all runs one store older.
+    /// Increments the age of every run by one store.
     pub(crate) fn tick(&mut self) {
         self.ages.tick();
     }
@@ -493,14 +498,14 @@ impl PrefixTree {
     }
 }
 
-/// Sizes and checks.
 impl PrefixTree {
     /// Returns the number of runs and of blocks.
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.heads.len(), self.sizes.all().blocks)
     }
 
-    /// Returns the number of a namespace's runs, and their memory in bytes with a share of the tables of all runs.
+    /// Returns the number of a namespace's runs and their memory use in bytes, including their
+    /// share of the common tables.
     pub(crate) fn namespace_size(&self, namespace: NamespaceId) -> (usize, usize) {
         let Size { runs, bytes, .. } = self.sizes.of(namespace);
         let in_heads = self.heads.heap_bytes() / self.heads.len().max(1);
@@ -532,7 +537,8 @@ impl PrefixTree {
             + self.ancestors.heap_bytes()
     }
 
-    /// Checks that no block has two positions. That holds unless hashes have collided. O(tree).
+    /// Checks that no block has two positions, which can happen only after a hash collision.
+    /// O(tree).
     pub(crate) fn check_unique(&self) -> Result<(), String> {
         let blocks = self
             .runs()
@@ -545,7 +551,8 @@ impl PrefixTree {
         }
     }
 
-    /// Checks that runs, tables and counters agree. Returns the number of (block, owner) pairs. O(tree).
+    /// Checks that runs, tables and counters agree. Returns the number of (block, owner) pairs.
+    /// O(tree).
     pub(crate) fn check(&self) -> Result<usize, String> {
         let size = |run: &Run| Size {
             runs: 1,

@@ -1,19 +1,20 @@
-//! Owners and sets of owners, as bits.
+//! Owner numbers, and bit sets of owners.
 //!
-//! Each stream has four neighbouring owner numbers, one for each standard tier, fastest first. So a word has sixteen
-//! streams, and a few shifts combine the tiers of all of them. For example, stream 2 has the owners 8 (device),
-//! 9 (host), 10 (disk) and 11 (external). A further owner, such as a second group on the device, gets the same bit in
-//! a word that is set aside for that.
+//! Each stream has four adjacent owner numbers, one for each standard tier, fastest first. A 64-bit
+//! word therefore covers sixteen streams, and a few shifts combine the tiers of all of them. For
+//! example, stream 2 has the owners 8 (device), 9 (host), 10 (disk) and 11 (external). An
+//! additional owner, such as a second group on the device, uses the same bit in a separate word
+//! reserved for such owners.
 
 use smallvec::SmallVec;
 
 use crate::heap::vec_bytes;
 
-/// Owner numbers of each stream: one for each standard tier.
+/// Number of owner numbers per stream: one for each standard tier.
 pub(crate) const TIERS_PER_STREAM: u32 = 4;
-/// The bit of the fastest tier of every stream in a word.
+/// Mask that selects the fastest tier of every stream in a word.
 pub(crate) const FIRST_TIER: u64 = 0x1111_1111_1111_1111;
-/// The bit of the slowest tier of every stream in a word.
+/// Mask that selects the slowest tier of every stream in a word.
 pub(crate) const LAST_TIER: u64 = FIRST_TIER << (TIERS_PER_STREAM - 1);
 
 /// Dense number of a stream in its shard.
@@ -24,14 +25,15 @@ pub(crate) struct StreamNumber(pub(crate) u32);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct OwnerNumber(pub(crate) u32);
 
-/// Some of the owners 64·`index` to 64·`index`+63.
+/// One word of a bit set, covering the owners 64·`index` to 64·`index`+63.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Word {
     pub(crate) index: u32,
     pub(crate) bits: u64,
 }
 
-/// A set of owners: its words that are not zero, ascending. Most blocks belong to one stream, which needs no allocation.
+/// A sparse bit set of owners, stored as its non-zero words in ascending order. Most blocks belong
+/// to one stream, in which case the set does not allocate.
 #[derive(Debug, PartialEq, Eq, Default)]
 pub(crate) struct OwnerSet(SmallVec<[Word; 1]>);
 
@@ -40,7 +42,7 @@ impl StreamNumber {
         OwnerNumber(self.0 * TIERS_PER_STREAM + tier_number)
     }
 
-    /// Returns all tiers of the stream.
+    /// Returns a word with the bits of all the stream's tiers set.
     pub(crate) fn word(self) -> Word {
         let Word { index, bits } = self.owner_on(0).word();
         Word {
@@ -73,7 +75,8 @@ impl Word {
         })
     }
 
-    /// Returns the streams that have a bit in `tier_mask`, which is [`FIRST_TIER`] shifted by a tier's number.
+    /// Returns the streams that have a bit in `tier_mask`, which is [`FIRST_TIER`] shifted by a
+    /// tier's number.
     pub(crate) fn stream_numbers(self, tier_mask: u64) -> impl Iterator<Item = StreamNumber> {
         Self {
             bits: self.bits & tier_mask,
@@ -84,14 +87,14 @@ impl Word {
     }
 }
 
-/// Returns all tiers of the streams that have any tier in `bits`.
+/// Returns a mask of all tiers of every stream that has at least one bit set in `bits`.
 pub(crate) fn all_tiers(bits: u64) -> u64 {
     let pairs = bits | bits >> 2;
     ((pairs | pairs >> 1) & FIRST_TIER) * 0xf
 }
 
 impl Clone for OwnerSet {
-    /// Copies the words at once. `SmallVec` would clone them one by one.
+    /// Copies the words in bulk. `SmallVec` would clone them one by one.
     fn clone(&self) -> Self {
         Self(SmallVec::from_slice(&self.0))
     }
@@ -114,7 +117,8 @@ impl OwnerSet {
         self.0.iter().flat_map(|word| word.owners())
     }
 
-    /// Returns the place of a word in the list, or where to insert it. O(1) if no word before it is zero.
+    /// Returns the position of word `index` in the list, or the position at which to insert it.
+    /// O(1) if the list has no gap before that word.
     #[inline]
     fn search(&self, index: u32) -> Result<usize, usize> {
         let words = self.words();
@@ -130,14 +134,15 @@ impl OwnerSet {
         }
     }
 
-    /// Returns the members 64·`index` to 64·`index`+63.
+    /// Returns the bits for the owners 64·`index` to 64·`index`+63.
     #[inline]
     pub(crate) fn bits(&self, index: u32) -> u64 {
         self.search(index).map_or(0, |at| self.0[at].bits)
     }
 
-    /// Like [`bits`](Self::bits), but looks at `position` first, and leaves the word's position there. Neighbouring
-    /// segments mostly have the same words, so this saves the search along a path.
+    /// Like [`bits`](Self::bits), but tries `position` first, and updates it to the word's
+    /// position. Adjacent segments usually contain the same words, so the hint avoids repeated
+    /// searches along a path.
     #[inline]
     pub(crate) fn bits_near(&self, index: u32, position: &mut usize) -> u64 {
         let words = self.words();

@@ -7,7 +7,8 @@ use super::run_owners::{RunOwners, Segment};
 use crate::hash::SequenceHash;
 use crate::heap::vec_bytes;
 
-/// Maximum number of segment borders that are checked for the first difference between two chains.
+/// Maximum number of segment boundaries to probe for the first mismatch between two chains, before
+/// falling back to binary search.
 const MAX_BORDER_PROBES: usize = 8;
 
 /// Number of a namespace. Blocks of different namespaces never match.
@@ -89,7 +90,7 @@ impl Run {
         self.owners.segments()
     }
 
-    /// Returns the offsets that an owner holds, as ranges that do not touch each other. O(segments).
+    /// Returns the offsets that an owner holds, as maximal contiguous ranges. O(segments).
     pub(crate) fn held_by(&self, owner: OwnerNumber) -> impl Iterator<Item = Range<u32>> + '_ {
         let mut segments = self.segments().iter();
         let mut start = 0;
@@ -107,9 +108,10 @@ impl Run {
         })
     }
 
-    /// Returns how many of `hashes` equal the blocks from `offset` on. Hashes are cumulative: if the last ones are
-    /// equal, all are, and binary search finds the first difference. Chains mostly diverge where owners change, so
-    /// segment borders are checked first: the hashes of a long prompt are not in the CPU cache.
+    /// Returns how many leading `hashes` match the blocks from `offset` on. Hashes are cumulative,
+    /// so one equal pair proves that all earlier pairs are equal, and binary search finds the first
+    /// mismatch. Segment boundaries are probed first, because chains usually diverge where owners
+    /// change, and the hashes of a long prompt are not in the CPU cache.
     pub(super) fn match_len(&self, offset: usize, hashes: &[SequenceHash]) -> usize {
         let blocks = self.blocks.get(offset..).unwrap_or_default();
         let n = blocks.len().min(hashes.len());

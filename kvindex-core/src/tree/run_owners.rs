@@ -1,6 +1,7 @@
-//! The owners of each block in a run. A run is divided into segments, each with the set of owners that hold all of its
-//! blocks; the set may be empty. Neighbouring segments with equal sets are merged. So a chain that all owners hold is
-//! one segment, and a thousand owners with prefixes of different lengths are a thousand segments.
+//! The owners of each block in a run. A run is divided into segments, each with the set of owners
+//! that hold all of its blocks; the set may be empty. Neighbouring segments with equal sets are
+//! merged. So a chain that all owners hold is one segment, and a thousand owners with prefixes of
+//! different lengths are a thousand segments.
 
 use std::ops::Range;
 
@@ -15,12 +16,13 @@ pub(crate) struct Segment {
     pub(crate) owners: OwnerSet,
 }
 
-/// Segments of one run. Most runs belong to one conversation and have one segment, which needs no heap memory.
+/// Segments of one run. Most runs belong to one conversation and have one segment, which needs no
+/// heap memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Segments {
     /// One segment, or none if `end` is 0.
     One(Segment),
-    /// At least two.
+    /// Two or more segments.
     Many(Vec<Segment>),
 }
 
@@ -125,7 +127,8 @@ impl RunOwners {
             .is_some_and(|s| s.owners.contains(owner))
     }
 
-    /// Returns true if `owner` holds any block. Checks the neighbours of `near` first, which is usually enough.
+    /// Returns true if `owner` holds any block. Checks the neighbours of `near` first, which is
+    /// usually enough.
     pub(super) fn has_owner(&self, owner: OwnerNumber, near: &Range<u32>) -> bool {
         near.start
             .checked_sub(1)
@@ -134,8 +137,8 @@ impl RunOwners {
             || self.segments().iter().any(|s| s.owners.contains(owner))
     }
 
-    /// Returns the offset, `end` at most, up to which `owner` holds either all or none of the blocks from `offset` on,
-    /// and true if it holds them.
+    /// Returns the end of the longest range from `offset`, capped at `end`, in which `owner` holds
+    /// either all blocks or none, and whether it holds them.
     pub(super) fn uniform_until(&self, offset: u32, end: u32, owner: OwnerNumber) -> (u32, bool) {
         let all = self.segments();
         let mut segments = all[find(all, offset)..].iter();
@@ -164,8 +167,8 @@ impl RunOwners {
         sizes.sum()
     }
 
-    /// Adds `owner` to the blocks in `range`, which may go past the last segment. Returns the change in memory, in
-    /// bytes.
+    /// Adds `owner` to the blocks in `range`, which may go past the last segment. Returns the
+    /// change in memory, in bytes.
     pub(super) fn insert(&mut self, range: Range<u32>, owner: OwnerNumber) -> isize {
         let len = self.len();
         let before = self.segments.heap_bytes();
@@ -208,8 +211,9 @@ impl RunOwners {
         sets + difference(before, self.segments.heap_bytes())
     }
 
-    /// Fast path for the ordinary removal, an owner's last blocks: only the border between two segments moves. Returns
-    /// true if so; the owner then still holds the block before `range`. Otherwise changes nothing.
+    /// Fast path for the common removal of an owner's last blocks, which only moves the boundary
+    /// between two segments. Returns true on success, in which case the owner still holds the block
+    /// before `range`. Otherwise changes nothing.
     #[inline]
     pub(super) fn try_move_boundary(&mut self, range: &Range<u32>, owner: OwnerNumber) -> bool {
         let segments = self.segments.as_mut_slice();
@@ -226,7 +230,8 @@ impl RunOwners {
         }
         let moves = match after.first() {
             Some(next) => segment.owners.is_union_of(&next.owners, owner),
-            // No other owner holds the run's end: the last segment ends earlier, as after `trim`.
+            // If no other owner holds the end of the run, shorten the last segment, as `trim`
+            // would.
             None => segment.owners.words() == [owner.word()],
         };
         if moves {
@@ -235,8 +240,9 @@ impl RunOwners {
         moves
     }
 
-    /// Changes the owner sets in `range`, and merges neighbours that become equal. `change` returns true if it has
-    /// changed a set. Returns the change in memory of owner sets, in bytes.
+    /// Applies `change` to the owner sets in `range`, and merges adjacent segments that become
+    /// equal. `change` returns whether it modified the set. Returns the change in the sets' memory
+    /// use, in bytes.
     fn edit(&mut self, range: Range<u32>, change: impl Fn(&mut OwnerSet) -> bool) -> isize {
         let mut delta = 0;
         let first = self.split_at(range.start, &mut delta);
@@ -248,7 +254,8 @@ impl RunOwners {
         for i in first..end {
             let before = segments[i].owners.heap_bytes();
             let changed = i < last && change(&mut segments[i].owners);
-            // Neighbours differed before, so they still do if both or neither have changed. Wide sets compare slowly.
+            // Comparing large sets is slow, so avoid it where possible. Adjacent sets differed
+            // before, so they still differ if both or neither changed.
             let may_be_equal = changed != previous_changed || i == first || i == last;
             previous_changed = changed;
             if i > 0 && may_be_equal && segments[i].owners == segments[kept].owners {
@@ -264,8 +271,8 @@ impl RunOwners {
         delta
     }
 
-    /// Makes `offset` a segment border. Returns the index of the segment that starts there, and adds the memory of a
-    /// new owner set to `delta`.
+    /// Splits a segment at `offset`, unless a boundary is already there. Returns the index of the
+    /// segment that starts at `offset`, and adds the memory of any new owner set to `delta`.
     fn split_at(&mut self, offset: u32, delta: &mut isize) -> usize {
         let segments = self.segments();
         let at = find(segments, offset);
@@ -288,7 +295,8 @@ impl RunOwners {
         at + 1
     }
 
-    /// Removes segments without owners from the end. Returns the new length, and the change in memory, in bytes.
+    /// Removes segments without owners from the end. Returns the new length, and the change in
+    /// memory, in bytes.
     pub(super) fn trim(&mut self) -> (u32, isize) {
         let segments = self.segments();
         if segments.last().is_some_and(|s| !s.owners.is_empty()) {
@@ -309,7 +317,8 @@ impl RunOwners {
         self.segments.heap_bytes() + sets.sum::<usize>()
     }
 
-    /// Checks that segments ascend, neighbours have different owners, and the last segment ends at `len`.
+    /// Checks that segments ascend, neighbours have different owners, and the last segment ends at
+    /// `len`.
     pub(super) fn check(&self, len: usize) -> Result<(), String> {
         let ascending = self
             .segments()

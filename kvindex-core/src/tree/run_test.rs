@@ -1,4 +1,5 @@
-//! Finds the first difference between two chains, at every offset and with every kind of segment border.
+//! Finds the first difference between two chains, at every offset and with every kind of segment
+//! border.
 
 use super::*;
 

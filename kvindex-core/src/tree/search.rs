@@ -1,5 +1,5 @@
-//! Finds blocks by sequence hash alone. The tree has a table only of the first blocks of runs, so all others are found
-//! by one pass over the runs, for many blocks at once.
+//! Finds blocks by sequence hash alone. The tree indexes only the first block of each run, so other
+//! blocks are found by scanning the runs. One scan looks for many blocks at once.
 
 use super::run::{NamespaceId, Position, Run};
 use crate::containers::Set;

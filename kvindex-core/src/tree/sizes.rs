@@ -1,5 +1,5 @@
-//! Size of each namespace's runs, updated with every change. Memory limits and metrics read it often, and a walk over
-//! all runs would hold the index lock for a second or more.
+//! Size of each namespace's runs, updated with every change. Memory limits and metrics read it
+//! often, and a walk over all runs would hold the index lock for a second or more.
 
 use super::run::NamespaceId;
 use crate::heap::{is_oversized, vec_bytes};
@@ -9,7 +9,7 @@ use crate::heap::{is_oversized, vec_bytes};
 pub(crate) struct Size {
     pub(crate) runs: usize,
     pub(crate) blocks: usize,
-    /// Bytes of block lists and segments, without the table that contains the runs.
+    /// Bytes of block lists and segments, excluding the table that contains the runs.
     pub(crate) bytes: usize,
 }
 
@@ -28,7 +28,7 @@ impl Size {
 }
 
 impl Sizes {
-    /// Adds these differences to the size of a namespace.
+    /// Adds these deltas to the size of a namespace.
     #[inline]
     pub(super) fn change(
         &mut self,
@@ -47,7 +47,7 @@ impl Sizes {
         }
     }
 
-    /// Frees the entries of namespaces without runs at the end of the table.
+    /// Frees the trailing table entries whose namespaces have no runs.
     fn shrink(&mut self) {
         while self.by_namespace.last() == Some(&Size::default()) {
             self.by_namespace.pop();
@@ -81,7 +81,7 @@ impl Sizes {
         vec_bytes::<Size>(self.by_namespace.capacity())
     }
 
-    /// Checks the sizes against those of all runs.
+    /// Checks the tracked sizes against `walked`, the actual sizes of all runs.
     pub(super) fn check(
         &self,
         walked: impl Iterator<Item = (NamespaceId, Size)>,

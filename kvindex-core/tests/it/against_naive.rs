@@ -1,5 +1,5 @@
-//! Compares the index with the naive model on random histories: outcomes, contents, matches, and an index restored from
-//! a snapshot with its original.
+//! Compares the index with the naive model on random histories: outcomes, contents, matches, and an
+//! index restored from a snapshot with its original.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};

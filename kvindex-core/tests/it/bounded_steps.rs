@@ -1,6 +1,7 @@
-//! The cost of a single step of a command does not grow with the index, whatever an engine sends. This matters because
-//! a writer locks the index for one step at a time. The test applies random hostile commands next to many runs of other
-//! workers, and counts the runs and owners visited per step.
+//! The cost of a single step of a command does not grow with the index, whatever an engine sends.
+//! This matters because a writer locks the index for one step at a time. The test applies random
+//! hostile commands next to many runs of other workers, and counts the runs and owners visited per
+//! step.
 
 use kvindex_core::Command;
 use kvindex_core::internal::visits;
@@ -11,8 +12,8 @@ use crate::rig::Feed;
 
 /// Runs of the other workers.
 const OTHERS: u64 = 200_000;
-/// Maximum number of runs and owners visited per step: a thousand blocks, each searched for among 64 owners, twice on
-/// offload tiers.
+/// Maximum number of runs and owners visited per step: a thousand blocks, each searched for among
+/// 64 owners, twice on offload tiers.
 const MOST: u64 = 150_000;
 
 #[test]

@@ -35,22 +35,24 @@ fn held(index: &KvIndex) -> BTreeMap<String, usize> {
     held
 }
 
-/// Evicts exactly `entries` entries, and checks that the tenants that lose some are reduced to a common level of bytes
-/// that no other tenant exceeds.
+/// Evicts exactly `entries` entries, and checks that the tenants that lose some are reduced to a
+/// common level of bytes that no other tenant exceeds.
 ///
-/// The shares are equal in bytes, not in entries. A tenant's bytes per entry depend on its size and on the seeds of the
-/// tables, so the check takes them from the index, as the eviction does.
+/// The shares are equal in bytes, not in entries. A tenant's bytes per entry depend on its size and
+/// on the seeds of the tables, so the check takes them from the index, as the eviction does.
 fn evict_to_common_level(index: &KvIndex, entries: usize) {
     let before = index.internal().usage().tenants;
     assert_eq!(evict(index, entries).evicted, entries as u64);
     index.internal().check_invariants().unwrap();
     let after = held(index);
     let kept = |tenant: &TenantUsage| after.get(&tenant.tenant).copied().unwrap_or(0);
-    // Each tenant's loss is rounded up to whole entries, and the last tenants keep the surplus of that rounding.
+    // Each tenant's loss is rounded up to whole entries, and the last tenants keep the surplus of
+    // that rounding.
     let max_surplus = before.len() - 1;
     for loser in before.iter().filter(|tenant| kept(tenant) < tenant.entries) {
         for other in &before {
-            // Both sides are bytes, multiplied by `loser.entries * other.entries` to avoid a division.
+            // Both sides are bytes, multiplied by `loser.entries * other.entries` to avoid a
+            // division.
             let above_level = (kept(loser) + 1) * loser.bytes * other.entries;
             let at_most_level =
                 kept(other).saturating_sub(max_surplus) * other.bytes * loser.entries;
@@ -235,7 +237,8 @@ fn restored_index_evicts_the_same_blocks() {
     }
 }
 
-/// The node that plans evictions may change in the middle of a round, and two nodes may plan the same eviction.
+/// The node that plans evictions may change in the middle of a round, and two nodes may plan the
+/// same eviction.
 #[test]
 fn overlapping_plans_evict_each_block_once() {
     kvindex_testkit::print_seed();
@@ -260,7 +263,8 @@ fn overlapping_plans_evict_each_block_once() {
             .sum::<u64>()
     };
     let mut evicted = apply(&rig.index, &first[..half]);
-    // The next node plans from the applied state. The rest of the first plan arrives late, and a copy of it too.
+    // The next node plans from the applied state. The rest of the first plan arrives late, and a
+    // copy of it too.
     let next = plan(&rig.index);
     evicted += apply(&rig.index, &next);
     evicted += apply(&rig.index, &first[half..]);
@@ -274,7 +278,8 @@ fn overlapping_plans_evict_each_block_once() {
 fn tenants_are_compared_by_bytes() {
     kvindex_testkit::print_seed();
     let mut rig = Rig::new(&[]);
-    // Eight workers of one tenant hold the same blocks under the same engine hashes: many entries, few bytes.
+    // Eight workers of one tenant hold the same blocks under the same engine hashes: many entries,
+    // few bytes.
     for name in ["a", "b", "c", "d", "e", "f", "g", "h"] {
         rig.index
             .feed(&Command::register(spec(name).with_tenant("alike".into())));
@@ -297,8 +302,8 @@ fn tenants_are_compared_by_bytes() {
     for command in rig.index.internal().plan_eviction(&budget, 9, |_| true) {
         rig.index.feed(&command);
     }
-    // The journal keeps evicted blocks for a while, which in such a small index takes more memory than they did.
-    // Entries are exact.
+    // The journal keeps evicted blocks for a while, which in such a small index takes more memory
+    // than they did. Entries are exact.
     let now = rig.index.internal().usage();
     let evicted = budget["alone"];
     let entries: BTreeMap<&str, usize> = now

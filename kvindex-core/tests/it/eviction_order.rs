@@ -1,4 +1,5 @@
-//! Eviction takes leaves before their prefixes, on random histories of engines that announce each block once.
+//! Eviction takes leaves before their prefixes, on random histories of engines that announce each
+//! block once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -231,7 +232,8 @@ impl ReplicaPair {
         }
     }
 
-    /// Restores the second replica worker by worker, as from the snapshots of shards. Its runs then differ.
+    /// Restores the second replica worker by worker, as from the snapshots of shards. Its runs then
+    /// differ.
     fn restore(&mut self) {
         let restored = KvIndex::default();
         let first = self.dice.below(WORKERS.len());
@@ -265,7 +267,8 @@ impl ReplicaPair {
                 *budget.entry(WORKERS[worker].1.to_owned()).or_default() += tiers;
             }
         }
-        // Without its parent, a run keeps the whole run of a further ancestor, so some old blocks go last.
+        // Without its parent, a run keeps the whole run of a further ancestor, so some old blocks
+        // go last.
         let percent = self.dice.pick(if self.engines.block == 1 {
             &[5, 30, 60, 100]
         } else {
@@ -419,8 +422,8 @@ fn prefixes_outlive_leaves_in_chains_of_several_runs() {
     );
 }
 
-/// The host holds chunks of four blocks by their last hash. The second chunk of the newest prompt begins in a run that
-/// is gone, and so is the end of the run before it.
+/// The host holds chunks of four blocks by their last hash. The second chunk of the newest prompt
+/// begins in a run that is gone, and so is the end of the run before it.
 #[test]
 fn chunks_outlive_a_leaf_whose_parent_has_left_the_tree() {
     let mut rig = Rig::new(&[]);
@@ -453,7 +456,8 @@ fn chunks_outlive_a_leaf_whose_parent_has_left_the_tree() {
     assert_eq!((rig.hit("a", "abcdeimn"), rig.hit("a", "pqrs")), (8, 0));
 }
 
-/// Returns an index in which a prompt of `depth` blocks is divided into as many runs, and the prompt.
+/// Returns an index in which a prompt of `depth` blocks is divided into as many runs, and the
+/// prompt.
 fn nested_runs(depth: usize) -> (Rig, String) {
     let mut rig = Rig::new(&["a"]);
     let path = "x".repeat(depth);

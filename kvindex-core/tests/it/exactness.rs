@@ -190,7 +190,8 @@ proptest! {
         prop_assert_eq!((stats.entries, stats.blocks, stats.runs, stats.orphans), (0, 0, 0, 0));
     }
 
-    /// Commands of different streams commute: any interleaving of two histories gives the same content.
+    /// Commands of different streams commute: any interleaving of two histories gives the same
+    /// content.
     #[test]
     fn streams_commute(a in prop::collection::vec((any::<bool>(), path()), 1..20), b in prop::collection::vec((any::<bool>(), path()), 1..20)) {
         let play = |order: &[(&str, &(bool, Vec<u8>))]| {

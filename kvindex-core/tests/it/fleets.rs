@@ -1,5 +1,5 @@
-//! Matches in fleets whose owners fill several words, and more words than are processed at once. Random histories are
-//! too small to reach this.
+//! Matches in fleets whose owners fill several words, and more words than are processed at once.
+//! Random histories are too small to reach this.
 
 use std::cmp::Reverse;
 
@@ -27,7 +27,8 @@ fn draw(state: &mut u64, n: usize) -> usize {
     (*state >> 33) as usize % n
 }
 
-/// Queries whole chains, prefixes of them, and one that continues with blocks which were never stored.
+/// Queries whole chains, prefixes of them, and one that continues with blocks which were never
+/// stored.
 fn compare_all(rig: &Rig) {
     for chain in CHAINS {
         for end in [1, 8, 9, chain.len()] {
@@ -46,7 +47,8 @@ fn lengths_are_correct_for_fleets_of_all_sizes() {
         let mut held = Vec::new();
         for name in &names {
             let chain = CHAINS[draw(&mut state, 4)];
-            // Most workers hold the whole chain, so that whole words end together. The others end anywhere.
+            // Most workers hold the whole chain, so that whole words end together. The others end
+            // anywhere.
             let end = if draw(&mut state, 3) > 0 {
                 chain.len()
             } else {
@@ -72,7 +74,8 @@ fn lengths_are_correct_if_few_workers_match_far() {
     let mut rig = Rig::new(&names.iter().map(String::as_str).collect::<Vec<_>>());
     for (i, name) in names.iter().enumerate() {
         let chain = CHAINS[usize::from(i == 699)];
-        // All workers hold the beginning, then one word of them, then two words, then only the first and the last.
+        // All workers hold the beginning, then one word of them, then two words, then only the
+        // first and the last.
         let end = match i {
             0 | 699 => 16,
             128..192 => 10,

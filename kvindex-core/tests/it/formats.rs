@@ -1,5 +1,5 @@
-//! Compares persisted and transmitted formats with golden files, so that they cannot change unnoticed. A new format
-//! version gets a new file.
+//! Compares persisted and transmitted formats with golden files, so that they cannot change
+//! unnoticed. A new format version gets a new file.
 
 use kvindex_core::command::EvictedBlocks;
 use kvindex_core::ids::{Generation, Group, Registration};

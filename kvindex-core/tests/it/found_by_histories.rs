@@ -1,5 +1,5 @@
-//! Regression tests for bugs found by random histories against the naive model. Each is named after the rule that it
-//! checks and reduced to a few steps.
+//! Regression tests for bugs found by random histories against the naive model. Each is named after
+//! the rule that it checks and reduced to a few steps.
 
 use std::collections::BTreeSet;
 
@@ -144,7 +144,8 @@ fn change_events_report_positions_corrected_by_device_events() {
     assert_eq!(taken, on(&Tier::Host, b"xy", &[0, 1]));
 }
 
-/// Returns an event with these engine hashes below `parent`, each with tokens derived from its hash.
+/// Returns an event with these engine hashes below `parent`, each with tokens derived from its
+/// hash.
 fn named(names: &[u64], parent: Option<u64>) -> BlockStored {
     let letters: Vec<u8> = names.iter().map(|name| b'A' + *name as u8).collect();
     stored("a", &letters, 0)

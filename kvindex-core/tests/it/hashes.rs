@@ -1,5 +1,5 @@
-//! Checks hashes with Dynamo's published test vectors (crate dynamo-tokens), which were verified with the reference
-//! xxHash.
+//! Checks hashes with Dynamo's published test vectors (crate dynamo-tokens), which were verified
+//! with the reference xxHash.
 
 use kvindex_core::command::Change;
 use kvindex_core::engine::EngineProfile;
@@ -66,7 +66,8 @@ fn byte_hashes_convert_to_integer_hashes() {
     assert_eq!(EngineBlockHash::from_bytes(&[0; 65]), None);
 }
 
-/// The adapter's name is part of the namespace, not of the block hash. A salt of the same form stays part of the hash.
+/// The adapter's name is part of the namespace, not of the block hash. A salt of the same form
+/// stays part of the hash.
 #[test]
 fn adapter_name_is_not_part_of_the_block_hash() {
     let hash = |lora: Option<&str>, keys: Vec<ExtraKey>| {

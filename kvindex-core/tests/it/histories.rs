@@ -1,5 +1,6 @@
-//! Random histories, consistent and hostile ones. Invariants of the index always hold, a restored index behaves exactly
-//! like the original, and matches by tokens never exceed those by engine hashes.
+//! Random histories, consistent and hostile ones. Invariants of the index always hold, a restored
+//! index behaves exactly like the original, and matches by tokens never exceed those by engine
+//! hashes.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -230,7 +231,8 @@ impl Answers {
         }
     }
 
-    /// Matches by tokens must not be longer than those by engine hashes, and shorter only with a matching doubt.
+    /// Matches by tokens must not be longer than those by engine hashes, and shorter only with a
+    /// matching doubt.
     fn agree(&self, unit: usize) -> Result<(), String> {
         for by_tokens in &self.by_tokens {
             let same = |found: &&WorkerMatch| found.worker.id == by_tokens.worker.id;

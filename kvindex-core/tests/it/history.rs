@@ -1,5 +1,6 @@
-//! Random histories of two workers, as hashed commands: consistent, as engines create them, or hostile, as a broken
-//! peer could send them. Everything is derived from a seed, so that failures can be repeated.
+//! Random histories of two workers, as hashed commands: consistent, as engines create them, or
+//! hostile, as a broken peer could send them. Everything is derived from a seed, so that failures
+//! can be repeated.
 
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ pub(crate) struct Plan {
     pub(crate) hostile: bool,
     /// Three groups: full attention, sliding window, Mamba.
     pub(crate) groups: bool,
-    /// Groups have different block sizes, and each batch is hashed in units of the sizes that it contains.
+    /// Groups have different block sizes, and each batch is hashed in units of the sizes that it
+    /// contains.
     pub(crate) sizes: bool,
     pub(crate) tiers: bool,
     /// Events that list only some of their blocks, or have no tokens.
@@ -44,7 +46,8 @@ pub(crate) enum Step {
         purge: bool,
     },
     Restart(usize),
-    /// Takes a snapshot and restores it. From here on, the copy is used in parallel with the original.
+    /// Takes a snapshot and restores it. From here on, the copy is used in parallel with the
+    /// original.
     Fork,
 }
 
@@ -149,7 +152,8 @@ pub(crate) struct Generator {
     dice: Dice,
     /// Units per block, by group.
     strides: [usize; 3],
-    /// Whether the current batch contains only groups with larger blocks, whose size is then the unit.
+    /// Whether the current batch contains only groups with larger blocks, whose size is then the
+    /// unit.
     coarse: bool,
 }
 

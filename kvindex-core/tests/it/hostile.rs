@@ -1,5 +1,6 @@
-//! Random events of a broken or hostile engine, next to many runs of other workers. Used by the test that bounds the
-//! cost of a step and by the benchmark that measures it. `below` returns a random number below its argument.
+//! Random events of a broken or hostile engine, next to many runs of other workers. Used by the
+//! test that bounds the cost of a step and by the benchmark that measures it. `below` returns a
+//! random number below its argument.
 
 use std::sync::Arc;
 

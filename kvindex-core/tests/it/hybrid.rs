@@ -1,4 +1,5 @@
-//! Hybrid models: effects of single events of several KV-cache groups. For random events see `layouts.rs`.
+//! Hybrid models: effects of single events of several KV-cache groups. For random events see
+//! `layouts.rs`.
 
 use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::BlockHasher;

@@ -1,5 +1,5 @@
-//! Salts and images in hybrid models. An event shows the extra keys of the blocks that it lists, and a window or Mamba
-//! group lists only some. The events here have the form of vLLM 0.35's.
+//! Salts and images in hybrid models. An event shows the extra keys of the blocks that it lists,
+//! and a window or Mamba group lists only some. The events here have the form of vLLM 0.35's.
 
 use std::ops::Range;
 
@@ -155,7 +155,8 @@ fn send(rig: &mut Rig, events: Vec<BlockStored>) {
     rig.index.internal().check_invariants().unwrap();
 }
 
-/// Stores the prompt in one step and in two, and checks its matches and those of the same tokens without extra keys.
+/// Stores the prompt in one step and in two, and checks its matches and those of the same tokens
+/// without extra keys.
 fn check(request: Request, groups: [KeyedLayout; 2]) {
     let has_first_block = groups.iter().all(|group| group.ends.contains(&1));
     let hit = |units: usize| {
@@ -168,7 +169,8 @@ fn check(request: Request, groups: [KeyedLayout; 2]) {
     for units_per_step in [8, 4] {
         let case = format!("{request:?} on {groups:?}, {units_per_step} units per step");
         let mut rig = Rig::new(&["a"]);
-        // Only the full group holds the plain prompt, so a misplaced block of the other group would make it match.
+        // Only the full group holds the plain prompt, so a misplaced block of the other group would
+        // make it match.
         let plain = Request {
             lora: request.lora,
             ..PLAIN

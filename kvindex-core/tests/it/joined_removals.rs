@@ -1,4 +1,5 @@
-//! The consecutive removals of a batch are applied as one list, range by range. That must change nothing but the time.
+//! The consecutive removals of a batch are applied as one list, range by range. That must change
+//! nothing but the time.
 
 use kvindex_core::command::Change;
 use kvindex_core::engine::EngineProfile;
@@ -12,12 +13,14 @@ use crate::rig::{Rig, on_host, placed, removed, stored};
 const WORKERS: [&str; 2] = ["a", "b"];
 const PATH: &[u8] = b"abcdefghijklmnopqrstuvwx";
 
-/// Returns the events that store or remove a part of [`PATH`]. Overlapping parts leave copies and holes.
+/// Returns the events that store or remove a part of [`PATH`]. Overlapping parts leave copies and
+/// holes.
 fn edit() -> impl Strategy<Value = Vec<KvEvent>> {
     let part =
         (0..PATH.len(), 0..PATH.len()).prop_map(|(one, other)| one.min(other)..one.max(other) + 1);
     (part, 0..5, prop::bool::weighted(0.2)).prop_map(|(part, kind, is_on_host)| {
-        // All workers use the same hashes, so their blocks are in the shared table, which has the ranges.
+        // All workers use the same hashes, so their blocks are in the shared table, which has the
+        // ranges.
         let removals = part
             .clone()
             .map(|last| KvEvent::BlockRemoved(removed("any", &PATH[..=last])));
@@ -56,7 +59,8 @@ proptest! {
         let mut joined = Rig::new(&WORKERS);
         let mut one_by_one = Rig::new(&WORKERS);
         for (worker, edits) in batches {
-            // A store that only repeats blocks means something else if its batch continues it, so stores stay alone.
+            // A store that only repeats blocks means something else if its batch continues it, so
+            // stores stay alone.
             for events in edits.concat().chunk_by(|one, next| is_removal(one) && is_removal(next)) {
                 let outcome = joined.send(WORKERS[worker], events.to_vec());
                 let mut counts = [0, 0];

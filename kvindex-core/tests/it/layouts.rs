@@ -1,6 +1,7 @@
-//! Compares hybrid model layouts with a simple model of what the engine can reuse. Groups of every kind have different
-//! block sizes and announce all or some of their blocks, in one batch or in several. The host tier stores single
-//! blocks, chunks or larger blocks. An engine is tested alone, and in a fleet whose engines have different layouts.
+//! Compares hybrid model layouts with a simple model of what the engine can reuse. Groups of every
+//! kind have different block sizes and announce all or some of their blocks, in one batch or in
+//! several. The host tier stores single blocks, chunks or larger blocks. An engine is tested alone,
+//! and in a fleet whose engines have different layouts.
 
 use std::collections::BTreeMap;
 
@@ -460,7 +461,8 @@ impl LayoutWorld {
         (own.matched_tokens / BLOCK as usize, own.doubts)
     }
 
-    /// A peer is never promised more than the host tier has, and all of it wherever the events tell that.
+    /// A peer is never promised more than the host tier has, and all of it wherever the events tell
+    /// that.
     fn compare_host_tier(&self, path: &[u8]) {
         let expected = self.reusable(path, ReadFrom::HostAlone);
         let shown = String::from_utf8_lossy(path);
@@ -533,7 +535,8 @@ impl LayoutStep {
         }
     }
 
-    /// Moves the step to a prefix of the first request, so that many engines act on the same blocks.
+    /// Moves the step to a prefix of the first request, so that many engines act on the same
+    /// blocks.
     fn on_first_request(mut self) -> Self {
         if let Self::Store { path, .. }
         | Self::Offload { path, .. }

@@ -1,4 +1,5 @@
-//! Each mistake of an embedding program gives an error, and has the effect that the error documents.
+//! Each mistake of an embedding program gives an error, and has the effect that the error
+//! documents.
 
 use kvindex_core::engine::{ClearPolicy, HiddenIdentity};
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS, MAX_OWNERS_PER_STREAM};

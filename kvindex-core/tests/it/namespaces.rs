@@ -1,4 +1,5 @@
-//! Namespaces are created with their first block and removed with their last, and their numbers are reused.
+//! Namespaces are created with their first block and removed with their last, and their numbers are
+//! reused.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -265,8 +266,9 @@ fn prepared_query_never_matches_another_adapter() {
     assert_eq!(found(&mut prepared, &rig), 1);
 }
 
-/// Two workers serve the same prompt with different adapters that are added and removed, so that namespace numbers are
-/// constantly reused. A query for one adapter must never return the other worker.
+/// Two workers serve the same prompt with different adapters that are added and removed, so that
+/// namespace numbers are constantly reused. A query for one adapter must never return the other
+/// worker.
 #[test]
 fn concurrent_query_never_matches_another_adapter() {
     let rig = Rig::new(&["a", "b"]);

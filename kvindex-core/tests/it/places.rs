@@ -21,7 +21,8 @@ fn asked(index: &KvIndex, path: &[u8], lora: Option<&str>, salt: Option<&str>) -
     index.find(&query).unwrap().workers.remove(0)
 }
 
-/// SGLang 0.5.22: events contain the adapter's name, but hashes do not cover it, so two namespaces share engine hashes.
+/// SGLang 0.5.22: events contain the adapter's name, but hashes do not cover it, so two namespaces
+/// share engine hashes.
 #[test]
 fn adapter_blocks_are_not_placed_in_the_base_namespace() {
     let mut rig = Rig::new(&[]);
@@ -47,8 +48,8 @@ fn adapter_blocks_are_not_placed_in_the_base_namespace() {
     );
 }
 
-/// Batch 1 has only group 0 (unit 4). Batch 2 has both groups, group 0 first, so unit 2 is learned while the model
-/// still looks ordinary. The old chain must not become unreachable without a doubt.
+/// Batch 1 has only group 0 (unit 4). Batch 2 has both groups, group 0 first, so unit 2 is learned
+/// while the model still looks ordinary. The old chain must not become unreachable without a doubt.
 #[test]
 fn smaller_hash_unit_marks_existing_chains_as_unplaced() {
     let mut rig = Rig::new(&["a"]);
@@ -80,7 +81,8 @@ fn smaller_hash_unit_marks_existing_chains_as_unplaced() {
     );
 }
 
-/// A host copy that arrives first is placed by its tokens. A later device event for the same engine hash must move it.
+/// A host copy that arrives first is placed by its tokens. A later device event for the same engine
+/// hash must move it.
 #[test]
 fn device_event_corrects_a_position_derived_from_tokens() {
     let mut rig = Rig::new(&["a"]);

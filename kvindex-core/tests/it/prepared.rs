@@ -50,7 +50,8 @@ fn prepared_query_returns_the_same_explanation() {
     );
 }
 
-/// The first blocks of the model, and blocks of another size, are stored after the prompt was hashed.
+/// The first blocks of the model, and blocks of another size, are stored after the prompt was
+/// hashed.
 #[test]
 fn blocks_stored_after_hashing_are_found() {
     let mut rig = Rig::new(&["a"]);

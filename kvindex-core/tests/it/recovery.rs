@@ -1,4 +1,5 @@
-//! Recovery from a panic, injected at every point of a command at which it accesses a run or an owner.
+//! Recovery from a panic, injected at every point of a command at which it accesses a run or an
+//! owner.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -9,7 +10,8 @@ use kvindex_core::{Command, Coverage, IndexLimits, KvEvent, KvIndex};
 use crate::history::{Plan, WORKERS, history, registration};
 use crate::rig::{Feed, Rig, eviction, stored, stream};
 
-/// Applies a command with a panic at this access. Returns the recovered index, or `None` if there are fewer accesses.
+/// Applies a command with a panic at this access. Returns the recovered index, or `None` if there
+/// are fewer accesses.
 fn recover(index: KvIndex, command: &Command, access: u64) -> Option<KvIndex> {
     inject_panics(access, 0);
     let applied = catch_unwind(AssertUnwindSafe(|| index.apply(command)));
@@ -21,7 +23,8 @@ fn copy(index: &KvIndex) -> KvIndex {
     KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap()
 }
 
-/// Applies a command, and compares the result with that of a panic at each of its accesses. Returns their number.
+/// Applies a command, and compares the result with that of a panic at each of its accesses. Returns
+/// their number.
 fn check_command(index: &KvIndex, command: &Command) -> usize {
     let recovered: Vec<KvIndex> = (1..)
         .map_while(|access| recover(copy(index), command, access))

@@ -82,8 +82,9 @@ fn of_every_kind(registration: u64) -> [Command; 4] {
     ]
 }
 
-/// Found by simulation: a batch proposed by an earlier leader arrived after its worker had been unregistered and
-/// registered again. It was applied as the first batch of the new registration, without detecting a gap.
+/// Found by simulation: a batch proposed by an earlier leader arrived after its worker had been
+/// unregistered and registered again. It was applied as the first batch of the new registration,
+/// without detecting a gap.
 #[test]
 fn late_batch_of_an_earlier_registration_is_ignored() {
     let index = KvIndex::default();

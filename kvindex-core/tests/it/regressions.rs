@@ -135,7 +135,8 @@ fn offloaded_child_of_a_parent_with_extra_keys_is_unplaced() {
 #[test]
 fn device_event_of_a_parent_applies_to_offloaded_children() {
     let mut rig = offloading();
-    // The disk copy is placed by its tokens. The device event then shows that the hash covers more than them.
+    // The disk copy is placed by its tokens. The device event then shows that the hash covers more
+    // than them.
     let ahead = blocks(b"x", 0).with_lookahead(vec![vec![9]]);
     let on_disk = blocks(b"x", 0).with_tier(Tier::Disk);
     rig.send(
@@ -376,7 +377,8 @@ fn send_runs(rig: &mut Rig, strides: &[u32]) -> Outcome {
 #[test]
 fn groups_without_a_common_boundary_match_nothing() {
     let names = [EngineBlockHash(1); 5000];
-    // The least common multiple of the first set exceeds 64 bits. That of the second set would wrap around to 0.
+    // The least common multiple of the first set exceeds 64 bits. That of the second set would wrap
+    // around to 0.
     let primes = [4093, 4091, 4079, 4073, 4057, 4051, 4049];
     let wrapping = [1_896_708_011, 1_715_386_105, 3_110_759_427, 2_958_137_563];
     for (strides, refused) in [(&primes[..], 0), (&wrapping[..], 4)] {

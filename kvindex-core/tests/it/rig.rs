@@ -235,7 +235,8 @@ pub(crate) fn placed(index: &KvIndex) -> impl Iterator<Item = PlacedBlock> {
     })
 }
 
-/// Checks that an answer without `top_k` is in order, and that its lengths are those of its described streams.
+/// Checks that an answer without `top_k` is in order, and that its lengths are those of its
+/// described streams.
 fn check_lengths(found: &Matches) {
     let ranks = found
         .workers
@@ -300,7 +301,8 @@ fn check_stamped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
     assert_eq!(Vec::from_iter(found), Vec::from_iter(expected));
 }
 
-/// Checks that the hashes of a prompt give the lengths of its unfiltered query, and that their groups say the same.
+/// Checks that the hashes of a prompt give the lengths of its unfiltered query, and that their
+/// groups say the same.
 fn check_grouped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
     let keys = PreparedQuery::new(index, query)
         .unwrap()
@@ -341,7 +343,8 @@ fn check_grouped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
     assert_eq!(grouped, Vec::from_iter(expected));
 }
 
-/// Returns the tokens of a prompt that a worker holds on its host tier alone, as a node reads them for a pull.
+/// Returns the tokens of a prompt that a worker holds on its host tier alone, as a node reads them
+/// for a pull.
 pub(crate) fn host_tokens(index: &KvIndex, query: &Query<'_>, worker: &str) -> usize {
     let keys = PreparedQuery::new(index, query)
         .unwrap()
@@ -361,7 +364,8 @@ pub(crate) fn host_tokens(index: &KvIndex, query: &Query<'_>, worker: &str) -> u
     0
 }
 
-/// Returns the full answer. Checks that its lengths agree with it, and so do the answers with `top_k` and candidates.
+/// Returns the full answer. Checks that its lengths agree with it, and so do the answers with
+/// `top_k` and candidates.
 pub(crate) fn find_checked(index: &KvIndex, query: &Query<'_>) -> Matches {
     let all = index.find(query).unwrap();
     check_lengths(&all);
@@ -394,7 +398,8 @@ pub(crate) fn find_checked(index: &KvIndex, query: &Query<'_>) -> Matches {
     all
 }
 
-/// Checks that all forms of the answer for a path agree, and that its hashes match as much as its tokens.
+/// Checks that all forms of the answer for a path agree, and that its hashes match as much as its
+/// tokens.
 pub(crate) fn compare_lengths(index: &KvIndex, path: &[u8]) {
     let by_tokens = find_checked(index, &Query::tokens(MODEL, &tokens(path)));
     assert_eq!(

@@ -1,4 +1,5 @@
-//! One rule per test: copies, gaps in chains, orphans, engine hashes, generations, lost batches, limits.
+//! One rule per test: copies, gaps in chains, orphans, engine hashes, generations, lost batches,
+//! limits.
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::engine::{ClearPolicy, EngineProfile};
@@ -167,8 +168,8 @@ fn clearing_all_tiers_after_a_gap_restores_complete_coverage() {
     }
 }
 
-/// Found by simulation: lost batches had stored blocks in host memory, which a clear of the device does not remove. The
-/// stream was reported as complete although matches were too short.
+/// Found by simulation: lost batches had stored blocks in host memory, which a clear of the device
+/// does not remove. The stream was reported as complete although matches were too short.
 #[test]
 fn device_clear_after_a_gap_leaves_coverage_incomplete() {
     let mut rig = Rig::new(&["a"]);
@@ -330,7 +331,8 @@ fn chains_longer_than_a_run_match_completely() {
     rig.index.internal().check_invariants().unwrap();
 }
 
-/// Found by random histories: an offloaded block arrived before its parent, which was then stored on the device.
+/// Found by random histories: an offloaded block arrived before its parent, which was then stored
+/// on the device.
 #[test]
 fn a_block_on_host_finds_its_parent_on_the_device() {
     let mut rig = Rig::new(&["a"]);
@@ -379,7 +381,8 @@ fn repeated_engine_hash_in_one_event_can_be_removed() {
     assert_eq!(rig.hit("b", "xxy"), 1);
 }
 
-/// Found in review: an orphan that was announced again with a known position also remained an orphan.
+/// Found in review: an orphan that was announced again with a known position also remained an
+/// orphan.
 #[test]
 fn orphan_stored_again_with_known_position_is_joined() {
     let mut rig = Rig::new(&["a"]);
@@ -425,7 +428,8 @@ fn an_unreadable_event_makes_the_stream_suspect_until_a_clear() {
     );
 }
 
-/// Found in review: a clear of the device does not remove blocks in host memory that an earlier gap hid.
+/// Found in review: a clear of the device does not remove blocks in host memory that an earlier gap
+/// hid.
 #[test]
 fn device_clear_keeps_other_tiers_incomplete() {
     let mut rig = Rig::new(&["a"]);
@@ -473,8 +477,8 @@ fn number_of_block_sizes_is_limited_per_worker() {
     }
 }
 
-/// Found in review: a chain continued below a repeated engine hash with the hashes of another chain, so that a run
-/// contained a block that did not follow the previous one.
+/// Found in review: a chain continued below a repeated engine hash with the hashes of another
+/// chain, so that a run contained a block that did not follow the previous one.
 #[test]
 fn chain_continues_at_the_position_of_a_repeated_hash() {
     let mut rig = Rig::new(&["a"]);

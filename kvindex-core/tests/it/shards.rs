@@ -1,6 +1,7 @@
-//! Checks the assumptions of replication on random histories. Workers are partitioned into shards. An index that
-//! applies each shard's log in order has the same contents and matches, however the logs are interleaved, and whether
-//! it applied all commands or imported some shards and continued from there.
+//! Checks the assumptions of replication on random histories. Workers are partitioned into shards.
+//! An index that applies each shard's log in order has the same contents and matches, however the
+//! logs are interleaved, and whether it applied all commands or imported some shards and continued
+//! from there.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -125,7 +126,8 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// Imports a shard in pieces of a few workers, while the source continues to apply the other logs.
+    /// Imports a shard in pieces of a few workers, while the source continues to apply the other
+    /// logs.
     fn take_over(
         &mut self,
         shard: usize,

@@ -1,4 +1,5 @@
-//! Export and import of workers: what an import replaces and what it keeps, damaged data, and the format.
+//! Export and import of workers: what an import replaces and what it keeps, damaged data, and the
+//! format.
 
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +19,8 @@ fn id(worker: &str) -> WorkerId {
     WorkerId::new(worker).unwrap()
 }
 
-/// Returns two workers with common chains and engine hashes, some separate ones, several copies and orphans.
+/// Returns two workers with common chains and engine hashes, some separate ones, several copies and
+/// orphans.
 fn rig() -> Rig {
     let mut rig = Rig::new(&["a", "b"]);
     for worker in ["a", "b"] {
@@ -77,7 +79,8 @@ fn import_works_with_differently_split_runs() {
     );
 }
 
-/// The source has a run that starts at `abx`. The target creates, moves or removes that block after its search.
+/// The source has a run that starts at `abx`. The target creates, moves or removes that block after
+/// its search.
 #[test]
 fn prepared_imports_see_changes_between_them() {
     let mut source = rig();
@@ -132,8 +135,8 @@ fn import_replaces_existing_blocks() {
     assert_eq!(target.index.stats().orphans, 2);
 }
 
-/// Queries during the import of a shard's snapshot: matches of other workers do not change, and imported workers never
-/// match blocks that they did not hold.
+/// Queries during the import of a shard's snapshot: matches of other workers do not change, and
+/// imported workers never match blocks that they did not hold.
 #[test]
 fn queries_return_correct_matches_during_an_import() {
     let source = rig();
@@ -234,8 +237,9 @@ fn damaged_exports_are_refused_without_changes() {
     assert_eq!(target.index.stats().workers, 2);
 }
 
-/// Random changes with a valid checksum: the index's invariants hold, and other workers keep their blocks. Whether
-/// consecutive blocks really follow each other cannot be checked without the tokens.
+/// Random changes with a valid checksum: the index's invariants hold, and other workers keep their
+/// blocks. Whether consecutive blocks really follow each other cannot be checked without the
+/// tokens.
 #[test]
 fn forged_exports_keep_the_invariants() {
     let source = rig();

@@ -1,4 +1,5 @@
-//! Stores that announce no removals, and that workers share. The naive model covers plain events; these are the rest.
+//! Stores that announce no removals, and that workers share. The naive model covers plain events;
+//! these are the rest.
 
 use kvindex_core::{
     BatchSeq, BlockStored, Coverage, Doubt, EventBatch, IndexLimits, KvEvent, KvIndex, Query, Tier,

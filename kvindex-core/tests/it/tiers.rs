@@ -1,5 +1,5 @@
-//! Offload tiers, and repeated announcements that are not new copies: ambiguities in the events, and the doubts that
-//! report them.
+//! Offload tiers, and repeated announcements that are not new copies: ambiguities in the events,
+//! and the doubts that report them.
 
 use kvindex_core::engine::{ClearPolicy, EngineProfile, HiddenIdentity};
 use kvindex_core::{
@@ -22,7 +22,8 @@ fn store(path: &[u8], from: usize) -> KvEvent {
     KvEvent::BlockStored(stored("a", path, from).with_carries_extra_keys(true))
 }
 
-/// Returns an event with an engine hash and no tokens, as sent by vLLM's offloading connector by default.
+/// Returns an event with an engine hash and no tokens, as sent by vLLM's offloading connector by
+/// default.
 fn placeholder(path: &[u8]) -> KvEvent {
     KvEvent::BlockStored(
         BlockStored::default()
@@ -74,7 +75,8 @@ fn placeholder_gets_the_position_of_its_device_copy() {
 fn offloaded_blocks_are_placed_in_any_order() {
     let mut rig = worker(|_| {});
     rig.send("a", vec![store(b"xyz", 0)]);
-    // An offload job announces its blocks one by one in arbitrary order. All of them are on the device already.
+    // An offload job announces its blocks one by one in arbitrary order. All of them are on the
+    // device already.
     let outcome = rig.send(
         "a",
         [3, 1, 2]
@@ -168,7 +170,8 @@ fn clear_event_adds_doubt_about_offload_tiers() {
     }
 }
 
-/// Sends the events of one request in report mode `full`: its hit is announced again, followed by its new blocks.
+/// Sends the events of one request in report mode `full`: its hit is announced again, followed by
+/// its new blocks.
 fn reported(rig: &mut Rig, hit: &[u8], path: &[u8]) {
     rig.send("a", vec![store(hit, 0), store(path, hit.len())]);
 }
@@ -192,7 +195,8 @@ fn repeated_hits_are_not_counted_as_copies() {
     );
     let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!(restored.internal().digest(), rig.index.internal().digest());
-    // Each block has one copy, so one removal is enough, also for copies counted before the mode was detected.
+    // Each block has one copy, so one removal is enough, also for copies counted before the mode
+    // was detected.
     for path in [&b"xywv"[..], b"xyw", b"xyu", b"xyz", b"xy"] {
         rig.send("a", vec![KvEvent::BlockRemoved(removed("a", path))]);
     }

@@ -1,8 +1,9 @@
 //! Crash tests: after a killed process or a power loss, no acknowledged entry may be missing.
 //!
-//! A child process appends to three shards, keeps a fourth idle, and prints what was acknowledged. It is killed, or
-//! stopped by `powerloss.c`, which discards unflushed writes. Then the log is opened and compared with the child's
-//! output. A child whose flushes are ignored serves as control: it must lose entries.
+//! A child process appends to three shards, keeps a fourth idle, and prints what was acknowledged.
+//! It is killed, or stopped by `powerloss.c`, which discards unflushed writes. Then the log is
+//! opened and compared with the child's output. A child whose flushes are ignored serves as
+//! control: it must lose entries.
 
 use bytes::Bytes;
 use kvindex_core::internal::replication::log_store::{
@@ -25,7 +26,8 @@ const CHILD: &str = "KVINDEX_CRASH_CHILD";
 /// Line that a child prints when its log is open.
 const READY: &str = "ready";
 const SHARDS: u16 = 4;
-/// This shard writes only one batch, so its entries must outlive the files that they were written to.
+/// This shard writes only one batch, so its entries must outlive the files that they were written
+/// to.
 const IDLE: ShardId = ShardId(3);
 const BATCH: u64 = 16;
 /// Number of entries kept in a shard's log.
@@ -177,8 +179,8 @@ struct Crash {
     seed: u64,
 }
 
-/// Runs a child until the fault stops it, and adds its acknowledged writes to `known`. Returns false if the shim saw no
-/// writes.
+/// Runs a child until the fault stops it, and adds its acknowledged writes to `known`. Returns
+/// false if the shim saw no writes.
 fn run_child(
     known: &mut BTreeMap<u16, Acknowledged>,
     folder: &Path,

@@ -17,8 +17,8 @@ use crate::stores::{ON_DISK, append, checked_length, open};
 const SHARD: ShardId = ShardId(0);
 const BATCHES: u64 = 12;
 
-/// Writes a log in batches of three entries, and leaves it as a crash during the last batch does: the commit counter
-/// lacks that batch. Returns the log with the end of its file after each batch.
+/// Writes a log in batches of three entries, and leaves it as a crash during the last batch does:
+/// the commit counter lacks that batch. Returns the log with the end of its file after each batch.
 async fn written(kind: BackendKind, bytes: usize) -> (TempDir, Vec<u64>) {
     let folder = TempDir::new().unwrap();
     let backend = open(kind, folder.path()).unwrap();
@@ -106,8 +106,8 @@ fn opened_again(kind: BackendKind, folder: &Path) -> Arc<dyn LogBackend> {
     })
 }
 
-/// A file truncated in its last commit opens without that commit, which may not have been acknowledged. A file
-/// truncated earlier is refused, or reading it reports the missing entries.
+/// A file truncated in its last commit opens without that commit, which may not have been
+/// acknowledged. A file truncated earlier is refused, or reading it reports the missing entries.
 #[tokio::test]
 async fn truncated_files_open_or_are_refused() {
     for kind in ON_DISK {
@@ -155,7 +155,8 @@ async fn truncated_files_open_or_are_refused() {
     }
 }
 
-/// If any sector of the last batch is missing, the batch is dropped, because it was not acknowledged.
+/// If any sector of the last batch is missing, the batch is dropped, because it was not
+/// acknowledged.
 #[tokio::test]
 async fn incomplete_last_batch_is_dropped() {
     for bytes in [300, 16 << 10] {
@@ -236,7 +237,8 @@ async fn corruption_never_returns_wrong_entries() {
     }
 }
 
-/// The second commit replaces a vote and removes an entry, so damage that only reorders commits is visible too.
+/// The second commit replaces a vote and removes an entry, so damage that only reorders commits is
+/// visible too.
 #[tokio::test]
 async fn wrong_byte_in_a_segment_is_refused_or_harmless() {
     let kind = BackendKind::Segments;
@@ -298,8 +300,8 @@ async fn wrong_byte_in_a_segment_is_refused_or_harmless() {
     }
 }
 
-/// Returns the contents that a file can have after a changed bit in any byte, and after any truncation. Leaves out the
-/// unused space between the slots of the commit counter.
+/// Returns the contents that a file can have after a changed bit in any byte, and after any
+/// truncation. Leaves out the unused space between the slots of the commit counter.
 fn damaged_versions(intact: &[u8]) -> Vec<Vec<u8>> {
     let is_used = |offset: &usize| intact.len() < 4096 || offset % 4096 < 16;
     let mut versions = Vec::new();
@@ -312,7 +314,8 @@ fn damaged_versions(intact: &[u8]) -> Vec<Vec<u8>> {
     versions
 }
 
-/// The log is not closed, as after a killed process. Even its last commit was acknowledged, so it is not a torn write.
+/// The log is not closed, as after a killed process. Even its last commit was acknowledged, so it
+/// is not a torn write.
 #[tokio::test]
 async fn any_damage_to_any_file_is_reported_or_loses_nothing() {
     let kind = BackendKind::Segments;

@@ -40,7 +40,8 @@ pub(crate) fn append(shard: ShardId, index: u64, bytes: usize) -> LogChange {
     }
 }
 
-/// Returns the number of entries in a shard's log from index 0 on. Returns an error if one is wrong or missing.
+/// Returns the number of entries in a shard's log from index 0 on. Returns an error if one is wrong
+/// or missing.
 pub(crate) async fn checked_length(
     backend: &dyn LogBackend,
     shard: ShardId,

@@ -1,5 +1,6 @@
-//! An allocator that counts, for each thread, the bytes currently allocated, including the system allocator's overhead,
-//! and the bytes allocated and freed in total. Per thread, because tests run in parallel.
+//! An allocator that counts, for each thread, the bytes currently allocated, including the system
+//! allocator's overhead, and the bytes allocated and freed in total. Per thread, because tests run
+//! in parallel.
 
 #![allow(unsafe_code)] // GlobalAlloc is an unsafe trait; every call goes straight to the system allocator.
 

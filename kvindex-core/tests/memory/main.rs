@@ -1,4 +1,5 @@
-//! Compares the index's own memory count with the allocator's, and checks that removed content releases its memory.
+//! Compares the index's own memory count with the allocator's, and checks that removed content
+//! releases its memory.
 #![allow(clippy::unwrap_used)]
 
 mod allocator;
@@ -319,12 +320,13 @@ impl Peaks {
     }
 }
 
-/// Stores small events until the index has `runs` runs, then removes everything in the same order. Half of the runs are
-/// also held under private engine hashes, and some blocks have two copies or no position. Returns the largest costs of
-/// its events.
+/// Stores small events until the index has `runs` runs, then removes everything in the same order.
+/// Half of the runs are also held under private engine hashes, and some blocks have two copies or
+/// no position. Returns the largest costs of its events.
 fn grow_and_shrink(runs: u64) -> Peaks {
     let mut load = Load::new(4);
-    // Exclude memory with a fixed limit: the journal, and vLLM's repeated hits, which are remembered for a while.
+    // Exclude memory with a fixed limit: the journal, and vLLM's repeated hits, which are
+    // remembered for a while.
     load.index = KvIndex::new(IndexLimits::default().with_journal_removals(0));
     for number in 0..4 {
         let spec = WorkerSpec::new(worker(number), "model").with_engine(EngineKind::Sglang);

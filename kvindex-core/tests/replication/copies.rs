@@ -1,4 +1,5 @@
-//! A replica replaces its state by that of another one, and a diverged replica does not spread its state.
+//! A replica replaces its state by that of another one, and a diverged replica does not spread its
+//! state.
 
 use kvindex_core::internal::replication::{Agreement, CopyError, SnapshotStore};
 use kvindex_core::replication::{NodeId, Role, ShardId};

@@ -1,4 +1,5 @@
-//! Replicas on an in-process network: elections, proposals, read levels, snapshots, membership changes.
+//! Replicas on an in-process network: elections, proposals, read levels, snapshots, membership
+//! changes.
 #![allow(clippy::unwrap_used)]
 
 mod copies;

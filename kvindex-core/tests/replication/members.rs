@@ -79,8 +79,8 @@ async fn moved_node_is_reached_at_its_new_address() {
     rig.until_all_have(0, &["after"]).await;
 }
 
-/// A node restarts with old data, here from before the first entry. A power loss that truncates the log has the same
-/// effect.
+/// A node restarts with old data, here from before the first entry. A power loss that truncates the
+/// log has the same effect.
 #[tokio::test]
 async fn node_with_lost_entries_reports_damage() {
     let mut rig = Rig::found(3, 1).await;
@@ -128,7 +128,8 @@ async fn restarted_node_loads_its_snapshot() {
         .await;
 }
 
-/// Regression test: a new openraft watch reports the changes since the start, so each call of `watch` returned at once.
+/// Regression test: a new openraft watch reports the changes since the start, so each call of
+/// `watch` returned at once.
 #[tokio::test]
 async fn watch_reports_only_later_changes() {
     let mut rig = Rig::found(1, 1).await;
@@ -150,7 +151,8 @@ async fn watch_reports_only_later_changes() {
     wait::within_timeout("the watch reports the new member", changed).await;
 }
 
-/// Regression test: each message from the leader woke a follower's watchers, which then compared all their streams.
+/// Regression test: each message from the leader woke a follower's watchers, which then compared
+/// all their streams.
 #[tokio::test]
 async fn watch_reports_neither_heartbeats_nor_entries() {
     let rig = Rig::found(3, 1).await;
@@ -162,8 +164,8 @@ async fn watch_reports_neither_heartbeats_nor_entries() {
     assert!(timeout(Duration::from_secs(1), any_change).await.is_err());
 }
 
-/// Regression test: if a leader stopped between the two steps of a voter change, the shard stayed in joint consensus
-/// forever.
+/// Regression test: if a leader stopped between the two steps of a voter change, the shard stayed
+/// in joint consensus forever.
 #[tokio::test]
 async fn next_leader_can_finish_a_voter_change() {
     let shard = ShardId(0);

@@ -74,8 +74,8 @@ async fn replica(identity: NodeIdentity, transport: Arc<dyn Transport>) -> Arc<R
     )
 }
 
-/// Creates a cluster of `caller` and node 2, whose address leads to `answering`. Returns the error that `caller`
-/// receives.
+/// Creates a cluster of `caller` and node 2, whose address leads to `answering`. Returns the error
+/// that `caller` receives.
 async fn refusal(caller: NodeIdentity, answering: NodeIdentity) -> String {
     let to = replica(answering, Arc::new(Nowhere)).await;
     let misled = Arc::new(Misled {

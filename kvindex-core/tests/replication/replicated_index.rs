@@ -21,7 +21,8 @@ use tokio::time::{Instant, sleep};
 const SHARDS: u16 = 2;
 const PROMPTS: u32 = 8;
 
-/// Connects the nodes of one process. It can lose responses, after the receiver has handled the request.
+/// Connects the nodes of one process. It can lose responses, after the receiver has handled the
+/// request.
 #[derive(Debug, Default)]
 struct LossyNetwork {
     nodes: Mutex<BTreeMap<String, Arc<ReplicatedIndex>>>,
@@ -138,8 +139,8 @@ fn index_error<E: std::fmt::Debug>(error: WriteError<E>) -> E {
     }
 }
 
-/// Regression test for the whole class: a restarted engine's batch 0 was dropped as a duplicate, so its old blocks
-/// matched, and counted as exact.
+/// Regression test for the whole class: a restarted engine's batch 0 was dropped as a duplicate, so
+/// its old blocks matched, and counted as exact.
 #[tokio::test]
 async fn any_node_follows_the_rules_of_a_plain_index_despite_lost_responses_and_a_failover() {
     kvindex_testkit::test_clock::skip_idle_time();
@@ -197,10 +198,12 @@ async fn any_node_follows_the_rules_of_a_plain_index_despite_lost_responses_and_
     }
 }
 
-/// A follower that learned of a commit only with the next heartbeat could apply ten batches a second.
+/// A follower that learned of a commit only with the next heartbeat could apply ten batches a
+/// second.
 #[tokio::test]
 async fn batches_wait_for_no_heartbeat_at_any_node() {
-    // The simulated clock also advances while the test computes, so the interval is far longer than that takes.
+    // The simulated clock also advances while the test computes, so the interval is far longer than
+    // that takes.
     const HEARTBEAT: Duration = Duration::from_secs(60);
     kvindex_testkit::test_clock::skip_idle_time();
     let network = LossyNetwork::with_configured_cluster(|config| {

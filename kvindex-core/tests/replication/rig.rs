@@ -48,7 +48,8 @@ pub(crate) fn settings(node: u64) -> RaftSettings {
 }
 
 impl Rig {
-    /// Pauses the clock, starts the nodes 1 to `nodes` and creates a cluster of them. Call it once per test.
+    /// Pauses the clock, starts the nodes 1 to `nodes` and creates a cluster of them. Call it once
+    /// per test.
     pub(crate) async fn found(nodes: u64, shards: u16) -> Self {
         kvindex_testkit::test_clock::skip_idle_time();
         let mut rig = Self {
@@ -132,8 +133,8 @@ impl Rig {
         &self.nodes[&node].replica
     }
 
-    /// Proposes commands on the shard's leader, once there is one. Returns their position and the result of applying
-    /// them.
+    /// Proposes commands on the shard's leader, once there is one. Returns their position and the
+    /// result of applying them.
     pub(crate) async fn propose(
         &self,
         shard: ShardId,

@@ -174,7 +174,8 @@ async fn disconnected_nodes_report_their_lag() {
     );
 }
 
-/// A leader without a quorum goes on sending heartbeats, while the majority commits entries without it.
+/// A leader without a quorum goes on sending heartbeats, while the majority commits entries without
+/// it.
 #[tokio::test]
 async fn follower_of_a_leader_without_a_quorum_reports_its_lag() {
     let rig = Rig::found(5, 1).await;
@@ -212,7 +213,8 @@ async fn restarted_nodes_keep_acknowledged_entries() {
     rig.until_all_have(0, &["a", "b", "c"]).await;
 }
 
-/// A new leader does not know yet which entries are committed, so it must not report its state as up to date.
+/// A new leader does not know yet which entries are committed, so it must not report its state as
+/// up to date.
 #[tokio::test]
 async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
     let mut rig = Rig::found(3, 1).await;

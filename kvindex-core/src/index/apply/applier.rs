@@ -1,4 +1,5 @@
-//! What all parts of applying a command share: the stream and batch at hand, follow-up work, and change events.
+//! Context shared by all code that applies a command: the current stream and batch, follow-up
+//! tasks, and change events.
 
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
 use crate::ids::{BatchSeq, Tier};
@@ -12,23 +13,24 @@ use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::{Position, RunRange};
 use crate::version::Version;
 
-/// Work in one step: blocks stored, removed or released, or runs visited. Most take less than three microseconds.
+/// Work budget of one step. A unit is a block stored, removed or released, or a run visited. Most
+/// units take less than three microseconds.
 pub(crate) const STEP_BUDGET: usize = 1024;
 
-/// Receives the changes of an index.
+/// Callback that receives the change events of an index.
 pub(crate) type OnChange<'a> = &'a mut dyn FnMut(ChangeEvent<'_>);
 
-/// The state that lasts from one step to the next.
+/// State that persists between the steps of a command.
 #[derive(Debug)]
 pub(crate) struct CarryOver {
     version: Version,
-    /// Follow-up work, to be done before the next change. The last item is done first.
+    /// Stack of follow-up tasks, which run before the next change.
     pub(super) tasks: Vec<(Origin, Task)>,
     pub(crate) outcome: Outcome,
 }
 
 impl CarryOver {
-    /// Creates the state before the first step of a command that follows the rules of `version`.
+    /// Creates the initial state for a command that is applied under the rules of `version`.
     pub(crate) fn new(version: Version) -> Self {
         Self {
             version,
@@ -49,23 +51,25 @@ pub(super) struct Origin {
 /// Follow-up work of a change.
 #[derive(Debug)]
 pub(super) enum Task {
-    /// Removes a closed owner from its runs. `serial` is that of its stream, which may be gone.
+    /// Removes a closed owner from its runs. `serial` identifies its stream, which may no longer
+    /// exist.
     Release {
         owner: ClosedOwner,
         tier: Tier,
         serial: u32,
         cause: RemovalCause,
     },
-    /// Places the blocks that waited for a block which `owner` now holds at a known position.
+    /// Places the blocks that were waiting for `block`, which `owner` now holds at a known
+    /// position.
     PlaceWaiting {
         owner: OwnerNumber,
         block: EngineBlockHash,
     },
-    /// Removes this many copies of each block, last blocks first.
+    /// Removes copies that were wrongly counted for repeated hits, last block first.
     UndoCopies { copies: Vec<FalseCopies> },
 }
 
-/// An index during one step.
+/// Applies changes to an index for the duration of one step.
 pub(crate) struct Applier<'a> {
     pub(crate) index: &'a mut Index,
     pub(super) carry_over: &'a mut CarryOver,
@@ -91,7 +95,8 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Returns the version whose rules apply. A changed rule must keep its old result for all earlier versions.
+    /// Returns the version whose rules apply. A changed rule must keep its old result for all
+    /// earlier versions.
     pub(super) fn version(&self) -> Version {
         self.carry_over.version
     }
@@ -132,7 +137,7 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Reports that an owner now holds these blocks, which are below `parent`.
+    /// Emits a change event for the blocks in `range`, which the owner now holds below `parent`.
     pub(super) fn notify_stored(
         &mut self,
         owner_number: OwnerNumber,

@@ -1,5 +1,5 @@
-//! Blocks of a hybrid model's KV-cache groups. A group may hold only some blocks of a chain, and events may list blocks
-//! without their positions.
+//! Blocks of a hybrid model's KV-cache groups. A group may hold only some blocks of a chain, and
+//! events may list blocks without their positions.
 
 use super::applier::Applier;
 use crate::command::StoredChain;
@@ -9,8 +9,8 @@ use crate::hash::SequenceHash;
 use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position};
 
-/// Places the held blocks of a hybrid model's group on the chain of sequence hashes. A block's position is that of its
-/// last hash.
+/// Places the held blocks of a hybrid model's group on the chain of sequence hashes. A block's
+/// position is that of its last hash.
 pub(super) fn place(
     applier: &mut Applier<'_>,
     namespace: NamespaceId,
@@ -70,8 +70,9 @@ pub(super) fn place(
         .into_iter()
         .for_each(|run| applier.index.blocks.trim(run));
     applier.queue_waiting(owner, placed);
-    // An event does not show the extra keys of the blocks that it leaves out, so from such a block on, its chain is not
-    // that of the prompt. The remaining blocks are placed where the stream holds the same engine hashes.
+    // An event lacks the extra keys of the blocks that it omits, so its hash chain can diverge from
+    // the prompt's at such a block. Place the remaining blocks where the stream holds the same
+    // engine hashes.
     for block in &stored.engine_hashes {
         if applier.position(owner, *block).is_none()
             && let Some(at) = applier.position_within(namespace, owner, *block)
@@ -81,9 +82,10 @@ pub(super) fn place(
     }
 }
 
-/// Returns the index of each block's last hash on the chain, if known. An event of a hybrid model may list fewer blocks
-/// than its tokens fill, without saying which. Blocks that another group has placed are found by their engine hash.
-/// Blocks between two found ones are numbered if there is only one way to do so.
+/// Returns the index of each block's last hash on the chain, if known. A hybrid model's event may
+/// list fewer blocks than its tokens fill, without identifying them. Blocks that another group has
+/// placed are found by engine hash. The indices of the blocks between them are inferred if they are
+/// unambiguous.
 fn last_hashes(
     applier: &Applier<'_>,
     namespace: NamespaceId,
@@ -138,8 +140,9 @@ fn last_hashes(
         .collect()
 }
 
-/// Returns the last complete block of an event's first `hashes`, or its `parent` if there is none. Returns `None` if
-/// the hashes end with a block, or the group does not need every block.
+/// Returns the hash that ends the last complete block in `hashes`, a prefix of the event's chain,
+/// or `parent` if no block is complete. Returns `None` if `hashes` ends on a block boundary, or if
+/// the group does not need every block.
 fn large_block_before(
     stored: &StoredChain,
     parent: Option<SequenceHash>,
@@ -160,9 +163,10 @@ fn large_block_before(
         .or(parent)
 }
 
-/// Numbers the blocks between found ones (and after the last one) if exactly as many numbers are free as there are
-/// blocks. If unknown blocks and the found ones right after them are together as many as a sliding window covers
-/// (`window`), the engine kept exactly these, so they are consecutive. `found` ascends and stays below `total`.
+/// Infers the missing block numbers in `found`. A gap is filled if it has exactly as many free
+/// numbers as blocks. It is also filled if its blocks and the consecutive known ones after it total
+/// `window`, the size of a sliding window: the engine kept exactly that window, so they are
+/// consecutive. `found` must be ascending and below `total`.
 fn fill_gaps(found: &mut [Option<usize>], total: usize, window: usize) {
     for by_window in [false, true] {
         let mut start = 0;

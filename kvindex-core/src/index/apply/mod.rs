@@ -1,10 +1,13 @@
 //! Applies commands in steps, so that queries can run in between.
 //!
-//! A step does about [`STEP_BUDGET`] work, whatever the size of the command or of the index. Follow-up work of a change
-//! (a closed owner leaves its runs, a placed block is the parent of waiting ones) is queued, and done before the next
-//! change. A query between two steps may see some of the command's changes, as in the engine itself between two blocks.
+//! A step does about [`STEP_BUDGET`] units of work, regardless of the size of the command or the
+//! index. A change can queue follow-up work, such as removing a closed owner from its runs or
+//! placing the children of a newly placed block. That work runs before the next change. A query
+//! between two steps may see a partly applied command, like the engine's own state between two
+//! blocks.
 //!
-//! [`streams`] has registrations, generations and gaps, [`store`] stored blocks, and [`remove`] removed ones.
+//! [`streams`] handles registrations, generations and gaps, [`store`] handles stored blocks, and
+//! [`remove`] handles removals.
 
 pub(crate) mod applier;
 mod hybrid;
@@ -25,14 +28,14 @@ use crate::tree::owner_set::StreamNumber;
 use crate::version::Version;
 use applier::{Applier, CarryOver, OnChange, Origin, STEP_BUDGET, Task};
 
-/// Longest chain that is compared as a whole with its owner's blocks, to distinguish a repeated hit from a copy. Also
-/// the longest list of local hashes in which blocks without positions are searched for. A million tokens have 62,500
-/// blocks of 16.
+/// Maximum length of a chain that is compared with its owner's blocks to distinguish a repeated hit
+/// from a copy. Also limits the list of local hashes that is searched for blocks without positions.
+/// For scale, a million tokens are 62,500 blocks of 16.
 const MAX_COMPARED: usize = 1 << 16;
-/// Maximum number of blocks without positions that are searched for in one event, each among all owners of the stream.
-/// A group that leaves out blocks lists those of its window, or its last states.
+/// Maximum number of blocks without positions to look up per event. Each lookup searches all owners
+/// of the stream. A group that omits blocks lists only its window or its last states.
 const MAX_SEARCHED: usize = STEP_BUDGET;
-/// Work of a command without its blocks.
+/// Fixed work units charged per command, in addition to its blocks.
 const COMMAND_WORK: usize = 2;
 
 /// A command that is being applied.
@@ -42,11 +45,11 @@ pub(crate) struct Progress<'c> {
     carry_over: CarryOver,
 }
 
-/// The next thing to do in a command.
+/// The position within a command at which applying continues.
 #[derive(Debug)]
 struct Cursor<'c> {
     command: &'c Command,
-    /// The number of the command's stream; `None` until it was looked up.
+    /// The number of the command's stream; `None` until it is looked up.
     stream_number: Option<StreamNumber>,
     batch: usize,
     change: usize,
@@ -57,7 +60,7 @@ struct Cursor<'c> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Begin,
-    /// This many of its blocks are done.
+    /// Number of blocks processed so far.
     Blocks(usize),
     Done,
 }
@@ -77,13 +80,13 @@ impl<'c> Progress<'c> {
         }
     }
 
-    /// Returns the counts of all steps so far.
+    /// Returns the accumulated outcome of all steps so far.
     pub(crate) fn outcome(&self) -> Outcome {
         self.carry_over.outcome
     }
 
-    /// Applies the command until it is done, which returns true, or until `work_done` reaches [`STEP_BUDGET`]. Only
-    /// queries may run before the next step.
+    /// Applies the command until it is done or `work_done` reaches [`STEP_BUDGET`]. Returns true if
+    /// it is done. Only queries may run between steps.
     pub(crate) fn step<'a>(
         &'a mut self,
         index: &'a mut Index,
@@ -111,7 +114,7 @@ pub(crate) fn apply_at_once(index: &mut Index, command: &Command, version: Versi
     while !progress.step(index, &mut 0, None) {}
 }
 
-/// Does the next queued task, or some of it. Returns false if there is none.
+/// Runs the next queued task, or part of it. Returns false if no task is queued.
 pub(crate) fn run_task(applier: &mut Applier<'_>) -> bool {
     let Some((origin, task)) = applier.carry_over.tasks.pop() else {
         return false;
@@ -131,7 +134,7 @@ pub(crate) fn run_task(applier: &mut Applier<'_>) -> bool {
 }
 
 impl Cursor<'_> {
-    /// Does the next thing. Returns false if there was nothing left to do.
+    /// Applies the next part of the command. Returns false once the command is finished.
     fn advance(&mut self, applier: &mut Applier<'_>) -> bool {
         match self.command {
             Command::Events(events) => return self.advance_events(applier, events),
@@ -205,7 +208,7 @@ impl Cursor<'_> {
             }
             return true;
         }
-        // Only now is the whole batch in the index.
+        // Update the stamp only now that the whole batch is in the index.
         let stamp = &mut applier.stream_mut().stamp;
         stamp.applied = Some(batch.seq);
         stamp.applied_at_ms = *at_ms;
@@ -217,7 +220,8 @@ impl Cursor<'_> {
         self.batch < events.batches.len()
     }
 
-    /// Checks a batch's number. Returns true if the batch can be applied now.
+    /// Checks a batch's sequence number for duplicates and gaps. Returns true if the batch can be
+    /// applied now.
     fn begin_batch(&mut self, applier: &mut Applier<'_>, batch: &Batch) -> bool {
         let applied = applier.stream().stamp.applied;
         let is_duplicate = applied.is_some_and(|applied| batch.seq <= applied);
@@ -247,7 +251,8 @@ impl Cursor<'_> {
     }
 }
 
-/// Returns the next blocks of a list of `len`, and the stage after them.
+/// Returns the index range of the next `max` or fewer blocks out of `len`, and the stage that
+/// follows.
 fn next_blocks(stage: Stage, len: usize, max: usize) -> (Range<usize>, Stage) {
     let from = if let Stage::Blocks(from) = stage {
         from
@@ -315,8 +320,9 @@ fn advance_change(applier: &mut Applier<'_>, change: &Change, stage: Stage) -> S
     }
 }
 
-/// Stores the next blocks of a chain as a chain of their own, below the previous ones. A chain that does not assign its
-/// tokens to blocks is stored as a whole; if it is too long for that, only its engine hashes are kept.
+/// Stores the next slice of a chain as a separate chain below the previous slice. A chain whose
+/// tokens cannot be mapped to blocks is stored in one go; if it is too long for that, only its
+/// engine hashes are kept.
 fn advance_store(applier: &mut Applier<'_>, stored: &StoredChain, stage: Stage) -> Stage {
     let all = stored.engine_hashes.len();
     let locals = stored.local_hashes.len();

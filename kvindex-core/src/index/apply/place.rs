@@ -1,9 +1,10 @@
-//! Finds positions for held blocks, one by one. A chain is placed below its parent, whose engine hash is looked up on
-//! all tiers and in all groups of the stream. Blocks with an unknown parent wait for it. Blocks without tokens are
-//! placed where the stream holds the same engine hash.
+//! Finds positions for held blocks, one by one. A chain is placed below its parent, whose engine
+//! hash is looked up on all tiers and in all groups of the stream. Blocks with an unknown parent
+//! wait for it. Blocks without tokens are placed where the stream holds the same engine hash.
 //!
-//! For example, the host tier announces block B with parent A before any tier has announced A. B is then held, but has
-//! no position, so no prompt matches it. When the device announces A with its tokens, B is placed below A.
+//! For example, the host tier announces block B with parent A before any tier has announced A. B is
+//! then held, but has no position, so no prompt matches it. When the device announces A with its
+//! tokens, B is placed below A.
 
 use smallvec::SmallVec;
 
@@ -18,7 +19,7 @@ use crate::index::workers::stream::Owner;
 use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position};
 
-/// Blocks that have just got a position.
+/// Engine hashes of newly placed blocks.
 pub(super) type Placed = Vec<EngineBlockHash>;
 
 impl Applier<'_> {
@@ -26,8 +27,8 @@ impl Applier<'_> {
         self.index.blocks.position(owner, block)
     }
 
-    /// Returns the positions that the stream has for a block, that of `owner` first. An engine hash identifies the same
-    /// prefix on all tiers and in all groups.
+    /// Returns the positions at which the stream's owners hold a block, starting with `owner`. An
+    /// engine hash identifies the same prefix on all tiers and in all groups.
     fn positions(
         &self,
         owner: OwnerNumber,
@@ -45,7 +46,7 @@ impl Applier<'_> {
             .filter_map(move |owner_number| self.position(owner_number, block))
     }
 
-    /// Returns the first position that the stream has for a block within a namespace.
+    /// Returns the first position in `namespace` at which an owner of the stream holds the block.
     pub(super) fn position_within(
         &self,
         namespace: NamespaceId,
@@ -56,8 +57,8 @@ impl Applier<'_> {
             .find(|at| self.index.blocks.namespace_at(*at) == namespace)
     }
 
-    /// Places blocks without tokens where the stream holds the same engine hashes. The others wait until the stream
-    /// stores them with a known position.
+    /// Places blocks without tokens where the stream holds the same engine hashes. The others wait
+    /// until the stream stores them with a known position.
     pub(super) fn place_by_hash(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash]) {
         for block in blocks {
             let is_unplaced = self.position(owner, *block).is_none();
@@ -70,15 +71,16 @@ impl Applier<'_> {
         }
     }
 
-    /// Gives a position to a held block that has none.
+    /// Assigns a position to a held, unplaced block.
     pub(super) fn place(&mut self, owner: OwnerNumber, block: EngineBlockHash, at: Position) {
         if self.index.blocks.place(owner, block, at) {
             self.notify_stored(owner, at.range(1), None);
         }
     }
 
-    /// Places a block at a position that another owner of the stream has for it. Once the owner holds two neighbouring
-    /// blocks, its engine hashes are known to stand for single blocks, not for chunks.
+    /// Places a block at the position where another owner of the stream holds it. Also records
+    /// whether the owner now holds two adjacent blocks, which proves that its engine hashes
+    /// identify single blocks rather than chunks.
     pub(super) fn place_like_sibling(
         &mut self,
         owner_number: OwnerNumber,
@@ -104,7 +106,7 @@ impl Applier<'_> {
         }
     }
 
-    /// Returns true if other blocks may get a position when `owner` places blocks.
+    /// Returns true if placing blocks of `owner` may allow other blocks to be placed.
     pub(super) fn has_waiting(&self, owner: OwnerNumber) -> bool {
         self.stream().owners.iter().any(|other| {
             let held = self.index.blocks.owner(other.number);
@@ -114,7 +116,7 @@ impl Applier<'_> {
         })
     }
 
-    /// Queues the placement of all blocks that waited for one of these blocks of `owner`.
+    /// Queues tasks to place all blocks that are waiting for one of the `placed` blocks of `owner`.
     pub(super) fn queue_waiting(&mut self, owner: OwnerNumber, placed: Placed) {
         if !placed.is_empty() && self.has_waiting(owner) {
             placed
@@ -123,9 +125,9 @@ impl Applier<'_> {
         }
     }
 
-    /// Places the blocks that waited for a block which `owner` has placed: its children, and the same engine hash of
-    /// other owners. This includes blocks of `owner` itself, which may get a position when children of other owners are
-    /// placed.
+    /// Places the blocks that were waiting for `block`, which `owner` just placed: its children,
+    /// and other owners' blocks with the same engine hash. This can cascade back to `owner`, whose
+    /// blocks may be waiting for the children of other owners.
     pub(super) fn place_waiting(&mut self, owner: OwnerNumber, block: EngineBlockHash) {
         let siblings: SmallVec<[OwnerNumber; 8]> =
             self.stream().owners.iter().map(|it| it.number).collect();
@@ -161,7 +163,7 @@ impl Applier<'_> {
                 .for_each(|child| self.index.blocks.stop_waiting(owner_number, child.block));
             *self.work_done += children.len();
             if children.len() == STEP_BUDGET {
-                // There may be more.
+                // More children may be waiting, so requeue the task.
                 self.defer(Task::PlaceWaiting { owner, block });
             }
             for child in children
@@ -187,7 +189,7 @@ impl Applier<'_> {
         }
     }
 
-    /// Moves a block that was placed by tokens alone to the position that the device has for it.
+    /// Moves a block that was placed by tokens alone to `at`, its position on the device tier.
     fn correct_position(
         &mut self,
         owner_number: OwnerNumber,
@@ -223,8 +225,9 @@ impl Applier<'_> {
         self.place_like_sibling(owner_number, engine_hash, at);
     }
 
-    /// Places held blocks, each one below the previous one. Returns all newly placed ones. `fresh`
-    /// are blocks that the same event placed just before: a repetition of their engine hashes is ignored.
+    /// Places held blocks as a chain, each below the previous one, and returns the newly placed
+    /// blocks. `fresh` contains blocks that the same event just placed; repeats of their engine
+    /// hashes are ignored.
     pub(super) fn place_chain(
         &mut self,
         namespace: NamespaceId,
@@ -242,7 +245,8 @@ impl Applier<'_> {
                     .filter(|_| !fresh.contains(block))
             };
             if let Some(at) = known(&blocks[from]) {
-                // A further copy of a placed block stays where it is, and the chain continues below it.
+                // An extra copy of a placed block keeps its position, and the chain continues below
+                // it.
                 if self.index.blocks.namespace_at(at) != namespace {
                     break;
                 }
@@ -255,8 +259,8 @@ impl Applier<'_> {
                         .iter()
                         .take_while(|block| known(block).is_none())
                         .count();
-                // Chained from the actual position of the previous block, so that a run contains only blocks that
-                // follow each other, whatever hashes an engine repeats.
+                // Chain the hashes from the previous block's actual position, so that a run
+                // contains only consecutive blocks even if the engine repeats hashes.
                 let blocks = &blocks[from..to];
                 let chain: Vec<_> = self.chain_below(parent, &locals[from..to]);
                 self.place_on_chain(namespace, owner, parent, blocks, &chain);
@@ -269,7 +273,8 @@ impl Applier<'_> {
         placed
     }
 
-    /// Places held blocks on the sequence hashes `chain`. If an engine hash is listed twice, its first position counts.
+    /// Places held blocks on the sequence hashes `chain`. If an engine hash is listed twice, its
+    /// first position counts.
     fn place_on_chain(
         &mut self,
         namespace: NamespaceId,
@@ -295,14 +300,16 @@ impl Applier<'_> {
             parent = Some(range.last());
             from += range.len;
         }
-        // Not earlier: a new run records its parent, and an import finds the run's place by that record.
+        // Trim only after placing all blocks: a new run records its parent, and an import uses that
+        // record to locate the run.
         for run in touched {
             self.index.blocks.trim(run);
         }
     }
 
-    /// Keeps a chain with an unknown parent. If the stream holds one of its blocks elsewhere, that block is placed
-    /// there and the rest below it. Until then, every block waits for the previous one.
+    /// Stores a chain whose parent is unknown. If the stream already knows the position of one of
+    /// its blocks, that block is placed there and the rest below it. Each earlier block waits for
+    /// its predecessor as an orphan.
     pub(super) fn store_orphans(
         &mut self,
         namespace: NamespaceId,
@@ -331,8 +338,9 @@ impl Applier<'_> {
                     self.place_chain(namespace, owner, Some(at), blocks, locals, Set::default());
                 return self.queue_waiting(owner, placed);
             }
-            // Blocks in another namespace, and those below them, cannot be joined here. But groups and tiers with
-            // different block sizes have different namespaces, so the block itself is placed there.
+            // Blocks in another namespace, and those below them, cannot be joined here. But groups
+            // and tiers with different block sizes have different namespaces, so the block itself
+            // is placed there.
             if let Some(at) = anywhere.filter(|_| is_unplaced && self.stream().is_hybrid()) {
                 self.place_like_sibling(owner, block, at);
             }

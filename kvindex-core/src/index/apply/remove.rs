@@ -1,4 +1,5 @@
-//! Removes blocks: those that the engine has removed, those that the index evicts, and those of closed owners.
+//! Removes blocks: those that the engine has removed, those that the index evicts, and those of
+//! closed owners.
 
 use super::applier::{Applier, Origin, Task};
 use crate::hash::EngineBlockHash;
@@ -29,8 +30,9 @@ pub(super) fn remove(
     applier.outcome().removed_unknown += unknown;
 }
 
-/// Removes all copies of these blocks. The stream's coverage is no longer complete, because the engine still has them.
-/// That does not hold for a tier without removals, whose content the index never knew exactly.
+/// Evicts all copies of these blocks, and marks the stream's coverage incomplete because the engine
+/// still holds them. Coverage is unchanged for a tier that announces no removals, whose content the
+/// index never knew exactly.
 pub(super) fn evict(
     applier: &mut Applier<'_>,
     owner_number: OwnerNumber,
@@ -42,7 +44,7 @@ pub(super) fn evict(
     let (evicted, _) = remove_copies(applier, owner_number, blocks, RemovalCause::Evicted);
     applier.outcome().evicted += evicted;
     if evicted > 0 {
-        // Holes of removed hashes would keep the index above its limit.
+        // Compact, because the holes left by removed hashes would keep the index above its limit.
         applier.index.blocks.compact(owner_number);
         if applier
             .stream()
@@ -55,7 +57,8 @@ pub(super) fn evict(
     }
 }
 
-/// Removes copies that were counted for repeated hits, last ones first, up to the limit of a step.
+/// Removes copies that were wrongly counted for repeated hits, last first. Requeues the rest when
+/// the step's budget runs out.
 pub(super) fn undo_copies(applier: &mut Applier<'_>, mut copies: Vec<FalseCopies>) {
     while applier.has_budget()
         && let Some(last) = copies.pop()
@@ -102,7 +105,8 @@ pub(super) fn release(
     }
 }
 
-/// Removes one copy of each block. Returns the number of last copies, and of blocks that the owner does not hold.
+/// Removes one copy of each block. Returns the number of blocks whose last copy was removed, and
+/// the number that the owner did not hold.
 fn remove_copies(
     applier: &mut Applier<'_>,
     owner_number: OwnerNumber,

@@ -1,5 +1,6 @@
-//! Stores a chain of blocks. The ordinary case, a chain on the device below a known parent, is added to the tree range
-//! by range. All others are handled block by block in [`place`](super::place).
+//! Stores a chain of blocks. The ordinary case, a chain on the device below a known parent, is
+//! added to the tree range by range. All others are handled block by block in
+//! [`place`](super::place).
 
 use smallvec::SmallVec;
 
@@ -19,7 +20,7 @@ use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position};
 use crate::worker::CopyPolicy;
 
-/// What a stream knows about the block before a chain.
+/// Result of looking up a chain's parent block in its stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Parent {
     /// The chain starts a prompt.
@@ -38,7 +39,7 @@ impl Parent {
     }
 }
 
-/// Returns true if an engine hash is in both lists. O(1) if the first one is empty.
+/// Returns true if the two lists share an engine hash. O(1) if `first` is empty.
 fn have_common_block(first: &[EngineBlockHash], second: &[EngineBlockHash]) -> bool {
     if first.is_empty() {
         return false;
@@ -48,7 +49,8 @@ fn have_common_block(first: &[EngineBlockHash], second: &[EngineBlockHash]) -> b
 }
 
 impl Applier<'_> {
-    /// Updates the properties of a chain's KV-cache group. Returns true if the chain has blocks to store.
+    /// Updates the properties of a chain's KV-cache group. Returns true if the chain has blocks to
+    /// store.
     pub(super) fn begin_store(&mut self, stored: &StoredChain) -> bool {
         self.index.blocks.tick();
         if stored.block_size.saturating_mul(stored.hashes_per_block) > MAX_BLOCK_SIZE {
@@ -130,7 +132,7 @@ impl Applier<'_> {
         false
     }
 
-    /// Stores `stored`, which has all or some blocks of the `announced` chain.
+    /// Stores `stored`, which is all or part of the `announced` chain.
     pub(super) fn store(&mut self, stored: &StoredChain, announced: &StoredChain) {
         *self.work_done += stored.engine_hashes.len().max(stored.local_hashes.len());
         let Some((namespace, owner)) = self.open_target(stored, announced.engine_hashes.len())
@@ -150,8 +152,8 @@ impl Applier<'_> {
         }
     }
 
-    /// Returns the namespace of a chain (`None` if it has no tokens) and its owner. Returns `None` if a limit is
-    /// exceeded.
+    /// Looks up or creates a chain's namespace (`None` if it has no tokens) and owner. Returns
+    /// `None` if a limit is exceeded.
     fn open_target(
         &mut self,
         stored: &StoredChain,
@@ -193,8 +195,9 @@ impl Applier<'_> {
         Some((namespace, owner_number))
     }
 
-    /// On tiers other than the device, a position that the stream has for the same engine hash takes precedence over
-    /// the tokens, because connectors leave out extra keys there.
+    /// Stores a chain that has local hashes. On tiers other than the device, a known position of
+    /// the same engine hash in the stream takes precedence over the tokens, because connectors omit
+    /// extra keys there.
     fn store_with_tokens(
         &mut self,
         namespace: NamespaceId,
@@ -226,7 +229,7 @@ impl Applier<'_> {
                 self.stream_mut().owner_mut(owner).by_tokens = true;
             }
         }
-        // Looked up again, because a chain may contain its own parent.
+        // Look up the parent again, because a chain may contain its own parent.
         match find_parent(self) {
             Parent::Unknown => self.store_orphans(namespace, owner, stored),
             parent if is_numbered => {
@@ -275,8 +278,9 @@ impl Applier<'_> {
             let Some((range, held)) = result else { break };
             let before = &blocks[fresh..done];
             let blocks = &blocks[done..done + range.len];
-            // With a collision, a chain can return to a block that it has just stored. Whether it finds the same
-            // position depends on the division into runs, so `place_chain` handles the repetition in both cases.
+            // A hash collision can lead a chain back to a block that it just stored. Whether it
+            // finds the same position depends on run boundaries, so let `place_chain` handle the
+            // repeat in both cases.
             if held == HeldBefore::ByTheseHashes && have_common_block(before, blocks) {
                 break;
             }
@@ -307,8 +311,8 @@ impl Applier<'_> {
         self.queue_waiting(owner, placed);
     }
 
-    /// Adds a copy of each block; with [`CopyPolicy::Set`], only the first one. Blocks that were not held get no
-    /// position yet.
+    /// Adds a copy of each block. With [`CopyPolicy::Set`], only a block's first copy counts. New
+    /// blocks are left unplaced.
     fn add_copies(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash], policy: CopyPolicy) {
         for &block in blocks {
             if self.index.blocks.holds(owner, block) {

@@ -12,7 +12,7 @@ use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::version::has_test_rules;
 use crate::worker::WorkerSpec;
 
-/// Work of adding a worker to the masks of its model, or of removing it.
+/// Work units charged for adding a worker to its model's masks, or removing it.
 const REGISTRATION_WORK: usize = STEP_BUDGET / 16;
 
 /// Adds a worker or replaces its description. Drops its blocks if its tenant or model has changed.
@@ -28,7 +28,7 @@ pub(super) fn register(applier: &mut Applier<'_>, spec: &WorkerSpec, registratio
         .map(|worker| &worker.spec);
     let has_moved =
         known.is_some_and(|known| (&known.tenant, &known.model) != (&spec.tenant, &spec.model));
-    // In the test of upgrades, every new description drops the blocks.
+    // Under the upgrade test's rules, every re-registration drops the blocks.
     if has_moved || has_test_rules(applier.version()) {
         unregister(applier, &spec.id);
     }
@@ -54,7 +54,8 @@ pub(crate) fn unregister(applier: &mut Applier<'_>, worker: &WorkerId) {
     applier.notify(ChangeEvent::Unregistered { worker });
 }
 
-/// Removes a stream that is not the only one of its worker, and queues the release of its blocks.
+/// Removes a stream and queues the release of its blocks. The worker must have at least one other
+/// stream.
 pub(crate) fn close(applier: &mut Applier<'_>, stream_number: StreamNumber) {
     applier.origin = Origin {
         stream_number,
@@ -65,9 +66,9 @@ pub(crate) fn close(applier: &mut Applier<'_>, stream_number: StreamNumber) {
     *applier.work_done += REGISTRATION_WORK;
 }
 
-/// Makes a stream the origin of the next changes, and returns its number. If `generation` is newer than the current one,
-/// drops the stream's blocks. Returns `None` if `generation` is older, the worker is not registered, or the command is
-/// for another registration.
+/// Sets a stream as the origin of subsequent changes, and returns its number. Drops the stream's
+/// blocks if `generation` is newer than the current one. Returns `None` if `generation` is older,
+/// the worker is not registered, or the command is for another registration.
 pub(super) fn enter_generation(
     applier: &mut Applier<'_>,
     id: &StreamId,
@@ -102,8 +103,8 @@ pub(super) fn enter_generation(
     Some(stream_number)
 }
 
-/// Makes the stream of an eviction the origin of the next changes, and returns the owner. Returns `None` if the stream
-/// has another generation or registration by now.
+/// Returns the owner that an eviction targets, and sets its stream as the origin of subsequent
+/// changes. Returns `None` if the stream's generation or registration has changed.
 pub(super) fn find_evicted_owner(
     applier: &mut Applier<'_>,
     evicted: &EvictedBlocks,
@@ -186,8 +187,8 @@ pub(super) fn record_gap(
     }
 }
 
-/// Drops the blocks of a stream whose engine has cleared its cache. The stream's coverage is complete again if no block
-/// can be left: after a clear of all tiers, or of the only tier in use.
+/// Drops the blocks of a stream whose engine has cleared its cache. The stream's coverage is
+/// complete again if no block can be left: after a clear of all tiers, or of the only tier in use.
 pub(super) fn clear(applier: &mut Applier<'_>, tier: Option<&Tier>) {
     drop_blocks(applier, tier, RemovalCause::Cleared);
     let stream = applier.stream_mut();
@@ -197,12 +198,12 @@ pub(super) fn clear(applier: &mut Applier<'_>, tier: Option<&Tier>) {
     if tier.is_none() || stream.owners.is_empty() && !stream.other_tiers && !stream.missed_events {
         stream.stamp.coverage = Coverage::Complete;
     } else if stream.owners.is_empty() && stream.stamp.coverage == Coverage::Suspect {
-        // Without blocks, results can no longer be too high.
+        // With no blocks left, matches can no longer be too long.
         stream.stamp.coverage = Coverage::Incomplete;
     }
 }
 
-/// Drops the blocks of a stream whose engine is said to have dropped them without an event.
+/// Drops the blocks of a stream whose engine reportedly cleared its cache without an event.
 pub(super) fn clear_unannounced(applier: &mut Applier<'_>, id: &StreamId, at_ms: u64) {
     let Some(stream) = applier.index.workers.find_stream(id) else {
         return;
@@ -219,7 +220,8 @@ pub(super) fn clear_unannounced(applier: &mut Applier<'_>, id: &StreamId, at_ms:
     drop_blocks(applier, None, RemovalCause::Cleared);
 }
 
-/// Closes the stream's owners on one tier or on all. They hold no blocks from now on, and leave the tree later.
+/// Closes the stream's owners on one tier, or on all tiers. Their blocks are dropped at once;
+/// deferred tasks remove the owners from the tree.
 fn drop_blocks(applier: &mut Applier<'_>, tier: Option<&Tier>, cause: RemovalCause) {
     let id = applier.stream().id.clone();
     let serial = applier.stream().serial;

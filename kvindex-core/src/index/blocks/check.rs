@@ -1,4 +1,5 @@
-//! Checks the invariants of [`Blocks`], by computing from scratch all that it keeps up to date. O(entries).
+//! Checks the invariants of [`Blocks`] by recomputing all incrementally maintained state.
+//! O(entries).
 
 use super::{Blocks, OwnerBlocks, copies_term, orphan_term, unplaced_term};
 use crate::containers::Map;
@@ -7,7 +8,8 @@ use crate::index::namespaces::increment;
 use crate::tree::owner_set::OwnerNumber;
 
 impl Blocks {
-    /// Returns an error that describes the first broken invariant. No owner may be closed but not yet released.
+    /// Returns an error that describes the first broken invariant. All closed owners must be
+    /// released first.
     pub(crate) fn check(&self) -> Result<(), String> {
         let in_runs = self.tree.check()?;
         self.hashes.check(&self.tree)?;
@@ -32,7 +34,7 @@ impl Blocks {
             .ok_or_else(|| format!("owners hold {held} blocks, runs count {in_runs}"))
     }
 
-    /// Returns the number of positions that the owner holds.
+    /// Checks one owner's invariants. Returns the number of positions that it holds.
     fn check_owner(&self, owner_number: OwnerNumber, owner: &OwnerBlocks) -> Result<usize, String> {
         let positions = self.hashes.check_owner(&self.tree, &owner.hashes)?;
         if !owner.orphans.is_consistent()

@@ -1,5 +1,6 @@
-//! The blocks of all owners. [`Blocks`] is the only type that changes the tree and the engine hashes, and keeps them,
-//! the namespaces and each owner's digest in step. It knows owners by number, and nothing of streams or tiers.
+//! The blocks of all owners. [`Blocks`] is the only type that modifies the tree and the engine
+//! hashes, and it keeps them consistent with the namespaces and each owner's digest. It identifies
+//! owners by number and is unaware of streams and tiers.
 
 mod check;
 pub(crate) mod orphans;
@@ -22,7 +23,7 @@ use crate::visits;
 use orphans::{Orphan, Orphans};
 use uses::NamespaceUses;
 
-/// Work of freeing a chunk of a closed owner's tables, in blocks.
+/// Work charged for freeing one chunk of a closed owner's tables, in blocks.
 const CHUNK_WORK: usize = 256;
 
 /// The blocks of all owners. Methods panic if their owner is not open.
@@ -43,12 +44,12 @@ pub(crate) struct Blocks {
 pub(crate) struct OwnerBlocks {
     pub(crate) hashes: OwnerHashes,
     pub(crate) orphans: Orphans,
-    /// Sum over the blocks with their positions, the further copies and the orphans.
+    /// Running checksum of the blocks with their positions, the extra copies and the orphans.
     digest: RunningSum,
     uses: NamespaceUses,
 }
 
-/// An owner that holds no blocks any more, but is still in the tree's segments.
+/// An owner whose blocks were dropped, but which the tree's segments still list.
 #[derive(Debug)]
 pub(crate) struct ClosedOwner {
     pub(crate) number: OwnerNumber,
@@ -93,7 +94,7 @@ impl OwnerBlocks {
         self.hashes.len()
     }
 
-    /// Returns a digest of all that the owner holds. O(1).
+    /// Returns a digest of the owner's blocks. O(1).
     pub(crate) fn digest(&self) -> u64 {
         self.digest.0
     }
@@ -108,7 +109,6 @@ impl OwnerBlocks {
     }
 }
 
-/// Lookups.
 impl Blocks {
     pub(crate) fn tree(&self) -> &PrefixTree {
         &self.tree
@@ -149,7 +149,8 @@ impl Blocks {
             .position()
     }
 
-    /// Returns the engine hashes of an owner's blocks in the wanted runs; see [`EngineHashes::ranges`].
+    /// Returns the engine hashes of an owner's blocks in the wanted runs; see
+    /// [`EngineHashes::ranges`].
     pub(crate) fn ranges<'a>(
         &'a self,
         owner_number: OwnerNumber,
@@ -170,7 +171,7 @@ impl Blocks {
             + self.tree.owner_bytes(owner_number)
     }
 
-    /// Returns the memory in bytes. O(owners + namespaces).
+    /// Returns the heap usage in bytes. O(owners + namespaces).
     pub(crate) fn heap_bytes(&self) -> usize {
         self.tree.heap_bytes()
             + self.hashes.heap_bytes()
@@ -178,7 +179,7 @@ impl Blocks {
             + self.owners.heap_bytes(OwnerBlocks::heap_bytes)
     }
 
-    /// Returns the sum of the terms of consecutive blocks.
+    /// Returns the sum of the digest terms of consecutive blocks, beginning at `start`.
     fn range_term(
         &self,
         start: Position,
@@ -195,7 +196,6 @@ impl Blocks {
     }
 }
 
-/// Owners.
 impl Blocks {
     pub(crate) fn open(
         &mut self,
@@ -212,7 +212,8 @@ impl Blocks {
         self.owners.insert(owner_number.0, owner);
     }
 
-    /// Drops all blocks of an owner in O(1). Its number must not be opened again until it is [released](Self::release).
+    /// Drops all blocks of an owner in O(1). Its number must not be opened again until it is
+    /// [released](Self::release).
     pub(crate) fn close(&mut self, owner_number: OwnerNumber) -> ClosedOwner {
         let blocks = self.owners.remove(owner_number.0);
         self.entries -= blocks.len();
@@ -223,8 +224,8 @@ impl Blocks {
         }
     }
 
-    /// Removes a closed owner from one run, or frees some of its memory. Passes the removed blocks to `on_removed`.
-    /// Returns true when nothing is left.
+    /// Removes a closed owner from one run, or frees some of its memory. Passes the removed blocks
+    /// to `on_removed`. Returns true when nothing is left.
     pub(crate) fn release(
         &mut self,
         closed: &mut ClosedOwner,
@@ -251,19 +252,20 @@ impl Blocks {
         false
     }
 
-    /// Returns the work, in blocks, that changes since the last call did beyond the blocks that they were given.
+    /// Returns and resets the count of extra work, in blocks: work that operations did beyond the
+    /// blocks passed to them.
     pub(crate) fn take_work(&mut self) -> usize {
         std::mem::take(&mut self.work) + self.hashes.take_work()
     }
 }
 
-/// Stores.
 impl Blocks {
-    /// Gives an owner the first blocks of a located chain, as many as can be stored alike, and creates them if they are
-    /// new. Returns their range. Blocks that the owner holds by these engine hashes are left as they are.
+    /// Adds the leading blocks of a located chain to an owner, as many as one operation can store,
+    /// and creates them in the tree if they are new. Returns their range. Blocks that the owner
+    /// already holds under these engine hashes are unchanged.
     ///
-    /// Returns `None` and changes nothing if the blocks must be [added](Self::add) and [placed](Self::place) one by
-    /// one.
+    /// Returns `None` and changes nothing if the blocks must be [added](Self::add) and
+    /// [placed](Self::place) one by one.
     pub(crate) fn store(
         &mut self,
         owner_number: OwnerNumber,
@@ -283,7 +285,7 @@ impl Blocks {
         Some((range, held))
     }
 
-    /// Like [`store`](Self::store), for blocks that are in the tree.
+    /// Like [`store`](Self::store), for blocks that are already in the tree.
     pub(crate) fn store_at(
         &mut self,
         owner_number: OwnerNumber,
@@ -317,7 +319,7 @@ impl Blocks {
         }
     }
 
-    /// Gives an owner a block that it does not hold, without a position.
+    /// Adds an unplaced block to an owner, which must not hold it yet.
     pub(crate) fn add(&mut self, owner_number: OwnerNumber, block: EngineBlockHash) {
         let owner = &mut self.owners[owner_number.0];
         self.hashes.insert_unplaced(&mut owner.hashes, block);
@@ -337,7 +339,8 @@ impl Blocks {
         owner.digest.add(copies_term(block, added));
     }
 
-    /// Gives a position to a held block that has none. Returns true if the owner is new there.
+    /// Assigns a position to a held, unplaced block. Returns true if the owner did not hold that
+    /// position before.
     pub(crate) fn place(
         &mut self,
         owner_number: OwnerNumber,
@@ -356,7 +359,8 @@ impl Blocks {
         is_new
     }
 
-    /// Takes the position `at` from a block, which stays held. Returns true if the owner has left the position.
+    /// Detaches a block from position `at`, leaving it held but unplaced. Returns true if the owner
+    /// no longer holds that position.
     pub(crate) fn unplace(
         &mut self,
         owner_number: OwnerNumber,
@@ -373,7 +377,7 @@ impl Blocks {
         has_left
     }
 
-    /// Lets a held block without a position wait for its parent.
+    /// Records a held, unplaced block as an orphan that waits for its parent.
     pub(crate) fn wait_for_parent(&mut self, owner_number: OwnerNumber, orphan: Orphan) {
         self.stop_waiting(owner_number, orphan.block);
         let owner = &mut self.owners[owner_number.0];
@@ -382,7 +386,7 @@ impl Blocks {
         owner.uses.add(orphan.namespace, &mut self.namespaces);
     }
 
-    /// Makes a block no longer wait for a parent, if it does.
+    /// Removes a block from the owner's orphans, if present.
     pub(crate) fn stop_waiting(&mut self, owner_number: OwnerNumber, block: EngineBlockHash) {
         let owner = &mut self.owners[owner_number.0];
         if let Some(orphan) = owner.orphans.remove(block) {
@@ -401,10 +405,10 @@ impl Blocks {
     }
 }
 
-/// Removals.
 impl Blocks {
-    /// Removes a copy of the first of `blocks`, and of as many further ones as can be removed with it. Calls `on_left`
-    /// for each position that the owner leaves, in the order of `blocks`.
+    /// Removes one copy of `blocks[0]`, and of as many following blocks as the same operation can
+    /// remove. Calls `on_left` for each position that the owner no longer holds, in the order of
+    /// `blocks`.
     pub(crate) fn remove(
         &mut self,
         owner_number: OwnerNumber,
@@ -457,7 +461,7 @@ impl Blocks {
             .subtract(copies_term(block, owner.hashes.drop_extra_copies(block)));
     }
 
-    /// Frees the memory of an owner's removed blocks if it is a significant part.
+    /// Reclaims the memory of an owner's removed blocks if the waste is significant.
     pub(crate) fn compact(&mut self, owner_number: OwnerNumber) {
         self.owners[owner_number.0].hashes.compact();
     }
@@ -473,14 +477,13 @@ impl Blocks {
     }
 }
 
-/// Changes that concern no owner.
 impl Blocks {
     pub(crate) fn namespaces_mut(&mut self) -> &mut Namespaces {
         &mut self.namespaces
     }
 
-    /// Locates the first blocks of a chain, and creates them if they are new. The caller must [trim](Self::trim) their
-    /// run after it has placed blocks there.
+    /// Locates the first blocks of a chain, and creates them if they are new. The caller must
+    /// [trim](Self::trim) their run after it has placed blocks there.
     pub(crate) fn extend_chain(
         &mut self,
         namespace: NamespaceId,
@@ -492,7 +495,7 @@ impl Blocks {
         location
     }
 
-    /// Removes blocks without owner from the end of a run.
+    /// Removes ownerless blocks from the end of a run.
     pub(crate) fn trim(&mut self, run: u32) {
         if let Some(len) = self.tree.trim(run) {
             self.hashes.on_trimmed(&self.tree, run, len);
@@ -504,7 +507,7 @@ impl Blocks {
         self.tree.track(search)
     }
 
-    /// Makes all runs one store older.
+    /// Increments the age of all runs. Age is measured in store events.
     pub(crate) fn tick(&mut self) {
         self.tree.tick();
     }
@@ -514,7 +517,7 @@ impl Blocks {
         self.tree.set_age(run, age);
     }
 
-    /// Changes the blocks that eviction keeps for as long as a run.
+    /// Updates a run's ancestors: the blocks that eviction must keep as long as it keeps the run.
     pub(crate) fn change_ancestors(
         &mut self,
         run: u32,

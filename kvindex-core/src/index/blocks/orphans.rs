@@ -42,7 +42,7 @@ impl Orphans {
             .flat_map(|children| children.values().copied())
     }
 
-    /// Adds a block that does not wait yet.
+    /// Adds an orphan. Its block must not be an orphan already.
     pub(super) fn insert(&mut self, orphan: Orphan) {
         self.parent_of.insert(orphan.block, orphan.parent);
         self.by_parent
@@ -66,12 +66,13 @@ impl Orphans {
         orphan
     }
 
-    /// Frees some of a closed owner's memory. Returns false if there is little left.
+    /// Frees one chunk of a closed owner's orphans. Returns false if no chunk was left.
     pub(super) fn free_some(&mut self) -> bool {
         self.by_parent.free_some() || self.parent_of.free_some()
     }
 
-    /// Returns the memory in bytes. Mostly few blocks wait for one parent, and fit into one B-tree node.
+    /// Estimates the heap usage in bytes. A parent usually has few orphans, which fit into one
+    /// B-tree node.
     pub(super) fn heap_bytes(&self) -> usize {
         let nodes = self.by_parent.len().max(self.len() / 7);
         self.by_parent.heap_bytes()

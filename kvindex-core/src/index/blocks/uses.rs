@@ -5,8 +5,8 @@ use crate::heap::allocated;
 use crate::index::namespaces::{Namespaces, WorkerSerial, decrement, increment};
 use crate::tree::run::NamespaceId;
 
-/// Counts an owner's runs and orphans by namespace, and tells [`Namespaces`] of the first and the
-/// last one.
+/// Counts an owner's runs and orphans per namespace, and notifies [`Namespaces`] when the owner
+/// starts or stops using one.
 #[derive(Debug, PartialEq)]
 pub(super) struct NamespaceUses {
     pub(super) worker: WorkerSerial,
@@ -37,7 +37,8 @@ impl NamespaceUses {
         }
     }
 
-    /// Ends all uses of up to `max` namespaces. Returns the number of these namespaces.
+    /// Releases up to `max` namespaces, regardless of their use counts. Returns the number
+    /// released.
     pub(super) fn remove_some(&mut self, max: usize, namespaces: &mut Namespaces) -> usize {
         let removed = self.counts.extract_if(|_, _| true).take(max);
         removed

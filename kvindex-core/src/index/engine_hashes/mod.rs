@@ -1,12 +1,12 @@
-//! The blocks that each owner holds, by the engine's own hash: their positions and their copies.
+//! Tracks the position and copy count of each owner's blocks, keyed by engine hash.
 //!
-//! Hashes on which owners agree are stored once ([`shared`]), all others by their owner ([`private`]). That affects
-//! only memory, and nothing outside this folder can tell which is which. This module reads the tree and never changes
-//! it: each method states what the caller must do there.
+//! Hashes on which owners agree are stored once ([`shared`]), all others per owner ([`private`]).
+//! The distinction affects only memory usage and is invisible outside this module. This module
+//! reads the tree but never modifies it: each method states which tree update the caller must make.
 //!
-//! Engines store and remove each physical copy separately, so copies are counted. Two engine hashes may stand for one
-//! block, for example if an adapter name now refers to another path. The second one is an *alias*; the owner holds the
-//! block until both are removed.
+//! Engines store and remove each physical copy separately, so copies are counted. Two engine hashes
+//! may stand for one block, for example if an adapter name now refers to another path. The second
+//! one is an *alias*; the owner holds the block until both are removed.
 
 mod private;
 mod shared;
@@ -23,17 +23,18 @@ use crate::tree::{PrefixTree, RunChange};
 use private::PrivateHashes;
 use shared::SharedHashes;
 
-/// The part of the engine hashes that all owners have in common.
+/// Engine hash state shared by all owners.
 #[derive(Debug, Default)]
 pub(crate) struct EngineHashes {
     shared: SharedHashes,
     /// Owners that have private hashes.
     with_private: OwnerSet,
-    /// Hashes that were moved from the shared table to private ones since the last [`take_work`](Self::take_work).
+    /// Number of hashes moved from the shared table to private ones since the last
+    /// [`take_work`](Self::take_work).
     moved: usize,
 }
 
-/// The part of the engine hashes that belongs to one owner.
+/// Engine hash state of one owner.
 #[derive(Debug)]
 pub(crate) struct OwnerHashes {
     number: OwnerNumber,
@@ -45,18 +46,18 @@ pub(crate) struct OwnerHashes {
     extra_copies: ChunkedMap<EngineBlockHash, u32>,
     /// Number of engine hashes beyond the first, by position.
     aliases: ChunkedMap<Position, u32>,
-    /// Position of the block that was removed last. A hint, which may be outdated.
+    /// Position of the most recently removed block. Only a lookup hint, which may be stale.
     last_removed: Option<Position>,
 }
 
 /// How an owner held blocks before [`EngineHashes::insert`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HeldBefore {
-    /// Not at all. The caller must add the owner to these blocks in the tree.
+    /// The owner did not hold the blocks. The caller must add it to them in the tree.
     No,
-    /// By other engine hashes.
+    /// The owner held the blocks under other engine hashes.
     ByOtherHashes,
-    /// By these engine hashes. Nothing has changed.
+    /// The owner held the blocks under these engine hashes, so nothing changed.
     ByTheseHashes,
 }
 
@@ -96,9 +97,11 @@ pub(crate) enum HashRemoval {
     Copy,
     /// The last copy of the first block was removed. It had no position.
     Unplaced,
-    /// The last copy of the first block was removed. The owner still holds its position by another engine hash.
+    /// The last copy of the first block was removed. The owner still holds its position by another
+    /// engine hash.
     Alias(Position),
-    /// The last copies of the first `range.len` blocks were removed. The caller must remove the owner from `range`.
+    /// The last copies of the first `range.len` blocks were removed. The caller must remove the
+    /// owner from `range`.
     Range {
         range: RunRange,
         /// True if the event lists the last block first.
@@ -148,12 +151,13 @@ impl OwnerHashes {
         1 + self.extra_copies.get(block).copied().unwrap_or(0)
     }
 
-    /// Returns the blocks that have more than one copy, each with the number of further ones.
+    /// Returns the blocks that have more than one copy, each with its number of extra copies.
     pub(crate) fn extra_copies(&self) -> impl Iterator<Item = (EngineBlockHash, u32)> {
         self.extra_copies.iter().map(|(block, more)| (block, *more))
     }
 
-    /// Adds copies of a held block, up to `u32::MAX` with the first one. Returns the number of added copies.
+    /// Adds copies of a held block, saturating at a total of `u32::MAX`. Returns the number of
+    /// copies added.
     pub(crate) fn add_copies(&mut self, block: EngineBlockHash, copies: u32) -> u32 {
         let extra = self.extra_copies.get_or_default(block);
         let added = copies.min(u32::MAX - 1 - *extra);
@@ -161,7 +165,7 @@ impl OwnerHashes {
         added
     }
 
-    /// Removes all copies of a block except one. Returns their number.
+    /// Removes all copies of a block except one. Returns the number removed.
     pub(crate) fn drop_extra_copies(&mut self, block: EngineBlockHash) -> u32 {
         self.extra_copies.remove(block).unwrap_or(0)
     }
@@ -182,12 +186,13 @@ impl OwnerHashes {
         self.private.prefetch(blocks);
     }
 
-    /// Frees the memory of removed hashes if it is a significant part.
+    /// Reclaims the memory of removed hashes if the waste is significant.
     pub(crate) fn compact(&mut self) {
         self.private.compact();
     }
 
-    /// Frees some of a closed owner's memory. Returns false if there is little left.
+    /// Frees one chunk of a closed owner's copy or alias counts. Returns false if no chunk was
+    /// left.
     pub(crate) fn free_some(&mut self) -> bool {
         self.extra_copies.free_some() || self.aliases.free_some()
     }
@@ -201,7 +206,8 @@ impl OwnerHashes {
     }
 }
 
-/// Subtracts one from a counter that is absent while it is 0. Returns false if it was 0.
+/// Decrements a counter, and removes its entry when it reaches 0. Returns false if it was
+/// already 0.
 fn decrement<K: Copy + Eq + std::hash::Hash>(counters: &mut ChunkedMap<K, u32>, key: K) -> bool {
     match counters.get_mut(key) {
         None => return false,
@@ -211,7 +217,6 @@ fn decrement<K: Copy + Eq + std::hash::Hash>(counters: &mut ChunkedMap<K, u32>, 
     true
 }
 
-/// Lookups.
 impl EngineHashes {
     /// Returns whether the owner holds a block, and where.
     pub(crate) fn holding(
@@ -239,7 +244,8 @@ impl EngineHashes {
         if owner.shared_count == 0 {
             return None;
         }
-        // Engines evict a chain from its end, so the block before the last removed one needs no search.
+        // Engines evict a chain from its end, so try the predecessor of the last removed block
+        // before searching the table.
         let before = owner.last_removed.and_then(|at| {
             Some(Position {
                 offset: at.offset.checked_sub(1)?,
@@ -252,8 +258,9 @@ impl EngineHashes {
             .then_some(at)
     }
 
-    /// Returns the hashes of all blocks that have a position, in the runs for which `is_wanted` returns true. Each
-    /// list has consecutive blocks, and comes with the position of the first one. O(blocks of the owner) at most.
+    /// Returns the hashes of the owner's placed blocks in the runs that `is_wanted` selects. Each
+    /// item is a start position and the hashes of consecutive blocks. At most O(blocks of the
+    /// owner).
     pub(crate) fn ranges<'a>(
         &'a self,
         tree: &'a PrefixTree,
@@ -297,8 +304,8 @@ impl EngineHashes {
             })
     }
 
-    /// Fills `path` with the positions of a prompt's engine hashes. It applies to all owners of the domain except
-    /// [`off_path`](Self::off_path). O(runs + unknown hashes).
+    /// Fills `path` with the positions of a prompt's engine hashes. The path is valid for all
+    /// owners in the domain except those in [`off_path`](Self::off_path). O(runs + unknown hashes).
     pub(crate) fn follow(&self, domain: HashDomain, hashes: &[EngineBlockHash], path: &mut Path) {
         let mut at = 0;
         while let Some(hash) = hashes.get(at) {
@@ -312,19 +319,20 @@ impl EngineHashes {
         }
     }
 
-    /// Returns the owners whose blocks must be looked up one by one, with [`position`](Self::position).
+    /// Returns the owners whose blocks must be looked up one by one, with
+    /// [`position`](Self::position).
     pub(crate) fn off_path(&self) -> &OwnerSet {
         &self.with_private
     }
 }
 
-/// Changes.
 impl EngineHashes {
-    /// Gives an owner consecutive blocks, the first one at `start`; they need not be in the tree yet. Takes as many as
-    /// it can handle alike, and returns their range.
+    /// Adds consecutive blocks to an owner, beginning at `start`. They need not be in the tree yet.
+    /// Inserts as many as one operation can handle, and returns their range.
     ///
-    /// Returns `None` and adds nothing if the owner holds one of these hashes elsewhere or without a position, or if
-    /// one occurs twice. It may also return `None` if the owner holds them here.
+    /// Returns `None` and adds nothing if the owner holds one of these hashes elsewhere or without
+    /// a position, or if one occurs twice. May also return `None` if the owner already holds them
+    /// at `start`.
     pub(crate) fn insert(
         &mut self,
         tree: &PrefixTree,
@@ -380,7 +388,7 @@ impl EngineHashes {
         Some(())
     }
 
-    /// Gives an owner a block that it does not hold, without a position.
+    /// Adds an unplaced block to an owner, which must not hold it yet.
     pub(crate) fn insert_unplaced(&mut self, owner: &mut OwnerHashes, block: EngineBlockHash) {
         if owner.private.len() == 0 {
             self.with_private.insert(owner.number.word());
@@ -388,8 +396,8 @@ impl EngineHashes {
         owner.private.insert(block, None);
     }
 
-    /// Records the position of a held block that has none. Returns true if the caller must add the owner to that
-    /// position in the tree.
+    /// Records the position of a held block that has none. Returns true if the caller must add the
+    /// owner to that position in the tree.
     pub(crate) fn place(
         &mut self,
         tree: &PrefixTree,
@@ -415,8 +423,8 @@ impl EngineHashes {
         !is_held
     }
 
-    /// Takes the position `at` from a block, which stays held. Returns true if the caller must remove the owner from
-    /// that position in the tree.
+    /// Detaches a block from position `at`, leaving it held but unplaced. Returns true if the
+    /// caller must remove the owner from that position in the tree.
     pub(crate) fn unplace(
         &mut self,
         owner: &mut OwnerHashes,
@@ -430,7 +438,8 @@ impl EngineHashes {
         !decrement(&mut owner.aliases, at)
     }
 
-    /// Removes a copy of the first of `hashes`, and of as many further ones as form a range with it.
+    /// Removes one copy of `hashes[0]`, and of the following hashes that form a contiguous range
+    /// with it.
     pub(crate) fn remove(
         &mut self,
         tree: &PrefixTree,
@@ -462,8 +471,9 @@ impl EngineHashes {
         HashRemoval::Range { range, backwards }
     }
 
-    /// Returns the range that `hashes` start with, forwards or backwards, if the owner holds all its blocks. The range
-    /// ends before a block with several copies. The first block must have only one.
+    /// Returns the contiguous range that the leading `hashes` cover, if the owner holds all of it,
+    /// and whether they list it backwards. The range stops before a block with several copies. The
+    /// first block must have only one copy.
     fn removable_range(
         &self,
         tree: &PrefixTree,
@@ -492,7 +502,8 @@ impl EngineHashes {
         if owner.extra_copies.is_empty() {
             return Some((range, backwards));
         }
-        // Searched last, so that each block is looked up once, even if a long list is refused block by block.
+        // Check for extra copies last, so that each block is looked up only once, even if the
+        // checks above reject a long list once per block.
         let first_with_copies = hashes[..len]
             .iter()
             .position(|block| owner.copies(*block) > 1);
@@ -510,8 +521,8 @@ impl EngineHashes {
         removed
     }
 
-    /// Moves an owner's hashes of a run from the shared table to its private one, which must not be empty. O(blocks of
-    /// the run).
+    /// Moves an owner's hashes of a run from the shared table to its private one, which must not be
+    /// empty. O(blocks of the run).
     fn make_private(&mut self, tree: &PrefixTree, owner: &mut OwnerHashes, run: u32) {
         if owner.shared_count > 0 {
             let mut moved = 0;
@@ -530,7 +541,7 @@ impl EngineHashes {
         }
     }
 
-    /// Call it after an owner was removed from blocks of the tree.
+    /// Updates the shared hashes. Must be called after an owner is removed from blocks in the tree.
     pub(crate) fn on_removed(&mut self, tree: &PrefixTree, owner: OwnerNumber, change: RunChange) {
         if change.has_left {
             self.shared.unmark_private(change.run, owner);
@@ -540,7 +551,8 @@ impl EngineHashes {
         }
     }
 
-    /// Call it after a run was shortened to `len` blocks; 0 if it is gone.
+    /// Drops the shared hashes of trimmed blocks. Must be called after a run is shortened to `len`
+    /// blocks, or deleted (`len` is 0).
     pub(crate) fn on_trimmed(&mut self, tree: &PrefixTree, run: u32, len: usize) {
         self.shared.truncate_run(run, len);
         if len == 0 && tree.is_chunk_free(run) {
@@ -548,23 +560,23 @@ impl EngineHashes {
         }
     }
 
-    /// Call it when an owner is closed.
+    /// Removes an owner from `with_private`. Must be called when the owner is closed.
     pub(crate) fn on_closed(&mut self, owner: OwnerNumber) {
         self.with_private.remove(owner.word());
     }
 
-    /// Returns the work, in blocks, that changes since the last call did beyond the blocks that they were given.
+    /// Returns and resets the count of extra work, in blocks: work that operations did beyond the
+    /// blocks passed to them.
     pub(crate) fn take_work(&mut self) -> usize {
         std::mem::take(&mut self.moved)
     }
 }
 
-/// Sizes and checks.
 impl EngineHashes {
-    /// Bytes kept for each run in addition to its hashes.
+    /// Overhead per run in bytes, excluding its hashes.
     pub(crate) const RUN_BYTES: usize = SharedHashes::RUN_BYTES;
 
-    /// Returns the memory that the owners of a domain have in common, in bytes.
+    /// Returns the memory used by a domain's shared hashes, in bytes.
     pub(crate) fn domain_bytes(&self, domain: HashDomain) -> usize {
         self.shared.domain_bytes(domain)
     }
@@ -578,7 +590,8 @@ impl EngineHashes {
             .check(|run| tree.get(run).map_or(0, |run| run.blocks().len()))
     }
 
-    /// Checks that an owner's tables agree with each other and with the tree. Returns the number of its positions.
+    /// Checks that an owner's tables agree with each other and with the tree. Returns the number of
+    /// its positions.
     pub(crate) fn check_owner(
         &self,
         tree: &PrefixTree,

@@ -1,10 +1,11 @@
-//! Engine hashes that one owner keeps for itself, packed, because most of an index's memory is here.
+//! Per-owner storage of engine hashes. It is packed, because it accounts for most of an index's
+//! memory.
 //!
-//! Hashes are appended to columns of 4096, in the order of their arrival, and take 8 bytes
-//! each. Blocks arrive in chains, so consecutive hashes mostly belong to consecutive blocks of a run; a range stores
-//! the position of the first one. A [`NumberTable`] finds a hash in the columns. A removed hash leaves a hole. When
-//! half of a column consists of holes, its hashes move to the end of the newest column. So no change costs more than
-//! a column.
+//! Hashes are appended in arrival order to columns of 4096, and take 8 bytes each. Blocks arrive in
+//! chains, so consecutive hashes usually belong to consecutive blocks of a run, and a range stores
+//! only the first position. A [`NumberTable`] indexes the columns by hash. A removed hash leaves a
+//! hole. When half of a column is holes, its hashes move to the end of the newest column, so the
+//! cost of any operation is bounded by the column size.
 
 use super::Holding;
 use crate::containers::table::NumberTable;
@@ -15,10 +16,11 @@ use crate::tree::run::Position;
 const COLUMN_BITS: u32 = 12;
 /// Engine hashes per column, holes included.
 const COLUMN: usize = 1 << COLUMN_BITS;
-/// Run number of blocks whose position is unknown.
+/// Sentinel run number for blocks whose position is unknown.
 const NO_RUN: u32 = u32::MAX;
 
-/// The hashes from `first` up to the next range belong to consecutive blocks of `run`, the first one at `offset`.
+/// Maps the hashes from index `first` up to the next range to consecutive blocks of `run`, starting
+/// at `offset`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct HashRange {
     first: u32,
@@ -30,11 +32,11 @@ struct HashRange {
 #[derive(Debug, Default)]
 pub(super) struct PrivateHashes {
     columns: Vec<HashColumn>,
-    /// Columns without hashes.
+    /// Indices of empty columns, available for reuse.
     free: Vec<u32>,
     /// The column to which new hashes are appended.
     newest: u32,
-    /// Finds a hash's number, which consists of its column and its index in the column.
+    /// Maps each hash to its number, which encodes its column and its index in that column.
     table: NumberTable,
     without_position: usize,
 }
@@ -48,7 +50,7 @@ struct HashColumn {
     live: usize,
 }
 
-/// Returns the column of a hash's number, and the index in its column.
+/// Splits a hash's number into its column and its index in that column.
 fn split(number: u64) -> (usize, usize) {
     (
         (number >> COLUMN_BITS) as usize,
@@ -105,8 +107,8 @@ impl PrivateHashes {
         new
     }
 
-    /// Adds consecutive blocks, the first one at `position`. Returns false and changes nothing if one of them is
-    /// already held or occurs twice.
+    /// Adds consecutive blocks, the first one at `position`. Returns false and changes nothing if
+    /// one of them is already held or occurs twice.
     pub(super) fn insert_all(&mut self, blocks: &[EngineBlockHash], position: Position) -> bool {
         self.table.prefetch(blocks.iter());
         for (i, block) in blocks.iter().enumerate() {
@@ -211,7 +213,7 @@ impl PrivateHashes {
         }
     }
 
-    /// Removes the holes of up to four columns that have many. Further calls continue with the others.
+    /// Compacts up to four columns that have many holes. Later calls handle the rest.
     pub(super) fn compact(&mut self) {
         let has_holes =
             |column: &HashColumn| column.hashes.len() > column.live + column.live / 16 + 64;
@@ -229,7 +231,7 @@ impl PrivateHashes {
             .map(|live| (live.block, live.position))
     }
 
-    /// Returns the hashes of consecutive blocks, each list with the position of its first block if that is known.
+    /// Returns slices of the hashes of consecutive blocks, each with its start position if known.
     pub(super) fn ranges(&self) -> impl Iterator<Item = (Option<Position>, &[EngineBlockHash])> {
         self.columns.iter().flat_map(HashColumn::live_ranges)
     }
@@ -279,7 +281,7 @@ impl PrivateHashes {
     }
 }
 
-/// A hash of a column that was not removed.
+/// A column entry that is not a hole.
 struct LiveHash {
     /// Index in the column.
     index: usize,
@@ -358,7 +360,7 @@ impl HashColumn {
         self.ranges.iter().zip(ends)
     }
 
-    /// Returns the ranges, divided at their holes.
+    /// Returns the ranges, split at holes.
     fn live_ranges(&self) -> impl Iterator<Item = (Option<Position>, &[EngineBlockHash])> {
         self.ranges().flat_map(move |(range, end)| {
             let mut next = range.first as usize;

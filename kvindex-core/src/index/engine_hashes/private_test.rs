@@ -5,7 +5,8 @@ use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// Returns hashes that filled several columns before most were removed, so that later changes pack and free columns.
+/// Returns hashes that filled several columns before most were removed, so that later changes pack
+/// and free columns.
 fn scattered(model: &mut BTreeMap<EngineBlockHash, Option<Position>>) -> PrivateHashes {
     let mut names = PrivateHashes::default();
     for n in 0..3 * COLUMN as u64 {

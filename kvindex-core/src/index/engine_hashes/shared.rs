@@ -1,12 +1,14 @@
-//! Engine hashes that owners share. Engines with the same settings compute the same hash for a block. It is stored
-//! once, beside the block's run, and one table finds it.
+//! Engine hashes that owners share. Engines with the same settings compute the same hash for a
+//! block, so the hash is stored once, with the block's run, and indexed by a single table.
 //!
-//! A block's shared hash is the first one it was stored with. An owner that uses the same hash needs no data except its
-//! entry in the run's segments. An owner that uses another hash for one block of a run keeps all its hashes of that run
-//! [itself](super::private). This changes the memory per entry, not the results of queries.
+//! A block's shared hash is the first one it was stored with. An owner that uses the same hash
+//! needs no data except its entry in the run's segments. An owner that uses a different hash for
+//! any block of a run stores all its hashes for that run [itself](super::private). This affects the
+//! memory per entry, not query results.
 //!
-//! For example, engines 1 and 2 call a block `0xa1`, and engine 3, which has another hash seed, calls it `0x7f`. If
-//! engine 1 stores it first, `0xa1` is the shared hash, engine 2 adds no hash, and engine 3 keeps `0x7f` privately.
+//! For example, engines 1 and 2 call a block `0xa1`, and engine 3, which has another hash seed,
+//! calls it `0x7f`. If engine 1 stores it first, `0xa1` is the shared hash, engine 2 adds no hash,
+//! and engine 3 keeps `0x7f` privately.
 
 use foldhash::fast::FixedState;
 use std::hash::BuildHasher;
@@ -24,12 +26,14 @@ use crate::tree::run::Position;
 /// Marks a block without a shared hash. An engine hash with this value is never shared.
 const NONE: EngineBlockHash = EngineBlockHash(0);
 
-/// Runs from this number on have no shared hashes, because the table's numbers are too small for their positions.
+/// Exclusive upper bound on the run numbers that can have shared hashes. Positions in higher runs
+/// do not fit into the table's numbers.
 const MAX_RUN: u32 = 1 << (NUMBER_BITS - OFFSET_BITS);
 const OFFSET_BITS: u32 = MAX_RUN_BLOCKS.ilog2();
 
-/// A tenant and model, as a 32-bit hash. Engines of different models may use one engine hash for different blocks, so
-/// each domain has its own shared hashes. A collision of two domains is unlikely, and only costs memory.
+/// A tenant and model, as a 32-bit hash. Engines of different models may use one engine hash for
+/// different blocks, so each domain has its own shared hashes. A collision of two domains is
+/// unlikely, and only costs memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct HashDomain(u32);
 
@@ -38,21 +42,21 @@ pub(crate) struct HashDomain(u32);
 struct RunHashes {
     domain: HashDomain,
     hashes: Vec<EngineBlockHash>,
-    /// Owners that keep their own hashes of this run.
+    /// Owners that store their hashes for this run privately.
     private_owners: OwnerSet,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct SharedHashes {
     runs: ChunkedVec<RunHashes>,
-    /// Positions by domain and engine hash.
+    /// Maps (domain, engine hash) to an encoded position.
     table: NumberTable,
-    /// Bytes of the runs' hashes by domain. `all_bytes` is their sum.
+    /// Heap usage of the runs' hashes per domain, in bytes. `all_bytes` is the total.
     domain_bytes: Map<HashDomain, usize>,
     all_bytes: usize,
 }
 
-/// Returns a position as a number for the table.
+/// Encodes a position as a number for the table.
 fn number(at: Position) -> u64 {
     u64::from(at.run) << OFFSET_BITS | u64::from(at.offset)
 }
@@ -78,7 +82,7 @@ impl HashDomain {
 }
 
 impl SharedHashes {
-    /// Changes the hashes of a run, and counts the change in memory.
+    /// Applies `change` to a run's hashes and updates the byte counts.
     #[inline]
     fn change_run<T>(&mut self, run: u32, change: impl FnOnce(&mut RunHashes) -> T) {
         let run = self.runs.get_or_default(run);
@@ -112,7 +116,7 @@ impl SharedHashes {
                 as usize
     }
 
-    /// Returns the shared hashes from a position on, up to the last one of the run. Some may be [`NONE`].
+    /// Returns the run's shared hashes, starting at `position`. Some may be [`NONE`].
     pub(super) fn hashes_from(&self, domain: HashDomain, position: Position) -> &[EngineBlockHash] {
         let run = self
             .runs
@@ -132,7 +136,7 @@ impl SharedHashes {
             .map(position)
     }
 
-    /// Returns how many of `blocks` equal the shared hashes from a position on.
+    /// Returns how many leading `blocks` match the shared hashes, starting at `position`.
     pub(super) fn match_len(
         &self,
         domain: HashDomain,
@@ -151,7 +155,8 @@ impl SharedHashes {
             .count()
     }
 
-    /// Returns how many of `blocks` equal the shared hashes from a position backwards.
+    /// Returns how many leading `blocks` match the shared hashes, reading the run backwards from
+    /// `position`.
     pub(super) fn match_len_back(&self, position: Position, blocks: &[EngineBlockHash]) -> usize {
         let hashes = self
             .runs
@@ -167,8 +172,9 @@ impl SharedHashes {
             .count()
     }
 
-    /// Makes `blocks` the shared hashes from a position on. Returns false and changes nothing if one of the positions
-    /// already has a shared hash, or one of the hashes another position.
+    /// Stores `blocks` as the shared hashes starting at `position`. Returns false and changes
+    /// nothing if one of the positions already has a shared hash, or if one of the hashes is shared
+    /// at another position.
     pub(super) fn try_insert(
         &mut self,
         domain: HashDomain,
@@ -238,7 +244,7 @@ impl SharedHashes {
         self.change_run(run, |run| run.truncate(len));
     }
 
-    /// Returns true if the owner keeps its own hashes of this run.
+    /// Returns true if the owner stores its hashes for this run privately.
     pub(super) fn is_private(&self, run: u32, owner: OwnerNumber) -> bool {
         self.runs
             .get(run)
@@ -249,14 +255,15 @@ impl SharedHashes {
         self.change_run(run, |run| run.private_owners.insert(owner.word()));
     }
 
-    /// Forgets that the owner keeps its own hashes of this run. Called when it no longer holds a block there.
+    /// Removes the owner from the run's private owners. Called when it no longer holds a block in
+    /// the run.
     pub(super) fn unmark_private(&mut self, run: u32, owner: OwnerNumber) {
         if self.is_private(run, owner) {
             self.change_run(run, |run| run.private_owners.remove(owner.word()));
         }
     }
 
-    /// Bytes kept for a run in addition to its hashes.
+    /// Overhead per run in bytes, excluding its hashes.
     pub(super) const RUN_BYTES: usize = size_of::<RunHashes>();
 
     pub(super) fn heap_bytes(&self) -> usize {
@@ -266,7 +273,7 @@ impl SharedHashes {
             + self.table.heap_bytes()
     }
 
-    /// Frees the memory of all runs in the chunk of this run number. None of them may exist any more.
+    /// Frees the chunk that contains `run`. All runs in that chunk must already be deleted.
     pub(super) fn free_chunk(&mut self, run: u32) {
         // `private_owners` may have entries for runs that were never created.
         for run in self.runs.take_chunk(run) {
@@ -321,7 +328,7 @@ impl RunHashes {
         vec_bytes::<EngineBlockHash>(self.hashes.capacity()) + self.private_owners.heap_bytes()
     }
 
-    /// Drops the hashes from offset `len` on. An empty run also forgets its private owners.
+    /// Truncates the hashes to `len`. Truncating to 0 also clears the private owners.
     fn truncate(&mut self, len: usize) {
         if len == 0 {
             *self = Self::default();
@@ -334,7 +341,8 @@ impl RunHashes {
         }
     }
 
-    /// Extends the list of hashes to `to` blocks. Grows by a sixteenth, like the run.
+    /// Extends the list of hashes to `to` blocks. Capacity grows by at least a sixteenth, like the
+    /// run's.
     fn grow_to(&mut self, to: usize) {
         if to > self.hashes.capacity() {
             let more = to - self.hashes.len();

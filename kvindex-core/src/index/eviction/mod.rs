@@ -1,4 +1,5 @@
-//! Turns a number of entries to evict into commands. The commands list each block, so that replicas stay equal.
+//! Turns a number of entries to evict into commands. The commands list each block, so that replicas
+//! stay equal.
 
 mod plan;
 
@@ -9,27 +10,29 @@ use crate::command::{Command, EvictedBlocks};
 use crate::ids::WorkerId;
 use plan::{EvictionPlan, OwnerVictims};
 
-/// Maximum number of blocks per command: the command fits into a log entry, and is applied in some ten milliseconds.
+/// Maximum number of blocks per command, chosen so that a command fits into a log entry and applies
+/// in tens of milliseconds.
 const BLOCKS_PER_COMMAND: usize = 16_384;
 
 /// Number of (block, owner) entries to evict, by tenant.
 pub type EvictionBudget = BTreeMap<String, usize>;
 
-/// What the selected workers of one tenant have in one shard.
+/// Entry and stream counts of one tenant's selected workers in one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct TenantHolding {
-    /// (Block, owner) entries.
+    /// Number of (block, owner) entries.
     pub(crate) entries: usize,
-    /// Those of them on tiers that announce no removals. They are evicted first.
+    /// Number of entries on tiers that announce no removals. These are evicted first.
     pub(crate) without_removals: usize,
-    /// Streams, with or without entries. An eviction does not change this number.
+    /// Number of streams, including empty ones. Eviction does not change it.
     pub(crate) streams: usize,
 }
 
 /// The holdings in one shard, by tenant.
 pub(crate) type TenantHoldings = BTreeMap<String, TenantHolding>;
 
-/// Returns what the selected workers of each tenant have, if they hold any entries. O(owners).
+/// Counts the entries and streams of the selected workers per tenant. Omits tenants without
+/// entries. O(owners).
 pub(crate) fn holdings(index: &Index, filter: impl Fn(&WorkerId) -> bool) -> TenantHoldings {
     let mut tenants: BTreeMap<&str, TenantHolding> = BTreeMap::new();
     for stream in index
@@ -53,8 +56,9 @@ pub(crate) fn holdings(index: &Index, filter: impl Fn(&WorkerId) -> bool) -> Ten
         .collect()
 }
 
-/// Returns commands that evict at least the entries in `budget`, as far as the selected workers hold that many.
-/// Tiers without removals lose all their blocks before any other tier loses one. O(index).
+/// Returns commands that evict at least the number of entries in `budget`, if the selected workers
+/// hold that many. Tiers that announce no removals are emptied before any other tier is evicted
+/// from. O(index).
 pub(crate) fn commands(
     index: &Index,
     budget: &EvictionBudget,

@@ -1,10 +1,11 @@
-//! Selects the blocks to evict. The selection depends only on the index's content, so replicas select the same
-//! blocks. After a snapshot that was built in pieces, ages may differ by the time that it took to build:
+//! Selects the blocks to evict. The selection depends only on the index's content, so replicas
+//! select the same blocks. After a snapshot that was built in pieces, ages may differ by the time
+//! that it took to build:
 //!
 //! - The caller decides how many entries each tenant loses, and which of its owners lose them.
-//! - Within a tenant, blocks without a known position go first, because only queries by engine hash can find them. The
-//!   others follow in the order of [`eviction_order`]; these owners
-//!   lose a block together.
+//! - Within a tenant, blocks without a known position are evicted first, because only queries by
+//!   engine hash can find them. The rest follow [`eviction_order`], and each is evicted from all
+//!   selected owners together.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -22,18 +23,18 @@ use crate::tree::run::{NamespaceId, Position, RunRange};
 /// A block to evict. Sorting puts each block before its prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Victim {
-    /// [`Cut::rank`] of its run; 0 for a block without a position.
+    /// [`Cut::rank`] of the block's run; 0 for a block without a position.
     rank: u32,
     offset: Reverse<u32>,
     block: EngineBlockHash,
 }
 
-/// The selected end of a run.
+/// The suffix of a run that is selected for eviction.
 #[derive(Debug, Clone, Copy)]
 struct Cut {
     /// Offset of the first selected block.
     offset: u32,
-    /// Position of that block's range in the order of eviction, from 1.
+    /// 1-based position, in eviction order, of the range that contains the first selected block.
     rank: u32,
 }
 
@@ -47,7 +48,7 @@ impl Cut {
     }
 }
 
-/// An owner that may lose blocks.
+/// An owner that is eligible for eviction.
 struct EvictedOwner<'a> {
     stream: &'a Stream,
     owner: &'a Owner,
@@ -55,7 +56,7 @@ struct EvictedOwner<'a> {
     victims: Vec<Victim>,
 }
 
-/// The blocks that one owner loses, each one before its prefix.
+/// The blocks to evict from one owner, children before parents.
 pub(super) struct OwnerVictims<'a> {
     pub(super) stream: &'a Stream,
     pub(super) owner: &'a Owner,
@@ -65,14 +66,14 @@ pub(super) struct OwnerVictims<'a> {
 /// Selection of blocks to evict. Tenants are numbered in the order of their names.
 pub(super) struct EvictionPlan<'a> {
     blocks: &'a Blocks,
-    /// Number of entries that each tenant still has to lose.
+    /// Number of entries still to evict, indexed by tenant number.
     left: Vec<usize>,
-    /// Ordered by stream id, tier and group.
+    /// Owners eligible for eviction, ordered by stream id, tier and group.
     owners: Vec<EvictedOwner<'a>>,
-    /// The place of each of these owners in `owners`.
+    /// Maps each eligible owner to its index in `owners`.
     number_of: Map<OwnerNumber, usize>,
     namespaces: Map<NamespaceId, EvictedNamespace>,
-    /// By run and tenant, the blocks that the tenant's owners lose.
+    /// Maps (run, tenant) to the suffix of the run to evict from the tenant's owners.
     cuts: Map<(u32, usize), Cut>,
 }
 
@@ -139,8 +140,8 @@ impl<'a> EvictionPlan<'a> {
         }
     }
 
-    /// Returns the blocks to evict by owner, each one before its prefix. So a partly applied plan leaves an owner's
-    /// blocks connected too.
+    /// Returns the blocks to evict from each owner, children before parents, so that even a partly
+    /// applied plan leaves an owner's blocks connected.
     pub(super) fn victims(mut self) -> impl Iterator<Item = OwnerVictims<'a>> {
         self.take_unplaced();
         if self.has_entries_left() {
@@ -201,7 +202,7 @@ impl<'a> EvictionPlan<'a> {
         }
     }
 
-    /// Selects blocks of a range from its end, until its tenants have no entries to lose.
+    /// Selects blocks from the end of a range until the tenant's eviction target is met.
     fn take_range(&mut self, range: RunRange, rank: u32) {
         let run = self.blocks.tree().run(range.start.run);
         let offsets = range.offsets();
@@ -264,7 +265,7 @@ impl<'a> EvictionPlan<'a> {
         }
     }
 
-    /// Adds the engine hashes of all blocks selected in runs.
+    /// Adds the engine hashes of the blocks in `cuts` to each owner's victims.
     fn collect_cut_blocks(&mut self) {
         for EvictedOwner {
             owner,

@@ -1,4 +1,5 @@
-//! Reads and checks a snapshot. Everything that an import relies on is checked before it changes the index.
+//! Reads and checks a snapshot. Everything that an import relies on is checked before it changes
+//! the index.
 
 use std::hash::Hash;
 
@@ -9,18 +10,19 @@ use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::WorkerId;
 use crate::limits::{MAX_OWNERS_PER_STREAM, MAX_RUN_BLOCKS};
 
-/// What is wrong with a snapshot, for an error text.
+/// The reason why a snapshot is invalid, for the error message.
 type CheckError = &'static str;
 
 impl Snapshot {
-    /// Reads and checks one or more snapshots that follow each other.
+    /// Decodes and validates one or more concatenated snapshots.
     pub(crate) fn read_all(bytes: &[u8]) -> Result<Vec<Self>, SnapshotError> {
         let mut all = Self::decode_all(bytes)?;
         all.iter_mut().try_for_each(Self::check)?;
         Ok(all)
     }
 
-    /// Reads snapshots without checking their content. Each must pass [`check`](Self::check) before its import.
+    /// Reads snapshots without checking their content. Each must pass [`check`](Self::check) before
+    /// its import.
     pub(crate) fn decode_all(mut bytes: &[u8]) -> Result<Vec<Self>, SnapshotError> {
         let mut all = Vec::new();
         while all.is_empty() || !bytes.is_empty() {
@@ -100,7 +102,8 @@ impl Snapshot {
         }
     }
 
-    /// Checks every run. Returns the engine hashes that each owner holds, including those without a position.
+    /// Checks every run. Returns the engine hashes that each owner holds, including those without a
+    /// position.
     fn check_runs(&self) -> Result<Vec<Vec<EngineBlockHash>>, CheckError> {
         let owners = self
             .workers
@@ -147,7 +150,7 @@ fn check_ranges(run: RunRecord<'_>, held: &mut [Vec<EngineBlockHash>]) -> Result
     Ok(())
 }
 
-/// Checks an owner. `held` are the engine hashes that it holds, sorted.
+/// Validates an owner record. `held` is the sorted list of its engine hashes.
 fn check_owner(
     owner: &mut OwnerRecord,
     held: &[EngineBlockHash],

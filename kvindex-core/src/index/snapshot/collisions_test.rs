@@ -1,5 +1,5 @@
-//! Random histories under a narrow hash. One replica applies all commands. Another one is restored from snapshots again
-//! and again, so its runs are divided differently. Both must stay equal.
+//! Random histories under a narrow hash. One replica applies all commands. Another one is restored
+//! from snapshots again and again, so its runs are divided differently. Both must stay equal.
 #![allow(clippy::unwrap_used)]
 
 use crate::command::{Batch, Change, StoredChain, StreamEvents};
@@ -69,8 +69,8 @@ fn sequence_hashes(prompt: &[LocalBlockHash]) -> Vec<SequenceHash> {
     prompt.iter().map(next).collect()
 }
 
-/// Returns the engine hashes of a prompt. Those of `a` never collide. Those of `b` collide whenever sequence hashes do,
-/// and those of `c` at random too.
+/// Returns the engine hashes of a prompt. Those of `a` never collide. Those of `b` collide whenever
+/// sequence hashes do, and those of `c` at random too.
 fn engine_hashes(dice: &mut Dice, worker: &str, prompt: &[LocalBlockHash]) -> Vec<EngineBlockHash> {
     let narrow = sequence_hashes(prompt);
     let mut wide = 1;
@@ -273,7 +273,8 @@ fn restored_replica_stays_equal_under_collisions() {
     SEQUENCE_HASH_MASK.set(u64::MAX);
 }
 
-/// As a first block, these tokens have the real sequence hash of the second block of the prompt `1..=32`.
+/// As a first block, these tokens have the real sequence hash of the second block of the prompt
+/// `1..=32`.
 const COLLIDING_BLOCK: [u32; 16] = [
     14965, 1098, 10073, 27787, 10422, 11859, 5905, 1592, 7501, 12762, 24243, 3542, 8718, 13432,
     15356, 15084,

@@ -1,6 +1,6 @@
-//! Envelope of data that is stored in files or sent to other nodes: magic (8 bytes), version (u16 LE), 6 zero bytes,
-//! length of the body (u64 LE), body, XXH3-64 of everything before it (u64 LE). So foreign, newer, truncated and
-//! corrupt data is detected before the body is parsed.
+//! Envelope of data that is stored in files or sent to other nodes: magic (8 bytes), version (u16
+//! LE), 6 zero bytes, length of the body (u64 LE), body, XXH3-64 of everything before it (u64 LE).
+//! So foreign, newer, truncated and corrupt data is detected before the body is parsed.
 
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
@@ -9,7 +9,7 @@ use super::SnapshotError;
 
 const HEADER: usize = 24;
 
-/// A kind of envelope.
+/// The magic bytes and version that identify an envelope format.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EnvelopeFormat {
     pub(crate) magic: &'static [u8; 8],

@@ -28,8 +28,8 @@ struct Export<'a> {
     ranges: Vec<OwnerRange<'a>>,
 }
 
-/// Returns a snapshot of these workers, which must be distinct: their registrations, their streams in `range` with
-/// stamps, and all blocks of these. Skips unknown workers. O(exported entries).
+/// Exports a snapshot of `workers`, which must be distinct. It contains their registrations, and
+/// their streams in `range` with stamps and blocks. Skips unknown workers. O(exported entries).
 pub(crate) fn export<'w>(
     index: &Index,
     workers: impl IntoIterator<Item = &'w WorkerId>,
@@ -95,7 +95,7 @@ impl Export<'_> {
         })
     }
 
-    /// Adds a run, as far as these ranges cover it.
+    /// Adds a run to the snapshot, up to the last block that `ranges` cover.
     fn add_run(&mut self, ranges: &[OwnerRange<'_>]) {
         let tree = self.index.blocks.tree();
         let number = ranges[0].range.start.run;
@@ -132,8 +132,8 @@ impl Export<'_> {
     }
 }
 
-/// Returns for each block of a run the engine hash that most owners use, or any one if there is no majority
-/// (Boyer-Moore vote).
+/// Returns for each block of a run the engine hash that most owners use, or any one if there is no
+/// majority (Boyer-Moore vote).
 fn majority_hashes(ranges: &[OwnerRange<'_>]) -> Vec<EngineBlockHash> {
     let len = ranges
         .iter()

@@ -1,16 +1,17 @@
 //! Imports a snapshot into an index that may already hold other workers' blocks.
 //!
-//! The index finds a run only by its first block, and may divide the same blocks into other runs than the snapshot. But
-//! a block that is not the first one of a run always follows its parent there. So only the first block of a snapshot's
-//! run has to be searched for. Each further block is either the next one in the same run, the first one of another run,
-//! or new. First blocks that start no run in the index may be in the middle of one, so the tree must
-//! [track](crate::tree::PrefixTree::track) them during the import.
+//! The index looks up a run only by its first block, and its run boundaries may differ from the
+//! snapshot's. Within a run, however, each block directly follows its parent, so only the first
+//! block of a snapshot run needs a search. Each later block is the next one in the same run, the
+//! first one of another run, or new. A snapshot run may begin in the middle of an index run, so the
+//! tree must [track](crate::tree::PrefixTree::track) those first blocks during the import.
 //!
-//! A first block joins the middle of a run only below the parent that the snapshot records for it. If the same hash
-//! follows another block there, hashes have collided, and queries for the first block would not get to that position.
+//! A first block is merged into the middle of a run only if it follows the parent that the snapshot
+//! records. If the same hash follows a different block, that is a collision, and queries for the
+//! first block would not reach that position.
 //!
-//! The import trusts that consecutive blocks in the snapshot follow each other: only their tokens could prove it, and
-//! snapshots come from our own nodes with a checksum.
+//! The import trusts that consecutive blocks in the snapshot form a chain. Only their tokens could
+//! prove it, and snapshots come from our own nodes with a checksum.
 
 use super::pieces::StreamRange;
 use super::records::WorkerRecord;
@@ -41,25 +42,26 @@ struct Importer<'a> {
     /// For each worker of the snapshot, whether it is imported.
     selected: Vec<bool>,
     stage: ImportStage,
-    /// The snapshot's namespaces, by their number in the snapshot.
+    /// Maps the snapshot's namespace numbers to ids in the index.
     namespaces: Vec<NamespaceId>,
-    /// Numbers of the snapshot's owners in the tree, by their place in the snapshot; `None` for those that are not imported.
+    /// Maps the snapshot's owner numbers to owner numbers in the tree; `None` for owners that are
+    /// not imported.
     owner_numbers: Vec<Option<OwnerNumber>>,
-    /// Coverage that each stream gets when all its blocks are imported.
+    /// Coverage to restore on each stream once all its blocks are imported.
     coverage: Vec<(StreamNumber, Coverage)>,
 }
 
 /// Progress of an import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ImportStage {
-    /// Drops the streams that are replaced, from this worker on.
+    /// Dropping the streams to be replaced. Holds the index of the next worker.
     Replace(usize),
-    /// Registers the workers from this one on, with their blocks that have no known position.
+    /// Registering workers and their unplaced blocks. Holds the index of the next worker.
     Register(usize),
-    /// Adds the snapshot's runs, from this one on.
+    /// Adding the snapshot's runs. Holds the offsets of the next run.
     Runs(ColumnOffsets),
     Done,
-    /// The imported streams were dropped again.
+    /// The import failed, and the imported streams were dropped.
     Failed,
 }
 
@@ -80,17 +82,20 @@ impl<'a> Import<'a> {
             coverage: Vec::new(),
         };
         Self {
-            // An import replaces its workers completely, so no rule of a version affects its result.
+            // An import replaces its workers completely, so no version-specific rule affects the
+            // result.
             carry_over: CarryOver::new(Version::NEWEST),
             importer,
         }
     }
 
-    /// Continues until the import is done, which returns true, or until `work_done` reaches a step's budget. Only
-    /// queries may run before the next step. Until the import is done, the [`Coverage`] of its streams is incomplete.
+    /// Runs the import until it is done or `work_done` reaches the step budget. Returns true if it
+    /// is done. Only queries may run between steps. Until the import is done, the [`Coverage`] of
+    /// its streams is incomplete.
     ///
     /// # Errors
-    /// Returns an error if the blocks cannot be added; the index then holds none of the replaced streams.
+    /// Returns an error if the blocks cannot be added; the index then holds none of the replaced
+    /// streams.
     pub(crate) fn step(
         &mut self,
         index: &mut Index,
@@ -103,7 +108,8 @@ impl<'a> Import<'a> {
         }
         index.workers.update_masks();
         if is_done {
-            // Not earlier: the snapshot's namespaces have no user until their first block is imported.
+            // Free namespaces only at the end: the snapshot's namespaces have no user until their
+            // first block is imported.
             index.free_namespaces();
         }
         match self.importer.stage {
@@ -116,7 +122,7 @@ impl<'a> Import<'a> {
 }
 
 impl Importer<'_> {
-    /// Does the next thing. Returns false if there was nothing left to do.
+    /// Processes the next worker or run. Returns false if there was nothing left to do.
     fn advance(&mut self, applier: &mut Applier<'_>) -> bool {
         let workers = &self.snapshot.workers;
         *applier.work_done += 1;
@@ -148,7 +154,8 @@ impl Importer<'_> {
         true
     }
 
-    /// Drops the streams of a worker that the snapshot replaces, and all streams of another registration.
+    /// Drops the worker's streams that the snapshot replaces, or all its streams if the
+    /// registration differs.
     fn drop_streams(&self, applier: &mut Applier<'_>, number: usize) {
         let record = &self.snapshot.workers[number];
         let workers = &applier.index.workers;
@@ -255,7 +262,8 @@ impl Importer<'_> {
     }
 }
 
-/// Finds or creates the blocks of a chain below `parent`. Returns their ranges, each with true if it existed.
+/// Finds or creates the blocks of a chain below `parent`. Returns their ranges, each with whether
+/// it already existed.
 fn extend_chain(
     blocks: &mut Blocks,
     namespace: NamespaceId,
@@ -276,7 +284,8 @@ fn extend_chain(
     located
 }
 
-/// Makes an owner hold a range of a snapshot's run, whose blocks are at `located` in the index.
+/// Adds the range `held` of a snapshot run to an owner. `located` lists where the run's blocks are
+/// in the index.
 fn import_range(
     blocks: &mut Blocks,
     owner_number: OwnerNumber,

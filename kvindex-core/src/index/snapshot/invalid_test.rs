@@ -1,4 +1,5 @@
-//! A piece that cannot be imported costs the blocks of its workers, and nothing else. Extreme states are not such pieces.
+//! A piece that cannot be imported costs the blocks of its workers, and nothing else. Extreme
+//! states are not such pieces.
 #![allow(clippy::unwrap_used)]
 
 use super::{ENVELOPE, Snapshot, SnapshotError};
@@ -37,7 +38,8 @@ fn index_with(workers: &[&str], batches: u64) -> KvIndex {
     index
 }
 
-/// Returns a piece with worker `a` after two batches, changed by `change` and with a right checksum.
+/// Returns a piece with worker `a` after two batches, changed by `change` and with a right
+/// checksum.
 fn piece(change: impl FnOnce(&mut Snapshot)) -> Vec<u8> {
     let mut snapshot = Snapshot::decode_one(&index_with(&["a"], 2).snapshot()).unwrap();
     change(&mut snapshot);

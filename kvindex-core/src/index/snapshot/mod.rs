@@ -1,12 +1,15 @@
-//! Snapshots: some workers of a shard as bytes. They are imported into an index that may hold other workers' blocks.
+//! Snapshots serialize a subset of a shard's workers. They can be imported into an index that holds
+//! other workers' blocks.
 //!
-//! The format is an [`envelope`] with the magic `KVXSNAP\0` around msgpack of [`Snapshot`]: structs as arrays, hash
-//! columns as little-endian byte strings. Each run is stored once, as far as the workers hold it, and so are the engine
-//! hashes that most of its owners have in common. The journal is not included. The division into runs depends on
-//! history, so indexes with equal content may have different snapshots: compare their digests.
+//! The format is a msgpack-encoded [`Snapshot`] in an [`envelope`] with the magic `KVXSNAP\0`.
+//! Structs are arrays, and hash columns are little-endian byte strings. Each run is stored once, up
+//! to the last block that the workers hold, and so are the engine hashes that most of its owners
+//! share. The journal is not included. Run boundaries depend on history, so indexes with equal
+//! content may have different snapshots; compare their digests instead.
 //!
-//! The import accepts every state that commands can reach. So [`check`] rejects only what the format's own structure
-//! forbids, and applies no limit or rule of commands again. In particular, a sequence hash may occur several times.
+//! The import accepts every state that commands can produce. So [`check`] rejects only structural
+//! errors, and does not enforce the limits or rules of commands again. In particular, a sequence
+//! hash may occur several times.
 
 mod check;
 pub(crate) mod envelope;
@@ -47,23 +50,27 @@ pub enum SnapshotError {
     /// The snapshot is truncated or corrupt.
     #[error("snapshot is damaged: {0}")]
     Damaged(String),
-    /// The checksum is right, but the content cannot be used. The program that wrote the snapshot has a bug.
+    /// The checksum is right, but the content cannot be used. The program that wrote the snapshot
+    /// has a bug.
     #[error("snapshot is invalid: {0}")]
     Invalid(String),
 }
 
-/// Content of a snapshot. Owners are numbered in the order of `workers`, namespaces in the order of `namespaces`.
+/// Content of a snapshot. Owners are numbered in the order of `workers`, namespaces in the order of
+/// `namespaces`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     namespaces: Vec<Namespace>,
-    /// Owner records contain only engine hashes without a known position.
+    /// The exported workers. Their owner records list only the engine hashes without a known
+    /// position.
     workers: Vec<WorkerRecord>,
-    /// For each run: namespace, number of blocks, of common hashes, of ranges held by common hashes and of ranges held
-    /// by their own hashes, and age in stored events. Then for each range: owner, first block and length.
+    /// Flattened run headers. Each run has six numbers: namespace, block count, common hash count,
+    /// count of ranges that use the common hashes, count of ranges with their own hashes, and age
+    /// in store events. Three numbers per range follow: owner, first block and length.
     layout: Vec<u32>,
     #[serde(with = "crate::columns")]
     blocks: Vec<SequenceHash>,
-    /// Common hashes of all runs, from each run's first block on.
+    /// The majority engine hashes of all runs, each starting at its run's first block.
     #[serde(with = "crate::columns")]
     common: Vec<EngineBlockHash>,
     /// Engine hashes of all ranges that differ from the common ones.
@@ -89,10 +96,10 @@ struct RunRecord<'a> {
     blocks: &'a [SequenceHash],
     common: &'a [EngineBlockHash],
     own: &'a [EngineBlockHash],
-    /// Number of stored events since the run was last touched.
+    /// Number of store events since the run was last touched.
     age: u32,
     ancestors: Ancestors,
-    /// Three numbers per range, see `Snapshot::layout`.
+    /// Ranges that use the common hashes, as three numbers each; see `Snapshot::layout`.
     common_ranges: &'a [u32],
     own_ranges: &'a [u32],
 }
@@ -120,13 +127,13 @@ fn ranges(numbers: &[u32]) -> impl Iterator<Item = HeldRange> {
 }
 
 impl<'a> RunRecord<'a> {
-    /// Returns the ranges that are held by common hashes, with these hashes.
+    /// Returns the ranges that use the common hashes, each with its hashes.
     fn common(self) -> impl Iterator<Item = (HeldRange, &'a [EngineBlockHash])> {
         ranges(self.common_ranges)
             .map(move |range| (range, self.common.get(range.range()).unwrap_or_default()))
     }
 
-    /// Returns the ranges that are held by their own hashes, with these hashes.
+    /// Returns the ranges that have their own hashes, each with its hashes.
     fn own(self) -> impl Iterator<Item = (HeldRange, &'a [EngineBlockHash])> {
         let mut rest = self.own;
         ranges(self.own_ranges).map(move |range| {
@@ -155,7 +162,8 @@ struct ColumnOffsets {
 }
 
 impl Snapshot {
-    /// Keeps only the workers and the positions of their streams, which become incomplete.
+    /// Drops all blocks, keeping only the workers and their stream positions. The streams become
+    /// incomplete.
     pub(crate) fn drop_blocks(&mut self) {
         let mut workers = std::mem::take(&mut self.workers);
         for worker in &mut workers {
@@ -170,7 +178,8 @@ impl Snapshot {
         };
     }
 
-    /// Returns a run, and where the next one begins, or `None` if the columns do not agree.
+    /// Returns the run at `at` and the offsets of the next run, or `None` if the columns are
+    /// inconsistent.
     fn run_at(&self, at: ColumnOffsets) -> Option<(RunRecord<'_>, ColumnOffsets)> {
         let mut layout = self.layout.get(at.layout..)?;
         let [
@@ -205,13 +214,13 @@ impl Snapshot {
         Some((run, next))
     }
 
-    /// Returns the runs in order. The last item is `None` if the columns do not agree.
+    /// Returns the runs in order. The last item is `None` if the columns are inconsistent.
     fn runs(&self) -> impl Iterator<Item = Option<RunRecord<'_>>> {
         let mut next = Some(ColumnOffsets::default());
         std::iter::from_fn(move || {
             let at = next.take()?;
             if at.layout == self.layout.len() {
-                // Data that belongs to no run is damage too.
+                // Trailing data after the last run also counts as corruption.
                 let ends = (
                     self.blocks.len(),
                     self.common.len(),

@@ -1,12 +1,13 @@
-//! Cuts a shard into pieces of consecutive streams, so that no export stops the shard for long.
+//! Splits a shard into pieces of consecutive streams, so that no export blocks the shard for long.
 //!
-//! For example, worker `a` has ranks 0 to 2, worker `b` has rank 0, and two streams fit into a piece. The first piece
-//! then ends at `a/dp1`. The second one has `a/dp2` and `b/dp0`. Both contain the description of `a`.
+//! For example, worker `a` has ranks 0 to 2, worker `b` has rank 0, and two streams fit into a
+//! piece. The first piece then ends at `a/dp1`. The second one has `a/dp2` and `b/dp0`. Both
+//! contain the description of `a`.
 //!
-//! Commands are applied between two pieces, and an import replays them for the streams of earlier pieces. That requires
-//! a stream's commands to have the same effect without the worker's other streams. They do, unless the stream
-//! [is coupled](Stream::is_coupled). A worker with such a stream is exported as a whole, even if earlier pieces already
-//! contain some of its streams.
+//! Commands are applied between two pieces, and an import replays them for the streams of earlier
+//! pieces. That requires a stream's commands to have the same effect without the worker's other
+//! streams. They do, unless the stream [is coupled](Stream::is_coupled). A worker with such a
+//! stream is exported as a whole, even if earlier pieces already contain some of its streams.
 
 use crate::command::Command;
 use crate::ids::{DpRank, StreamId, WorkerId};
@@ -14,7 +15,7 @@ use crate::index::Index;
 use crate::index::workers::Worker;
 use crate::index::workers::stream::Stream;
 
-/// A range that ends at this rank includes the rest of the worker, whatever ranks it has.
+/// Sentinel rank. A range that ends here includes all remaining ranks of the worker.
 const LAST_RANK: DpRank = DpRank(u32::MAX);
 
 /// Consecutive streams, ordered by worker and rank. The default range has all streams.
@@ -33,7 +34,7 @@ impl StreamRange {
         self.after.as_ref() < Some(stream) && self.last.as_ref().is_none_or(|last| stream <= last)
     }
 
-    /// Returns true if the range has a rank of the worker, whether or not its stream exists.
+    /// Returns true if the range includes any rank of the worker, whether or not its stream exists.
     #[must_use]
     pub fn overlaps(&self, worker: &WorkerId) -> bool {
         let is_before_end = |after: &StreamId| (&after.worker, after.dp_rank) < (worker, LAST_RANK);
@@ -51,15 +52,16 @@ impl StreamRange {
     }
 }
 
-/// A place at which a piece may end.
+/// A boundary at which a piece may end.
 struct PieceEnd {
     last: StreamId,
-    /// Entries since the previous place.
+    /// Number of entries since the previous boundary.
     entries: usize,
 }
 
-/// Returns the range of the piece that follows `after`: up to `max_entries`, but at least one stream or worker. It has
-/// no upper bound if nothing is left after it. O(workers + owners in the piece).
+/// Returns the range of the piece that follows `after`. The piece has up to `max_entries` entries,
+/// but at least one stream or worker. The last piece has no upper bound. O(workers + owners in the
+/// piece).
 pub(crate) fn next_piece(
     index: &Index,
     after: Option<&StreamId>,
@@ -88,7 +90,8 @@ pub(crate) fn next_piece(
     remaining
 }
 
-/// Returns the places in a worker's remaining streams at which a piece may end. The last one is the worker's end.
+/// Returns the boundaries in a worker's remaining streams at which a piece may end. The last one is
+/// the end of the worker.
 fn possible_ends(index: &Index, worker: &Worker, remaining: &StreamRange) -> Vec<PieceEnd> {
     let streams = exported_streams(index, worker, remaining);
     let mut ends: Vec<PieceEnd> = streams

@@ -48,7 +48,7 @@ pub(crate) struct OwnerRecord {
     /// Engine hashes of blocks whose position is unknown.
     #[serde(with = "crate::columns")]
     pub(crate) hashes: Vec<EngineBlockHash>,
-    /// Number of copies of blocks that have more than one.
+    /// Total copy count of each block that has more than one copy.
     pub(crate) copies: Vec<(EngineBlockHash, u32)>,
     /// Blocks that wait for their parent: (parent, block, namespace, local hash).
     pub(crate) orphans: Vec<(EngineBlockHash, EngineBlockHash, u32, LocalBlockHash)>,
@@ -88,7 +88,8 @@ impl StreamRecord {
         self.reports = ReportModeDetector::default();
     }
 
-    /// Restores the stream without its owners, and returns its number. Its worker must be registered.
+    /// Restores the stream without its owners, and returns its number. Its worker must be
+    /// registered.
     pub(crate) fn restore(&self, index: &mut Index, worker: &WorkerId) -> StreamNumber {
         let id = StreamId {
             worker: worker.clone(),
@@ -123,7 +124,8 @@ impl StreamRecord {
 }
 
 impl OwnerRecord {
-    /// Creates the record of an owner. `number_of` returns the number of a namespace in the snapshot.
+    /// Creates the record of an owner. `number_of` returns the number of a namespace in the
+    /// snapshot.
     pub(super) fn of(
         owner: &Owner,
         held: &OwnerBlocks,
@@ -156,7 +158,8 @@ impl OwnerRecord {
         }
     }
 
-    /// Restores the owner and its blocks without a known position. `namespaces` are those of the snapshot.
+    /// Restores the owner and its unplaced blocks. `namespaces` maps the snapshot's namespace
+    /// numbers to ids in the index.
     pub(super) fn restore(
         &self,
         index: &mut Index,

@@ -1,5 +1,6 @@
-//! KV-cache groups of a stream: their properties, from events and from the registration, and the blocks of a prefix
-//! that each one needs. As in vLLM, a hit is the longest prefix that every group can serve.
+//! KV-cache groups of a stream: their properties, from events and from the registration, and the
+//! blocks of a prefix that each one needs. As in vLLM, a hit is the longest prefix that every group
+//! can serve.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,19 +15,20 @@ use crate::limits::MAX_OWNERS_PER_STREAM;
 pub(crate) struct AnnouncedGroup {
     pub(crate) group: Group,
     pub(crate) kind: Option<GroupKind>,
-    /// Tokens per block in device memory: the largest announced value, because partial blocks have fewer. 0 until the
-    /// first event.
+    /// Tokens per block in device memory: the largest announced value, because partial blocks have
+    /// fewer. 0 until the first event.
     device_size: u32,
     /// Greatest common divisor of all announced block sizes, in tokens; 0 until the first event.
     common_size: u32,
     pub(crate) sliding_window: Option<u32>,
-    /// Tokens per block on all other tiers, which may store several blocks as one; 0 until the first event.
+    /// Tokens per block on all other tiers, which may store several blocks as one; 0 until the
+    /// first event.
     other_size: u32,
-    /// Tokens that one local hash covers in its events; 0 until the first event with tokens.
+    /// Tokens per local hash in the group's events; 0 until the first event with tokens.
     hash_block_size: u32,
-    /// Whether its events had local hashes of different sizes, or of no size.
+    /// Whether the group's events used different hash block sizes, or a size of 0.
     mixed_hash_block_sizes: bool,
-    /// Hash scheme of its last event with tokens on the device.
+    /// Hash scheme of the group's last device event with tokens.
     device_scheme: Option<HashScheme>,
 }
 
@@ -35,14 +37,15 @@ pub(crate) struct AnnouncedGroup {
 #[serde(transparent)]
 pub(crate) struct Groups(Vec<AnnouncedGroup>);
 
-/// The blocks of a prefix that a group needs, so that the engine can continue from the end of the prefix.
+/// The blocks of a prefix that a group needs, so that the engine can continue from the end of the
+/// prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Required {
     /// All blocks.
     All,
-    /// The blocks that contain this many last tokens of the prefix.
+    /// The blocks that contain the last `n` tokens of the prefix.
     Window(u32),
-    /// Of the blocks that contain this many last tokens of the request, those in the prefix.
+    /// The prefix's blocks that overlap the last `n` tokens of the request.
     RequestWindow(u32),
     /// The state stored at the end of the prefix.
     State,
@@ -62,8 +65,8 @@ pub(crate) struct GroupShape {
 }
 
 impl Groups {
-    /// Updates the properties of a stored chain's group. Learning a sequence of runs again has no further effect, which
-    /// the recovery from a panic relies on.
+    /// Updates the properties of a stored chain's group. Replaying a sequence of chains has no
+    /// further effect, which panic recovery relies on.
     pub(crate) fn learn(&mut self, stored: &StoredChain) {
         let size = stored
             .block_size
@@ -123,8 +126,8 @@ impl Groups {
         })
     }
 
-    /// Returns the tokens per block of a group in device memory, or on the other tiers if it has none there; 0 if
-    /// unknown.
+    /// Returns the tokens per block of a group in device memory, or on the other tiers if it has
+    /// none there; 0 if unknown.
     pub(crate) fn block_size(&self, group: Group) -> u32 {
         let at = self.0.binary_search_by_key(&group, |known| known.group);
         at.ok()
@@ -132,12 +135,14 @@ impl Groups {
             .map_or(0, AnnouncedGroup::block_size)
     }
 
-    /// Returns each announced group with its tokens per block in device memory; 0 if it has no blocks there.
+    /// Returns each announced group with its tokens per block in device memory; 0 if it has no
+    /// blocks there.
     pub(crate) fn device_block_sizes(&self) -> impl Iterator<Item = (Group, u32)> {
         self.0.iter().map(|known| (known.group, known.device_size))
     }
 
-    /// Returns the hash scheme of the blocks on the device; `None` before their first event with tokens.
+    /// Returns the hash scheme of the blocks on the device; `None` before their first event with
+    /// tokens.
     pub(crate) fn device_scheme(&self) -> Option<HashScheme> {
         self.0.iter().find_map(|known| known.device_scheme)
     }
@@ -205,7 +210,8 @@ impl Groups {
     }
 }
 
-/// Whether an announced group has others beside it. The only group of a model needs every block.
+/// Whether a model has one KV-cache group or several. A sole group of unstated kind is assumed to
+/// need every block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GroupCount {
     One,

@@ -1,8 +1,9 @@
-//! The masks by which a query matches streams with several KV-cache groups, or with tiers that store chunks.
+//! Bit masks that queries use to match streams with several KV-cache groups, or with tiers that
+//! store chunks.
 //!
-//! The *layout* of a stream is the list of its groups with their shapes. Engines of one model have the same layout, so
-//! one [`LayoutWord`] usually has all sixteen streams of a word. A stream that announces other groups gets a
-//! `LayoutWord` of its own, and the others stay together.
+//! The *layout* of a stream is the list of its groups with their shapes. Engines of one model have
+//! the same layout, so one [`LayoutWord`] usually has all sixteen streams of a word. A stream that
+//! announces other groups gets a `LayoutWord` of its own, and the others stay together.
 
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -15,10 +16,11 @@ use crate::limits::MAX_OWNERS_PER_STREAM;
 use crate::tree::lengths::add_up_tiers;
 use crate::tree::owner_set::{OwnerNumber, OwnerSet, Word, all_tiers};
 
-/// [`Lanes::OneStream`] gives each tier of a stream one bit of a word, and each owner may be on a tier of its own.
+/// [`Lanes::OneStream`] gives each tier of a stream one bit of a word, and each owner may be on a
+/// tier of its own.
 const _: () = assert!(MAX_OWNERS_PER_STREAM <= u64::BITS as usize);
 
-/// What the 64 bits of a word stand for while a match is computed. A *lane* is one of them: one tier of one stream.
+/// Meaning of a word's 64 bits during matching. Each bit is a *lane*: one tier of one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lanes {
     /// The four standard tiers of sixteen streams, as in the tree.
@@ -30,14 +32,15 @@ pub(crate) enum Lanes {
 /// Streams of one word that have the same layout.
 #[derive(Debug, Clone)]
 pub(crate) struct LayoutWord {
-    /// Has all four bits of each stream.
+    /// Mask of the member streams, with all four tier bits set for each.
     pub(crate) streams: Word,
     pub(crate) lanes: Lanes,
     /// See [`Stream::block_size`].
     pub(crate) block_size: u32,
-    /// In the order in which a query tests them; see [`LayoutGroup::order`].
+    /// The KV-cache groups, in the order in which a query tests them; see [`LayoutGroup::order`].
     pub(crate) groups: Vec<LayoutGroup>,
-    /// Greatest common divisor of the block sizes of all groups but those with states, in tokens.
+    /// Greatest common divisor of the block sizes of all groups except Mamba state groups, in
+    /// tokens.
     pub(crate) attention_block_size: u32,
     /// Whether a stream may hold blocks in namespaces with different block sizes.
     pub(crate) mixes_namespaces: bool,
@@ -47,21 +50,22 @@ pub(crate) struct LayoutWord {
 #[derive(Debug, Clone)]
 pub(crate) struct LayoutGroup {
     pub(crate) shape: GroupShape,
-    /// Whether it was announced as a sliding window by an engine that announces a drafter's window in the same way.
+    /// Whether the group was announced as a sliding window by an engine that announces a drafter's
+    /// window the same way.
     pub(crate) may_be_drafter: bool,
     pub(crate) owners: SmallVec<[GroupOwners; 2]>,
 }
 
-/// Owners of one group that are in the same word of the tree, and whose tiers have the same chunks.
+/// Owners of one group that share a word of the tree, and whose tiers use the same chunking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct GroupOwners {
     pub(crate) word: Word,
-    /// The number of bits from an owner's bit to its lane; 0 for [`Lanes::SixteenStreams`].
+    /// Left rotation that maps an owner's bit to its lane; 0 for [`Lanes::SixteenStreams`].
     rotation: u32,
     pub(crate) chunk: Chunk,
 }
 
-/// The [`LayoutWord`]s of one model, ascending by word.
+/// The [`LayoutWord`]s of one model, sorted by word index.
 #[derive(Debug, Default)]
 pub(crate) struct LayoutWords(Vec<LayoutWord>);
 
@@ -75,7 +79,7 @@ impl Lanes {
         }
     }
 
-    /// Returns all lanes of the streams that have one of `lanes`.
+    /// Expands `lanes` to all lanes of the streams that they belong to.
     #[inline]
     pub(crate) fn whole_streams(self, lanes: u64) -> u64 {
         match self {
@@ -107,7 +111,7 @@ impl GroupOwners {
         }
     }
 
-    /// Returns the lanes of the owners that have one of these bits.
+    /// Returns the lanes of the owners whose bit is set in `bits`.
     #[inline]
     pub(crate) fn lanes_of(&self, bits: u64) -> u64 {
         (self.word.bits & bits).rotate_left(self.rotation)
@@ -129,7 +133,7 @@ impl LayoutGroup {
         }
     }
 
-    /// Adds an owner. `lane` has one bit.
+    /// Adds an owner. `lane` must have exactly one bit set.
     pub(crate) fn add_owner(&mut self, number: OwnerNumber, lane: u64, chunk: Chunk) {
         let word = number.word();
         let rotation = (u64::BITS + lane.trailing_zeros() - word.bits.trailing_zeros()) % u64::BITS;
@@ -160,9 +164,9 @@ impl LayoutGroup {
         })
     }
 
-    /// Returns the key by which groups are sorted. Groups that need every block come first, because they limit how
-    /// much of the others is read. Possible drafters come last, so that the match without them is known on the way.
-    /// Groups with equal keys need the same blocks.
+    /// Returns the group's sort key. Groups that need every block come first, because they bound
+    /// how far the others are read. Possible drafters come last, so that the match without them is
+    /// an intermediate result. Groups with equal keys need the same blocks.
     pub(crate) fn order(&self) -> (u8, u32, u32) {
         let size = self.shape.block_size;
         match self.shape.required {
@@ -192,7 +196,8 @@ impl LayoutGroup {
 }
 
 impl LayoutWord {
-    /// Returns the masks of streams that do not mix namespaces. `groups` must ascend by their numbers.
+    /// Creates the masks for streams that do not mix namespaces. `groups` must be sorted by group
+    /// number.
     pub(crate) fn new(
         streams: Word,
         lanes: Lanes,
@@ -214,7 +219,8 @@ impl LayoutWord {
         }
     }
 
-    /// Returns the masks of one stream. For [`Lanes::SixteenStreams`], it must have only standard tiers.
+    /// Builds the masks for a single stream. With [`Lanes::SixteenStreams`], the stream must use
+    /// only standard tiers.
     pub(crate) fn of(stream: &Stream, lanes: Lanes) -> Self {
         let to_group = |shape: GroupShape| {
             let is_announced_window =
@@ -288,7 +294,7 @@ impl LayoutWords {
             .find(|at| self.0[*at].streams.bits & stream.bits != 0)
     }
 
-    /// Returns true if the masks say the same about a stream as its `own` masks.
+    /// Returns true if the shared masks agree with `own`, the masks of a single stream.
     pub(super) fn is_current(&self, own: &LayoutWord) -> bool {
         self.position(own.streams).is_some_and(|at| {
             let shared = &self.0[at];
@@ -298,7 +304,7 @@ impl LayoutWords {
         })
     }
 
-    /// Replaces what the masks say about a stream by its `own` masks.
+    /// Replaces a stream's part of the shared masks with `own`, the masks of that stream alone.
     pub(super) fn set(&mut self, own: LayoutWord) {
         if self.is_current(&own) {
             return;
@@ -318,7 +324,7 @@ impl LayoutWords {
         }
     }
 
-    /// Removes a stream, if it has a layout here.
+    /// Removes a stream from its layout, if it has one.
     pub(super) fn remove(&mut self, stream: Word) {
         let Some(at) = self.position(stream) else {
             return;

@@ -34,7 +34,8 @@ pub(crate) struct Worker {
     pub(crate) registration: Registration,
     serial: WorkerSerial,
     pub(crate) streams: BTreeMap<DpRank, StreamNumber>,
-    /// Until the worker has a stream, this number stands for an empty stream of rank 0 in answers.
+    /// Stream number that represents the worker in query results, as an empty rank 0, until it has
+    /// a real stream.
     placeholder: Option<StreamNumber>,
 }
 
@@ -47,17 +48,19 @@ pub(crate) enum RegistrationMismatch {
     OtherRegistration,
 }
 
-/// The workers of a shard. Indexing returns the stream with a number, and panics if there is none.
+/// The workers of a shard. Indexing by `StreamNumber` returns the stream, and panics if there is
+/// none.
 #[derive(Debug, Default)]
 pub(crate) struct Workers {
     by_id: BTreeMap<WorkerId, Worker>,
-    /// Every command needs this lookup.
+    /// Maps stream ids to stream numbers. Every command needs this lookup.
     number_of: Map<StreamId, StreamNumber>,
     streams: Slab<Stream>,
-    /// Answers refer to this list after the lock is released. A change copies it if one still does.
+    /// Stream ids, indexed by stream number. Copy-on-write, because query results keep a reference
+    /// after the lock is released.
     ids: Arc<StreamIds>,
     free_numbers: Vec<StreamNumber>,
-    /// For owners without a standard number.
+    /// Allocates numbers for owners that cannot use a standard owner number.
     spare_words: SpareWords,
     models: Models,
     /// Streams that may have changed since [`update_masks`](Self::update_masks) ran.
@@ -102,7 +105,6 @@ impl Worker {
     }
 }
 
-/// Lookups.
 impl Workers {
     pub(crate) fn get(&self, id: &WorkerId) -> Option<&Worker> {
         self.by_id.get(id)
@@ -131,7 +133,8 @@ impl Workers {
             .map(|stream_number| &self[*stream_number])
     }
 
-    /// Returns a hasher for a stream's next batch of `generation`; `None` if its worker is not registered.
+    /// Returns a hasher for a stream's next batch of `generation`; `None` if its worker is not
+    /// registered.
     pub(crate) fn stream_hasher(
         &self,
         id: &StreamId,
@@ -143,12 +146,13 @@ impl Workers {
         }
     }
 
-    /// Returns the stream with a number; `None` for the placeholder of a worker without streams.
+    /// Returns the stream with this number, or `None` for the placeholder of a worker without
+    /// streams.
     pub(crate) fn stream(&self, stream_number: StreamNumber) -> Option<&Stream> {
         self.streams.get(stream_number.0)
     }
 
-    /// Returns the id of the stream or placeholder with a number.
+    /// Returns the id of the stream or placeholder with this number.
     pub(crate) fn id_of(&self, stream_number: StreamNumber) -> &StreamId {
         self.ids[stream_number.0 as usize]
             .as_ref()
@@ -174,7 +178,7 @@ impl Workers {
             + self.models.heap_bytes()
     }
 
-    /// Checks that the masks describe every stream as it is.
+    /// Checks that the masks of every stream are up to date.
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_current = |stream: &Stream| {
             let model = self.models.get(&stream.spec.tenant, &stream.spec.model);
@@ -188,9 +192,10 @@ impl Workers {
     }
 }
 
-/// Changes. Queries see them after [`update_masks`](Self::update_masks).
+/// Queries see the effect of these methods only after [`update_masks`](Self::update_masks).
 impl Workers {
-    /// Adds a worker, or replaces its description. A worker that is already registered keeps its registration number.
+    /// Adds a worker, or replaces its description. A worker that is already registered keeps its
+    /// registration number.
     pub(crate) fn register(&mut self, spec: WorkerSpec, registration: Registration) {
         let spec_digest = checksum::of_record(&spec);
         let spec = Arc::new(spec);
@@ -251,7 +256,8 @@ impl Workers {
         self.release_number(stream_number, &stream.spec);
     }
 
-    /// Returns the number of a stream, and creates the stream if it is new. `made_for` is the command's registration.
+    /// Returns the number of a stream, and creates the stream if it is new. `made_for` is the
+    /// command's registration.
     pub(crate) fn open_stream(
         &mut self,
         id: &StreamId,
@@ -302,8 +308,8 @@ impl Workers {
         Ok(stream_number)
     }
 
-    /// Creates an owner and returns its number, or `None` if the stream has too many. All closed owners must have left
-    /// the tree.
+    /// Creates an owner and returns its number, or `None` if the stream has too many owners. All
+    /// closed owners must already be removed from the tree.
     pub(super) fn open_owner(
         &mut self,
         stream_number: StreamNumber,
@@ -351,7 +357,7 @@ impl Workers {
         owners.extract_if(.., is_closed).collect()
     }
 
-    /// Brings the masks up to date with the streams. Call it before queries run. O(changed streams).
+    /// Updates the masks of changed streams. Must be called before queries run. O(changed streams).
     #[inline]
     pub(crate) fn update_masks(&mut self) {
         while let Some(stream_number) = self.changed.pop() {
@@ -374,7 +380,7 @@ impl Workers {
     #[inline]
     pub(crate) fn reset_if_empty(&mut self) {
         if self.by_id.is_empty() && !self.ids.is_empty() {
-            // Serial numbers continue, because the journal still refers to the old streams.
+            // Keep the serial counter, because the journal still refers to the old streams.
             *self = Self {
                 next_serial: self.next_serial,
                 ..Self::default()
@@ -421,7 +427,8 @@ impl std::ops::Index<StreamNumber> for Workers {
     }
 }
 
-/// Any change of a stream goes through here, so that none can be missing from the masks.
+/// Marks the stream as changed. All mutable access uses this impl, so that the masks miss no
+/// change.
 impl std::ops::IndexMut<StreamNumber> for Workers {
     #[inline]
     fn index_mut(&mut self, stream_number: StreamNumber) -> &mut Stream {
@@ -432,7 +439,8 @@ impl std::ops::IndexMut<StreamNumber> for Workers {
     }
 }
 
-/// Checks that a command made for one registration applies to the present one. 0 applies to any.
+/// Checks that a command created for registration `made_for` applies to the `current` one.
+/// Registration 0 matches any.
 pub(crate) fn check_registration(
     made_for: Registration,
     current: Registration,

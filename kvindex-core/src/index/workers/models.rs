@@ -11,10 +11,10 @@ use crate::ids::StreamId;
 use crate::tree::owner_set::{OwnerSet, StreamNumber, Word};
 use crate::worker::WorkerSpec;
 
-/// The id of each stream, by its number.
+/// Stream ids, indexed by stream number.
 pub(crate) type StreamIds = Vec<Option<StreamId>>;
 
-/// Something that a query can select workers by.
+/// A worker attribute that a query can filter on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Attribute<S> {
     /// A worker's id or address.
@@ -24,7 +24,8 @@ pub(crate) enum Attribute<S> {
     Label(S, S),
 }
 
-/// Up to sixteen streams of a model. All masks but `owners` have all four bits of a stream.
+/// Bit masks for up to sixteen streams of a model. Every mask except `owners` sets all four bits of
+/// a stream.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ModelWord {
     pub(crate) streams: Word,
@@ -41,11 +42,11 @@ pub(crate) struct ModelWord {
 /// The streams of one tenant's model. A worker without streams counts as one stream of rank 0.
 #[derive(Debug, Default)]
 pub(crate) struct Model {
-    /// Ordered by stream id.
+    /// The model's streams, sorted by stream id.
     ordered: Vec<StreamNumber>,
-    /// Ascending.
+    /// The streams' masks, sorted by word index.
     words: Vec<ModelWord>,
-    /// The streams with [`MatchRule::WholeChunks`] or [`MatchRule::Layout`].
+    /// Layouts of the streams with [`MatchRule::WholeChunks`] or [`MatchRule::Layout`].
     layouts: LayoutWords,
     by_attribute: Map<Attribute<String>, OwnerSet>,
     by_block_size: SmallVec<[(u32, OwnerSet); 1]>,
@@ -102,7 +103,7 @@ impl Model {
         &self.layouts
     }
 
-    /// Returns true if the masks say about a stream what its [`Selection`] and its groups say.
+    /// Returns true if the masks are consistent with the stream's [`Selection`] and groups.
     pub(super) fn describes(&self, stream: &Stream) -> bool {
         let Selection { rule, owners, .. } = stream.selection;
         let word = self.word_of(stream.number);
@@ -142,7 +143,7 @@ impl Model {
             .map(|(_, streams)| streams)
     }
 
-    /// Returns the masks that contain a stream of the model.
+    /// Returns the word of masks that contains the stream, which must belong to this model.
     pub(crate) fn word_of(&self, stream_number: StreamNumber) -> &ModelWord {
         &self.words[self.word_number(stream_number)]
     }
@@ -309,7 +310,8 @@ impl Models {
         self.model_mut(spec).set_selection(stream_number, selection);
     }
 
-    /// Brings the layout of a stream with [`MatchRule::Layout`] up to date. O(its groups and owners).
+    /// Updates the layout of a stream with [`MatchRule::Layout`] or `MatchRule::WholeChunks`. O(its
+    /// groups and owners).
     pub(super) fn set_layout(&mut self, stream: &Stream) {
         let own = LayoutWord::of(stream, Lanes::SixteenStreams);
         self.model_mut(&stream.spec).layouts.set(own);

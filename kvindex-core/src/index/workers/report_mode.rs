@@ -1,19 +1,21 @@
 //! Distinguishes repeated hits from additional copies.
 //!
-//! The index counts the copies of each block, because an engine announces and removes each copy separately. But in
-//! vLLM's report mode `full` (0.26 and later, enabled by a request), a cache hit is announced like a new copy, and no
-//! removal will follow for it. The next event of the same batch tells the two apart. Say the engine holds the blocks
-//! A and B, and a request has the prompt A B C:
+//! The index counts the copies of each block, because an engine announces and removes each copy
+//! separately. But in vLLM's report mode `full` (0.26 and later, enabled by a request), a cache hit
+//! is announced like a new copy, and no removal follows. The next event of the same batch
+//! distinguishes the two. Suppose the engine holds the blocks A and B, and a request has the prompt
+//! A B C:
 //!
 //! ```text
 //!   the engine computes all of it again   stored [A B C], no parent
 //!   the engine reports a hit              stored [A B], no parent; then stored [C], parent B
 //! ```
 //!
-//! Such a pair of events is a *sign*. An ordinary engine produces one now and then, for example if one request computes
-//! A B again and another one adds C. So one sign proves nothing. After two signs close together, matches get a doubt.
-//! After four, the mode is certain: events like `[A B]` no longer count as copies, and the copies counted so far are
-//! removed. A block that is announced as a hit is held at that moment, so one copy of it always stays.
+//! Such a pair of events is a *sign* of report mode `full`. One sign proves nothing, because an
+//! ordinary engine produces one occasionally, for example if one request recomputes A B and another
+//! adds C. After two signs close together, matches carry a doubt. After four, the mode is certain:
+//! events like `[A B]` no longer count as copies, and the copies counted so far are removed. A
+//! block announced as a hit is held at that moment, so one copy is always kept.
 //!
 //! In a hybrid model, every group reports the hit, even with window blocks that it no longer holds:
 //!
@@ -36,10 +38,11 @@ use crate::index::checksum;
 const SIGN_WEIGHT: u32 = 32;
 /// The mode is certain above this weight: four signs within 32 events.
 const CERTAIN_WEIGHT: u32 = 3 * SIGN_WEIGHT;
-/// Maximum number of blocks whose counted copies are remembered. If there are more, all are forgotten.
+/// Maximum number of blocks whose counted copies are tracked. Exceeding it clears all tracked
+/// counts.
 const MAX_REMEMBERED: usize = 65_536;
 
-/// What the events of a stream have revealed about its report mode.
+/// Infers from a stream's events whether its engine reports cache hits as stores.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReportModeDetector {
     weight: u32,
@@ -47,9 +50,10 @@ pub(crate) struct ReportModeDetector {
     certain: bool,
     /// The last event that only repeated held blocks: its batch, its group and its last block.
     last: Option<(BatchSeq, Group, EngineBlockHash)>,
-    /// Whether another group has repeated that event.
+    /// Whether another group repeated the event in `last`.
     confirmed: bool,
-    /// Repeated blocks that were counted as copies, and how often. Blocks without a copy left are removed.
+    /// Number of times that each repeated block was counted as a copy. An entry is removed with the
+    /// block's last copy.
     counted: BTreeMap<(Group, EngineBlockHash), u32>,
     /// Running sum over `counted`, for the digest.
     counted_sum: u64,
@@ -80,7 +84,7 @@ impl ReportModeDetector {
         crate::heap::btree_bytes::<(Group, EngineBlockHash), u32>(self.counted.len())
     }
 
-    /// Returns a digest of its state. O(1).
+    /// Returns a digest of the detector's state. O(1).
     pub(crate) fn digest(&self) -> u64 {
         let Self {
             weight,
@@ -99,8 +103,8 @@ impl ReportModeDetector {
         self.suspected
     }
 
-    /// Records an event without parent that only repeats held blocks, each with its number of copies. Returns true if
-    /// it must not be counted.
+    /// Records a parentless event that only repeats held blocks. `blocks` pairs each block with its
+    /// copy count. Returns true if the event must not count as new copies.
     pub(crate) fn record_repeat(
         &mut self,
         batch: BatchSeq,
@@ -120,8 +124,8 @@ impl ReportModeDetector {
         self.certain
     }
 
-    /// Records an event without parent if it repeats what another group announced just before, and returns true if it
-    /// must not be counted. Returns `None` for other events.
+    /// Records a parentless event if it repeats the blocks that another group just announced.
+    /// Returns `Some(true)` if it must not count as new copies, and `None` if it is no such repeat.
     pub(crate) fn record_confirmation(
         &mut self,
         batch: BatchSeq,
@@ -146,7 +150,7 @@ impl ReportModeDetector {
         Some(self.certain)
     }
 
-    /// Counts a copy of a block, after reducing those counted before to `max_before`.
+    /// Caps a block's counted copies at `max_before`, then adds one.
     fn count(&mut self, group: Group, block: EngineBlockHash, max_before: u32) {
         let times = self.counted.entry((group, block)).or_default();
         let before = std::mem::replace(times, (*times).min(max_before) + 1);
@@ -182,8 +186,9 @@ impl ReportModeDetector {
         }
     }
 
-    /// Records any other stored event. `new_below` is its parent, if it has one and its first block is new. If the
-    /// event is the sign that makes the mode certain, returns the copies that must be removed.
+    /// Records a store event that is neither a repeat nor a confirmation. `new_below` is the
+    /// event's parent, if it has one and its first block is new. If the event completes the sign
+    /// that makes the mode certain, returns the copies to remove.
     pub(crate) fn record_store(
         &mut self,
         batch: BatchSeq,
@@ -236,8 +241,8 @@ mod tests {
     const X: EngineBlockHash = EngineBlockHash(1);
     const Y: EngineBlockHash = EngineBlockHash(2);
 
-    /// Announces a hit on blocks with this many copies, then new blocks below it. Returns the number of copies to
-    /// remove.
+    /// Announces a hit on blocks with this many copies, then new blocks below it. Returns the
+    /// number of copies to remove.
     fn pair(reports: &mut ReportModeDetector, batch: u64, copies: u32) -> u32 {
         reports.record_repeat(BatchSeq(batch), G, &[(X, copies), (Y, copies)]);
         self::copies(&reports.record_store(BatchSeq(batch), G, Some(Y)))
@@ -272,7 +277,8 @@ mod tests {
         assert!(!reports.suspected());
     }
 
-    /// One counted copy was removed. The next hit shows that the block is still held, so the other copy is real.
+    /// One counted copy was removed. The next hit shows that the block is still held, so the other
+    /// copy is real.
     #[test]
     fn one_copy_of_a_repeated_block_is_always_kept() {
         let mut reports = ReportModeDetector::default();

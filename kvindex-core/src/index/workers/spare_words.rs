@@ -1,9 +1,9 @@
-//! Owner numbers for a stream's further groups and tiers.
+//! Allocates owner numbers for a stream's additional groups and non-standard tiers.
 //!
-//! A stream has four owner numbers of its own, one for each standard tier. Any further owner gets the same bit in a
-//! spare word, which the sixteen streams of a word share. For example, if stream 2 holds blocks on the device in two
-//! groups, its owners are bit 8 of word 0 and bit 8 of a spare word. So a query combines the groups of sixteen streams
-//! without moving any bit.
+//! Each stream has four reserved owner numbers, one per standard tier. An additional owner uses the
+//! same bit in a spare word, which the sixteen streams of a word share. For example, if stream 2
+//! holds device blocks in two groups, its owners are bit 8 of word 0 and bit 8 of a spare word. A
+//! query can thus combine the groups of sixteen streams without shifting bits.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +12,18 @@ use crate::tree::owner_set::{OwnerNumber, TIERS_PER_STREAM};
 
 const STREAMS_PER_WORD: u32 = u64::BITS / TIERS_PER_STREAM;
 
-/// The words of owner numbers in which no stream has its own numbers.
+/// Tracks the spare words: words of owner numbers that contain no stream's reserved numbers.
 #[derive(Debug, Default)]
 pub(super) struct SpareWords {
-    /// The indexes of the spare words, by the index of the word whose streams use them.
+    /// Maps a word's index to the indices of the spare words that its streams use.
     by_word: BTreeMap<u32, Vec<u32>>,
-    /// The index after the last spare word.
+    /// One past the index of the last spare word.
     end: u32,
 }
 
 impl SpareWords {
-    /// Returns a free number with the same bit as `standard`. Sets a new word aside if there is none.
-    /// `stream_numbers` is the number after the highest stream number so far.
+    /// Returns a free owner number at the same bit position as `standard`, reserving a new spare
+    /// word if needed. `stream_numbers` is one past the highest stream number so far.
     pub(super) fn number_like(
         &mut self,
         standard: OwnerNumber,
@@ -41,7 +41,7 @@ impl SpareWords {
         in_word(index)
     }
 
-    /// Returns the first stream number from `stream_numbers` on that is not in a spare word.
+    /// Returns the first stream number at or after `stream_numbers` that is not in a spare word.
     pub(super) fn next_stream_number(&self, stream_numbers: u32) -> u32 {
         if stream_numbers.is_multiple_of(STREAMS_PER_WORD) {
             stream_numbers.max(self.end * STREAMS_PER_WORD)

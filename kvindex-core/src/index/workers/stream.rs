@@ -1,4 +1,4 @@
-//! Event streams, and the owners by which they hold blocks.
+//! Event streams, and the owners that hold their blocks.
 
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -16,18 +16,18 @@ use crate::index::namespaces::WorkerSerial;
 use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::worker::WorkerSpec;
 
-/// Whether the index has lost batches or blocks of a stream, up to its last applied batch. It says nothing about later
-/// batches: the index does not know whether the engine is connected.
+/// Whether the index has lost batches or blocks of a stream, up to its last applied batch. It says
+/// nothing about later batches: the index does not know whether the engine is connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Coverage {
-    /// Every batch of this generation up to the last applied one was applied. Matches without doubts are exact as of
-    /// it.
+    /// Every batch of this generation up to the last applied one was applied. Matches without
+    /// doubts are exact as of it.
     #[default]
     Complete,
-    /// Blocks were dropped, because batches are missing or by an eviction: results may be too low, never too high. This
-    /// lasts until the engine restarts or clears its cache. An eviction counts only on a tier that
-    /// [announces removals](Tier::announces_removals).
+    /// Blocks were dropped, because batches are missing or by an eviction: results may be too low,
+    /// never too high. This lasts until the engine restarts or clears its cache. An eviction counts
+    /// only on a tier that [announces removals](Tier::announces_removals).
     Incomplete,
     /// Batches are missing, and older blocks were kept: results may be too low or too high.
     Suspect,
@@ -41,11 +41,13 @@ pub struct StreamStamp {
     pub generation: Generation,
     /// Last applied batch of this generation; `None` before the first.
     pub applied: Option<BatchSeq>,
-    /// When that batch was received, in milliseconds since the Unix epoch; 0 before the first.
+    /// When the last applied batch was received, in milliseconds since the Unix epoch; 0 before the
+    /// first.
     pub applied_at_ms: u64,
     /// How reliable the stream's blocks are.
     pub coverage: Coverage,
-    /// XXH3-64 of that batch as the engine sent it; `None` if it was not computed, and after a gap.
+    /// XXH3-64 of the last applied batch as the engine sent it; `None` if it was not computed, and
+    /// after a gap.
     pub payload_digest: Option<u64>,
 }
 
@@ -65,7 +67,8 @@ pub(crate) const STANDARD_TIERS: [Tier; 4] = [Tier::Device, Tier::Host, Tier::Di
 #[derive(Debug)]
 pub(crate) struct Stream {
     pub(crate) id: StreamId,
-    /// Its number in the tree, which is reused after the worker is unregistered; `serial` is not.
+    /// The stream's number in the tree. Unlike `serial`, it is reused after the worker is
+    /// unregistered.
     pub(crate) number: StreamNumber,
     pub(crate) serial: u32,
     pub(crate) worker_serial: WorkerSerial,
@@ -74,24 +77,28 @@ pub(crate) struct Stream {
     pub(crate) spec: Arc<WorkerSpec>,
     pub(crate) profile: EngineProfile,
     pub(crate) stamp: StreamStamp,
-    /// Ordered by tier and group, not by history: if an engine hash has two positions, that of the first owner counts.
+    /// The stream's owners, sorted by tier and group rather than by creation. The order matters: if
+    /// an engine hash has two positions, the first owner's wins.
     pub(crate) owners: Vec<Owner>,
-    /// What the masks of its model say about it.
+    /// The stream's state as currently recorded in its model's masks.
     pub(super) selection: Selection,
     pub(crate) incidents: VecDeque<Incident>,
-    /// Whether blocks on other tiers than the device were ever announced. A clear of the device then covers only a
-    /// part.
+    /// Whether the stream ever announced blocks on a tier other than the device. If so, clearing
+    /// the device is only a partial clear.
     pub(crate) other_tiers: bool,
-    /// Whether the device was cleared while other tiers had blocks. These may be gone as well.
+    /// Whether the device was cleared while other tiers held blocks. The engine may have dropped
+    /// those blocks too.
     pub(crate) silent_clear: bool,
     /// Whether batches or events were lost or unreadable. Their blocks may be on any tier.
     pub(crate) missed_events: bool,
-    /// Whether the device has had [recovered](crate::command::StoredChain::is_recovered) blocks since it was last empty.
+    /// Whether [recovered](crate::command::StoredChain::is_recovered) blocks were added to the
+    /// device tier since it was last empty.
     pub(crate) has_recovered_blocks: bool,
     /// Number of commands of this generation that panicked.
     pub(crate) panics: u8,
-    /// Whether a command of this stream has ever depended on the worker's other streams, or changed them: it reached the
-    /// worker's limit of namespaces, or it panicked. Only decides where this node cuts its snapshots.
+    /// Whether a command of this stream ever depended on or changed the worker's other streams, by
+    /// reaching the worker's namespace limit or by panicking. Only affects where this node splits
+    /// its snapshots.
     pub(crate) is_coupled: bool,
     pub(crate) groups: Groups,
     pub(crate) report_mode: ReportModeDetector,
@@ -100,20 +107,21 @@ pub(crate) struct Stream {
 /// A (worker, dp rank, tier, group) that holds blocks.
 #[derive(Debug)]
 pub(crate) struct Owner {
-    /// The stream's standard number for the tier. A [spare one](super::spare_words) if another group has that, or the
-    /// tier is not standard.
+    /// The owner's number in the tree: the stream's standard number for the tier, or a [spare
+    /// one](super::spare_words) if another group uses that number or the tier is not standard.
     pub(crate) number: OwnerNumber,
     pub(crate) tier: Tier,
     pub(crate) group: Group,
-    /// Blocks per chunk, if this tier stores blocks only in chunks: the greatest common divisor of its events' lengths.
-    /// 0 until the first event.
+    /// Blocks per chunk, if this tier stores blocks only in chunks: the greatest common divisor of
+    /// its events' lengths. 0 until the first event.
     pub(crate) chunk: u32,
-    /// Tokens of its largest block; 0 if its events do not contain block sizes.
+    /// Size of the owner's largest block in tokens; 0 if its events contain no block sizes.
     pub(crate) block_size: u32,
-    /// Whether it ever held two neighbouring blocks. Its engine hashes then stand for single blocks, not for chunks.
+    /// Whether the owner ever held two adjacent blocks, which proves that its engine hashes
+    /// identify single blocks rather than chunks.
     pub(crate) has_neighbours: bool,
-    /// Whether blocks on another tier than the device were placed by tokens alone. Connectors leave out extra keys
-    /// there.
+    /// Whether this non-device owner has placed blocks by tokens alone. Connectors omit extra keys
+    /// on such tiers.
     pub(crate) by_tokens: bool,
 }
 
@@ -122,28 +130,31 @@ pub(crate) struct Owner {
 pub(crate) enum Chunk {
     /// Single blocks.
     Block,
-    /// This many blocks, each listed by its own engine hash.
+    /// Chunks of this many blocks. Events list the engine hash of every block.
     AllListed(u32),
-    /// This many blocks, listed by the engine hash of the last one.
+    /// Chunks of this many blocks. Events list only the engine hash of the last block.
     LastListed(u32),
-    /// This many tokens, listed by the engine hash at their end.
+    /// Chunks of this many tokens. Events list only the engine hash at the end of the chunk.
     Tokens(u32),
-    /// One or several blocks, listed by the engine hash of the last one. The events do not show how many.
+    /// Chunks of an unknown number of blocks, possibly one. Events list only the engine hash of the
+    /// last block.
     Unclear,
 }
 
 /// How a query finds the length of a stream's match.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum MatchRule {
-    /// Every block is needed and counts on any tier. The tree measures that.
+    /// Every block is needed and may be on any tier. The prefix tree measures the match directly.
     #[default]
     Blocks,
-    /// Like `Blocks`, but a slower tier serves only whole chunks of its blocks. The tree's length holds if the device
-    /// has all of it. Otherwise the stream is matched by its layout.
+    /// Like `Blocks`, but a slower tier serves only whole chunks. The length from the tree is valid
+    /// if the whole match is on the device. Otherwise the stream is matched by its layout.
     WholeChunks,
-    /// Several groups, or tiers that list only the last block of a chunk. Streams with the same [layout](super::layout) are matched together.
+    /// The stream has several groups, or a tier that lists only the last block of a chunk. Streams
+    /// with the same [layout](super::layout) are matched together.
     Layout,
-    /// A tier has an unknown name, and therefore no bit of its own in the stream's word. The stream is matched alone.
+    /// A tier has an unknown name, and therefore no bit of its own in the stream's word. The stream
+    /// is matched alone.
     Alone,
 }
 
@@ -154,18 +165,21 @@ impl MatchRule {
     }
 }
 
-/// All that queries know about a stream before they select it.
+/// Summary of a stream that is stored in its model's masks. Queries see only this until they select
+/// the stream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Selection {
     pub(crate) rule: MatchRule,
-    /// The bits of its owners in the word of its number; none if the tree does not measure the stream.
+    /// Bits of the stream's owners within the stream's word; 0 if the tree does not measure the
+    /// stream.
     pub(crate) owners: u64,
     /// Tokens per block; 0 if unknown.
     pub(crate) block_size: u32,
     pub(crate) missed_events: bool,
 }
 
-/// Returns the owner number that a stream has reserved for a tier; `None` unless the tier is standard.
+/// Returns the owner number that a stream has reserved for a tier; `None` unless the tier is
+/// standard.
 pub(super) fn standard_owner_number(
     stream_number: StreamNumber,
     tier: &Tier,
@@ -184,7 +198,7 @@ impl Stream {
             .find(|owner| owner.group == group && owner.tier == *tier)
     }
 
-    /// Returns one of the stream's owners. Panics for another number.
+    /// Returns the owner with this number. Panics if it does not belong to this stream.
     pub(crate) fn owner(&self, owner_number: OwnerNumber) -> &Owner {
         self.owners
             .iter()
@@ -225,7 +239,7 @@ impl Stream {
         }
     }
 
-    /// Computes what the masks of its model must say about the stream.
+    /// Computes the summary of this stream that its model's masks must reflect.
     pub(super) fn compute_selection(&self) -> Selection {
         let rule = self.match_rule();
         let block_size = self.block_size();
@@ -291,7 +305,8 @@ impl Stream {
         in_chunks || self.is_hybrid()
     }
 
-    /// Returns true if blocks were recovered although neither events nor registration show a group with full attention.
+    /// Returns true if blocks were recovered although neither events nor registration show a group
+    /// with full attention.
     pub(crate) fn assumes_full_attention(&self) -> bool {
         self.has_recovered_blocks
             && self.profile.may_hide_windows()
@@ -321,7 +336,7 @@ impl Stream {
         self.report_mode = ReportModeDetector::default();
     }
 
-    /// Records an incident. Discards the oldest one if there are `max` already.
+    /// Records an incident, discarding the oldest if `max` are already stored.
     pub(crate) fn record_incident(&mut self, incident: Incident, max: usize) {
         if self.incidents.len() >= max {
             self.incidents.pop_front();

@@ -1,7 +1,7 @@
 //! Interface of the storage engines for a node's logs.
 //!
-//! One backend stores the logs of all shards of a node, so that one flush makes all their writes durable. It does not
-//! depend on Raft: entries and fields are opaque bytes.
+//! One backend stores the logs of all shards of a node, so that one flush makes all their writes
+//! durable. It does not depend on Raft: entries and fields are opaque bytes.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -104,7 +104,7 @@ pub enum LogChange {
 impl LogChange {
     /// Returns the approximate cost of the change, in bytes.
     pub(super) fn weight(&self) -> usize {
-        /// Size of the key and bookkeeping of a removal.
+        /// Approximate cost per removed entry (key and bookkeeping), in bytes.
         const REMOVED: u64 = 32;
         match self {
             Self::Append { record, .. } | Self::SetField { record, .. } => record.len() + 64,
@@ -132,7 +132,7 @@ pub struct StoredShard {
 }
 
 impl StoredShard {
-    /// Returns the place of a field's value.
+    /// Returns a mutable reference to a field's value.
     pub(super) fn field_mut(&mut self, field: StateField) -> &mut Option<Bytes> {
         match field {
             StateField::Vote => &mut self.vote,
@@ -144,14 +144,15 @@ impl StoredShard {
 
 /// Stores the logs of all shards of a node.
 pub trait LogBackend: Debug + Send + Sync + 'static {
-    /// Applies all changes in order and flushes them. Once the future completes, they survive a power failure. After a
-    /// crash during a commit, possibly only the first of the changes are stored, and a removal may be incomplete: it
-    /// starts at its last index. Calls do not overlap. After a [temporary](LogError::is_temporary) error nothing is
-    /// stored, and the call may be repeated. No call follows any other error.
+    /// Applies all changes in order and flushes them. Once the future completes, they survive a
+    /// power failure. A crash during a commit may store only a prefix of the changes, and may leave
+    /// a removal incomplete; removals start at their last index. Calls do not overlap. After a
+    /// [temporary](LogError::is_temporary) error nothing is stored, and the call may be retried. No
+    /// call follows any other error.
     fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>>;
 
-    /// Returns the stored records from index `first` to `last` (inclusive), in order. Returns up to `max_bytes`, but at
-    /// least one record.
+    /// Returns the stored records from index `first` to `last` (inclusive), in order. Returns up to
+    /// `max_bytes`, but at least one record.
     fn read(
         &self,
         shard: ShardId,
@@ -163,14 +164,14 @@ pub trait LogBackend: Debug + Send + Sync + 'static {
     /// Returns the stored state of a shard, which is empty if the shard was never written.
     fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>>;
 
-    /// Checks that the log's files are still at their path, and writes and flushes a few bytes. Returns the space on
-    /// the disk, or `None` for a log without one. Does not overlap with a commit.
+    /// Checks that the log's files are still at their paths, and writes and flushes a few bytes.
+    /// Returns the disk space, or `None` if the log is not on a disk. Never overlaps with a commit.
     fn probe(&self) -> BoxFuture<'_, Result<Option<DiskSpace>, LogError>> {
         ready(Ok(None)).boxed()
     }
 
-    /// Names a file without which the log is useless, such as a snapshot. It may not exist yet. Once a probe has seen
-    /// it, later probes fail while it is missing.
+    /// Registers a file that the log depends on, such as a snapshot. The file need not exist yet.
+    /// Once a probe has seen it, later probes fail while it is missing.
     fn watch_file(&self, _path: PathBuf) {}
 
     /// Returns the number of incomplete commits that were dropped when the log was opened.
@@ -178,8 +179,8 @@ pub trait LogBackend: Debug + Send + Sync + 'static {
         0
     }
 
-    /// Records durably that the last commit is complete, so that damage to it is not taken for a torn write. No other
-    /// call follows.
+    /// Durably records that the last commit is complete, so that damage to it is not mistaken for a
+    /// torn write. No other call follows.
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>>;
 
     /// Returns the location of the log, for messages.

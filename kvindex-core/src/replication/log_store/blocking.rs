@@ -2,8 +2,8 @@
 
 use super::error::LogError;
 
-/// Runs `work` on a thread that may block. Converts a panic of the storage engine to an error, so that the node can
-/// shut down.
+/// Runs `work` on a thread that may block. Converts a panic of the storage engine to an error, so
+/// that the node can shut down.
 pub(super) async fn blocking<T: Send + 'static>(
     place: String,
     doing: &'static str,

@@ -1,10 +1,13 @@
-//! Detects that a log has lost its last commits, with a commit number that is stored outside the log.
+//! Detects that a log has lost its last commits, with a commit number that is stored outside the
+//! log.
 //!
-//! A log whose end is cut off looks complete, and sled silently discards damaged data and everything after it.
-//! Therefore every commit stores its number in the log, and a separate file holds the number of the last commit known
-//! to be flushed. That file is written after the log's flush and before the commit is acknowledged, so a killed process
-//! leaves the exact number. It is flushed only once a second, so a power failure can leave a number that is too low, but
-//! never one that is too high. It has two slots that are written in turn, so that a torn write leaves the other intact.
+//! A log whose end is cut off looks complete, and sled silently discards damaged data and
+//! everything after it. Therefore every commit stores its number in the log, and a separate file
+//! holds the number of the last commit known to be flushed. That file is written after the log's
+//! flush and before the commit is acknowledged, so a killed process leaves the exact number. It is
+//! flushed only once a second, so a power failure can leave a number that is too low, but never one
+//! that is too high. It has two slots that are written in turn, so that a torn write leaves the
+//! other intact.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -26,7 +29,7 @@ pub(super) struct CommitCounter {
 }
 
 impl CommitCounter {
-    /// Starts with a new log.
+    /// Creates the counter and its file for a new log.
     pub(super) fn create(folder: &Path) -> io::Result<Self> {
         Ok(Self {
             commit_file: CommitFile::create(&folder.join(NAME))?,
@@ -34,8 +37,9 @@ impl CommitCounter {
         })
     }
 
-    /// Continues an existing log whose last commit has the number `last`. The caller must flush the log before any other
-    /// call. Missing commits are reported as [`io::ErrorKind::InvalidData`].
+    /// Opens the counter of an existing log whose last commit has the number `last`. The caller
+    /// must flush the log before any other call. Missing commits are reported as
+    /// [`io::ErrorKind::InvalidData`].
     pub(super) fn resume(folder: &Path, last: u64) -> io::Result<Self> {
         let damage = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let (commit_file, known) = CommitFile::open(&folder.join(NAME))
@@ -55,20 +59,21 @@ impl CommitCounter {
         self.last + 1
     }
 
-    /// Counts the next commit, which must be flushed.
+    /// Advances the counter past the next commit, which must already be flushed.
     pub(super) fn count_flushed(&mut self) -> io::Result<()> {
         self.last += 1;
         self.commit_file.write(self.last)
     }
 
-    /// Writes the number durably. It is written even if it has not changed, so that the call always reaches the disk.
+    /// Writes and flushes the last commit's number. Writes it even if unchanged, so that the call
+    /// always reaches the disk.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         self.commit_file.write(self.last)?;
         self.commit_file.file.sync_data()
     }
 }
 
-/// The open file.
+/// The open file that stores the number of the last flushed commit.
 #[derive(Debug)]
 struct CommitFile {
     file: File,
@@ -110,7 +115,8 @@ impl CommitFile {
         Ok((Self { file, slot }, number))
     }
 
-    /// Writes the number of the last flushed commit. It is durable after the next flush of the file system.
+    /// Writes the number of the last flushed commit. It is durable after the next flush of the file
+    /// system.
     fn write(&mut self, flushed: u64) -> io::Result<()> {
         self.file
             .write_all_at(&encode(flushed), self.slot * SLOT_DISTANCE)?;

@@ -1,4 +1,5 @@
-//! Group commit: one task collects the writes of all shards of a node, commits them together, and notifies each shard.
+//! Group commit: one task collects the writes of all shards of a node, commits them together, and
+//! notifies each shard.
 
 use bytes::Bytes;
 use std::fmt;
@@ -13,9 +14,11 @@ use super::error::LogError;
 use crate::replication::ShardId;
 use crate::replication::counters::LogCounters;
 
-/// Maximum number of queued requests; further senders wait. openraft has few in flight for each shard.
+/// Maximum number of queued requests; further senders wait. openraft has few in flight for each
+/// shard.
 const QUEUE_CAPACITY: usize = 1024;
-/// Approximate maximum size of a commit, in bytes. In a burst, the first request does not wait for the last one.
+/// Approximate maximum size of a commit in bytes, so that the first request of a burst does not
+/// wait for the last one.
 const BATCH_BYTES: usize = 8 << 20;
 /// Maximum time that a lazy change waits to be written with another commit.
 const MAX_LAZY_DELAY: Duration = Duration::from_millis(100);
@@ -25,7 +28,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Durability that a request waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteMode {
-    /// None. The change is written with the next commit, or after 100 ms if there is none.
+    /// The request does not wait. The change is written with the next commit, or after 100 ms if
+    /// there is none.
     Lazy,
     /// The change is flushed to disk.
     Flushed,
@@ -64,7 +68,8 @@ impl fmt::Debug for LogStore {
     }
 }
 
-/// A reserved slot in the queue. It allows sending a request without waiting, for example while a lock is held.
+/// A reserved slot in the queue. It allows sending a request without waiting, for example while a
+/// lock is held.
 pub(super) struct QueuePermit<'a>(mpsc::Permit<'a, Message>);
 
 impl QueuePermit<'_> {
@@ -74,7 +79,8 @@ impl QueuePermit<'_> {
 }
 
 impl LogStore {
-    /// Starts the store and its writer task. The task ends after [`Self::close`], or when the last handle is dropped.
+    /// Starts the store and its writer task. The task ends after [`Self::close`], or when the last
+    /// handle is dropped.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -104,8 +110,8 @@ impl LogStore {
         }
     }
 
-    /// Writes changes, and waits until they are as durable as `mode` requires. Intended for tests of the store; only
-    /// a shard's Raft group should write its entries.
+    /// Writes changes, and waits until they are as durable as `mode` requires. Intended for tests
+    /// of the store; only a shard's Raft group should write its entries.
     ///
     /// # Errors
     /// Returns the first error of any write or flush. All later calls return the same error.
@@ -120,8 +126,8 @@ impl LogStore {
         receiver.await.unwrap_or_else(|_| Err(self.stopped()))
     }
 
-    /// Writes and flushes all earlier requests, and closes the log. Later writes fail. The directory
-    /// stays locked until all handles are dropped, including those of the shards' logs.
+    /// Writes and flushes all earlier requests, and closes the log. Later writes fail. The
+    /// directory stays locked until all handles are dropped, including those of the shards' logs.
     ///
     /// # Errors
     /// Returns an error if this fails, or if an earlier write has failed.
@@ -146,24 +152,26 @@ impl LogStore {
         self.failure.get().cloned()
     }
 
-    /// Returns why writes wait at the moment, if the disk is the reason.
+    /// Returns the disk fault that currently blocks writes, if any.
     #[must_use]
     pub fn disk_fault(&self) -> Option<DiskFault> {
         self.disk.fault()
     }
 
-    /// Returns the space on the disk at the last probe, without accessing the disk. `None` for a log in memory.
+    /// Returns the space on the disk at the last probe, without accessing the disk. `None` for a
+    /// log in memory.
     #[must_use]
     pub fn disk_space(&self) -> Option<DiskSpace> {
         *self.disk.space.lock()
     }
 
-    /// Lets operations fail instead of waiting for a file or a descriptor, so that the shards can stop.
+    /// Makes operations fail instead of waiting for a missing file or a free file descriptor, so
+    /// that the shards can shut down.
     pub(crate) fn stop_waiting(&self) {
         self.disk.stop_waiting();
     }
 
-    /// Calls [`LogBackend::read`] until it has no temporary error.
+    /// Calls [`LogBackend::read`], retrying on temporary errors.
     pub(super) async fn read(
         &self,
         shard: ShardId,
@@ -211,13 +219,13 @@ struct Committer {
     counters: Arc<LogCounters>,
     disk: Arc<DiskWatch>,
     queue: mpsc::Receiver<Message>,
-    /// Lazy changes, in order. A later value of a state field replaces an earlier one.
+    /// Pending lazy changes, in order. A later value of a state field replaces an earlier one.
     lazy: Vec<LogChange>,
     lazy_until: Option<Instant>,
     next_probe: Instant,
 }
 
-/// Requests of one commit.
+/// The write requests grouped into one commit.
 #[derive(Default)]
 struct CommitBatch {
     changes: Vec<LogChange>,
@@ -240,7 +248,7 @@ impl Drop for Committer {
     }
 }
 
-/// The reason why the committer stops waiting.
+/// Why the committer woke up.
 enum Wakeup {
     Message(Message),
     /// The lazy changes or a probe are due.
@@ -351,7 +359,8 @@ impl Committer {
                 .done
                 .into_iter()
                 .for_each(|done| done(Err(failure.clone())));
-            // There are no more writes. A timer that stays expired would fire again immediately.
+            // Nothing is written after a failure. Clear the timer, which would otherwise stay
+            // expired and fire again immediately.
             self.lazy_until = None;
             return;
         }

@@ -60,7 +60,8 @@ async fn panic_of_the_writing_task_is_a_failure() {
     assert_eq!(store.failure(), Some(LogError::Panicked));
 }
 
-/// Regression test: after a failure, an expired timer stayed set, and the writer task looped without a pause.
+/// Regression test: after a failure, an expired timer stayed set, and the writer task looped
+/// without a pause.
 #[test]
 fn failed_log_does_not_busy_loop() {
     let thread = std::thread::spawn(|| {
@@ -207,7 +208,8 @@ async fn shards_share_a_flush() {
     assert!(disk.commits.lock().len() <= 2);
 }
 
-/// A lazy field is written with the next commit, or alone if there is none. Only the latest value is written.
+/// A lazy field is written with the next commit, or alone if there is none. Only the latest value
+/// is written.
 #[tokio::test(start_paused = true)]
 async fn lazy_fields_are_written_with_the_next_commit() {
     let disk = Slow::default();

@@ -1,8 +1,9 @@
 //! Directory of a log on disk: its lock and its marker.
 //!
-//! The marker `log-store`, next to the engine's own directory, stores which engine wrote the log and whether the engine
-//! has created its files. It is replaced atomically and flushed whenever the log is opened. In every format, its last line
-//! is the checksum of the others, so that a damaged marker is not taken for that of another format or engine.
+//! The marker file `log-store`, next to the storage engine's own directory, records which engine
+//! wrote the log and whether it has created its files. The marker is replaced atomically and
+//! flushed whenever the log is opened. In every format version, its last line is a checksum of the
+//! other lines, so that damage is not mistaken for another format or engine.
 
 use parking_lot::Mutex;
 use std::fmt::Display;
@@ -27,7 +28,7 @@ const FORMAT: &str = "1";
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Marker {
     backend: String,
-    /// Whether the engine has created its files. Until then, no entry was acknowledged.
+    /// Whether the storage engine has created its files. No entry is acknowledged before that.
     created: bool,
 }
 
@@ -39,7 +40,7 @@ impl Marker {
         ))
     }
 
-    /// Parses a text whose checksum is correct.
+    /// Parses a marker whose checksum is already verified.
     fn parse(text: &str) -> Result<Self, String> {
         let mut lines = text.lines();
         if lines.next() != Some(TITLE) {
@@ -66,7 +67,7 @@ impl Marker {
     }
 }
 
-/// Appends the line with the checksum to the other lines of a marker.
+/// Appends the checksum line to a marker's text.
 pub(super) fn with_checksum(lines: &str) -> String {
     format!("{lines}checksum {:016x}\n", xxh3_64(lines.as_bytes()))
 }
@@ -76,7 +77,7 @@ fn has_correct_checksum(text: &str) -> bool {
         .is_some_and(|(lines, _)| with_checksum(lines) == text)
 }
 
-/// A file that must stay at its path once it has been there.
+/// A file that must remain at its path once it has been seen.
 #[derive(Debug)]
 struct WatchedFile {
     path: PathBuf,
@@ -86,9 +87,10 @@ struct WatchedFile {
 /// Keeps other processes out of a log's directory.
 #[derive(Debug)]
 struct DirectoryLock {
-    /// The directory itself, whose lock outlasts a deleted lock file.
+    /// Lock on the directory itself, which still holds if the lock file is deleted.
     _directory: File,
-    /// The lock file. NFS shows only the locks of regular files to other machines.
+    /// The lock file. Needed on NFS, where only locks on regular files are visible to other
+    /// machines.
     _file: File,
 }
 
@@ -97,7 +99,7 @@ struct DirectoryLock {
 pub(super) struct DataDir {
     path: PathBuf,
     marker: Marker,
-    /// The directory for the engine's files. While it is open, no other directory can get its inode.
+    /// Handle to the storage engine's directory. Keeping it open prevents reuse of its inode.
     engine: File,
     watched: Mutex<Vec<WatchedFile>>,
     /// Keeps the directory locked while the log is open.
@@ -117,7 +119,7 @@ impl DataDir {
         }
         let fresh = old.as_ref().is_none_or(|old| !old.created);
         if fresh && engine.exists() {
-            // Left by an interrupted creation.
+            // Remove the leftovers of an interrupted creation.
             fs::remove_dir_all(&engine).map_err(io)?;
         }
         let marker = Marker {
@@ -135,13 +137,14 @@ impl DataDir {
         })
     }
 
-    /// Adds a file to those of [`check_in_place`](Self::check_in_place), from the moment at which it exists.
+    /// Registers a file for [`check_in_place`](Self::check_in_place) to verify, starting when the
+    /// file first exists.
     pub(super) fn watch_file(&self, path: PathBuf) {
         let was_seen = path.exists();
         self.watched.lock().push(WatchedFile { path, was_seen });
     }
 
-    /// Checks that the next start would find this log at its path. Reports the opposite as [`gone`].
+    /// Checks that a restart would find this log at its path. Returns a [`gone`] error otherwise.
     pub(super) fn check_in_place(&self) -> io::Result<()> {
         check_same_file(&self.engine_folder(), &self.engine)?;
         check_exists(&self.path.join(MARKER))?;
@@ -156,7 +159,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Returns the space on the directory's disk, or `None` if the file system does not tell it.
+    /// Returns the space on the directory's disk, or `None` if the file system does not report it.
     pub(super) fn space(&self) -> Option<DiskSpace> {
         let disk = rustix::fs::fstatvfs(&self.engine).ok()?;
         Some(DiskSpace {
@@ -170,17 +173,17 @@ impl DataDir {
         kvindex_os::flush_file_system(&self.engine)
     }
 
-    /// Returns the directory for the engine's files.
+    /// Returns the directory for the storage engine's files.
     pub(super) fn engine_folder(&self) -> PathBuf {
         self.path.join(&self.marker.backend)
     }
 
-    /// Returns whether the engine still has to create its files.
+    /// Returns true if the storage engine has not created its files yet.
     pub(super) fn is_fresh(&self) -> bool {
         !self.marker.created
     }
 
-    /// Records that the engine has created its files.
+    /// Records that the storage engine has created its files.
     pub(super) fn mark_created(&mut self) -> Result<(), LogError> {
         if !self.marker.created {
             self.marker.created = true;
@@ -197,18 +200,20 @@ fn write_marker(path: &Path, marker: &Marker) -> Result<(), LogError> {
     .map_err(|error| refused(path, format!("{MARKER} cannot be written: {error}")))
 }
 
-/// Returns the error for a file of an open log that is no longer at its path. Its kind is [`io::ErrorKind::NotFound`].
+/// Returns the error for a file of an open log that is no longer at its path. Its kind is
+/// [`io::ErrorKind::NotFound`].
 pub(super) fn gone(path: &Path, cause: &dyn Display) -> io::Error {
     let why = format!("{}: {cause}", path.display());
     io::Error::new(io::ErrorKind::NotFound, why)
 }
 
-/// Returns the metadata at `path`. Any error counts as [`gone`], because a lost mount causes many different ones.
+/// Returns the metadata at `path`. Any error counts as [`gone`], because a lost mount causes many
+/// different ones.
 pub(super) fn check_exists(path: &Path) -> io::Result<Metadata> {
     fs::metadata(path).map_err(|error| gone(path, &error))
 }
 
-/// Like [`check_exists`], and also checks that `path` leads to the open file.
+/// Like [`check_exists`], but also checks that `path` still refers to the file `open`.
 pub(super) fn check_same_file(path: &Path, open: &File) -> io::Result<Metadata> {
     let found = check_exists(path)?;
     let expected = open.metadata().map_err(|error| gone(path, &error))?;
@@ -225,7 +230,8 @@ fn broken(path: &Path, why: String) -> LogError {
     }
 }
 
-/// Returns the storage engine that has written the log in `path`; `None` if there is no log. Changes nothing.
+/// Returns the storage engine that wrote the log in `path`, or `None` if there is no log. Changes
+/// nothing.
 ///
 /// # Errors
 /// Returns an error if the directory is not a log, or if its marker is damaged.
@@ -273,7 +279,8 @@ fn lock(path: &Path) -> Result<DirectoryLock, LogError> {
     }
 }
 
-/// Returns the marker, or `None` if the directory contains at most the files of an interrupted creation.
+/// Returns the marker, or `None` if the directory contains at most the files of an interrupted
+/// creation.
 fn read_marker(path: &Path) -> Result<Option<Marker>, LogError> {
     const REMEDY: &str = "Move this directory aside so that the node rejoins with a new id, or configure another directory";
     match fs::read(path.join(MARKER)) {

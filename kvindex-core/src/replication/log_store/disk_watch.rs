@@ -1,7 +1,8 @@
-//! Notices that the log's disk hangs or that its files have gone, and waits until the disk works again.
+//! Detects a hung disk or missing log files, and waits until the disk works again.
 //!
-//! Only the committer writes, one operation at a time. It also probes the disk once a second, so that an idle node
-//! notices a fault too. A hanging disk therefore holds one of its threads, however long the hang lasts.
+//! Only the committer writes, one operation at a time, so a hung disk blocks just one of its
+//! threads, however long the hang lasts. The committer also probes the disk once a second, so that
+//! an idle node detects faults too.
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -13,7 +14,7 @@ use super::error::LogError;
 
 /// Time after which a write counts as hanging. A busy disk needs up to about a second for a flush.
 const HANG_AFTER: Duration = Duration::from_secs(5);
-/// Delay before an operation is repeated after a temporary error.
+/// Delay before retrying an operation after a temporary error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Why a node cannot store anything at the moment. Writes wait, and continue when the fault ends.
@@ -25,7 +26,8 @@ pub enum DiskFault {
         /// Directory of the log.
         place: String,
     },
-    /// The log, or a file that belongs to it, is no longer at its path, so a restart would not find it.
+    /// The log, or a file that belongs to it, is no longer at its path, so a restart would not find
+    /// it.
     #[error("the data directory has gone: {why}")]
     Gone {
         /// The file that is missing or was replaced.
@@ -58,12 +60,12 @@ pub struct DiskSpace {
     pub total_bytes: u64,
 }
 
-/// Runs the operations of a log's backend, and knows the state of its disk.
+/// Runs a log backend's operations with retries, and tracks the state of its disk.
 #[derive(Debug)]
 pub(super) struct DiskWatch {
     place: String,
     fault: Mutex<Option<DiskFault>>,
-    /// Result of the last probe.
+    /// Disk space at the last probe.
     pub(super) space: Mutex<Option<DiskSpace>>,
     is_stopping: AtomicBool,
 }
@@ -82,12 +84,12 @@ impl DiskWatch {
         self.fault.lock().clone()
     }
 
-    /// Makes all operations return their temporary errors from now on.
+    /// Disables retries, so that operations return their temporary errors from now on.
     pub(super) fn stop_waiting(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Runs a commit or a probe, and repeats it after temporary errors. Calls must not overlap.
+    /// Runs a commit or a probe, retrying on temporary errors. Calls must not overlap.
     pub(super) async fn write<'a, T>(
         &self,
         mut attempt: impl FnMut() -> BoxFuture<'a, Result<T, LogError>>,
@@ -108,7 +110,7 @@ impl DiskWatch {
         }
     }
 
-    /// Runs a read, and repeats it after temporary errors.
+    /// Runs a read, retrying on temporary errors.
     pub(super) async fn read<'a, T>(
         &self,
         mut attempt: impl FnMut() -> BoxFuture<'a, Result<T, LogError>>,

@@ -1,4 +1,5 @@
-//! Errors of the log store. The remedy for damage depends on the node's cluster, so the host application names it.
+//! Errors of the log store. The remedy for damage depends on the node's cluster, so the host
+//! application names it.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,8 +7,8 @@ use thiserror::Error;
 
 use super::super::ids::{NodeId, ShardId};
 
-/// Why the log cannot be read or written. After a failed write the node must stop: the state on disk is unknown, and a
-/// second flush may succeed although the first one lost data.
+/// Why the log cannot be read or written. After a failed write the node must stop: the state on
+/// disk is unknown, and a second flush may succeed although the first one lost data.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LogError {
     /// A stored entry or state field is damaged.
@@ -128,8 +129,8 @@ pub enum LogError {
 }
 
 impl LogError {
-    /// Returns whether the log is damaged or lacks acknowledged entries. The node must not use this log again.
-    /// Other errors, such as a full disk, may be gone at the next start.
+    /// Returns whether the log is damaged or lacks acknowledged entries. The node must not use this
+    /// log again. Other errors, such as a full disk, may be gone at the next start.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(
@@ -138,15 +139,15 @@ impl LogError {
         )
     }
 
-    /// Returns whether the operation has changed nothing, and may succeed if it is repeated later.
+    /// Returns whether the operation changed nothing and may succeed if retried.
     #[must_use]
     pub fn is_temporary(&self) -> bool {
         matches!(self, Self::Gone { .. } | Self::NoDescriptor { .. })
     }
 }
 
-/// Returns whether an error of a storage engine is caused by damaged files, and not by a disk that is full, missing or
-/// inaccessible.
+/// Returns whether an error of a storage engine is caused by damaged files, and not by a disk that
+/// is full, missing or inaccessible.
 pub(super) fn indicates_damage(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -1,5 +1,5 @@
-//! Keys of entries and state fields in an ordered store. A shard's fields come first, followed by its entries in log
-//! order.
+//! Keys of entries and state fields in an ordered store. A shard's fields come first, followed by
+//! its entries in log order.
 
 use super::super::ids::ShardId;
 use super::backend::StateField;

@@ -1,7 +1,8 @@
 //! Stores the Raft logs of a node's shards until a snapshot contains their entries.
 //!
-//! A node has one [`LogStore`] with one [`LogBackend`]. The logs of its shards queue their writes there. One task
-//! commits them together, so that all shards share one flush. The storage engine is configurable.
+//! A node has one [`LogStore`] with one [`LogBackend`]. The logs of its shards queue their writes
+//! there. One task commits them together, so that all shards share one flush. The storage engine is
+//! configurable.
 
 mod backend;
 mod blocking;

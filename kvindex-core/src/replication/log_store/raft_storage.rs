@@ -10,7 +10,8 @@ use std::ops::{Bound, RangeBounds};
 use super::super::raft::{LogEntry, LogId, Raft, Vote};
 use super::shard_log::ShardLog;
 
-/// Size of the entries read at once, in bytes, for replication to a follower and while a backlog is applied.
+/// Size of the entries read at once, in bytes, for replication to a follower and while a backlog is
+/// applied.
 const READ_BYTES: usize = 1 << 20;
 
 /// Returns the first and last index of a range, or `None` if it is empty.
@@ -39,7 +40,8 @@ impl RaftLogReader<Raft> for ShardLog {
         }
     }
 
-    /// Returns entries to apply. Reads them in parts, because after a start they may be the whole log.
+    /// Streams the entries to apply. Reads them in batches, because at startup they may span the
+    /// whole log.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,

@@ -4,14 +4,15 @@
 //! entry: version 1 | kind | term u64 | position u64 | payload ...            | checksum u64
 //! field: version 1 | a u64 | b u64 | c u64                                   | checksum u64
 //! ```
-//! Numbers are little-endian. Kinds: 0 blank, 1 commands, 2 membership (voters and nodes as msgpack). `position` is the
-//! total size in bytes of the entries before this one, removed ones included, so that the size of a log is the
-//! difference of two positions.
+//! Numbers are little-endian. Kinds: 0 blank, 1 commands, 2 membership (voters and nodes as
+//! msgpack). `position` is the total size in bytes of the entries before this one, removed ones
+//! included, so that the size of a log is the difference of two positions.
 //!
-//! The numbers of a field: vote = term, node, 1 if a quorum granted it; committed = term, index, 0; purged = term,
-//! index, position of the next entry. The checksum is XXH3-64 over the shard, the index (or the field's byte) and all
-//! bytes before it, so that it also detects a record stored under the wrong key. openraft's own serialization is not
-//! used, because it changes between releases.
+//! The numbers of a field: vote = term, node, 1 if a quorum granted it; committed = term, index, 0;
+//! purged = term, index, position of the next entry. The checksum is XXH3-64 over the shard, the
+//! index (or the field's byte) and all bytes before it, so that it also detects a record stored
+//! under the wrong key. openraft's own serialization is not used, because it changes between
+//! releases.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
@@ -108,7 +109,8 @@ impl RecordContext<'_> {
     }
 }
 
-/// Returns 0 if there are too few bytes, which callers exclude by checking the length.
+/// Reads a little-endian `u64` at offset `at`. Returns 0 if there are too few bytes; callers check
+/// the length first.
 fn read_u64(bytes: &[u8], at: usize) -> u64 {
     let eight = bytes
         .get(at..at + 8)

@@ -142,7 +142,8 @@ fn changed_and_misplaced_fields_are_refused() {
     assert!(read(ShardId(0), StateField::Purged, record.to_vec()).is_err());
 }
 
-/// A record of a newer version is not reported as damaged, because the position of the checksum never changes.
+/// A record of a newer version is not reported as damaged, because the position of the checksum
+/// never changes.
 #[test]
 fn newer_version_asks_for_an_upgrade() {
     let mut record = fields()[2].to_vec();

@@ -1,4 +1,5 @@
-//! Log of one shard. Its bounds and newest entries are in memory, all entries are in the node's log store.
+//! Log of one shard. Its bounds and newest entries are in memory, all entries are in the node's log
+//! store.
 
 use openraft::storage::IOFlushed;
 use parking_lot::Mutex;
@@ -13,7 +14,8 @@ use super::error::LogError;
 use super::record::{self, StoredEntry};
 use super::tail::Tail;
 
-/// Maximum number of entries removed in one commit, so that a long purge does not delay the writes of other shards.
+/// Maximum number of entries removed in one commit, so that a long purge does not delay the writes
+/// of other shards.
 const PURGE_STEP: u64 = 4096;
 
 /// The log of one shard. Clones share their state, so that a clone can serve as the reader.
@@ -35,13 +37,15 @@ pub(super) struct ShardLogState {
     pub(super) last: Option<LogId>,
     /// Index of the first entry, or of the next one if the log is empty.
     first: u64,
-    /// Total size in bytes of the entries before the first one (`begin`) and up to the last one (`end`).
+    /// Total size in bytes of the entries before the first one (`begin`) and up to the last one
+    /// (`end`).
     begin: u64,
     end: u64,
     pub(super) tail: Tail,
     /// Number of the last queued write.
     queued: u64,
-    /// Number of truncations. If it changes while entries are read from the store, they may be outdated.
+    /// Number of truncations so far. If this count changes during a read from the store, the
+    /// entries read may be stale.
     truncations: u64,
 }
 
@@ -55,7 +59,8 @@ impl ShardLogState {
 }
 
 impl LogStore {
-    /// Opens the log of a shard from its stored state. A shard's log must not be opened twice at the same time.
+    /// Opens the log of a shard from its stored state. A shard's log must not be opened twice at
+    /// the same time.
     pub(crate) async fn shard_log(&self, shard: ShardId) -> Result<ShardLog, LogError> {
         ShardLog::open(self.clone(), shard).await
     }
@@ -148,7 +153,8 @@ impl ShardLog {
         self.state.lock().purged.map(|purged| purged.index)
     }
 
-    /// Stops the node's log store if this log lacks the entry `had`, which this node acknowledged to `leader`.
+    /// Stops the node's log store if the log ends before `had`, an entry that this node
+    /// acknowledged to `leader`.
     pub(crate) fn report_loss(&self, leader: NodeId, had: LogId) {
         if self.state.lock().last >= Some(had) {
             return;
@@ -179,8 +185,8 @@ impl ShardLog {
         ))
     }
 
-    /// Reads entries from the store, possibly fewer than requested because of `max_bytes`. Returns them with their
-    /// total size in bytes.
+    /// Reads entries from the store, possibly fewer than requested because of `max_bytes`. Returns
+    /// them with their total size in bytes.
     async fn read_stored(
         &self,
         first: u64,
@@ -205,8 +211,8 @@ impl ShardLog {
         Ok((entries, size))
     }
 
-    /// Returns the entries of a range that the log contains: up to `max_bytes`, but at least one entry. If an entry is
-    /// damaged, this stops the node's log store.
+    /// Returns the entries of a range that the log contains: up to `max_bytes`, but at least one
+    /// entry. If an entry is damaged, this stops the node's log store.
     pub(super) async fn entries(
         &self,
         first: u64,
@@ -272,8 +278,9 @@ impl ShardLog {
         }
     }
 
-    /// Decides on a read that returned only the beginning of a range. This is correct if `max_bytes` was reached, or if
-    /// the beginning of the log was purged during the read. Otherwise an entry is missing.
+    /// Validates a read that returned only a prefix of the requested range. A short read is
+    /// expected if `max_bytes` was reached, or if the start of the log was purged during the read.
+    /// Otherwise an entry is missing.
     fn check_short_read(
         &self,
         entries: Vec<LogEntry>,
@@ -323,7 +330,8 @@ impl ShardLog {
         Ok(())
     }
 
-    /// Returns the total size in bytes of the entries before `index`, which must not be after the next entry.
+    /// Returns the total size in bytes of the entries before `index`, which must not be after the
+    /// next entry.
     async fn position(&self, index: u64) -> Result<u64, LogError> {
         let known = {
             let state = self.state.lock();
@@ -392,7 +400,7 @@ impl ShardLog {
             }
             callback.io_completed(result.map_err(Into::into));
         });
-        // Sent while the lock is held, so that writes are queued in the order of their numbers.
+        // Send while holding the lock, so that writes are queued in the order of their numbers.
         permit.send(WriteRequest {
             changes,
             mode: WriteMode::Flushed,
@@ -459,8 +467,8 @@ impl ShardLog {
             }
             (first, last.map(|last| last.index.min(upto.index)))
         };
-        // The field is written first. If the removal is interrupted, the remaining entries are already marked as
-        // purged.
+        // Store the purge position first, so that entries left by an interrupted removal are
+        // already marked as purged.
         let record = record::encode_log_id(shard, StateField::Purged, &upto, position);
         self.queue(
             vec![LogChange::SetField {
@@ -491,7 +499,8 @@ impl ShardLog {
         Ok(())
     }
 
-    /// Stores the commit position without waiting for it, because it only speeds up the next start.
+    /// Stores the commit position without waiting for the write, because the stored position only
+    /// speeds up the next start.
     pub(super) async fn commit(&self, committed: Option<LogId>) -> Result<(), LogError> {
         let shard = self.shard;
         let Some(id) = committed else {

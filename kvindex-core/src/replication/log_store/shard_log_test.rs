@@ -1,4 +1,5 @@
-//! Compares a shard's log with a model in memory, through random appends, truncations, purges and restarts.
+//! Compares a shard's log with a model in memory, through random appends, truncations, purges and
+//! restarts.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_testkit::wait;
@@ -48,7 +49,8 @@ impl Storage {
         LogStore::start(self.backend().unwrap())
     }
 
-    /// Opens a store again after its handles were dropped. Waits until the old one has completed its queued requests.
+    /// Opens a store again after its handles were dropped. Waits until the old one has completed
+    /// its queued requests.
     async fn open_once_free(&self) -> LogStore {
         let backend = wait::until("the old store has released the backend", async || {
             self.backend().inspect_err(|error| {
@@ -230,7 +232,8 @@ async fn follows_the_model(storage: &Storage, steps: &[Step]) {
         let term = at as u64 + 1;
         match step {
             Step::Reopen => store.close().await.unwrap(),
-            // The memory backend has no lock to wait for. This write completes after all queued ones.
+            // The memory backend has no lock to wait for. This write completes after all queued
+            // ones.
             Step::Drop => store.write(Vec::new(), WriteMode::Flushed).await.unwrap(),
             step => pairs[at % 2].step(step, term).await,
         }
@@ -274,8 +277,8 @@ proptest! {
     }
 }
 
-/// The log is larger than its cache in memory: old entries are read from the store, in parts where openraft allows it,
-/// and again after the store is reopened.
+/// The log is larger than its cache in memory: old entries are read from the store, in parts where
+/// openraft allows it, and again after the store is reopened.
 #[tokio::test]
 async fn long_logs_are_read_from_the_store() {
     for &kind in BackendKind::VARIANTS {
@@ -291,7 +294,8 @@ async fn long_logs_are_read_from_the_store() {
             model.entries.extend(new.iter().cloned());
             append(&mut log, new).await;
         }
-        // The last 20 entries may not be stored yet when the tail is trimmed, so it can exceed its limit by these.
+        // The last 20 entries may not be stored yet when the tail is trimmed, so it can exceed its
+        // limit by these.
         assert!(
             log.state.lock().tail.range(0, 400).count() < 200,
             "the tail is bounded"
@@ -365,7 +369,8 @@ async fn committed_log_id_is_kept_after_reopening() {
     }
 }
 
-/// A damaged record is reported with its shard and index, and never returned. So is a record stored at the wrong index.
+/// A damaged record is reported with its shard and index, and never returned. So is a record stored
+/// at the wrong index.
 #[tokio::test]
 async fn damaged_records_are_reported_with_their_index() {
     for &kind in BackendKind::VARIANTS {

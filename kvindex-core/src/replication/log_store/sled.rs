@@ -1,9 +1,9 @@
 //! Stores logs in sled: one tree for all shards, so that one flush covers all of them.
 //!
-//! sled 0.34 flushes with `sync_file_range`, which guarantees neither that a file's new size is stored nor that the
-//! disk's cache is flushed. It stores values above 128 KiB in files that it does not flush at all. Each flush is
-//! therefore followed by `syncfs` on the directory, which covers all of this. Lost commits are detected by their
-//! numbers, see `commit_counter`.
+//! sled 0.34 flushes with `sync_file_range`, which guarantees neither that a file's new size is
+//! stored nor that the disk's cache is flushed. It stores values above 128 KiB in files that it
+//! does not flush at all. Each flush is therefore followed by `syncfs` on the directory, which
+//! covers all of this. Lost commits are detected by their numbers, see `commit_counter`.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -27,10 +27,12 @@ use super::error::{LogError, indicates_damage};
 use super::keys;
 use super::sled_flush;
 
-/// Small, because recent entries are read from this crate's own cache. sled's default is 1 GiB.
+/// Size of sled's cache. It is far below sled's default of 1 GiB, because recent entries are read
+/// from this crate's own cache.
 const CACHE_BYTES: u64 = 32 << 20;
 
-/// Key of the last commit's number. Differs from all keys of shards, which have 0 or 1 as their third byte.
+/// Key of the last commit's number. Differs from all keys of shards, which have 0 or 1 as their
+/// third byte.
 const COMMIT_KEY: &[u8] = b"commits";
 
 /// Stores the logs of a node's shards in a sled database.
@@ -40,10 +42,10 @@ pub struct SledBackend {
 
 struct SledInner {
     location: String,
-    /// `None` only while the value is dropped.
+    /// The database; `None` only during `drop`.
     db: Option<Db>,
     commits: Mutex<CommitCounter>,
-    /// Declared last, so that the directory stays locked until the database is dropped.
+    /// The locked directory. Declared last, so that the lock outlives the database.
     dir: DataDir,
 }
 
@@ -57,8 +59,9 @@ impl SledBackend {
     /// Opens the log in `folder`, or creates it. Blocks the thread.
     ///
     /// # Errors
-    /// Returns an error if the directory does not contain a sled log, is in use by another process, or is damaged.
-    /// Returns an error on systems other than Linux, where a commit would not be durable.
+    /// Returns an error if the directory does not contain a sled log, is in use by another process,
+    /// or is damaged. Returns an error on systems other than Linux, where a commit would not be
+    /// durable.
     pub fn open(folder: &Path) -> Result<Self, LogError> {
         if !kvindex_os::CAN_FLUSH_FILE_SYSTEM {
             return Err(LogError::Directory {
@@ -119,9 +122,9 @@ impl SledBackend {
     }
 }
 
-/// Opens sled. Retries for up to 2 s if its file is locked: sled's threads release it shortly after a database is
-/// dropped, and the lock of the log's directory keeps other processes out. Returns `Err(None)` if sled panics, which
-/// some damage causes.
+/// Opens the sled database. Retries for up to 2 s while its file is locked: the directory lock
+/// excludes other processes, and sled's own threads release the file shortly after a database is
+/// dropped. Returns `Err(None)` if sled panics, as it does on some kinds of damage.
 fn open_engine(config: &::sled::Config) -> Result<Db, Option<::sled::Error>> {
     let mut tries = 200;
     loop {
@@ -158,7 +161,8 @@ impl SledInner {
         }
     }
 
-    /// Returns the error for files that sled cannot read. They are not damaged if their directory has gone.
+    /// Returns the error for files that sled cannot read: `Gone` if their directory is no longer
+    /// there, otherwise `Broken`.
     fn unreadable(&self, cause: &dyn fmt::Display) -> LogError {
         match self.check_in_place() {
             Err(gone) => gone,
@@ -177,7 +181,8 @@ impl SledInner {
         }
     }
 
-    /// Runs a read. sled panics at some damage, such as a missing file of a large value.
+    /// Runs `read` and converts a panic into an error. sled panics on some kinds of damage, for
+    /// example if the file of a large value is missing.
     fn catch_damage<T>(&self, read: impl FnOnce() -> Result<T, LogError>) -> Result<T, LogError> {
         catch_unwind(AssertUnwindSafe(read))
             .unwrap_or_else(|_| Err(self.unreadable(&"its files are damaged")))
@@ -211,7 +216,7 @@ impl SledInner {
         for change in changes {
             Self::change(db, change).map_err(failed)?;
         }
-        // Written last, so that the number is stored only if the whole commit is.
+        // Write the commit number last, so that it is stored only if the whole commit is.
         db.insert(COMMIT_KEY, &number.to_be_bytes())
             .map_err(failed)?;
         self.flush()?;
@@ -220,7 +225,8 @@ impl SledInner {
             .map_err(|error| self.failed("writing the log", &error))
     }
 
-    /// Applies one change. Does not use sled's batches, because they take a lock that all databases of a process share.
+    /// Applies one change. Does not use sled's batches, because they take a lock that all databases
+    /// of a process share.
     fn change(db: &Db, change: LogChange) -> ::sled::Result<()> {
         match change {
             LogChange::Append {
@@ -230,7 +236,7 @@ impl SledInner {
             } => {
                 db.insert(keys::entry(shard, index), record.as_ref())?;
             }
-            // In reverse order, so that a crash leaves no gap in the log.
+            // Remove in reverse order, so that a crash leaves no gap in the log.
             LogChange::Remove { shard, first, last } => {
                 for index in (first..=last).rev() {
                     db.remove(keys::entry(shard, index))?;

@@ -1,18 +1,20 @@
 //! Works around a bug in sled: a flush that sometimes waits forever.
 //!
-//! Even if every buffer is written and the current one is empty, sled 0.34.7 may conclude that data are missing.
-//! `flush`, and the flush when a database is dropped, then wait for a write that never happens. Any further write ends
-//! the wait. Therefore a flush runs on its own thread, and if it takes long, a value is written. A database is dropped
-//! only after a flush that had nothing to do.
+//! Even if every buffer is written and the current one is empty, sled 0.34.7 may conclude that data
+//! are missing. `flush`, and the flush when a database is dropped, then wait for a write that never
+//! happens. Any further write ends the wait. Therefore a flush runs on its own thread, and if it
+//! takes long, a value is written. A database is dropped only after a flush that had nothing to do.
 
 use sled::Db;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-/// Key that is written to end a stuck flush. Differs from all keys of shards, which have 0 or 1 as their third byte.
+/// Key that is written to end a stuck flush. Differs from all keys of shards, which have 0 or 1 as
+/// their third byte.
 const KEY: &[u8] = b"nudge";
-/// Time after which a flush may be stuck. If it is not, the additional write does no harm.
+/// Time after which a flush is assumed to be stuck. If it is only slow, the extra write is
+/// harmless.
 const STUCK_AFTER: Duration = Duration::from_millis(200);
 /// Number of attempts after which the disk is considered faulty.
 const MAX_ATTEMPTS: usize = 300;
@@ -25,7 +27,7 @@ pub(super) fn flush(db: &Db) -> Result<usize, String> {
     for length in 0..MAX_ATTEMPTS {
         match results.recv_timeout(STUCK_AFTER) {
             Ok(result) => {
-                // The other flushes hold the database too.
+                // Wait for the other flush threads, because each holds a handle to the database.
                 wait(&results, running - 1)?;
                 return result.map_err(|error| error.to_string());
             }
@@ -46,7 +48,7 @@ pub(super) fn flush(db: &Db) -> Result<usize, String> {
     ))
 }
 
-/// Drops the database once a flush has nothing to do.
+/// Flushes until no unflushed bytes remain, then drops the database.
 pub(super) fn close(db: Db) {
     for _ in 0..MAX_ATTEMPTS {
         match flush(&db) {

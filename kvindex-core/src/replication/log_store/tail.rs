@@ -1,10 +1,11 @@
-//! The newest entries of a shard's log, in memory, so that replicating and applying rarely read the disk.
+//! The newest entries of a shard's log, in memory, so that replicating and applying rarely read the
+//! disk.
 
 use std::collections::VecDeque;
 
 use super::super::raft::LogEntry;
 
-/// Size of the entries that stay in memory after they are written, in bytes.
+/// Size limit of the tail in bytes. Entries that are not yet written stay in memory regardless.
 const TAIL_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
@@ -41,8 +42,8 @@ impl Tail {
         });
     }
 
-    /// Removes old entries above the size limit, unless they are not stored yet. `written` is the number of the last
-    /// completed write.
+    /// Removes old entries above the size limit, unless they are not stored yet. `written` is the
+    /// number of the last completed write.
     pub(super) fn trim(&mut self, written: u64) {
         while self.bytes > TAIL_BYTES
             && self
@@ -65,7 +66,6 @@ impl Tail {
         }
     }
 
-    /// Removes all entries.
     pub(super) fn clear(&mut self) {
         *self = Self::default();
     }
@@ -85,7 +85,8 @@ impl Tail {
         self.bytes -= self.entries.pop_front().map_or(0, |cached| cached.bytes);
     }
 
-    /// Returns the total size in bytes of the entries before `index`, or `None` if that entry is not in memory.
+    /// Returns the total size in bytes of the entries before `index`, or `None` if that entry is
+    /// not in memory.
     pub(super) fn position(&self, index: u64) -> Option<u64> {
         let at = usize::try_from(index.checked_sub(self.first()?)?).ok()?;
         self.entries.get(at).map(|cached| cached.position)

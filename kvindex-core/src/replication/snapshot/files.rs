@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::store::{SnapshotFile, SnapshotStore};
 use crate::replication::ShardId;
 
-/// A file is flushed after this many bytes. One large flush at the end would delay the flushes of the log.
+/// Number of bytes between two flushes of a snapshot file. One large flush at the end would delay
+/// the log's flushes.
 const FLUSH_BYTES: u64 = 4 << 20;
 
 /// Number of the next temporary file. A shard can build one snapshot while it receives another.
@@ -23,12 +24,14 @@ static NEXT_TEMPORARY: AtomicU64 = AtomicU64::new(0);
 #[derive(Debug, Clone)]
 pub struct FileSnapshotStore {
     folder: PathBuf,
-    /// Stays open, so that the commit of a snapshot needs no further descriptor.
+    /// Handle of the directory, kept open so that committing a snapshot needs no new file
+    /// descriptor.
     open_folder: Arc<File>,
 }
 
 impl FileSnapshotStore {
-    /// Opens the store in `folder`. Creates the directory, and deletes temporary files of earlier processes.
+    /// Opens the store in `folder`. Creates the directory, and deletes temporary files of earlier
+    /// processes.
     ///
     /// # Errors
     /// Returns an error if the directory cannot be created or cleaned.
@@ -84,13 +87,13 @@ impl SnapshotStore for FileSnapshotStore {
 struct DiskFile {
     file: Arc<File>,
     size: AtomicU64,
-    /// Path after the commit.
+    /// Final path of the file, once it is committed.
     path: PathBuf,
-    /// `None` for a loaded file.
+    /// Temporary location of a new file; `None` for a loaded file.
     temporary: Option<Temporary>,
 }
 
-/// The place of a snapshot before its commit.
+/// The location of a snapshot file before it is committed.
 #[derive(Debug, Clone)]
 struct Temporary {
     path: PathBuf,
@@ -160,7 +163,7 @@ impl SnapshotFile for DiskFile {
 impl Drop for DiskFile {
     fn drop(&mut self) {
         if let Some(temporary) = &self.temporary {
-            // Fails after a commit, which has renamed the file.
+            // Ignore the error: after a commit, the temporary path no longer exists.
             let _ = fs::remove_file(&temporary.path);
         }
     }

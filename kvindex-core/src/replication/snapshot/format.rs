@@ -1,11 +1,12 @@
 //! Byte format of a shard's snapshot, on disk and between nodes.
 //!
-//! Layout, little-endian: a header, then frames. The header is `KVXSHARD`, version (u16), shard (u16), and XXH3-64 of
-//! these. It has this layout in every version, so that a damaged version is not taken for a newer one.
+//! The file is little-endian, and consists of a header followed by frames. The header is
+//! `KVXSHARD`, the version (u16), the shard (u16), and the XXH3-64 of these fields. Its layout is
+//! the same in every version, so that a damaged version field is not mistaken for a newer version.
 //!
-//! A frame is its length (u32), a checksum (u64), and a [`Frame`] as msgpack in an LZ4 block with its size. The checksum
-//! is XXH3-64 of the block, seeded with the previous checksum, so that a missing frame is detected. The first seed is
-//! the shard.
+//! A frame consists of its length (u32), a checksum (u64), and a [`Frame`] as msgpack in a
+//! size-prefixed LZ4 block. The checksum is the XXH3-64 of the block, seeded with the previous
+//! checksum so that a missing frame is detected. The first seed is the shard id.
 
 use bytes::{Buf, Bytes};
 use serde::{Deserialize, Serialize};
@@ -23,7 +24,7 @@ const MAGIC: &[u8; 8] = b"KVXSHARD";
 const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 20;
 const FRAME_HEADER_BYTES: usize = 12;
-/// LZ4 cannot compress by more than this factor.
+/// Maximum compression ratio of LZ4.
 const MAX_RATIO: usize = 255;
 
 /// Why a snapshot cannot be used.
@@ -45,14 +46,14 @@ pub(crate) enum SnapshotFileError {
     Io(#[from] io::Error),
 }
 
-/// One piece of the state, after the entries that were applied since the previous piece.
+/// One piece of the state, preceded by the log entries that were applied since the previous piece.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Frame {
     pub(crate) entries: Vec<(WirePosition, Bytes)>,
     /// Last applied entry when the piece was exported.
     pub(crate) applied: Option<WirePosition>,
     pub(crate) membership: WireStoredMembership,
-    /// End of the streams that the piece covers; `None` in the last frame.
+    /// End of the stream range that the piece covers; `None` in the last frame.
     pub(crate) last: Option<StreamId>,
     pub(crate) piece: Bytes,
 }
@@ -197,7 +198,8 @@ pub(crate) async fn for_each_frame(
     Ok(())
 }
 
-/// Verifies all checksums and returns the snapshot's position and membership. Decodes only the last frame.
+/// Verifies all checksums and returns the snapshot's position and membership. Decodes only the last
+/// frame.
 pub(crate) async fn verify(
     shard: ShardId,
     file: &dyn SnapshotFile,

@@ -20,7 +20,7 @@ pub(crate) struct Transfer {
     pub(crate) total: u64,
 }
 
-/// State of a transfer after a part.
+/// State of a snapshot transfer after a part arrives.
 pub(crate) enum Received {
     Partial,
     Complete(Arc<dyn SnapshotFile>),
@@ -28,7 +28,7 @@ pub(crate) enum Received {
     OutOfOrder,
 }
 
-/// Holds at most one transfer. A new one replaces it.
+/// The snapshot that a shard is currently receiving. A new transfer replaces the one in progress.
 #[derive(Debug)]
 pub(crate) struct IncomingSnapshot {
     shard: ShardId,
@@ -61,13 +61,14 @@ impl IncomingSnapshot {
         }
         let file = match &*current {
             Some((known, file)) if *known == transfer && offset == file.size() => Arc::clone(file),
-            // Received before: the response was lost, or the network duplicated the request.
+            // This part is a duplicate: the response was lost, or the network repeated the request.
             Some((known, file)) if *known == transfer && end <= file.size() => {
                 return Ok(Received::Partial);
             }
             _ => return Ok(Received::OutOfOrder),
         };
-        // If the write fails or the caller leaves, the file is discarded.
+        // Clear the transfer first, so that the file is discarded if the write fails or the future
+        // is dropped.
         *current = None;
         file.append(part).await?;
         if end == transfer.total {

@@ -1,8 +1,9 @@
 //! Snapshots of a shard, built while the shard applies entries.
 //!
-//! Commands of different streams commute. So the streams are exported in order of id, one piece at a time, and the
-//! entries that are applied between two pieces are stored between them. An import replays these entries for the streams
-//! of earlier pieces. The result is the state at the position of the last piece.
+//! Commands of different streams commute. So the streams are exported in order of id, one piece at
+//! a time, and the entries that are applied between two pieces are stored between them. An import
+//! replays these entries for the streams of earlier pieces. The result is the state at the position
+//! of the last piece.
 
 mod files;
 pub(super) mod format;
@@ -39,12 +40,14 @@ pub(crate) type ShardSnapshot = Snapshot<
     Arc<dyn SnapshotFile>,
 >;
 
-/// The shard waits for a slow disk once this many bytes of entries are not written to the snapshot yet.
+/// Maximum bytes of applied entries that a build has yet to write to the snapshot. Above this
+/// limit, the shard stops applying entries until the disk catches up.
 const MAX_BACKLOG_BYTES: usize = 32 << 20;
-/// Delay before the file of a snapshot is created again, if there was no descriptor for it.
+/// Delay before retrying to create a snapshot file when file descriptors are exhausted.
 const CREATE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Position of a shard's state. Locked while an entry is applied, a piece is exported or a snapshot is imported.
+/// Position of a shard's state. Locked while an entry is applied, a piece is exported or a snapshot
+/// is imported.
 #[derive(Debug, Default)]
 pub(crate) struct Applied {
     pub(crate) meta: SnapshotMeta,
@@ -55,9 +58,10 @@ pub(crate) struct Applied {
 enum Build {
     #[default]
     Idle,
-    /// No piece is exported yet.
+    /// A build was requested, but has not exported a piece yet.
     Requested,
-    /// Holds the entries since the last piece, and their size.
+    /// A build is in progress. Holds the entries applied since the last piece, and their total
+    /// size.
     Running {
         entries: Vec<(WirePosition, Bytes)>,
         bytes: usize,
@@ -81,7 +85,7 @@ pub(crate) struct Snapshots {
     machine: Arc<dyn StateMachine>,
     store: Arc<dyn SnapshotStore>,
     piece_entries: usize,
-    /// Shared by the shards of a node, so that one builds at a time.
+    /// Node-wide lock that lets only one shard build a snapshot at a time.
     build_lock: Arc<Mutex<()>>,
     applied: Mutex<Applied>,
     /// Index of the last entry that may be applied.
@@ -124,12 +128,13 @@ impl Snapshots {
         self.current.lock().clone()
     }
 
-    /// Has the stored snapshot verified in the background, and replaced if it is damaged.
+    /// Asks the background task to verify the stored snapshot, and to replace it if it is damaged.
     pub(crate) fn request_check(&self) {
         self.check_requested.notify_one();
     }
 
-    /// Checks that the stored snapshot contains the entries that the log has dropped, up to the index `purged`.
+    /// Checks that the stored snapshot contains the entries that the log has dropped, up to the
+    /// index `purged`.
     pub(crate) fn check_covers(&self, purged: Option<u64>) -> Result<(), StartError> {
         let stored = self.current().and_then(|current| current.meta.last_log_id);
         let covered = stored.map(|last| last.index);
@@ -154,12 +159,14 @@ impl Snapshots {
         }
     }
 
-    /// Announces a call of [`build`](Self::build). An import from now on cancels that build.
+    /// Records that [`build`](Self::build) is about to be called. Any later import cancels that
+    /// build.
     pub(crate) async fn request_build(&self) {
         self.applied.lock().await.build = Build::Requested;
     }
 
-    /// Builds and stores a snapshot. A cancelled build returns one without a position, which openraft ignores.
+    /// Builds and stores a snapshot. A cancelled build returns a snapshot without a log position,
+    /// which openraft ignores.
     pub(crate) async fn build(&self) -> io::Result<ShardSnapshot> {
         let _one_shard = self.build_lock.lock().await;
         let written = self.write().await;
@@ -172,7 +179,8 @@ impl Snapshots {
         Ok(snapshot)
     }
 
-    /// Creates the file of a build. Waits for a free descriptor, because an error would stop the shard.
+    /// Creates the file for a new snapshot. Retries while file descriptors are exhausted, because
+    /// an error would stop the shard.
     async fn create_file(&self) -> io::Result<Arc<dyn SnapshotFile>> {
         loop {
             match self.store.create(self.shard).await {
@@ -232,7 +240,8 @@ impl Snapshots {
         })
     }
 
-    /// Makes `snapshot` the stored one, unless a later one was installed while it was built.
+    /// Stores `snapshot` as the current snapshot, unless a newer one was installed during its
+    /// build.
     pub(crate) async fn commit(&self, snapshot: ShardSnapshot) -> io::Result<()> {
         let _one_commit = self.commit_lock.lock().await;
         if self.closed.load(Ordering::Relaxed) {
@@ -244,7 +253,7 @@ impl Snapshots {
         {
             snapshot.snapshot.commit().await?;
             let replaced = self.current.lock().replace(snapshot);
-            // Closing a large deleted file takes long.
+            // Closing a large deleted file is slow.
             run_blocking(|| drop(replaced));
         }
         Ok(())
@@ -264,7 +273,7 @@ impl Snapshots {
         Ok(meta)
     }
 
-    /// Imports a snapshot that has passed [`format::verify`]. Cancels a build.
+    /// Imports a snapshot that passed [`format::verify`]. Cancels any build in progress.
     pub(crate) async fn import(
         &self,
         meta: &SnapshotMeta,
@@ -275,7 +284,8 @@ impl Snapshots {
         self.import_after(own, &mut applied, meta, file).await
     }
 
-    /// Imports the parts of a snapshot that are later than `own`, or all parts if that is `None`.
+    /// Imports the parts of a snapshot that are newer than the log position `own`, or all parts if
+    /// `own` is `None`.
     async fn import_after(
         &self,
         own: Option<LogId>,
@@ -309,7 +319,8 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Skips what is not later than `own`, this node's position: no stream may go back in time.
+    /// Replays a frame's entries and imports its piece. Skips anything at or before `own`, this
+    /// node's log position, so that no stream reverts to an older state.
     fn import_frame(
         &self,
         frame: &Frame,
@@ -336,7 +347,7 @@ impl Snapshots {
         }
     }
 
-    /// Cancels a build. The stored snapshot does not change after this returns.
+    /// Cancels any build in progress. The stored snapshot does not change after this returns.
     pub(crate) async fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
         drop(self.commit_lock.lock().await);

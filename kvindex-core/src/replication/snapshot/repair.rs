@@ -1,5 +1,5 @@
-//! Replaces a stored snapshot that was damaged while the node runs. The state in memory is intact, and may be the only
-//! copy, so the shard builds a new snapshot from it and does not stop.
+//! Replaces a stored snapshot that was damaged while the node runs. The state in memory is intact,
+//! and may be the only copy, so the shard builds a new snapshot from it and does not stop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use super::{SnapshotFile, Snapshots, format};
 use crate::replication::raft::Raft;
 use crate::replication::state::ShardState;
 
-/// Pause after a snapshot was found intact. A peer may refuse it many times, and each check reads the whole file.
+/// Delay after a check that found the snapshot intact. A peer may reject the snapshot many times,
+/// and each check reads the whole file.
 const INTACT_PAUSE: Duration = Duration::from_secs(30);
 /// Interval between two requests for a new snapshot. A request is ignored while a build runs.
 const BUILD_INTERVAL: Duration = Duration::from_secs(1);

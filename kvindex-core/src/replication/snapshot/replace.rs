@@ -1,13 +1,14 @@
-//! Stops a shard's state at a position, and replaces it there by a snapshot of the same position.
+//! Pauses a shard at a log position, and replaces its state with a snapshot taken at the same
+//! position.
 
 use tokio::sync::MutexGuard;
 
 use super::{Applied, ShardSnapshot, Snapshots};
 
-/// Value of the limit while entries are applied as usual.
+/// Value of `apply_limit` while the shard is not paused.
 pub(super) const NO_LIMIT: u64 = u64::MAX;
 
-/// Guard: while it is alive, the shard applies entries only up to a limit.
+/// Guard that prevents the shard from applying entries beyond a limit until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ApplyPause<'a> {
     snapshots: &'a Snapshots,
@@ -15,7 +16,7 @@ pub(crate) struct ApplyPause<'a> {
 }
 
 impl Snapshots {
-    /// Locks the state to apply the entry at `index`. Waits while a pause excludes that entry.
+    /// Locks the state to apply the entry at `index`. Waits while `index` is above the apply limit.
     pub(crate) async fn lock_for_entry(&self, index: u64) -> MutexGuard<'_, Applied> {
         loop {
             let applied = self.lock_for_apply().await;
@@ -24,7 +25,7 @@ impl Snapshots {
             }
             drop(applied);
             let mut limit = self.apply_limit.subscribe();
-            // The sender lives as long as `self`.
+            // The wait cannot fail, because the sender lives as long as `self`.
             let _ = limit.wait_for(|limit| index <= *limit).await;
         }
     }
@@ -53,17 +54,18 @@ impl ApplyPause<'_> {
         self.snapshots.apply_limit.send_replace(index);
     }
 
-    /// Returns true if the shard has applied all entries that it may.
+    /// Returns true if the shard has applied all entries up to the limit.
     pub(crate) async fn is_at_limit(&self) -> bool {
         let applied = self.snapshots.applied.lock().await.meta.last_log_id;
         applied.is_some_and(|at| at.index >= self.index())
     }
 
-    /// Replaces the whole state and the stored snapshot by a verified snapshot of the position that the shard has
-    /// reached. After an error, only some workers may be replaced.
+    /// Replaces the whole state and the stored snapshot with a verified snapshot taken at the
+    /// shard's current position. An error may leave only some of the workers replaced.
     pub(crate) async fn replace_state(&self, snapshot: ShardSnapshot) -> Result<(), String> {
         let snapshots = self.snapshots;
-        // A running build holds the old state, and must not be stored after this snapshot.
+        // Wait for any running build. It contains the old state, so it must not be stored after
+        // this snapshot.
         let _no_build = snapshots.build_lock.lock().await;
         let mut applied = snapshots.applied.lock().await;
         if applied.meta.last_log_id != snapshot.meta.last_log_id {

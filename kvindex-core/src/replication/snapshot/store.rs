@@ -28,7 +28,7 @@ pub trait SnapshotFile: Debug + Send + Sync + 'static {
     /// Reads exactly `len` bytes.
     fn read(&self, offset: u64, len: usize) -> BoxFuture<'_, io::Result<Bytes>>;
 
-    /// Appends bytes. Only before the commit, and one call at a time.
+    /// Appends bytes. Must not be called after the commit, or concurrently.
     fn append(&self, bytes: Bytes) -> BoxFuture<'_, io::Result<()>>;
 
     /// Atomically makes this file the shard's snapshot. It is durable when the future completes.

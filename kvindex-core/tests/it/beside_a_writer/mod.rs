@@ -1,10 +1,12 @@
 //! Linearizability check of `find`: threads query while the index changes.
 //!
-//! One thread applies commands. Others query continuously, and record which commands had completed before a query and
-//! which had started when it returned. Each result must equal the naive model's at one moment in between, for all
-//! workers at once. Every single block stored or removed creates a moment; a clear removes blocks in any order.
+//! One thread applies commands. Others query continuously, and record which commands had completed
+//! before a query and which had started when it returned. Each result must equal the naive model's
+//! at one moment in between, for all workers at once. Every single block stored or removed creates
+//! a moment; a clear removes blocks in any order.
 //!
-//! A seed repeats the commands of a round. Thread timing varies, so a failure may need several runs to reproduce.
+//! A seed repeats the commands of a round. Thread timing varies, so a failure may need several runs
+//! to reproduce.
 
 mod moments;
 mod moves;

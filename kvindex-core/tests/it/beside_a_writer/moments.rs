@@ -1,5 +1,5 @@
-//! The valid results of every query at every moment. Each single-block step of a command creates a moment. The model is
-//! one set of blocks per worker.
+//! The valid results of every query at every moment. Each single-block step of a command creates a
+//! moment. The model is one set of blocks per worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -156,8 +156,9 @@ impl Moments {
         self.states[path].partition_point(|state| state.from <= moment) - 1
     }
 
-    /// Finds a valid moment for each result of one reader: between the recorded commands, and not before the moment of
-    /// the previous result. Takes the earliest one, which leaves the most choice for later results.
+    /// Finds a valid moment for each result of one reader: between the recorded commands, and not
+    /// before the moment of the previous result. Takes the earliest one, which leaves the most
+    /// choice for later results.
     pub(super) fn explain(&self, answers: &[Observation]) -> Result<Proof, String> {
         let mut proof = Proof::default();
         let mut last = 0;

@@ -1,5 +1,5 @@
-//! The writer's commands, generated from a seed: several workers on a few chains. Each command comes with its
-//! single-block steps.
+//! The writer's commands, generated from a seed: several workers on a few chains. Each command
+//! comes with its single-block steps.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ use kvindex_core::{
 use crate::history::Dice;
 use crate::rig::{engine_hash, spec, stored, stream, tokens};
 
-/// The first two share engine hashes, the others do not. The last one holds every chain of the first family from the
-/// start, so that these chains are split into many runs.
+/// The first two share engine hashes, the others do not. The last one holds every chain of the
+/// first family from the start, so that these chains are split into many runs.
 pub(super) const WORKERS: [&str; 5] = ["a", "b", "c", "d", "anchor"];
 const SALTS: [&str; 5] = ["fleet", "fleet", "c", "d", "fleet"];
 const ANCHOR: usize = WORKERS.len() - 1;
@@ -241,8 +241,8 @@ impl MoveGenerator {
         self.store(worker, &chain[..end], batches);
     }
 
-    /// Stores the blocks of a path that the worker does not hold, with one event per gap. No block is stored twice, so
-    /// one removal is enough.
+    /// Stores the blocks of a path that the worker does not hold, with one event per gap. No block
+    /// is stored twice, so one removal is enough.
     fn store(&mut self, worker: usize, path: &[u8], batches: &mut Batches) {
         let salt = SALTS[worker];
         let held = &mut self.engine(worker).held;

@@ -1,5 +1,5 @@
-//! Codec of log entries: every command is decoded unchanged, arbitrary bytes are decoded or rejected without a panic,
-//! and the bytes of released versions do not change.
+//! Codec of log entries: every command is decoded unchanged, arbitrary bytes are decoded or
+//! rejected without a panic, and the bytes of released versions do not change.
 
 mod arbitrary;
 
@@ -59,7 +59,8 @@ proptest! {
             let at = at.index(entry.len());
             entry[at] ^= bits;
         }
-        // Changed bytes may decode to another valid entry. It must be possible to encode that one again.
+        // Changed bytes may decode to another valid entry. It must be possible to encode that one
+        // again.
         if let Ok(other) = decode(&entry) {
             prop_assert_eq!(decode(&encode(&other).unwrap()).unwrap(), other);
         }

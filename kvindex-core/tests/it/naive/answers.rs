@@ -232,8 +232,8 @@ impl<'a> View<'a> {
         })
     }
 
-    /// Returns what each stream of a tenant's model serves of a chain of sequence hashes: the best result over the
-    /// namespaces of the model and adapter.
+    /// Returns what each stream of a tenant's model serves of a chain of sequence hashes: the best
+    /// result over the namespaces of the model and adapter.
     pub(crate) fn by_hashes(
         &self,
         model: TenantModel<'_>,
@@ -295,8 +295,8 @@ impl<'a> View<'a> {
         })
     }
 
-    /// Like [`Self::by_hashes`] for engine hashes. A stream's blocks match nothing until its block size is known. A
-    /// shared store has only the longest prefix that one writer has.
+    /// Like [`Self::by_hashes`] for engine hashes. A stream's blocks match nothing until its block
+    /// size is known. A shared store has only the longest prefix that one writer has.
     pub(crate) fn by_names(
         &self,
         model: TenantModel<'_>,

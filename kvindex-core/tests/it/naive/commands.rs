@@ -8,8 +8,8 @@ use super::fleet::Fleet;
 use super::history::FleetStep;
 
 impl FleetStep {
-    /// Returns the step as a command that continues the applied state; `None` for a fork and an eviction. `progress`
-    /// returns the generation and the last applied batch of a stream.
+    /// Returns the step as a command that continues the applied state; `None` for a fork and an
+    /// eviction. `progress` returns the generation and the last applied batch of a stream.
     pub(crate) fn command(
         &self,
         fleet: &Fleet,

@@ -1,4 +1,5 @@
-//! The fleet of a random history: a few workers with their streams, and how each stream hashes its blocks.
+//! The fleet of a random history: a few workers with their streams, and how each stream hashes its
+//! blocks.
 
 use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT};
 use kvindex_core::{DpRank, EngineBlockHash, EngineKind, StreamId, Tier, WorkerSpec};
@@ -42,7 +43,8 @@ pub(crate) enum Naming {
     Twisted,
     /// With the hashes that other streams use for the prefix without its first block.
     Shifted,
-    /// With so few different hashes that they are reused for other blocks. Includes 0 and the maximum.
+    /// With so few different hashes that they are reused for other blocks. Includes 0 and the
+    /// maximum.
     Few,
 }
 

@@ -1,10 +1,12 @@
-//! Random histories of a few workers for the naive model: engines that hash alike, with a salt, or with two; engine
-//! hashes that are reassigned or identify different blocks on other workers. There are few different blocks and hashes,
-//! so that they often coincide. Everything is derived from a seed.
+//! Random histories of a few workers for the naive model: engines that hash alike, with a salt, or
+//! with two; engine hashes that are reassigned or identify different blocks on other workers. There
+//! are few different blocks and hashes, so that they often coincide. Everything is derived from a
+//! seed.
 //!
-//! Two cases are excluded. The index detects repeated announcements of cache hits (vLLM's report mode) by a heuristic,
-//! so no batch extends a chain that it stores from the start, which would trigger it. Every worker registers offload
-//! tiers with single blocks, so that no chunk size is guessed.
+//! Two cases are excluded. The index detects repeated announcements of cache hits (vLLM's report
+//! mode) by a heuristic, so no batch extends a chain that it stores from the start, which would
+//! trigger it. Every worker registers offload tiers with single blocks, so that no chunk size is
+//! guessed.
 
 use std::sync::Arc;
 
@@ -53,7 +55,8 @@ pub(crate) enum FleetStep {
     Evict {
         percent: usize,
     },
-    /// Takes a snapshot and restores it. From here on, the copy is queried, and the original continues in parallel.
+    /// Takes a snapshot and restores it. From here on, the copy is queried, and the original
+    /// continues in parallel.
     Fork,
 }
 
@@ -179,7 +182,8 @@ impl FleetGenerator {
         path
     }
 
-    /// Returns engine hashes to query: those of a stored path, or those that some stream could have for `path`.
+    /// Returns engine hashes to query: those of a stored path, or those that some stream could have
+    /// for `path`.
     fn asked_names(&mut self, path: &[u8]) -> Vec<EngineBlockHash> {
         let stream = self.dice.below(self.fleet.streams.len());
         match self.recent(stream) {
@@ -199,7 +203,8 @@ impl FleetGenerator {
     }
 
     fn recent(&mut self, stream: usize) -> Option<RecentPath> {
-        // Sometimes a path of another stream, so that several streams hold and remove the same blocks.
+        // Sometimes a path of another stream, so that several streams hold and remove the same
+        // blocks.
         let from = if self.dice.chance(30) {
             self.dice.below(self.kept.len())
         } else {
@@ -216,7 +221,8 @@ impl FleetGenerator {
         list.push(kept);
     }
 
-    /// Returns one or a few batches. Starts a new one before a chain that extends another chain stored from the start.
+    /// Returns one or a few batches. Starts a new one before a chain that extends another chain
+    /// stored from the start.
     fn batches(&mut self, stream: usize) -> Vec<Vec<Change>> {
         let mut batches = vec![Vec::new()];
         let mut from_start: Vec<EngineBlockHash> = Vec::new();
@@ -419,7 +425,8 @@ impl FleetGenerator {
         Change::Stored(run)
     }
 
-    /// Stores a chain of up to 300 blocks that branches off a common stem, at once, in pieces or block by block.
+    /// Stores a chain of up to 300 blocks that branches off a common stem, at once, in pieces or
+    /// block by block.
     fn long_chain(&mut self, stream: usize) -> Vec<Change> {
         let stem = self.stems[self.dice.below(2)].clone();
         let mut path = stem[..1 + self.dice.below(stem.len())].to_vec();

@@ -1,9 +1,10 @@
-//! Reference model of ordinary engines. Applies the same commands as the index, but keeps the blocks of each stream and
-//! tier in separate plain maps, so that the index's shared and packed structures can be checked against it.
+//! Reference model of ordinary engines. Applies the same commands as the index, but keeps the
+//! blocks of each stream and tier in separate plain maps, so that the index's shared and packed
+//! structures can be checked against it.
 //!
-//! Supports only ordinary models: one group, events that list every block or engine hashes alone, hashes that cover the
-//! prefix. Repeated announcements of cache hits (vLLM's report mode) are counted as copies, so histories must not
-//! trigger the index's detection of that mode.
+//! Supports only ordinary models: one group, events that list every block or engine hashes alone,
+//! hashes that cover the prefix. Repeated announcements of cache hits (vLLM's report mode) are
+//! counted as copies, so histories must not trigger the index's detection of that mode.
 
 pub(crate) mod answers;
 mod commands;
@@ -276,7 +277,8 @@ impl Naive {
         self.streams().map(Stream::entries).sum()
     }
 
-    /// Returns, for each tenant, its number of entries and the largest number of entries at one position.
+    /// Returns, for each tenant, its number of entries and the largest number of entries at one
+    /// position.
     pub(crate) fn tenants(&self) -> BTreeMap<String, (usize, usize)> {
         let mut tenants: BTreeMap<String, (usize, BTreeMap<Place, usize>)> = BTreeMap::new();
         for worker in self.workers.values() {

@@ -67,8 +67,8 @@ impl Applying<'_> {
         }
         let space = self.space_of(run);
         if *tier != Tier::Device {
-            // Offload connectors omit extra keys, so a known position of the same engine hash is more reliable than the
-            // tokens.
+            // Offload connectors omit extra keys, so a known position of the same engine hash is
+            // more reliable than the tokens.
             self.place_by_name(tier, engine);
             let unplaced = engine.iter().any(|name| self.place(tier, *name).is_none());
             self.held(tier).by_tokens |= unplaced;
@@ -159,8 +159,8 @@ impl Applying<'_> {
         self.stream.tiers.get(tier)?.names.get(&name)?.place
     }
 
-    /// Returns the position of an engine hash that satisfies `wanted`: on this tier, otherwise on the fastest tier that
-    /// has one.
+    /// Returns the position of an engine hash that satisfies `wanted`: on this tier, otherwise on
+    /// the fastest tier that has one.
     fn place_where(
         &self,
         tier: &Tier,
@@ -212,8 +212,9 @@ impl Applying<'_> {
         self.place_waiting(placed);
     }
 
-    /// A further copy of a placed block keeps its position, and the chain continues from there, unless it is in another
-    /// namespace. An engine hash that occurs twice among unplaced blocks gets the first position.
+    /// A further copy of a placed block keeps its position, and the chain continues from there,
+    /// unless it is in another namespace. An engine hash that occurs twice among unplaced blocks
+    /// gets the first position.
     fn place_chain(
         &mut self,
         space: usize,
@@ -258,8 +259,9 @@ impl Applying<'_> {
         placed
     }
 
-    /// Stores a run with an unknown parent. From the first block on whose position the stream knows from another tier,
-    /// the run is placed below that block. Each earlier block waits for the previous one.
+    /// Stores a run with an unknown parent. From the first block on whose position the stream knows
+    /// from another tier, the run is placed below that block. Each earlier block waits for the
+    /// previous one.
     fn orphan(&mut self, space: usize, run: &StoredChain) {
         let tier = &run.tier;
         let engine = &run.engine_hashes;
@@ -296,8 +298,8 @@ impl Applying<'_> {
         }
     }
 
-    /// Places the blocks on all tiers that waited for the placed ones: the same engine hashes without position, and
-    /// orphans below them. The most recently placed block comes first.
+    /// Places the blocks on all tiers that waited for the placed ones: the same engine hashes
+    /// without position, and orphans below them. The most recently placed block comes first.
     fn place_waiting(&mut self, mut todo: Vec<Found>) {
         while let Some(Found {
             name,

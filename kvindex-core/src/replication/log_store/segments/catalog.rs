@@ -1,10 +1,10 @@
-//! In-memory map from each entry and field to its place in the segment files.
+//! In-memory map from each entry and field to its location in the segment files.
 
 use std::collections::BTreeMap;
 
 use super::frame::{CommitFrame, FrameKey, ITEM_BYTES, Item};
 
-/// Place of a record.
+/// Location of a record in a segment file.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RecordLocation {
     pub(super) segment: u64,
@@ -96,8 +96,8 @@ impl Catalog {
         self.segments.keys().copied()
     }
 
-    /// Returns the oldest segment if it should be deleted: it has no live records, or all segments take more than twice
-    /// the live bytes plus `slack`. The newest segment is never returned.
+    /// Returns the oldest segment if it should be deleted: it has no live records, or all segments
+    /// take more than twice the live bytes plus `slack`. The newest segment is never returned.
     pub(super) fn reclaimable(&self, slack: u64) -> Option<u64> {
         let (oldest, usage) = self.segments.first_key_value()?;
         let total: u64 = self.segments.values().map(|usage| usage.total).sum();
@@ -106,7 +106,7 @@ impl Catalog {
         (self.segments.len() > 1 && wasteful).then_some(*oldest)
     }
 
-    /// Forgets a segment that has no live records.
+    /// Removes a segment from the catalog. It must have no live records.
     pub(super) fn remove_segment(&mut self, segment: u64) {
         let usage = self.segments.remove(&segment);
         debug_assert!(

@@ -1,7 +1,7 @@
 //! The segment files in their directory. Each is named after the number of its first commit.
 //!
-//! The directory and the newest segments stay open, so that the log keeps working while the process has no descriptor
-//! left.
+//! The directory and the newest segments stay open, so that the log keeps working while the process
+//! has no descriptor left.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -23,16 +23,18 @@ const EXTENSION: &str = ".segment";
 pub(super) struct SegmentFiles {
     folder_path: PathBuf,
     folder: File,
-    /// Locked during a read, so that no reader holds a file beyond the limit.
+    /// The open segment files. Locked for the duration of a read, so that readers cannot exceed the
+    /// limit on open files.
     open: Mutex<OpenSegments>,
 }
 
-/// At most [`MAX_OPEN_SEGMENTS`] files, by their segment.
+/// Open files, keyed by segment. Holds at most [`MAX_OPEN_SEGMENTS`].
 #[derive(Debug, Default)]
 struct OpenSegments(BTreeMap<u64, Arc<File>>);
 
 impl OpenSegments {
-    /// Closes the oldest file if no other may be opened. The newest one, to which the log appends, is never closed.
+    /// Closes the oldest file if the limit on open files is reached. The newest file, to which the
+    /// log appends, is never closed.
     fn make_room(&mut self) {
         if self.0.len() >= MAX_OPEN_SEGMENTS {
             self.0.pop_first();
@@ -75,8 +77,8 @@ impl SegmentFiles {
         Ok(segments)
     }
 
-    /// Opens a segment for appending after its first `length` bytes, and creates it if necessary. Flushes the file and
-    /// its name, because a killed process may not have done that.
+    /// Opens or creates a segment for appending, and truncates it to `length` bytes. Flushes the
+    /// file and its directory entry, because a killed process may not have done so.
     pub(super) fn open_for_append(&self, segment: u64, length: u64) -> io::Result<Arc<File>> {
         let file = {
             let mut open = self.open.lock();
@@ -94,7 +96,8 @@ impl SegmentFiles {
         Ok(file)
     }
 
-    /// Deletes a segment durably, so that a power failure cannot leave a gap between the remaining ones.
+    /// Deletes a segment durably, so that a power failure cannot leave a gap between the remaining
+    /// ones.
     pub(super) fn delete(&self, segment: u64) -> io::Result<()> {
         self.open.lock().0.remove(&segment);
         match fs::remove_file(self.path(segment)) {
@@ -103,7 +106,7 @@ impl SegmentFiles {
         }
     }
 
-    /// Reads records.
+    /// Reads the records at `locations`, in order.
     pub(super) fn read(&self, locations: &[RecordLocation]) -> io::Result<Vec<Bytes>> {
         let mut records = Vec::with_capacity(locations.len());
         for location in locations {

@@ -6,8 +6,9 @@
 //! put:    kind u8 | shard u16 | index u64 | length u64 | record
 //! remove: 'r'     | shard u16 | first u64 | last u64
 //! ```
-//! Numbers are little-endian. The kind of a put is `e` for an entry, otherwise the byte of a [`StateField`]. Checksums
-//! are XXH3-64. That of the header is seeded with the frame's offset, so a header is valid only where it was written.
+//! Numbers are little-endian. The kind of a put is `e` for an entry, otherwise the byte of a
+//! [`StateField`]. Checksums are XXH3-64. The header checksum is seeded with the frame's offset, so
+//! a header is valid only where it was written.
 
 use bytes::{Buf, BufMut};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -164,7 +165,8 @@ impl FrameWriter {
     }
 }
 
-/// Returns the fields of the header at `offset` without its checksum, or `None` if there is no intact header.
+/// Returns the fields of the header at `offset` without its checksum, or `None` if there is no
+/// intact header.
 fn header_at(segment: &[u8], offset: usize) -> Option<&[u8]> {
     let header = segment.get(offset..)?.first_chunk::<HEADER_BYTES>()?;
     let (fields, checksum) = header.split_last_chunk()?;

@@ -1,8 +1,8 @@
 //! Stores the logs of all shards in one sequence of append-only files, the *segments*.
 //!
-//! A commit is one frame, one write and one `fdatasync`. A commit also deletes the oldest segment if little of the log
-//! is still needed. It first copies the live records of that segment into its own frame, so an idle shard does not keep
-//! old files on disk.
+//! A commit is one frame, one write and one `fdatasync`. A commit also deletes the oldest segment
+//! if little of the log is still needed. It first copies the live records of that segment into its
+//! own frame, so an idle shard does not keep old files on disk.
 
 mod catalog;
 mod files;
@@ -36,9 +36,10 @@ use super::error::{LogError, indicates_damage};
 use crate::replication::ShardId;
 use crate::replication::open_files::lacks_descriptors;
 
-/// Size in bytes after which the next commit starts a new segment. One commit copies at most one segment.
+/// Size in bytes after which the next commit starts a new segment. One commit copies at most one
+/// segment.
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// Number of segments that the log may take in addition to twice its live records.
+/// Slack, in segments, that the log may use beyond twice the size of its live records.
 const SPARE_SEGMENTS: u64 = 4;
 
 /// Stores the logs of a node's shards in append-only files.
@@ -51,7 +52,7 @@ struct SegmentLog {
     segment_bytes: u64,
     files: SegmentFiles,
     appender: Mutex<Appender>,
-    /// A segment's file exists while a read guard is alive.
+    /// Locations of all live records. No segment listed here is deleted while a read guard is held.
     catalog: RwLock<Catalog>,
     /// Size of the incomplete commit that was dropped when the log was opened, in bytes.
     torn_bytes: u64,
@@ -59,7 +60,7 @@ struct SegmentLog {
     dir: DataDir,
 }
 
-/// The end of the log.
+/// The write position at the end of the log.
 struct Appender {
     commits: CommitCounter,
     segment: u64,
@@ -75,10 +76,12 @@ impl fmt::Debug for SegmentBackend {
 }
 
 impl SegmentBackend {
-    /// Opens the log in `folder`, or creates it. Blocks the thread while it reads and verifies the whole log.
+    /// Opens the log in `folder`, or creates it. Blocks the thread while it reads and verifies the
+    /// whole log.
     ///
     /// # Errors
-    /// Returns an error if the directory contains another kind of log, is in use by another process, or is damaged.
+    /// Returns an error if the directory contains another kind of log, is in use by another
+    /// process, or is damaged.
     pub fn open(folder: &Path) -> Result<Self, LogError> {
         Self::with_segment_bytes(folder, SEGMENT_BYTES)
     }
@@ -187,7 +190,7 @@ impl SegmentLog {
             self.start_segment(&mut appender, commit)?;
         }
         let mut writer = FrameWriter::new(appender.length);
-        // The copies come first, so that the changes replace or remove them.
+        // Write the copied records first, so that this commit's changes replace or remove them.
         let reclaimed = self.copy_oldest_segment(&mut writer)?;
         changes.iter().for_each(|change| writer.change(change));
         let oldest = self
@@ -209,7 +212,8 @@ impl SegmentLog {
         Ok(())
     }
 
-    /// Checks that the next start would find a commit that is appended now.
+    /// Checks that the active segment is still at its path and has the expected length, so that a
+    /// restart would find the next commit.
     fn check_end(&self, appender: &Appender) -> io::Result<()> {
         let path = self.files.path(appender.segment);
         let found = check_same_file(&path, &appender.file)?.len();
@@ -221,7 +225,8 @@ impl SegmentLog {
         Ok(())
     }
 
-    /// Continues the log in a new segment. Without a free descriptor, the present one grows until a later commit.
+    /// Rolls over to a new segment. If no file descriptor is free, the current segment keeps
+    /// growing until a later commit.
     fn start_segment(&self, appender: &mut Appender, segment: u64) -> io::Result<()> {
         appender.file = match self.files.open_for_append(segment, 0) {
             Err(error) if lacks_descriptors(&error) => return Ok(()),
@@ -243,7 +248,8 @@ impl SegmentLog {
         Ok(self.dir.space())
     }
 
-    /// If the oldest segment should be deleted, copies its live records to `writer` and returns the segment.
+    /// If the oldest segment should be deleted, copies its live records to `writer` and returns the
+    /// segment.
     fn copy_oldest_segment(&self, writer: &mut FrameWriter) -> io::Result<Option<u64>> {
         let catalog = self.catalog.read();
         let Some(segment) = catalog.reclaimable(SPARE_SEGMENTS * self.segment_bytes) else {
@@ -251,7 +257,7 @@ impl SegmentLog {
         };
         let (keys, locations): (Vec<_>, Vec<_>) = catalog.records_in(segment).into_iter().unzip();
         let records = match self.files.read(&locations) {
-            // A later commit deletes the segment.
+            // Out of file descriptors. A later commit reclaims the segment.
             Err(error) if lacks_descriptors(&error) => return Ok(None),
             read => read?,
         };

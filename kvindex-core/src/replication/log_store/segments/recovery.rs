@@ -1,7 +1,8 @@
 //! Reads and verifies all segments when the log is opened.
 //!
-//! Each commit is flushed before the next one begins, so a crash can tear only the last frame of the last segment. That
-//! frame is dropped, unless the commit counter shows that it was flushed. Any other frame that cannot be read is damage.
+//! Each commit is flushed before the next one begins, so a crash can tear only the last frame of
+//! the last segment. That frame is dropped, unless the commit counter shows that it was flushed.
+//! Any other frame that cannot be read is damage.
 
 use std::fs;
 use std::io;
@@ -17,9 +18,9 @@ pub(super) struct Recovered {
     pub(super) last_commit: u64,
     /// The segment to append to.
     pub(super) segment: u64,
-    /// Size of the intact frames in that segment, in bytes.
+    /// Size of the intact frames in `segment`, in bytes.
     pub(super) length: u64,
-    /// Number of bytes after these frames.
+    /// Size of the torn write after the last intact frame, in bytes.
     pub(super) torn_bytes: u64,
 }
 

@@ -173,7 +173,8 @@ async fn empty_last_segment_is_continued() {
     assert_eq!(entries.len(), 16);
 }
 
-/// A crash can occur after a commit has copied the live records of a segment and before it has deleted the file.
+/// A crash can occur after a commit has copied the live records of a segment and before it has
+/// deleted the file.
 #[tokio::test]
 async fn segment_that_was_not_deleted_brings_no_entry_back() {
     let (folder, _) = several_segments().await;
