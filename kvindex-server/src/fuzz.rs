@@ -1,5 +1,5 @@
-//! Fuzz entry points: each function parses untrusted bytes as far as possible without a node. It returns true if the
-//! input was valid, so that a run can check that some inputs were.
+//! Fuzz entry points: each function parses untrusted bytes as far as possible without a node. It
+//! returns true if the input was valid, so that a run can check that some inputs were.
 
 use kvindex_core::command::{Change, GapPolicy};
 use kvindex_core::engine::EngineProfile;
@@ -21,8 +21,8 @@ use crate::config::{ApiLimits, Config, Setting};
 use kvindex_ingest::decode::decode;
 use kvindex_ingest::internal::blocks_of;
 
-/// Limits of a small node: larger inputs must be refused, not buffered. Created once, because a run has millions of
-/// inputs.
+/// Limits of a small node: larger inputs must be refused, not buffered. Created once, because a run
+/// has millions of inputs.
 static LIMITS: LazyLock<ApiLimits> = LazyLock::new(|| ApiLimits {
     prompt_tokens: 1 << 16,
     batch: 16,
@@ -41,7 +41,7 @@ pub fn event_batch(payload: &[u8]) -> bool {
     };
     assert!(blocks_of(&decoded.batch) <= payload.len());
     let changes = StreamHasher::new(EngineProfile::default()).hash(&decoded.batch);
-    // One more change stands for all skipped events.
+    // All skipped events together add one change.
     let unreadable = usize::from(decoded.skipped.total() > 0);
     let events = &decoded.batch.events;
     let joined_removals = events.windows(2).filter(|pair| {
@@ -98,9 +98,9 @@ pub fn http_body(input: &[u8]) -> bool {
     parse_request(*kind, body, &JSON)
 }
 
-/// Parses a query in the format of another indexer. The first byte selects the format, and whether the query is by
-/// hashes. The result must not be larger than the input, and must not change when it is written and parsed again. The
-/// conductor's format is checked as JSON and as MessagePack.
+/// Parses a query in the format of another indexer. The first byte selects the format, and whether
+/// the query is by hashes. The result must not be larger than the input, and must not change when
+/// it is written and parsed again. The conductor's format is checked as JSON and as MessagePack.
 ///
 /// # Panics
 /// Panics if the result changes, or if an invalid body is not refused as a client error.
@@ -124,13 +124,14 @@ pub fn dialect_body(input: &[u8]) -> bool {
     };
     let items = prompt.token_ids.len() + prompt.token_ids_le.len() + prompt.sequence_hashes.len();
     assert!(items <= body.len(), "{items} of {} bytes", body.len());
-    // The hashes are chained from the received ones, which are not kept.
+    // Skip the round trip: the prompt's hashes are chained from the received ones, which are not
+    // kept.
     if matches!(wire, WireFormat::Dynamo | WireFormat::KvConductorMsgPack) && by == QueryBy::Hashes
     {
         return true;
     }
     let prompt = unpack_tokens(prompt);
-    // Packed tokens are counted only when the query is made.
+    // Packed tokens are checked against the limit only when the query runs.
     if prompt.token_ids.len() > LIMITS.prompt_tokens {
         return true;
     }
@@ -281,7 +282,8 @@ fn query_empty_index(validated: ValidatedQuery<'_>) -> bool {
     KvIndex::default().find(&validated.query()).is_ok()
 }
 
-/// Parses a configuration file or an access file. Printing and parsing a valid configuration must not change it.
+/// Parses a configuration file or an access file. Printing and parsing a valid configuration must
+/// not change it.
 ///
 /// # Panics
 /// Panics if the configuration changes.
@@ -307,8 +309,8 @@ pub fn configuration(input: &[u8]) -> bool {
     true
 }
 
-/// Restores a snapshot of an index, after correcting its length and checksum: otherwise these would reject nearly every
-/// input before the rest is checked.
+/// Restores a snapshot of an index, after correcting its length and checksum: otherwise these would
+/// reject nearly every input before the rest is checked.
 ///
 /// # Panics
 /// Panics if storing and restoring the index changes it.

@@ -1,7 +1,8 @@
-//! Compares messages between nodes with the files in `tests/golden`, which have those of the first release.
+//! Compares messages between nodes with the files in `tests/golden`, which contain the messages of
+//! the first release.
 //!
-//! A new field with `#[serde(default)]` needs no new file: give it its default in the examples. A new kind of message
-//! does, so run the test with `KVINDEX_WRITE_GOLDEN=1`.
+//! A new field with `#[serde(default)]` needs no new file: give it its default in the examples. A
+//! new kind of message does, so run the test with `KVINDEX_WRITE_GOLDEN=1`.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::internal::replication::{decode_response, encode_response};
@@ -12,7 +13,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use strum::VariantNames;
 
-/// The format version and one more byte, before the body of a response.
+/// Length of the header before a response's body: the format version and one more byte.
 const HEAD_BYTES: usize = 2;
 
 /// Returns a golden file. With `KVINDEX_WRITE_GOLDEN`, first replaces it by `current`.
@@ -24,8 +25,8 @@ pub(crate) fn file(name: &str, current: &[u8]) -> Vec<u8> {
     std::fs::read(path).unwrap()
 }
 
-/// Checks that each kind of message has an example, and that this program exchanges the examples with the release of
-/// the golden file and with a later one that has more fields.
+/// Checks that each kind of message has an example, and that the examples are wire-compatible with
+/// the golden file's release and with a later release that adds fields.
 pub(crate) fn check_messages<T>(name: &str, examples: &[T])
 where
     T: Serialize + DeserializeOwned + VariantNames + PartialEq + Debug,
@@ -90,7 +91,8 @@ fn contains(current: &Value, released: &Value) -> bool {
     }
 }
 
-/// Adds a field to each struct. The examples' other maps have no key that begins with a small letter.
+/// Adds an unknown field to each struct. Structs are recognized by a key that starts with a
+/// lowercase letter, which no other map in the examples has.
 fn with_added_fields(value: Value) -> Value {
     match value {
         Value::Map(entries) => {

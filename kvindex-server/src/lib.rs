@@ -1,8 +1,9 @@
 //! A whole kvindex node as a library. `kvindex serve` is this crate behind a command line.
 //!
-//! A node follows the KV events of vLLM and SGLang engines, keeps the prefix index, replicates it with Raft, and answers
-//! queries over gRPC and HTTP. Embed one if your program needs all of that in its own process. For only an index, the
-//! crates `kvindex-ingest` and `kvindex-core` are much smaller; `docs/embedding.md` compares them.
+//! A node follows the KV events of vLLM and SGLang engines, keeps the prefix index, replicates it
+//! with Raft, and answers queries over gRPC and HTTP. Embed one if your program needs all of that
+//! in its own process. For only an index, the crates `kvindex-ingest` and `kvindex-core` are much
+//! smaller; `docs/embedding.md` compares them.
 //!
 //! # Example
 //!
@@ -47,14 +48,16 @@
 //!
 //! # Settings and clusters
 //!
-//! [`Config::defaults`](config::Config::defaults) describes a single node that keeps its index in memory.
-//! [`Config::load`](config::Config::load) reads the file and the environment variables of `kvindex serve`, including
-//! those for a data directory and a cluster. [`Listeners::bind`] then binds the configured addresses.
+//! [`Config::defaults`](config::Config::defaults) describes a single node that keeps its index in
+//! memory. [`Config::load`](config::Config::load) reads the file and the environment variables of
+//! `kvindex serve`, including those for a data directory and a cluster. [`Listeners::bind`] then
+//! binds the configured addresses.
 //!
-//! [`RunningApp::run_until`] serves until your shutdown signal, and returns an error if the node has to stop by itself.
+//! [`RunningApp::run_until`] serves until your shutdown signal, and returns an error if the node
+//! has to stop by itself.
 //!
-//! This crate is not published, and its API may change in any release. Depend on the folder of a clone by `path`. To
-//! read the code, start in `app/mod.rs`, which starts all other parts.
+//! This crate is not published, and its API may change in any release. Depend on the folder of a
+//! clone by `path`. To read the code, start in `app/mod.rs`, which starts all other parts.
 
 mod access;
 mod api;
@@ -85,13 +88,14 @@ pub use engines::{EngineKeyError, Engines};
 pub use kvindex_net::TaskFailure;
 pub use schedule::SchedulerState;
 
-/// Compiles and runs the examples in `docs/embedding.md`. A published crate cannot do that, because its package lacks
-/// the page.
+/// Compiles and runs the examples in `docs/embedding.md`. A published crate cannot do that, because
+/// its package lacks the page.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/embedding.md")]
 struct Embedding;
 
-/// Compiles and runs the examples in the project's README, and compiles the one in `docs/service.md`.
+/// Compiles and runs the examples in the project's README, and compiles the one in
+/// `docs/service.md`.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/service.md")]

@@ -195,7 +195,8 @@ fn open_streams_stay_counted_when_tenant_limits_change() {
     caller(&fourth).open_stream().unwrap();
 }
 
-/// Regression test: a stream that always has a next change creates a new sleep each time and never polls it twice.
+/// Regression test: a stream that always has a next change creates a new sleep each time and never
+/// polls it twice.
 #[tokio::test]
 async fn expired_token_is_reported_on_the_first_poll() {
     let table = AccessTable::parse(&token("expires = \"2020-01-31T00:00:00Z\""), None).unwrap();

@@ -1,22 +1,25 @@
-//! The admission queue: a limited number of queries run at the same time. Others wait for a slot, at most as long as
-//! their callers do.
+//! The node's concurrency limit: only a limited number of queries run at the same time. The others
+//! wait for a slot, but no longer than their callers' timeouts allow.
 //!
-//! Each query has a latest start ([`WaitLimit`]). The waiting query with the earliest one runs next, so callers with a
-//! long timeout do not delay those with a short one. A query that is expected to start too late is refused at once; a
-//! query whose latest start passes while it waits is refused then. Refusing costs almost nothing, whereas an answer
-//! that comes too late has used a slot.
+//! Each query has a latest start time ([`WaitLimit`]). Waiting queries run in the order of these
+//! times, so callers with a long timeout do not delay those with a short one. A query is refused on
+//! arrival if it is expected to start too late, or later if its latest start passes while it waits.
+//! A refusal costs almost nothing, whereas a late answer wastes a slot.
 //!
-//! The expected wait is the work queued before the query, multiplied by the time that a unit of work holds a slot. This
-//! time is measured only while queries wait. It is reset to a low value when the queue is empty, because earlier
-//! queries say little about the next burst. The expected wait is ignored until queries have been waiting for as long as
-//! the new query could wait. A query that finds a free slot always runs.
+//! The expected wait is the work queued ahead of the query, multiplied by the time that a unit of
+//! work holds a slot. This time is measured only while queries wait. It is reset to a low value
+//! when the queue is empty, because earlier queries are a poor predictor of the next burst. The
+//! expected wait is ignored until queries have been waiting for as long as the new query could
+//! wait. A query that finds a free slot always runs.
 //!
-//! Each account has its own queue. While slots are free, any account may use them. Otherwise each account with queries
-//! is entitled to an equal part of them, at least one. It gets that part at once, in addition to the running queries of
-//! the others: they cannot be interrupted, and may take seconds.
+//! Each account has its own queue. Any account may use free slots. Under contention, each account
+//! with queries is entitled to an equal share of the slots, at least one. It receives that share
+//! immediately, on top of the other accounts' running queries, because those cannot be interrupted
+//! and may take seconds.
 //!
-//! Receiving requests needs no slot. Requests that are not received yet wait in sockets, where they cannot be counted.
-//! A query that got its slot therefore first lets all ready tasks run, at most once per [`YIELD_INTERVAL`].
+//! Receiving a request needs no slot. Unread requests wait in sockets, where they cannot be
+//! counted. A query that acquires a slot therefore first yields to all ready tasks, at most once
+//! per [`YIELD_INTERVAL`].
 
 use foldhash::HashMap;
 use parking_lot::Mutex;
@@ -31,34 +34,35 @@ use super::capacity::Account;
 /// How long a query without a timeout waits for a slot.
 const DEFAULT_WAIT: Duration = Duration::from_millis(20);
 
-/// Share of the caller's timeout reserved for the answer: one in this many parts. Without it, an overloaded node would
-/// start each query just before its caller gives up.
+/// Share of the caller's timeout that is reserved for answering, as a divisor. Without this
+/// reserve, an overloaded node would start each query just before its caller gives up.
 const ANSWER_SHARE: u32 = 4;
 
 /// Bytes to hash that count as one more unit of work.
 const UNIT_BYTES: usize = 16 << 10;
 
-/// Seconds that a unit of work holds a slot, until this is measured.
+/// Initial estimate of how long a unit of work holds a slot, in seconds.
 const INITIAL_UNIT_S: f64 = 10e-6;
 
-/// Number of queries over which the mean is measured, approximately.
+/// Approximate window of the moving average (EWMA) of the time per unit of work, in queries.
 const MEAN_WINDOW: f64 = 32.0;
 
-/// Maximum of a single measurement, as a multiple of the mean. Keeps a thread that was paused from looking like a slow
-/// node.
+/// Cap on a single measurement, as a multiple of the mean, so that a paused thread does not make
+/// the node look slow.
 const OUTLIER_FACTOR: f64 = 4.0;
 
-/// Maximum time for which queries must have been waiting before new ones can be refused at once.
+/// Upper bound on the grace period: how long queries must have been waiting before new ones can be
+/// refused on arrival.
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Minimum time between two queries that let other tasks run and sockets be read. Doing this for each query would cost
-/// half as much as the answer.
+/// Minimum interval between yields, which let other tasks run and read sockets. Yielding on every
+/// query would cost half as much as answering it.
 const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 
 /// How long refused callers should wait before a retry.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// Reason for which a query is refused.
+/// Why the concurrency limit refused a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotAdmitted {
     /// The query would start too late.
@@ -83,7 +87,8 @@ pub(crate) struct WaitLimit {
 }
 
 impl WaitLimit {
-    /// Returns the limit of a query that has just been received completely. `timeout` starts at `arrived`.
+    /// Returns the limit of a query that has just been received completely. `timeout` starts at
+    /// `arrived`.
     pub(crate) fn new(arrived: Instant, timeout: Option<Duration>) -> Self {
         let deadline = timeout.and_then(|timeout| Some((arrived.checked_add(timeout)?, timeout)));
         match deadline {
@@ -111,7 +116,7 @@ impl WaitLimit {
     }
 }
 
-/// Returns the units of work of `queries` queries that take as long as hashing `bytes`.
+/// Returns the units of work for `queries` queries whose total cost equals hashing `bytes` bytes.
 pub(crate) fn units(queries: usize, bytes: usize) -> u64 {
     u64::try_from(queries.max(1) + bytes / UNIT_BYTES).unwrap_or(u64::MAX)
 }
@@ -217,7 +222,7 @@ impl Drop for QueuedQuery<'_> {
         self.queues.lock().change(self.account, |queue| {
             match self.slot.try_recv() {
                 Err(TryRecvError::Empty) => queue.leave(self.key),
-                // It received a slot after it stopped waiting.
+                // The query was granted a slot after it stopped waiting, so release that slot.
                 Ok(_) => queue.release_slot(Instant::now()),
                 Err(TryRecvError::Closed) => {}
             }
@@ -229,11 +234,11 @@ impl Drop for QueuedQuery<'_> {
 #[derive(Debug)]
 struct AccountQueues {
     slots: usize,
-    /// Running queries of all accounts.
+    /// Number of running queries across all accounts.
     running: usize,
-    /// Only accounts with a running query have a queue.
+    /// The queue of each account that has a running query.
     queues: HashMap<Account, QueueState>,
-    /// When a query last let other tasks run.
+    /// Time at which a query last yielded to other tasks.
     last_yield: Option<Instant>,
 }
 
@@ -247,7 +252,7 @@ impl AccountQueues {
         }
     }
 
-    /// Changes an account's queue, after setting the number of slots that it may use now.
+    /// Recomputes how many slots an account may use, then calls `change` on its queue.
     fn change<T>(&mut self, account: &Account, change: impl FnOnce(&mut QueueState) -> T) -> T {
         let other_accounts = self.queues.len() - usize::from(self.queues.contains_key(account));
         let queue = self
@@ -271,7 +276,8 @@ impl AccountQueues {
             .is_some_and(|queue| queue.is_late(now, latest_start))
     }
 
-    /// Returns whether a query that starts now must first let other tasks run. Assumes that it then does.
+    /// Returns whether a query that starts now must first yield to other tasks, and records the
+    /// yield if so.
     fn must_yield(&mut self, now: Instant) -> bool {
         let is_due = self
             .last_yield
@@ -283,7 +289,7 @@ impl AccountQueues {
     }
 }
 
-/// Order in the queue: latest start, then arrival.
+/// Sort key of a waiting query: latest start, then arrival order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct QueueKey {
     latest_start: Instant,
@@ -294,7 +300,8 @@ struct QueueKey {
 #[derive(Debug)]
 enum EnterOutcome {
     Runs,
-    /// The query waits. The receiver returns the time at which it got a slot, or an error if that would be too late.
+    /// The query must wait. The receiver resolves to the time at which it is granted a slot, or to
+    /// an error if that would be too late.
     Waits(QueueKey, oneshot::Receiver<Instant>),
     /// The query would start too late.
     Late,
@@ -312,7 +319,7 @@ struct QueueState {
     next_ticket: u64,
     /// Mean time in seconds that a unit of work holds a slot.
     unit_s: f64,
-    /// When queries began to wait. Reset when a query ends and none is waiting.
+    /// Time at which queries began to wait. Reset when a query ends while none is waiting.
     waiting_since: Option<Instant>,
 }
 
@@ -329,13 +336,15 @@ impl QueueState {
         }
     }
 
-    /// Returns whether a query that arrives now would start too late. O(waiting queries with a later latest start).
+    /// Returns whether a query that arrives now would start too late. O(waiting queries with a
+    /// later latest start).
     fn is_late(&self, now: Instant, latest_start: Instant) -> bool {
         let limit = latest_start.saturating_duration_since(now);
         let queued_for = self
             .waiting_since
             .map_or(Duration::ZERO, |since| now - since);
-        // The first queries of a burst take longer than the others, because the burst is still being received.
+        // The first queries of a burst take longer than the others, because the burst is still
+        // being received.
         if self.running < self.slots || queued_for < limit.min(MAX_GRACE_PERIOD) {
             return false;
         }
@@ -399,7 +408,8 @@ impl QueueState {
         self.start_waiting(now);
     }
 
-    /// Gives the free slots to the next queries that are not too late.
+    /// Assigns free slots to waiting queries in order, and drops those whose latest start has
+    /// passed.
     fn start_waiting(&mut self, now: Instant) {
         while self.running < self.slots
             && let Some((key, (units, slot))) = self.waiting.pop_first()

@@ -176,7 +176,8 @@ fn overload_keeps_slots_busy_and_refuses_immediately() {
     ] {
         for slots in [1, 4] {
             let slot_count = u32::try_from(slots).unwrap();
-            // Twice as many queries as can be answered, for 20 times the maximum wait. The first half fills the queue.
+            // Twice as many queries as can be answered, for 20 times the maximum wait. The first
+            // half fills the queue.
             let every = takes / slot_count / 2;
             let count = u32::try_from((limit * 10).as_nanos() / every.as_nanos()).unwrap();
             let mut outcomes = simulate(

@@ -15,19 +15,21 @@ use super::quota::{Bucket, RateLimited};
 use crate::config::Config;
 use kvindex_net::Host;
 
-/// A right. `Admin` includes `Schedule`; no other right includes another.
+/// A right that a token can grant. `Admin` includes `Schedule`; no other right includes another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum Right {
     /// Query, list workers, and watch changes.
     Read,
-    /// Reserve engines for requests, and report their progress. That influences the choices for other callers.
+    /// Reserve engines for requests, and report their progress. This affects scheduling decisions
+    /// for other callers.
     Schedule,
     /// Publish events of registered workers.
     Publish,
-    /// Register and unregister workers. With every tenant also the cluster calls.
+    /// Register and unregister workers. A token with access to all tenants may also make cluster
+    /// calls.
     Admin,
-    /// Read `/metrics`. Takes effect only with every tenant, because metrics name all of them.
+    /// Read `/metrics`. Requires access to all tenants, because the metrics contain their names.
     Metrics,
 }
 
@@ -37,7 +39,7 @@ impl Right {
         self.into()
     }
 
-    /// Returns whether a token with this right may do what needs `needed`.
+    /// Returns whether this right implies `needed`.
     pub(super) fn includes(self, needed: Self) -> bool {
         self == needed || (self == Self::Admin && needed == Self::Schedule)
     }
@@ -108,9 +110,9 @@ pub(crate) enum Denied {
 /// The authenticated caller of one call. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
-    /// `None` if the node has no access file.
+    /// The caller's token; `None` for an anonymous caller, as on a node without an access file.
     token: Option<Arc<Token>>,
-    /// The address that the call comes from.
+    /// The client's IP address.
     client: IpAddr,
     budget: Arc<CallBudget>,
 }
@@ -140,7 +142,8 @@ impl Caller {
         Self::anonymous(Account::Anonymous, Ipv4Addr::LOCALHOST.into(), &CAPACITY)
     }
 
-    /// Returns the caller of the same call with a newer version of its token.
+    /// Returns a copy of this caller with a newer version of its token, sharing the same call
+    /// budget.
     pub(super) fn with_token(&self, token: Arc<Token>) -> Self {
         Self {
             token: Some(token),
@@ -163,7 +166,8 @@ impl Caller {
         self.token().map(|token| token.name.as_str())
     }
 
-    /// Returns the party that answers for this call's claims to a scheduler.
+    /// Returns the identity to which a scheduler attributes this call's claims, such as
+    /// reservations.
     pub(crate) fn claimant(&self) -> Claimant {
         Claimant {
             token: self.name().map(str::to_owned),
@@ -177,7 +181,8 @@ impl Caller {
         Some(tenants?.iter().map(|tenant| tenant.name.as_str()))
     }
 
-    /// Returns whether the caller may see every tenant. If not, answers must not reveal other tenants.
+    /// Returns whether the caller may see every tenant. If not, answers must not reveal other
+    /// tenants.
     pub(crate) fn has_all_tenants(&self) -> bool {
         self.tenants().is_none()
     }
@@ -221,7 +226,8 @@ impl Caller {
     /// Returns the tenant that a call applies to: the one it names, or else the caller's only one.
     ///
     /// # Errors
-    /// Returns an error if the caller lacks the right on that tenant, or has several tenants and names none.
+    /// Returns an error if the caller lacks the right on that tenant, or has several tenants and
+    /// names none.
     pub(crate) fn tenant<'a>(
         &'a self,
         right: Right,
@@ -250,9 +256,9 @@ impl Caller {
         }
     }
 
-    /// Checks that the caller may register a worker of `tenant` under this id. All tenants share one id namespace. Ids
-    /// registered by callers that are limited to tenants must start with `tenant/`, so that they can neither take nor
-    /// detect another tenant's ids.
+    /// Checks that the caller may register a worker of `tenant` under this id. All tenants share
+    /// one id namespace. Ids registered by callers that are limited to tenants must start with
+    /// `tenant/`, so that they can neither take nor detect another tenant's ids.
     ///
     /// # Errors
     /// Returns an error if the id does not start with the tenant and a slash.
@@ -272,8 +278,8 @@ impl Caller {
         })
     }
 
-    /// Checks that the caller may register a worker of `tenant` with an endpoint or address on this host, see
-    /// [`engines`].
+    /// Checks that the caller may register a worker of `tenant` with an endpoint or address on this
+    /// host, see [`engines`].
     ///
     /// # Errors
     /// Returns an error if the host is not allowed.
@@ -336,8 +342,8 @@ impl Caller {
         bucket.take(asked).map_err(limited)
     }
 
-    /// Charges a query that counts as `1 + extra`, but at most as a whole burst, so that it is always possible. The
-    /// token must have been charged for one query already.
+    /// Charges an expensive query as `1 + extra` queries, capped at the burst size so that it can
+    /// always succeed eventually. The token must already have been charged for one query.
     ///
     /// # Errors
     /// Returns an error if the query exceeds the limit of the token or of the tenant.
@@ -359,8 +365,8 @@ impl Caller {
         self.limits_of(tenant)?.max_workers
     }
 
-    /// Waits for the lock that serializes registrations of a tenant's workers. Returns `None` if their number is not
-    /// limited.
+    /// Waits for the lock that serializes registrations of a tenant's workers. Returns `None` if
+    /// their number is not limited.
     pub(crate) async fn lock_registration(&self, tenant: &str) -> Option<OwnedMutexGuard<()>> {
         let tenant = self
             .limits_of(tenant)
@@ -395,7 +401,7 @@ impl Caller {
     }
 }
 
-/// An open stream. No longer counted when dropped.
+/// Guard that counts an open stream against its tenants' limits until it is dropped.
 #[derive(Debug)]
 pub(crate) struct TenantStreamGuard {
     counts: Vec<Arc<AtomicUsize>>,

@@ -1,7 +1,7 @@
 //! The node's capacity for calls, and each account's share of it.
 //!
-//! The more of a resource an account holds, the more must be free before it gets more. So no account can take all of
-//! it, and an account that holds little is served while the others are refused.
+//! The more of a resource an account holds, the more must be free before it can acquire more. So no
+//! account can exhaust a resource, and light users are still served while heavy users are refused.
 
 use foldhash::HashMap;
 use parking_lot::Mutex;
@@ -15,24 +15,26 @@ use tokio::sync::Semaphore;
 
 use crate::config::Config;
 
-/// Maximum number of concurrent calls to engines' tokenizers, which bounds their memory and the load on the engines.
-/// One tenant gets half of them: enough for 50 calls a second that take 600 ms at busy engines.
+/// Maximum number of concurrent calls to engines' tokenizers, which bounds their memory and the
+/// load on the engines. One tenant may use half of them: enough for 50 calls per second that take
+/// 600 ms each on busy engines.
 const MAX_TOKENIZE_CALLS: usize = 64;
 
-/// Work above which a call is long, in bytes to hash. Leaving the runtime's thread wakes another one, which can take as
-/// long as the work: for a prompt of 100,000 tokens, hashed in 60 µs, it was a third of the p99 latency.
+/// Work, in bytes to hash, above which a call is *long* and moves off the runtime's threads. The
+/// move wakes another thread, which can take as long as the work itself: for a prompt of 100,000
+/// tokens, hashed in 60 µs, it accounted for a third of the p99 latency.
 pub(crate) const LONG_WORK: usize = 1 << 20;
 
-/// The party among which the node's capacity is shared.
+/// A group of callers that receives one share of the node's capacity.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Account {
     /// All tokens that are limited to this one tenant.
     Tenant(Arc<str>),
-    /// A token with several tenants, or with all.
+    /// A token with access to several tenants, or to all.
     Token(Arc<str>),
     /// A client of a node without an access file.
     Address(IpAddr),
-    /// All clients without a token, of a node with an access file.
+    /// All clients without a token, on a node with an access file.
     Anonymous,
 }
 
@@ -47,12 +49,12 @@ impl fmt::Display for Account {
     }
 }
 
-/// Something of which the node has a limited amount.
+/// A limited resource of the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::VariantArray)]
 pub(crate) enum Resource {
-    /// Calls that are not completely answered, without streams.
+    /// Calls whose answer is not completely sent, excluding streams.
     Calls,
-    /// Watchers.
+    /// Open watch streams.
     Streams,
     /// Calls to engines' tokenizers.
     TokenizeCalls,
@@ -62,7 +64,7 @@ pub(crate) enum Resource {
     AnswerBytes,
 }
 
-/// An amount of each resource, in the order of their definition.
+/// An amount of each resource, indexed by `Resource`.
 type Amounts = [usize; Resource::VARIANTS.len()];
 
 fn amounts_of(amount: impl Fn(Resource) -> usize) -> Amounts {
@@ -70,8 +72,9 @@ fn amounts_of(amount: impl Fn(Resource) -> usize) -> Amounts {
 }
 
 impl Resource {
-    /// Returns how much an account may hold for each unit that is free. With 1, an account without competition gets
-    /// half of the limit. With 9 it gets nine tenths, so that a proxy can pass on the calls of all clients.
+    /// Returns how many units an account may hold per free unit. At 1, a lone account can use half
+    /// of the limit. At 9 it can use nine tenths, so that one proxy can forward the calls of all
+    /// clients.
     fn held_per_free(self) -> usize {
         match self {
             Self::Calls | Self::Streams => 9,
@@ -79,12 +82,14 @@ impl Resource {
         }
     }
 
-    /// Returns whether an account may hold `amount` while `left` is free. This is like taking one unit at a time.
+    /// Returns whether an account may hold `amount` while `left` remains free. The result is the
+    /// same as if it acquired one unit at a time.
     fn is_fair(self, amount: usize, left: usize) -> bool {
         amount <= (left + 1).saturating_mul(self.held_per_free())
     }
 
-    /// Returns the unit with the setting of the limit, and the remedy if a share is used up.
+    /// Returns two parts of the error message for an exhausted share: the unit, with any setting
+    /// that controls the limit, and the remedy.
     fn texts(self) -> (&'static str, &'static str) {
         match self {
             Self::Calls => ("open calls", "retry later"),
@@ -121,7 +126,7 @@ pub(crate) struct ShareExceeded {
     pub(crate) is_permanent: bool,
 }
 
-/// The limits of a node, and who holds how much.
+/// A node's resource limits, and each account's usage.
 #[derive(Debug)]
 pub(crate) struct Capacity {
     limits: Amounts,
@@ -134,7 +139,7 @@ pub(crate) struct Capacity {
 #[derive(Debug, Default)]
 struct CapacityUsage {
     total: Amounts,
-    /// Accounts that hold nothing have no entry.
+    /// Usage by account. Accounts that hold nothing have no entry.
     accounts: HashMap<Account, AccountUsage>,
 }
 
@@ -146,7 +151,8 @@ struct AccountUsage {
 }
 
 impl Capacity {
-    /// Creates the capacity that `config` allows. `in_flight` follows the number of open calls.
+    /// Creates the capacity that `config` allows. The gauge `in_flight` tracks the number of open
+    /// calls.
     pub(crate) fn new(config: &Config, in_flight: Gauge) -> Arc<Self> {
         let limits = amounts_of(|resource| match resource {
             Resource::Calls => config.access.open_calls,
@@ -250,10 +256,10 @@ impl CallBudget {
         self.held[resource as usize].load(Ordering::Relaxed)
     }
 
-    /// Takes more of a resource.
+    /// Acquires `amount` more of a resource.
     ///
     /// # Errors
-    /// Returns an error if the account would exceed its share. Takes nothing then.
+    /// Returns an error, and acquires nothing, if the account would exceed its share.
     pub(crate) fn take(&self, resource: Resource, amount: usize) -> Result<(), ShareExceeded> {
         if amount > 0 {
             self.capacity.take(self, resource, amount)?;
@@ -262,12 +268,12 @@ impl CallBudget {
         Ok(())
     }
 
-    /// Releases an amount that the call has taken.
+    /// Releases an amount that the call acquired.
     pub(crate) fn release(&self, resource: Resource, amount: usize) {
         drop(self.split_off(resource, amount));
     }
 
-    /// Moves an amount that the call has taken to a budget of its own.
+    /// Moves an amount that the call holds into a separate budget.
     pub(crate) fn split_off(&self, resource: Resource, amount: usize) -> Self {
         let part = Self::new(&self.capacity, self.account.clone());
         self.held[resource as usize].fetch_sub(amount, Ordering::Relaxed);
@@ -280,25 +286,26 @@ impl CallBudget {
         self.is_long.load(Ordering::Relaxed)
     }
 
-    /// Makes the call a long one, from its next poll on.
+    /// Marks the call as long, so that it runs off the runtime's threads from its next poll on.
     pub(crate) fn mark_long(&self) {
         self.is_long.store(true, Ordering::Relaxed);
     }
 
-    /// Continues the call as a long one.
+    /// Marks the call as long and yields, so that it continues off the runtime's threads.
     pub(crate) async fn continue_long(&self) {
         self.mark_long();
         tokio::task::yield_now().await;
     }
 
-    /// Continues the call as a long one if `work` exceeds [`LONG_WORK`].
+    /// Moves the call off the runtime's threads if `work` exceeds [`LONG_WORK`].
     pub(crate) async fn expect_work(&self, work: usize) {
         if work > LONG_WORK {
             self.continue_long().await;
         }
     }
 
-    /// Returns the permits for the account's threads. Its calls share them for as long as one holds a resource.
+    /// Returns the semaphore that limits the threads of the account's long calls. Its calls share
+    /// one semaphore as long as any of them holds a resource.
     pub(crate) fn threads(&self) -> Arc<Semaphore> {
         let new = || Arc::new(Semaphore::new(self.capacity.threads));
         match self.capacity.usage.lock().accounts.get_mut(&self.account) {

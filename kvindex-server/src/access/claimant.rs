@@ -1,10 +1,11 @@
-//! The party that answers for a claim to a scheduler, such as a reservation.
+//! The identity to which a scheduler attributes a claim, such as a reservation.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// A token, used from one address. Many gateways may share both, and so may a gateway and an attacker.
+/// A token and the address from which it is used. Many gateways may share both, and so may a
+/// gateway and an attacker.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Claimant {
     /// The token's name; `None` if the node has no access file.

@@ -1,5 +1,6 @@
-//! Hosts that a tenant's callers may register as engines. kvindex connects to registered endpoints and shows the tenant
-//! the events it receives, so without this check a tenant could register another tenant's engine.
+//! Hosts that a tenant's callers may register as engines. kvindex connects to registered endpoints
+//! and shows the tenant the events it receives, so without this check a tenant could register
+//! another tenant's engine.
 
 use std::net::IpAddr;
 
@@ -8,7 +9,7 @@ use kvindex_net::Host;
 /// Entry that stands for any host.
 const WILDCARD: &str = "*";
 
-/// One entry of `engines`.
+/// One entry of a tenant's `engines` list in the access file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HostPattern {
     /// Any host.
@@ -25,7 +26,7 @@ impl HostPattern {
     /// Parses an entry.
     ///
     /// # Errors
-    /// Returns what is wrong with the entry.
+    /// Returns a message that describes why the entry is invalid.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         if text == WILDCARD {
             return Ok(Self::All);
@@ -74,7 +75,7 @@ impl HostPattern {
 /// Checks whether the entries allow a host.
 ///
 /// # Errors
-/// Returns the reason if they do not.
+/// Returns the reason if the host is not allowed.
 pub(super) fn check_host(engines: &[HostPattern], host: &Host) -> Result<(), &'static str> {
     if is_local(host) {
         return Err(
@@ -109,8 +110,8 @@ fn is_local(host: &Host) -> bool {
     }
 }
 
-/// Returns whether the last part of a name is a number. Some resolvers read such names as addresses: `127.1`,
-/// `0x7f000001`.
+/// Returns whether the last part of a name is a number. Some resolvers read such names as
+/// addresses: `127.1`, `0x7f000001`.
 fn is_number(name: &str) -> bool {
     let last = name
         .trim_end_matches('.')

@@ -1,5 +1,5 @@
-//! The access file: TOML with `[[tokens]]` and `[[tenants]]`, validated as a whole. It contains digests of the tokens,
-//! not the tokens.
+//! The access file: TOML with `[[tokens]]` and `[[tenants]]`, validated as a whole. It contains
+//! digests of the tokens, not the tokens.
 
 use serde::Deserialize;
 use std::collections::btree_map::Entry;
@@ -20,7 +20,7 @@ use super::quota::{Bucket, Rate};
 use super::token::Digest;
 use crate::config::parse_toml;
 
-/// Maximum size of the file in bytes, enough for some thousand tokens.
+/// Maximum size of the file in bytes, enough for a few thousand tokens.
 pub(super) const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// Maximum number of tokens. Each call's token is compared with all of them.
@@ -104,11 +104,11 @@ pub(super) struct Token {
     pub(super) name: String,
     pub(super) digest: Digest,
     pub(super) rights: Vec<Right>,
-    /// `None` for every tenant.
+    /// The tenants that the token may access; `None` means all.
     pub(super) tenants: Option<Vec<Arc<Tenant>>>,
     /// The account that the token's calls are charged to.
     pub(super) account: Account,
-    /// Rate limit. Kept when the file changes, unless the rate changes.
+    /// The token's rate limiter. Preserved across reloads of the file, unless the rate changes.
     pub(super) bucket: Option<Arc<Bucket>>,
     /// All tenants in `[[tenants]]`, by name.
     pub(super) known_tenants: Arc<BTreeMap<String, Arc<Tenant>>>,
@@ -125,9 +125,10 @@ pub(super) struct Tenant {
     pub(super) bucket: Option<Arc<Bucket>>,
     /// Hosts that the tenant's callers may register as engines.
     pub(super) engines: Vec<HostPattern>,
-    /// Number of open streams. Kept when the file changes.
+    /// Number of open streams. Preserved across reloads of the file.
     pub(super) streams: Arc<AtomicUsize>,
-    /// Locked while a worker of the tenant is registered, so that concurrent calls cannot exceed `max_workers`.
+    /// Lock held while registering a worker of the tenant, so that concurrent calls cannot exceed
+    /// `max_workers`.
     pub(super) registration_lock: Arc<Mutex<()>>,
 }
 
@@ -135,8 +136,8 @@ pub(super) struct Tenant {
 #[derive(Debug)]
 pub(super) struct AccessTable {
     tokens: Vec<Arc<Token>>,
-    /// All tenants named in the file, with or without limits, so that open streams stay counted when limits are added
-    /// or removed.
+    /// All tenants named in the file, with or without limits, so that open streams stay counted
+    /// when limits are added or removed.
     tenants: BTreeMap<String, Arc<Tenant>>,
     source: String,
 }
@@ -203,7 +204,8 @@ impl AccessTable {
             }
         }
         let limits = Arc::new(tenants);
-        // Tokens also share tenants without limits, which are added below.
+        // Tenants without limits are added to this copy below, so that tokens share their state
+        // too.
         let tenants = (*limits).clone();
         let mut table = Self {
             tokens: Vec::new(),
@@ -233,7 +235,8 @@ impl AccessTable {
         Ok(table)
     }
 
-    /// Returns the token with this digest. Compares all tokens, so that the duration does not reveal which one matches.
+    /// Returns the token with this digest. Compares all tokens, so that the duration does not
+    /// reveal which one matches.
     pub(super) fn find(&self, digest: &Digest) -> Option<Arc<Token>> {
         let mut found = None;
         for token in &self.tokens {
@@ -402,8 +405,8 @@ impl RawToken {
     }
 }
 
-/// Checks a tenant's name. It must not contain a slash, which separates the tenant from the rest of a worker id, see
-/// `Caller::check_worker_id`.
+/// Checks a tenant's name. It must not contain a slash, which separates the tenant from the rest of
+/// a worker id, see `Caller::check_worker_id`.
 fn check_tenant_name(field: &'static str, name: &str) -> Result<(), InvalidField> {
     check_name(field, name).map_err(|error| InvalidField::new(field, error.to_string()))?;
     if name.contains('/') {

@@ -1,4 +1,5 @@
-//! Metrics of access control: calls by token, refused calls by reason, and reloads of the access file.
+//! Metrics of access control: calls by token, refused calls by reason, and reloads of the access
+//! file.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -34,11 +35,11 @@ pub(crate) struct AccessMetrics {
     refused: Family<RefusalLabels, Counter>,
     reloads: Family<AccessReloadLabels, Counter>,
     in_flight: Gauge,
-    /// Names of the tokens in the access file. Only these have series.
+    /// Names of the tokens in the access file. Only these tokens have metric series.
     names: Arc<Mutex<BTreeSet<String>>>,
 }
 
-/// How a call with a token has ended: the label `outcome`.
+/// The outcome of a call with a token, used as the `outcome` label.
 #[derive(Debug, Clone, Copy, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum TokenOutcome {
@@ -50,8 +51,8 @@ pub(crate) enum TokenOutcome {
 impl AccessMetrics {
     /// Counts a call, if its token is still in the access file.
     pub(crate) fn record_call(&self, token: &str, outcome: TokenOutcome) {
-        // Locked until the call is counted. Otherwise a call that ends after its token was removed could create the
-        // series again.
+        // Hold the lock until the call is counted. Otherwise a call that ends after its token was
+        // removed could recreate the series.
         let names = self.names.lock();
         if !names.contains(token) {
             return;
@@ -83,12 +84,13 @@ impl AccessMetrics {
             .inc();
     }
 
-    /// Returns the gauge of calls in progress, without streams.
+    /// Returns the gauge of calls in progress, excluding streams.
     pub(crate) fn in_flight(&self) -> &Gauge {
         &self.in_flight
     }
 
-    /// Sets the tokens of the access file. Removes the series of all others.
+    /// Sets the names of the tokens in the access file, and removes the metric series of all other
+    /// tokens.
     pub(super) fn set_tokens(&self, tokens: &BTreeSet<&str>) {
         let mut names = self.names.lock();
         for token in names.iter().filter(|name| !tokens.contains(name.as_str())) {
@@ -102,7 +104,6 @@ impl AccessMetrics {
         *names = tokens.iter().map(|&token| token.to_owned()).collect();
     }
 
-    /// Registers the metrics.
     pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register(
             "access_calls",
@@ -131,7 +132,8 @@ impl AccessMetrics {
 mod tests {
     use super::*;
 
-    /// Regression test: a call that ended after its token was removed created the series again, permanently.
+    /// Regression test: a call that ended after its token was removed created the series again,
+    /// permanently.
     #[test]
     fn series_of_a_removed_token_are_not_recreated() {
         let metrics = AccessMetrics::default();

@@ -1,8 +1,9 @@
-//! Access control: tokens, tenants and their limits from the access file, which is read again when it changes, and the
-//! admission queue, which limits the queries running at the same time.
+//! Access control: tokens, tenants and their limits, and the concurrency limit for queries. Tokens
+//! and tenants come from the access file, which is reloaded when it changes.
 //!
-//! With an access file, callers are identified by their token, which has a name, rights, tenants and limits. Without
-//! one, every caller may query and schedule, and callers on this machine may make changes.
+//! With an access file, callers are identified by their token, which has a name, rights, tenants
+//! and limits. Without one, every caller may query and schedule, and callers on this machine may
+//! make changes.
 
 mod admission;
 mod caller;
@@ -43,14 +44,14 @@ use token::Digest;
 /// The tokens and tenants in effect.
 #[derive(Debug)]
 pub(crate) struct Access {
-    /// `None` if there is no access file.
+    /// The parsed access file; `None` if none is configured.
     table: Option<ArcSwap<AccessTable>>,
     path: PathBuf,
     remote_changes: bool,
     hosts: Vec<String>,
     capacity: Arc<Capacity>,
     metrics: AccessMetrics,
-    /// Increased with each change of the table, to notify long-lived calls.
+    /// Counter that is incremented on each change of the table, to notify long-lived calls.
     version: watch::Sender<u64>,
 }
 
@@ -91,14 +92,14 @@ impl Access {
         self.table.as_ref()?.load().max_event_streams(tenant)
     }
 
-    /// Returns the metrics of access control.
     pub(crate) fn metrics(&self) -> &AccessMetrics {
         &self.metrics
     }
 
     /// Returns a caller without a token, which has all rights. `client` is its address.
     pub(crate) fn anonymous(&self, client: IpAddr) -> Caller {
-        // Where there are tokens, clients without one must not gain shares by using more addresses.
+        // With an access file, all anonymous clients share one account, so that they cannot gain
+        // capacity by using more addresses.
         let account = if self.is_open() {
             Account::Address(client)
         } else {
@@ -138,7 +139,7 @@ impl Access {
         Ok(())
     }
 
-    /// Returns the caller with the token in the `authorization` header.
+    /// Authenticates a caller by the token in its `authorization` header.
     ///
     /// # Errors
     /// Returns an error if the token is missing, malformed, unknown or expired.
@@ -162,7 +163,8 @@ impl Access {
         Ok(Caller::new(token, client, &self.capacity))
     }
 
-    /// Returns the caller with its current rights, for calls that outlive a change of the access file.
+    /// Returns the caller with its current rights, for calls that outlive a change of the access
+    /// file.
     ///
     /// # Errors
     /// Returns an error if the caller's token was removed or has expired.
@@ -181,12 +183,14 @@ impl Access {
         }
     }
 
-    /// Waits until the caller's rights may have changed: the access file was changed, or the token expires.
+    /// Waits until the caller's rights may have changed: the access file was changed, or the token
+    /// expires.
     pub(crate) async fn changed(&self, caller: &Caller, seen: &mut watch::Receiver<u64>) {
         let expiry = async {
             match caller.token().and_then(|token| token.expires_in()) {
-                // Returns at once instead of sleeping: a new sleep, even of zero length, is pending when first polled.
-                // If this future is created anew each time, the sleep would never end.
+                // Return immediately instead of sleeping. Even a zero-length sleep is pending on
+                // its first poll, so it would never complete if this future is recreated for each
+                // poll.
                 Some(Duration::ZERO) => {}
                 Some(left) => tokio::time::sleep(left).await,
                 None => std::future::pending().await,
@@ -235,7 +239,8 @@ impl Access {
         let Some(table) = &self.table else { return };
         let in_effect = table.load().source().to_owned();
         let path = self.path.clone();
-        // Errors are texts, so that the same one is reported only once.
+        // Convert errors to strings so that they can be compared, and a repeated error is reported
+        // only once.
         let mut file = FileWatcher::new(Ok(in_effect), move || {
             read(&path).map_err(|error| error.to_string())
         });

@@ -1,15 +1,16 @@
-//! Checks where a request comes from. Without an access file, this is all that protects a node: it accepts changes only
-//! from its own machine, and must tell them from the requests that a browser on that machine sends for a web page.
+//! Checks where a request comes from. Without an access file, these checks are a node's only
+//! protection: it accepts changes only from its own machine, and must distinguish them from
+//! requests that a local browser sends on behalf of a web page.
 
 use axum::http::Request;
 
 use super::caller::Denied;
 use kvindex_net::{ConnectionInfo, HostCheck, has_foreign_origin};
 
-/// Headers by which a proxy says that it passes on another machine's request.
+/// Headers that a proxy sets when it forwards another machine's request.
 const FORWARDING_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
 
-/// Refuses a request that a browser sends for a page of another origin.
+/// Refuses cross-origin requests from a browser.
 pub(super) fn check_origin<B>(request: &Request<B>) -> Result<(), Denied> {
     if has_foreign_origin(request) {
         Err(Denied::ForeignOrigin)
@@ -18,7 +19,8 @@ pub(super) fn check_origin<B>(request: &Request<B>) -> Result<(), Denied> {
     }
 }
 
-/// Refuses a request that may come from a web page whose own name now resolves to this node.
+/// Refuses a request that may come from a web page whose host name now resolves to this node (DNS
+/// rebinding).
 pub(super) fn check_host<B>(
     request: &Request<B>,
     connection: ConnectionInfo,
@@ -57,7 +59,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Tests over sockets have only loopback connections.
+    /// Covers remote clients, because tests over real sockets can only use loopback connections.
     #[test]
     fn remote_clients_may_use_any_name_but_remote_pages_may_not() {
         let remote = ConnectionInfo::new(

@@ -1,4 +1,4 @@
-//! Rate limits: queries per second, and queries at once after a pause.
+//! Rate limits for queries, each with a sustained rate and a burst size.
 
 use governor::DefaultDirectRateLimiter;
 use governor::clock::{Clock, DefaultClock};
@@ -9,7 +9,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Rate {
     pub(super) per_second: NonZeroU32,
-    /// Maximum number of queries at once after a pause.
+    /// Maximum number of queries allowed at once after an idle period.
     pub(super) burst: NonZeroU32,
 }
 
@@ -29,12 +29,14 @@ pub(crate) struct RateLimited {
     pub(super) is_tenant: bool,
     pub(super) rate: Rate,
     pub(super) asked: u32,
-    /// Time until so many queries are allowed; `None` if they exceed `burst` and never are.
+    /// Time until the requested queries would be allowed; `None` if they exceed `burst` and never
+    /// will be.
     pub(crate) retry_after: Option<Duration>,
 }
 
 impl RateLimited {
-    /// Adds the time for a query that was charged before, and is charged again at a retry.
+    /// Extends `retry_after` by the refill time of one query. That query was already charged, but a
+    /// retry charges it again.
     pub(super) fn with_one_more(self) -> Self {
         let interval = Duration::from_secs(1) / self.rate.per_second.get();
         Self {
@@ -72,7 +74,8 @@ impl Bucket {
     /// Takes queries from the bucket.
     ///
     /// # Errors
-    /// Returns how long to wait until they are allowed, or `None` if they exceed `burst`. Takes nothing then.
+    /// Returns how long to wait until the queries are allowed, or `None` if they exceed `burst`.
+    /// The bucket is unchanged in both cases.
     pub(super) fn take(&self, queries: u32) -> Result<(), Option<Duration>> {
         let Some(queries) = NonZeroU32::new(queries) else {
             return Ok(());
@@ -92,7 +95,7 @@ mod tests {
 
     #[test]
     fn burst_is_allowed_then_the_rate_is_limited() {
-        // The numbers are large, so that the queries which a stall refills change no outcome.
+        // Use large numbers, so that refills during a stall of the test cannot change the outcome.
         let rate = Rate {
             per_second: 10.try_into().unwrap(),
             burst: 30_000.try_into().unwrap(),

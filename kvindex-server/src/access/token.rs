@@ -1,4 +1,5 @@
-//! Tokens: creation, parsing of the `authorization` header, and the digest, which is all that a node stores of a token.
+//! Tokens: creation, parsing of the `authorization` header, and the digest, which is all that a
+//! node stores of a token.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -9,7 +10,8 @@ use subtle::ConstantTimeEq;
 /// Prefix of every token, so that scanners for leaked secrets can find them.
 const PREFIX: &str = "kvi_";
 
-/// Random bytes in a token. That many cannot be guessed, so a digest without salt or key stretching is safe to store.
+/// Number of random bytes in a token. Such a token cannot be guessed, so its digest is safe to
+/// store without salt or key stretching.
 const RANDOM_BYTES: usize = 32;
 
 /// Maximum length of an accepted token, in bytes.

@@ -1,4 +1,5 @@
-//! Arrival time and timeout of a call. The timeout comes from the `grpc-timeout` header, for both gRPC and HTTP/JSON.
+//! Arrival time and timeout of a call. The timeout comes from the `grpc-timeout` header, for both
+//! gRPC and HTTP/JSON.
 
 use axum::http::HeaderMap;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::access::WaitLimit;
 
-/// When a request's headers arrived, and how long its caller waits for the answer from then on.
+/// The arrival time of a request's headers, and the caller's timeout from that time.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Arrived {
     at: Instant,
@@ -39,7 +40,7 @@ impl Arrived {
         self.at.elapsed()
     }
 
-    /// Returns when the caller stops waiting, if it has told.
+    /// Returns the caller's deadline, if it sent a timeout.
     pub(super) fn deadline(self) -> Option<Instant> {
         self.at.checked_add(self.timeout?)
     }
@@ -54,8 +55,8 @@ impl Arrived {
         Some(self.timeout?.saturating_sub(self.elapsed()))
     }
 
-    /// Returns half of the time until the caller's deadline, for a pool or another node. An answer without them
-    /// then still arrives in time.
+    /// Returns how long to wait for a pool or another node: half of the time until the caller's
+    /// deadline. If they do not respond, an answer without their data still arrives in time.
     pub(super) fn remote_wait_limit(self) -> Option<Duration> {
         Some(self.time_left()? / 2)
     }

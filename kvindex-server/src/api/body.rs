@@ -23,8 +23,8 @@ use crate::config::ApiLimits;
 /// Name of the general size limit, for error messages.
 const MAX_BODY_KEY: &str = "limits.max_body";
 
-/// The place in which an HTTP call has its message. These are types and not values, so that each message is compiled
-/// with only the decoder that it needs.
+/// The part of an HTTP request that carries the message. Sources are types rather than values, so
+/// that each message is compiled with only the decoder that it needs.
 pub(super) trait MessageSource<T> {
     fn read(
         api: &Api,
@@ -33,8 +33,8 @@ pub(super) trait MessageSource<T> {
     ) -> impl Future<Output = Result<T, ApiError>> + Send;
 }
 
-/// The JSON body of a POST without prompts or events. The content type is ignored, because `curl -d` sends that of a
-/// form.
+/// The JSON body of a POST without prompts or events. The content type is ignored, because
+/// `curl -d` labels its body as form data.
 pub(super) struct JsonBody;
 
 impl<T: DeserializeOwned + Send + 'static> MessageSource<T> for JsonBody {
@@ -132,8 +132,8 @@ async fn read_events(api: &Api, request: Request) -> Result<Bytes, ApiError> {
     Ok(bytes)
 }
 
-/// Reads and parses the body of a query. Its size is limited to `call_limit` or `limits.max_body`, whichever is
-/// smaller. Long bodies are parsed in a query slot.
+/// Reads and parses the body of a query. Its size is limited to `call_limit` or `limits.max_body`,
+/// whichever is smaller. Long bodies are parsed in a query slot.
 pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     api: &Api,
     request: Request,
@@ -175,8 +175,9 @@ pub(crate) async fn read_small_body(api: &Api, body: Body) -> Result<Bytes, ApiE
     read(body, limit, limit_name(limit)).await
 }
 
-/// Reads a body of up to `limit` bytes; `reason` names the limit in the error. Up to twice as many bytes are read and
-/// dropped, so that a client slightly above the limit receives the error instead of a broken connection.
+/// Reads a body of up to `limit` bytes; `reason` names the limit in the error. Up to twice as many
+/// bytes are read and dropped, so that a client slightly above the limit receives the error instead
+/// of a broken connection.
 async fn read(body: Body, limit: usize, reason: &str) -> Result<Bytes, ApiError> {
     let mut chunks = body.into_data_stream();
     let mut bytes = BytesMut::new();
@@ -205,7 +206,8 @@ fn parse_bounded<T: DeserializeOwned>(bytes: &[u8], limits: &ApiLimits) -> Resul
 
 /// Parses the message of `Tokenize`, whose `request` may be an object as well as a string.
 ///
-/// The object is kept as text, because parsing it could reorder its keys or round its numbers, and so change the prompt.
+/// The object is kept as text, because parsing it could reorder its keys or round its numbers, and
+/// so change the prompt.
 pub(super) fn parse_tokenize(
     bytes: &Bytes,
     limits: &ApiLimits,
@@ -224,7 +226,8 @@ pub(super) fn parse_tokenize(
 
 /// Parses a JSON message.
 pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
-    // serde accepts an array as the values of a struct's fields.
+    // Require an object, because serde would also deserialize a struct from an array of its field
+    // values.
     if bytes.trim_ascii_start().first() != Some(&b'{') {
         return Err(ApiError::new(
             ApiErrorKind::Invalid,
@@ -242,7 +245,8 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     serde_json::from_slice(bytes).or_else(|_| parse_with_path(bytes))
 }
 
-/// Parses a JSON message, slower, with errors that name the field.
+/// Parses a JSON message while tracking the field path, so that errors name the field. Slower than
+/// plain parsing.
 fn parse_with_path<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let mut json = serde_json::Deserializer::from_slice(bytes);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {

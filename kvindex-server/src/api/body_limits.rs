@@ -1,5 +1,6 @@
-//! Wrappers that count request bodies and unread answers toward their caller's share, and limit the time for receiving
-//! a request. They bound the memory that slow clients can occupy, and for how long.
+//! Wrappers that count request bodies and unread answers toward their caller's share, and limit the
+//! time for receiving a request. They bound the memory that slow clients can occupy, and for how
+//! long.
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;
@@ -15,9 +16,9 @@ use tonic::Status;
 use crate::access::{CallBudget, LONG_WORK, Resource, ShareExceeded};
 use kvindex_net::size_hint_with;
 
-/// Reads and drops the rest of a refused call's body, up to `max_bytes` and for at most `limit`. If an HTTP/2 call is
-/// answered before its body has ended, its stream is reset; after 1,024 resets hyper closes the connection with all its
-/// calls.
+/// Reads and drops the rest of a refused call's body, up to `max_bytes` and for at most `limit`. If
+/// an HTTP/2 call is answered before its body has ended, its stream is reset; after 1,024 resets
+/// hyper closes the connection with all its calls.
 pub(super) fn discard(body: Body, max_bytes: usize, limit: Duration) {
     if body.is_end_stream() {
         return;
@@ -25,7 +26,7 @@ pub(super) fn discard(body: Body, max_bytes: usize, limit: Duration) {
     tokio::spawn(timeout(limit, async move {
         let mut chunks = body.into_data_stream();
         let mut received = 0;
-        // Must end at the first error: the body of a reset stream repeats it without ever waiting.
+        // Stop at the first error. The body of a reset stream returns it forever, without yielding.
         while received <= max_bytes
             && let Some(Ok(chunk)) = chunks.next().await
         {
@@ -34,8 +35,8 @@ pub(super) fn discard(body: Body, max_bytes: usize, limit: Duration) {
     }));
 }
 
-/// Wraps an answer so that its call stays counted until the answer is sent or the client disconnects. Its real size
-/// replaces the memory that was reserved for it.
+/// Wraps an answer so that its call stays counted until the answer is sent or the client
+/// disconnects. Its real size replaces the memory that was reserved for it.
 ///
 /// # Errors
 /// Returns an error if the account's unread answers would exceed its share.
@@ -56,7 +57,8 @@ pub(super) fn count_response(
 #[derive(Debug)]
 pub(super) struct BodyLimiter {
     budget: Arc<CallBudget>,
-    /// Bytes received so far. They count until the call ends, because the decoder keeps its buffer.
+    /// Bytes received so far. They stay charged until the call ends, because the decoder keeps its
+    /// buffer.
     received_bytes: usize,
     timeout: Duration,
 }
@@ -84,7 +86,8 @@ impl BodyLimiter {
         taken.map_err(|exceeded| Status::resource_exhausted(exceeded.to_string()))?;
         self.received_bytes += chunk.len();
         if self.received_bytes > LONG_WORK {
-            // Set here, because tonic decodes the message before any handler runs.
+            // Mark the call as long here, because tonic decodes the message before any handler
+            // runs.
             self.budget.mark_long();
         }
         Ok(())
@@ -93,7 +96,7 @@ impl BodyLimiter {
 
 struct LimitedRequestBody {
     body: Body,
-    /// Starts at the first pending read.
+    /// Timer for receiving the body, started by the first read that returns `Pending`.
     deadline: Option<Pin<Box<Sleep>>>,
     limits: BodyLimiter,
 }
@@ -154,8 +157,8 @@ struct CountedResponseBody {
 }
 
 impl CountedResponseBody {
-    /// Polls the first frame at once. Messages are encoded only when polled, so otherwise the answer of a client that
-    /// does not read would never be counted.
+    /// Polls the first frame at once. Messages are encoded only when polled, so otherwise the
+    /// answer of a client that does not read would never be counted.
     fn new(mut body: Body, budget: Arc<CallBudget>) -> Self {
         let first = if body.is_end_stream() {
             None

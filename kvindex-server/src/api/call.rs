@@ -1,29 +1,31 @@
-//! What the guard, the metrics and the limits know about a call.
+//! Call metadata for the guard, the metrics and the limits.
 
 use super::message_limits::{LEAF, MessageShape};
 use crate::access::Right;
 
-/// Decides which right a call needs, and how it is charged.
+/// The category of a call, which determines the right that it needs and how it is charged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallKind {
     /// A health check. It needs no token, and is answered under any load.
     Probe,
-    /// A file of the status page. It needs no token, because it has no data of the node.
+    /// A file of the status page. It needs no token, because it contains no node data.
     Page,
-    /// Needs a token, but no right.
+    /// A description of the API, or an unknown route. It needs a token, but no right.
     Description,
     Metrics,
-    /// May be refused when the node is overloaded.
+    /// A query, which may be refused when the node is overloaded.
     Query,
     /// Several queries, which are charged once their number is known.
     Batch,
     /// A long-lived stream of changes.
     Watch,
-    /// Feedback of a router, which has the right `schedule`, or only `read` if it chooses by itself.
+    /// Feedback from a router. It needs the right `schedule`, or only `read` if the router chooses
+    /// engines itself.
     Report,
     /// A query that also reserves engines.
     Schedule,
-    /// Concerns requests that were charged when they were scheduled, so it is not charged as a query.
+    /// A poll for scheduling decisions. It is not charged as a query, because its requests were
+    /// charged when they were scheduled.
     Poll,
     Publish,
     /// Changes workers or the cluster.
@@ -33,8 +35,8 @@ pub(crate) enum CallKind {
 }
 
 impl CallKind {
-    /// Returns the rights of which the caller must have one, on at least one tenant; none if the call needs no right.
-    /// Checked before the body is read.
+    /// Returns the rights that permit this call. The caller needs any one of them, on at least one
+    /// tenant; an empty list means that no right is needed. Checked before the body is read.
     pub(super) fn rights(self) -> &'static [Right] {
         match self {
             Self::Probe | Self::Page | Self::Description => &[],
@@ -62,13 +64,13 @@ pub(crate) struct CallSpec {
     /// Name in metrics and traces.
     pub(crate) name: &'static str,
     pub(super) kind: CallKind,
-    /// Whether its request has prompts or events, and so may take `limits.max_body`.
+    /// Whether the request carries prompts or events, and so may be as large as `limits.max_body`.
     pub(super) is_large: bool,
     pub(super) shape: &'static MessageShape,
 }
 
 impl CallSpec {
-    /// Creates a call with a small request without repeated fields.
+    /// Creates the spec of a call whose request is small and has no repeated fields.
     pub(crate) const fn new(name: &'static str, kind: CallKind) -> Self {
         Self {
             name,
@@ -94,10 +96,11 @@ impl DialectCall {
     }
 }
 
-/// Stands for the HTTP method of a gRPC call.
+/// Placeholder for the HTTP method of a gRPC call.
 pub(crate) const GRPC: &str = "gRPC";
 
-/// The call that a request asks for. The set of names is fixed, so that arbitrary paths do not create new metrics.
+/// The call that a request asks for. The set of names is fixed, so that arbitrary paths do not
+/// create new metrics.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Method {
     pub(super) spec: CallSpec,

@@ -1,5 +1,5 @@
-//! Implementation of the calls, shared by gRPC, HTTP/JSON and the dialects: convert the request, query the node,
-//! convert the answer.
+//! Implementation of the calls, shared by gRPC, HTTP/JSON and the dialects: convert the request,
+//! query the node, convert the answer.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -26,13 +26,14 @@ use crate::pool::PoolLookup;
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::{Endpoint, Host};
 
-/// Number of queries of a batch above which it is a long call, even before their cost is known.
+/// Batch size, in queries, above which a call moves off the runtime's threads even before its cost
+/// is known.
 const LONG_BATCH: usize = 32;
 
 /// Number of hot prefixes returned by default.
 const DEFAULT_HOT_PREFIXES: usize = 20;
 
-/// Maximum number of hot prefixes returned. As many are counted per model.
+/// Maximum number of hot prefixes returned, which is also the number tracked per model.
 const MAX_HOT_PREFIXES: usize = 256;
 
 /// A query that is validated and charged to the rate limits.
@@ -81,12 +82,13 @@ impl Api {
         drop(slot);
         match lookup {
             None => Ok(answer),
-            // Boxed, so that its size does not add to the future of every query.
+            // Box the pool lookup, so that it does not enlarge the future of every query.
             Some(lookup) => Ok(Box::pin(with_pool(answer, lookup, arrived)).await),
         }
     }
 
-    /// Answers a batch of queries. They share one query slot, because their caller waits for all of them.
+    /// Answers a batch of queries. They share one query slot, because their caller waits for all of
+    /// them.
     pub(super) async fn find_batch(
         &self,
         caller: &Caller,
@@ -173,8 +175,8 @@ impl Api {
         })
     }
 
-    /// Queries the index, and prepares the lookup in the pool if the request has one. The caller must hold a query
-    /// slot.
+    /// Queries the index, and prepares the pool lookup if the request asks for one. The caller must
+    /// hold a query slot.
     fn find_now(
         &self,
         caller: &Caller,
@@ -190,7 +192,8 @@ impl Api {
         } else {
             FreshnessDetail::Summary
         };
-        // Read before the index is queried, so the answer is at least as fresh.
+        // Read the freshness before querying the index, so that the answer is at least as fresh as
+        // reported.
         let freshness = self.freshness(caller, detail);
         let options = FindOptions {
             group_rollup: validated.group_rollup,
@@ -232,7 +235,8 @@ impl Api {
     ) -> Result<v1::ExplainResponse, ApiError> {
         let decode_us = arrived.micros();
         self.wait_fresh(request.consistency).await?;
-        // Explaining searches the journal and all namespaces.
+        // Move off the runtime's threads, because explaining searches the journal and all
+        // namespaces.
         caller.budget().continue_long().await;
         let validated = ValidatedQuery::from_explain(request, &self.limits, caller)?
             .with_model_name(&self.node);
@@ -291,9 +295,10 @@ impl Api {
                 && tenant.is_none_or(|tenant| tenant == its_tenant)
                 && caller.can_access(its_tenant)
         };
-        // Read first, so that the list is at least as new.
+        // Read the version first, so that the list is at least as new as its version.
         let list_version = self.list_version();
-        // Before the workers, so that one that is just being registered is not missing from both lists.
+        // Read the awaited workers before the registered ones, so that a worker that registers
+        // concurrently is not missing from both lists.
         let mut awaited = self.node.awaited_workers();
         awaited.retain(|worker| is_listed(&worker.spec.tenant, &worker.spec.model));
         let awaited = awaited.into_iter().map(|worker| v1::AwaitedWorker {
@@ -389,13 +394,14 @@ impl Api {
         let worker_id = definition.spec.id.to_string();
         caller.check_worker_id(&worker_id, &definition.spec.tenant)?;
         if !definition.from_engine.is_empty() {
-            // First, so that the node calls no host that the caller may not register.
+            // Check permissions first, so that the node never contacts a host that the caller may
+            // not register.
             self.check_registration(caller, &definition)?;
             let registered = self
                 .node
                 .registered_worker(&definition.spec.id)
                 .map(|known| known.definition);
-            // Not `Unavailable`, which would make clients avoid this node.
+            // Do not map errors to `Unavailable`, which would make clients avoid this node.
             definition = Box::pin(self.engines.complete(&definition, registered.as_ref()))
                 .await
                 .map_err(|error| {
@@ -421,7 +427,8 @@ impl Api {
         let without_events = definition.lacks_events();
         let pair_problem = self.node.pair_problem(&definition);
         let cluster = Arc::clone(&self.cluster);
-        // In a task, because the tenant's lock must be held until the worker is counted, even if the caller leaves.
+        // Spawn a task, because the tenant's lock must be held until the worker is counted, even if
+        // the caller disconnects.
         let registered = tokio::spawn(async move {
             let _guard = guard;
             cluster
@@ -442,7 +449,8 @@ impl Api {
         })
     }
 
-    /// Checks that the caller may register this worker and that its tenant has fewer than `max_workers`.
+    /// Checks that the caller may register this worker and that its tenant has fewer than
+    /// `max_workers`.
     fn check_registration(
         &self,
         caller: &Caller,
@@ -454,7 +462,8 @@ impl Api {
             .as_ref()
             .is_some_and(|tenant| !caller.can_access(tenant))
         {
-            // Only possible if an operator registered the worker under an id reserved for another tenant.
+            // Only possible if an operator registered the worker under an id reserved for another
+            // tenant.
             return Err(ApiError::for_field(
                 ApiErrorKind::Exists,
                 "worker_id",
@@ -468,8 +477,8 @@ impl Api {
         for endpoint in endpoints.flatten().filter(|_| !caller.has_all_tenants()) {
             match Endpoint::host_of(endpoint) {
                 Some(host) => caller.check_engine_host(&spec.tenant, &host)?,
-                // A port or path of this machine. Binding it would reveal whether it is in use, or take it from another
-                // worker.
+                // The endpoint is a local port or path. Binding it would reveal whether it is in
+                // use, or take it from another worker.
                 None => {
                     caller.require_global(Right::Admin, "an endpoint on the node's own machine")?;
                 }
@@ -478,7 +487,7 @@ impl Api {
         if let Some(address) = definition.address() {
             caller.check_engine_host(&spec.tenant, &address.host)?;
         }
-        // Other engines connect to it.
+        // Check the peer host too, because other engines connect to it.
         if let Some(stated) = &definition.transfer.stated
             && let Some(Ok(host)) = stated.peer_host.as_deref().map(Host::parse)
         {
@@ -540,7 +549,7 @@ impl Api {
         let worker = WorkerId::new(request.worker_id)
             .map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
         if !self.is_visible_worker(caller, &worker).await? {
-            // The same answer as for an unknown worker.
+            // Respond as for an unknown worker.
             return Ok(v1::UnregisterResponse { removed: false });
         }
         Ok(v1::UnregisterResponse {
@@ -600,8 +609,9 @@ impl Api {
         Ok(v1::DrainResponse { changed })
     }
 
-    /// Returns whether the worker is registered and visible to the caller. Takes the same time for another tenant's
-    /// worker as for an unknown one.
+    /// Returns whether the worker is registered and visible to the caller; always true for a caller
+    /// with access to all tenants. Takes the same time for another tenant's worker as for an
+    /// unknown one.
     async fn is_visible_worker(
         &self,
         caller: &Caller,
@@ -615,7 +625,7 @@ impl Api {
         if caller.has_all_tenants() || is_visible() {
             return Ok(true);
         }
-        // It may just have been registered through another node.
+        // The worker may have just been registered through another node.
         self.catch_up_on(worker).await?;
         Ok(is_visible())
     }
@@ -636,7 +646,7 @@ impl Api {
             return Err(PublishError::UnknownWorker(worker.clone()).into());
         }
         if !self.node.is_registered(worker) {
-            // It may just have been registered through another node.
+            // The worker may have just been registered through another node.
             self.catch_up_on(worker).await?;
         }
         check_pushed_stream(&self.node, &publication.stream).map_err(|error| {
@@ -650,7 +660,8 @@ impl Api {
     }
 }
 
-/// Adds the pool's part to an answer. Waiting for the master needs no query slot.
+/// Adds the result of the pool lookup to an answer. Waiting for the pool's master needs no query
+/// slot.
 async fn with_pool(answer: MatchAnswer, lookup: PoolLookup, arrived: Arrived) -> MatchAnswer {
     let workers = answer.found.rows().collect();
     let pool = lookup.run(workers, arrived.remote_wait_limit()).await;

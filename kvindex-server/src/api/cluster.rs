@@ -14,18 +14,19 @@ use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Right};
 use crate::cluster::{ClusterError, MemberCommand, MemberError};
 
-/// How long to wait for the requested consistency: enough for a leader to fail and another to be elected.
+/// How long to wait for the requested consistency: enough for a leader to fail and another to be
+/// elected.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the caller lacks access to, for error messages.
+/// Name of the cluster resource in access-denied errors.
 const CLUSTER_RESOURCE: &str = "the cluster";
 
-/// What an answer's freshness contains.
+/// Level of detail of an answer's freshness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FreshnessDetail {
     /// The age and the number of entries behind.
     Summary,
-    /// Also the last applied entry of each shard.
+    /// The summary, plus the last applied entry of each shard.
     WithApplied,
 }
 
@@ -80,14 +81,15 @@ impl Api {
         Ok(())
     }
 
-    /// Returns the version of a list of workers that is read now.
+    /// Returns the current version of the worker list.
     pub(super) fn list_version(&self) -> v1::ListVersion {
         let Some(replica) = self.cluster.replica() else {
             return v1::ListVersion::default();
         };
         let lags = replica.internal().lags().iter();
         let positions = lags.zip(0..).map(|(lag, shard)| {
-            // The registry of a diverged shard may be wrong, or half copied, whatever its position in the log.
+            // Report no position for a diverged shard. Its registry may be wrong or partly copied,
+            // regardless of its log position.
             if replica.internal().agreement(ShardId(shard)) == Agreement::Diverged {
                 return v1::ShardPosition::default();
             }
@@ -123,8 +125,8 @@ impl Api {
                 .zip(lag.age.map(millis))
                 .map(|(worst, age)| worst.max(age));
             if caller.has_all_tenants() {
-                // The log contains the changes of all tenants, so its length is shown only to callers that may see them
-                // all.
+                // The log contains the changes of all tenants, so its length is shown only to
+                // callers that may see them all.
                 freshness.entries_behind += lag.entries;
             }
             if detail == FreshnessDetail::WithApplied {
@@ -168,7 +170,7 @@ impl Api {
             .expired_certificates(SystemTime::now());
         let shards = cluster.status();
         if request.digests {
-            // Reads every worker.
+            // Move off the runtime's threads, because computing digests reads every worker.
             caller.budget().continue_long().await;
         }
         let digest = |shard: ShardId| request.digests.then(|| self.node.shard_digest(shard.0));
@@ -241,7 +243,8 @@ impl Api {
     }
 }
 
-/// Returns which nodes are down and what one more loss would mean; empty if none is down.
+/// Returns a warning that names the nodes that are down, and the effect of one more failure. Empty
+/// if all nodes are up.
 fn outage_warning(nodes: &[v1::ClusterNode]) -> String {
     let down: Vec<String> = nodes
         .iter()

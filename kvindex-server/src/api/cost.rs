@@ -1,5 +1,5 @@
-//! The cost of queries: their work decides their weight in rate limits and in the admission queue, and their memory
-//! counts toward the caller's share.
+//! Estimates the cost of queries. A query's work determines its weight in the rate limits and the
+//! concurrency limit, and its memory counts toward the caller's share.
 //!
 //! Work is measured in bytes to hash. Other kinds of work are converted at the rates below.
 
@@ -16,22 +16,26 @@ use crate::node::TrustedMatch;
 /// Work of matching one stream and describing it in an answer.
 const STREAM_WORK: usize = 1 << 10;
 
-/// Work of one byte that is parsed as JSON, decoded as an event, hashed for a pool, or looked up as an engine hash.
+/// Work of one byte that is parsed as JSON, decoded as an event, hashed for a pool, or looked up as
+/// an engine hash.
 pub(super) const SLOW_BYTE_WORK: usize = 4;
 
-/// Work that counts as one more query in rate limits. A prompt of 100,000 tokens for 1,000 engines takes a third of it.
+/// Work that counts as one more query in rate limits. A prompt of 100,000 tokens for 1,000 engines
+/// takes a third of it.
 const WORK_PER_QUERY: usize = 4 << 20;
 
 /// Memory of a stream's match while a query runs, in bytes.
 const MATCH_BYTES: usize = size_of::<TrustedMatch>();
 
-/// Memory of a worker in an answer, in bytes, without its description: the message and its encoding.
+/// Memory of one worker row in an answer, in bytes: the message and its encoding, excluding the
+/// worker's description.
 const ROW_BYTES: usize = 1 << 10;
 
-/// Memory of a stream in the lengths of an answer, in bytes, without its id.
+/// Memory of one stream in an answer's `lengths`, in bytes, excluding its id.
 const LENGTH_BYTES: usize = 64;
 
-/// Copies of a worker's description for each row: in the message, and in an encoding buffer that doubles as it grows.
+/// Number of copies of a worker's description to budget per row. They cover the message, and an
+/// encoding buffer that doubles as it grows.
 const DESCRIPTION_COPIES: usize = 3;
 
 /// Estimated cost of a query.
@@ -39,7 +43,7 @@ const DESCRIPTION_COPIES: usize = 3;
 pub(super) struct Cost {
     /// Work in bytes to hash.
     pub(super) work: usize,
-    /// Memory while the query runs, in bytes, without its answer.
+    /// Memory used while the query runs, in bytes, excluding its answer.
     memory: usize,
 }
 
@@ -59,7 +63,7 @@ impl Cost {
         let of_prompt = |prompt: &v1::Prompt| {
             let tokens = token_bytes(prompt);
             let slow = 8 * prompt.engine_block_hashes.len();
-            // Receiving a prompt is work even if no worker has its model.
+            // Receiving a prompt is work even if no worker serves its model.
             hashed_bytes.max(tokens) + 8 * prompt.sequence_hashes.len() + slow * SLOW_BYTE_WORK
         };
         // A short name costs about as much as 16 bytes.
@@ -81,7 +85,8 @@ fn token_bytes(prompt: &v1::Prompt) -> usize {
 }
 
 impl Api {
-    /// Charges a query to the rate limits. The guard has charged its token for one query already.
+    /// Charges a query's cost to the rate limits. The guard already charged the caller's token for
+    /// one query.
     pub(super) fn charge_cost(
         &self,
         caller: &Caller,
@@ -113,7 +118,8 @@ impl Api {
         Ok(slot)
     }
 
-    /// Waits for a query slot for a call whose work grows with the whole node, such as a list of workers.
+    /// Waits for a query slot, then moves the call off the runtime's threads. For calls whose work
+    /// scales with the size of the node, such as listing workers.
     pub(super) async fn report_slot(
         &self,
         caller: &Caller,
@@ -137,7 +143,7 @@ impl Api {
         Ok(result)
     }
 
-    /// Takes the memory for an answer with these workers, before it is built.
+    /// Reserves the memory for an answer with these workers, before it is built.
     pub(super) fn reserve_rows<'a>(
         &self,
         caller: &Caller,
@@ -149,7 +155,7 @@ impl Api {
         self.take(caller, Resource::AnswerBytes, bytes)
     }
 
-    /// Takes the memory for the lengths of an answer: the message and its encoding.
+    /// Reserves the memory for an answer's `lengths`: the message and its encoding.
     pub(super) fn reserve_lengths(
         &self,
         caller: &Caller,
@@ -166,7 +172,8 @@ impl Api {
         )
     }
 
-    /// Takes a resource from the caller's share, and counts a refusal.
+    /// Acquires a resource from the caller's share. Records an overload refusal if the share is
+    /// exceeded.
     pub(super) fn take(
         &self,
         caller: &Caller,
@@ -180,7 +187,7 @@ impl Api {
     }
 }
 
-/// Continues a call as a long one if the answer that it has reserved is large.
+/// Moves the call off the runtime's threads if it reserved memory for a large answer.
 pub(super) async fn expect_encoding(caller: &Caller) {
     caller
         .budget()
@@ -188,7 +195,7 @@ pub(super) async fn expect_encoding(caller: &Caller) {
         .await;
 }
 
-/// Returns the size of the texts that each row of a worker repeats.
+/// Returns the size in bytes of the strings that are repeated in each of a worker's rows.
 fn description_bytes(worker: &WorkerSpec) -> usize {
     let optional = [
         &worker.address,

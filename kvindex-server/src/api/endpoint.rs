@@ -1,4 +1,5 @@
-//! A row of the table of calls: makes the handlers of gRPC and HTTP from one function of messages.
+//! Builds a row of the call table. A row derives its gRPC and HTTP handlers from one function that
+//! maps a request message to a response.
 
 use axum::extract::{FromRequestParts, Request};
 use axum::http::Extensions;
@@ -42,7 +43,8 @@ pub(crate) struct RequestContext {
 }
 
 impl RequestContext {
-    /// Reads what the middleware has stored with a request. Fails if the request did not pass the guard.
+    /// Reads the caller and arrival time that the middleware stored in a request's extensions.
+    /// Fails if the request did not pass the guard.
     pub(crate) fn of(api: &Arc<Api>, extensions: &Extensions) -> Result<Self, ApiError> {
         let Some((caller, arrived)) = extensions.get().cloned().zip(extensions.get().copied())
         else {
@@ -72,7 +74,8 @@ pub(super) struct NativeCall {
     pub(super) spec: CallSpec,
     /// Path of the gRPC method.
     pub(super) rpc: Option<&'static str>,
-    /// HTTP method and path. The message is the body of a POST, the query of a GET, and the path of a DELETE.
+    /// HTTP method and path. The message is the body of a POST, the query of a GET, and the path of
+    /// a DELETE.
     pub(super) route: Option<(&'static str, &'static str)>,
     pub(super) grpc: Option<Handler>,
     pub(super) http: Option<(Handler, Describe)>,
@@ -86,7 +89,7 @@ pub(super) trait ApiMessage:
 
 impl<T: Message + Default + Serialize + DeserializeOwned + ToSchema + 'static> ApiMessage for T {}
 
-/// The future of a call's function.
+/// The future returned by the function that implements a call.
 pub(super) trait Answering<R>:
     Future<Output = Result<R, ApiError>> + Send + 'static
 {
@@ -94,10 +97,10 @@ pub(super) trait Answering<R>:
 
 impl<R, F: Future<Output = Result<R, ApiError>> + Send + 'static> Answering<R> for F {}
 
-/// Returns the name under which a response counts in metrics.
+/// Optional function that derives a call's name in metrics from its response.
 type Rename<R> = Option<fn(&R) -> CallName>;
 
-/// Begins a row. Set its limits before its handlers.
+/// Starts a row of the call table. Set its limits before its handlers.
 pub(super) fn call(name: &'static str, kind: CallKind) -> NativeCall {
     NativeCall {
         spec: CallSpec::new(name, kind),
@@ -123,7 +126,7 @@ impl NativeCall {
         }
     }
 
-    /// Sets the repeated fields of a request without prompts or events.
+    /// Declares the repeated fields to check in a request without prompts or events.
     pub(super) fn small(self, shape: &'static MessageShape) -> Self {
         Self {
             spec: CallSpec { shape, ..self.spec },
@@ -131,7 +134,7 @@ impl NativeCall {
         }
     }
 
-    /// Sets the repeated fields of a request with prompts or events.
+    /// Declares the repeated fields to check in a request with prompts or events.
     pub(super) fn large(self, shape: &'static MessageShape) -> Self {
         Self {
             spec: CallSpec {
@@ -210,7 +213,7 @@ impl NativeCall {
             move |api: &Arc<Api>, request: tonic::Request<Bytes>| -> EncodedResponse {
                 let context = RequestContext::of(api, request.extensions());
                 Box::pin(async move {
-                    // The code and the text that tonic's own codec returns.
+                    // On a decode error, return the same status code and text as tonic's own codec.
                     let message = Q::decode(request.into_inner())
                         .map_err(|error| Status::internal(error.to_string()))?;
                     let reply = answer(context?, message).await?;

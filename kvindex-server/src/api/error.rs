@@ -1,4 +1,5 @@
-//! API errors: the gRPC code, HTTP status and name of each kind, and the conversions from other modules' errors.
+//! API errors: the gRPC code, HTTP status and name of each kind, and the conversions from other
+//! modules' errors.
 
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -16,7 +17,8 @@ use crate::node::{PublishError, RegisterError};
 use kvindex_engines::workers::FieldError;
 use strum::VariantArray;
 
-/// Maximum length of an error's message and field in bytes. They may quote the request.
+/// Maximum length of an error's message and field in bytes, needed because they may quote the
+/// request.
 const MAX_TEXT_BYTES: usize = 2 << 10;
 
 /// Kind of an API error.
@@ -102,8 +104,8 @@ impl ApiError {
         self
     }
 
-    /// Creates an error about one field. The message contains the field's name too, because a gRPC status has no field
-    /// for it.
+    /// Creates an error about one field. The message contains the field's name too, because a gRPC
+    /// status has no field for it.
     pub(crate) fn for_field(
         kind: ApiErrorKind,
         field: impl Into<String>,
@@ -167,7 +169,8 @@ impl ApiError {
     }
 }
 
-/// Leaves out the middle of a long text. Its end usually has the remedy.
+/// Shortens a long text by removing its middle. The end is kept because it usually contains the
+/// remedy.
 pub(crate) fn shortened(text: String) -> String {
     if text.len() <= MAX_TEXT_BYTES {
         return text;
@@ -183,7 +186,8 @@ impl From<ApiError> for tonic::Status {
     fn from(error: ApiError) -> Self {
         let mut status = Self::new(error.kind.grpc_code(), error.message);
         if let Some(after) = error.retry_after {
-            // gRPC libraries that retry automatically use the second one.
+            // gRPC libraries that retry automatically read `grpc-retry-pushback-ms`, not
+            // `retry-after`.
             status
                 .metadata_mut()
                 .insert("retry-after", whole_seconds(after).into());
@@ -289,8 +293,8 @@ impl From<NotAdmitted> for ApiError {
     }
 }
 
-/// Converts an error in reading a request's body. If a limit refused the body, its status is somewhere in the error's
-/// chain of sources.
+/// Converts an error in reading a request's body. If a limit refused the body, its status is
+/// somewhere in the error's chain of sources.
 impl From<axum::Error> for ApiError {
     fn from(error: axum::Error) -> Self {
         let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);

@@ -1,4 +1,4 @@
-//! The gRPC calls that are no plain functions of messages: watch, health and reflection.
+//! The gRPC calls that need custom handlers: watch, health and reflection.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -19,7 +19,8 @@ use super::Api;
 use super::endpoint::{RequestContext, grpc_server};
 use super::table::CALLS;
 
-/// Limits on a health check's request. It needs no token, so no caller's budget covers it.
+/// Size and time limits for a health check request. Health checks need no token, so no caller's
+/// budget covers them.
 const MAX_HEALTH_BYTES: usize = 1024;
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -40,7 +41,8 @@ pub(super) async fn watch(api: Arc<Api>, request: Request) -> Response {
         .into_response()
 }
 
-/// `grpc.health.v1.Health/Check`. The node and each of its services are serving while `/readyz` succeeds.
+/// `grpc.health.v1.Health/Check`. The node and each of its services are serving while `/readyz`
+/// succeeds.
 pub(super) async fn health(api: Arc<Api>, request: Request) -> Response {
     let mut server = grpc_server(&api).max_decoding_message_size(MAX_HEALTH_BYTES);
     let status = if api.cluster.readiness().is_ok() {

@@ -1,4 +1,5 @@
-//! Middleware that checks every call before its body is read: authentication, origin, rights, rate limits and overload.
+//! Middleware that checks every call before its body is read: authentication, origin, rights, rate
+//! limits and overload.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -46,7 +47,8 @@ pub(super) async fn guard<F: Future<Output = Response>>(
         }
     };
     let admitted = api.admit(&caller, method, &request, connection);
-    // A caller that is refused only for now is authorized. The page needs no token, so it proves nothing.
+    // A temporary refusal still counts as authorized. A request for the status page does not,
+    // because it needs no token.
     if method.spec.kind != CallKind::Page && !admitted.as_ref().is_err_and(ApiError::is_denied) {
         mark_authorized(request.extensions());
     }
@@ -124,7 +126,7 @@ impl Api {
     /// Counts an answer toward the caller's share until it is read, or replaces it by a refusal.
     fn count_answer(&self, caller: &Caller, method: Method, response: Response) -> Response {
         if method.spec.kind == CallKind::Watch {
-            // A stream has its own limit, and counts each of its answers.
+            // Streams have their own limit, and each of their messages is charged separately.
             caller.budget().release(Resource::Calls, 1);
             return response;
         }
@@ -158,7 +160,7 @@ impl Api {
         self.access.metrics().record_refusal("overload");
     }
 
-    /// Counts a query that got no slot, and returns the error for its caller.
+    /// Counts a query that the concurrency limit refused, and returns the error for its caller.
     pub(super) fn not_admitted(&self, refused: NotAdmitted) -> ApiError {
         self.access.metrics().record_refusal(match refused {
             NotAdmitted::Overloaded => "overload",
@@ -173,7 +175,8 @@ impl Api {
         limited.into()
     }
 
-    /// Counts a call that was not admitted. Reasons other than a denial are counted where they are found.
+    /// Counts a call that the guard refused. Reasons other than a denial are counted where they are
+    /// detected.
     fn record_refused(&self, caller: &Caller, error: &ApiError) {
         if error.is_denied() {
             self.access.metrics().record_refusal("denied");

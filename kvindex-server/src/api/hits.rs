@@ -1,4 +1,4 @@
-//! The call `Hits`.
+//! Implements the `Hits` call.
 
 use kvindex_core::StreamId;
 use kvindex_core::limits::MAX_PROMPT_TOKENS;
@@ -15,12 +15,12 @@ use crate::hits::{
 };
 use crate::node::EngineProblem;
 
-/// The window of `Traffic`, so that all screens show the same time.
+/// Default window in minutes. Equals that of `Traffic`, so that all views cover the same period.
 const DEFAULT_MINUTES: u32 = kvindex_traffic::MAX_MINUTES;
-/// Share of the prompts from which a prefix break is listed.
+/// Minimum share of prompts that a prefix break must affect to be listed.
 const MIN_BREAK_SHARE: f64 = 0.05;
 
-/// Returns what the statistics need to know about a query; `None` if they leave it out.
+/// Returns a query's context for the hit statistics, or `None` if the request sets `skip_hits`.
 pub(super) fn query_context(request: &v1::MatchRequest) -> Option<QueryContext> {
     let context = QueryContext {
         will_report: request.will_report,
@@ -31,7 +31,7 @@ pub(super) fn query_context(request: &v1::MatchRequest) -> Option<QueryContext> 
     (!request.skip_hits).then_some(context)
 }
 
-/// Limits the length of a request, so that one wrong estimate cannot outweigh all other requests.
+/// Caps a request's token count, so that one wrong estimate cannot outweigh all other requests.
 pub(super) fn capped(tokens: u64) -> u64 {
     tokens.min(MAX_PROMPT_TOKENS as u64)
 }
@@ -44,7 +44,8 @@ impl Api {
             .map_or(0, |replica| replica.identity().node.0)
     }
 
-    /// Returns the public id of a sample. Its upper half names this node, so that any node can take the report.
+    /// Returns the public id of a sample. The upper 32 bits identify this node, so that any node
+    /// can accept the report and forward it here.
     pub(super) fn sample_id(&self, sample: u32) -> u64 {
         self.node_id() << 32 | u64::from(sample)
     }
@@ -189,7 +190,7 @@ fn model_hits(
         requests: total
             .requests
             .iter()
-            // A group stays behind when its only sample is withdrawn.
+            // Skip empty groups, which remain when a group's only sample is withdrawn.
             .filter(|(_, sum)| sum.requests >= 0.5)
             .map(|(scope, sum)| request_group(scope, sum.requests, sum.tokens))
             .collect(),
@@ -206,8 +207,8 @@ fn model_hits(
     described
 }
 
-/// Adds an alarm if the index cannot match what some streams store. It replaces the summary's advice, which would blame
-/// the prompts for tokens that were never seen.
+/// Adds an alarm if some streams store blocks that the index cannot match. Also replaces the
+/// summary's advice, which would otherwise blame the prompts for tokens that were never seen.
 fn add_unplaced_streams(hits: &mut v1::ModelHits, unplaced: &[(StreamId, EngineProblem)]) {
     let Some(((first, problem), others)) = unplaced.split_first() else {
         return;
@@ -233,7 +234,8 @@ fn as_sentence(text: &str) -> String {
     first.into_iter().chain(letters).chain(['.']).collect()
 }
 
-/// Replaces the general remedy for evictions, if these are a finding. The lost turns show the same cause.
+/// Replaces the generic remedy of the eviction finding, if there is one. Also updates the
+/// corresponding cache loss, which has the same cause.
 fn set_eviction_remedy(hits: &mut v1::ModelHits, remedy: &str) {
     let mut findings = hits.findings.iter_mut();
     let Some(finding) = findings.find(|found| found.cause == Bin::Evicted.name()) else {
@@ -243,7 +245,7 @@ fn set_eviction_remedy(hits: &mut v1::ModelHits, remedy: &str) {
     let may_be_eviction = |loss: &&mut v1::CacheLoss| {
         [v1::LossCause::Evicted, v1::LossCause::Unexplained].contains(&loss.cause())
     };
-    // The losses are ranked, so this is the larger of the two.
+    // The losses are ranked, so the first match is the larger of the two causes.
     let Some(loss) = hits.losses.iter_mut().find(may_be_eviction) else {
         return;
     };

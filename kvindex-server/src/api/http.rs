@@ -1,4 +1,4 @@
-//! The HTTP calls that are no plain functions of messages: tokenize, the stream of changes, metrics and health.
+//! The HTTP calls that need custom handlers: tokenize, watch, metrics and health.
 
 use axum::Json;
 use axum::body::Bytes;

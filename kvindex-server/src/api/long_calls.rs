@@ -1,7 +1,8 @@
 //! Keeps long calls off the runtime's threads, which receive and answer the calls of all accounts.
 //!
-//! A call becomes long when its body is large or it announces much work, see [`CallBudget::expect_work`]. All of its
-//! further steps then run on another thread, including decoding and encoding, which the libraries do.
+//! A call becomes *long* when its body is large or it expects a lot of work, see
+//! [`CallBudget::expect_work`]. All its remaining steps then run on another thread, including the
+//! decoding and encoding inside libraries.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -10,7 +11,8 @@ use std::task::Poll;
 use crate::access::CallBudget;
 use crate::node::in_place;
 
-/// Runs a call to its end. While it is long, each poll needs one of the threads of its account.
+/// Runs a call to completion. Once the call is long, each poll first acquires one of its account's
+/// thread permits.
 pub(super) async fn run_call<F: Future>(budget: &CallBudget, mut call: Pin<&mut F>) -> F::Output {
     loop {
         let polled = if budget.is_long() {
@@ -28,7 +30,7 @@ pub(super) async fn run_call<F: Future>(budget: &CallBudget, mut call: Pin<&mut 
     }
 }
 
-/// Resolves when the task is polled again. The call has registered the task's waker.
+/// Resolves when the task is next polled. Relies on the call having registered the task's waker.
 async fn until_woken() {
     let mut has_waited = false;
     poll_fn(|_| {

@@ -1,18 +1,18 @@
 //! Refuses very long strings before a body is parsed into its type.
 //!
-//! If the field has another type, serde quotes the whole string in its error. With escapes and copies, that takes up to
-//! 30 times the string's size.
+//! If a field expects another type, serde quotes the whole string in its error. With escapes and
+//! copies, that uses up to 30 times the string's size in memory.
 
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 
-/// Shorter bodies need no check.
+/// Maximum length of a string in bytes. Bodies up to this size need no check.
 pub(crate) const MAX_STRING_BYTES: usize = 1 << 20;
 
-/// Fields that may be longer. They are strings in every HTTP body that has them.
+/// Fields that are exempt from the limit. They are strings in every HTTP body that contains them.
 const LONG_FIELDS: [&str; 4] = ["token_ids_le", "payload", "text", "request"];
 
-/// Any value whose strings are within the limit.
+/// A deserialization target that accepts any value whose strings are within the limit.
 #[derive(Debug, Default)]
 pub(crate) struct ShortStrings {
     names_long_field: bool,

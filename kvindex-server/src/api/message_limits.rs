@@ -1,5 +1,5 @@
-//! Limits on repeated fields and on the decoded size of messages. They are checked before decoding, because an empty
-//! element takes two bytes on the wire and some hundred in memory.
+//! Limits on repeated fields and on the decoded size of messages. They are checked before decoding,
+//! because an empty element takes two bytes on the wire but hundreds in memory.
 
 use kvindex_core::limits::{MAX_BLOCKS_PER_EVENT, MAX_DP_RANKS};
 use kvindex_proto::v1;
@@ -9,8 +9,8 @@ use super::convert::{MAX_ITEMS, MAX_PLAN_STEPS, MAX_REPORTS};
 use super::error::{ApiError, ApiErrorKind};
 use crate::config::ApiLimits;
 
-/// Maximum message size of calls without prompts or events, in bytes. Large enough to register a worker with very many
-/// event streams.
+/// Maximum message size of calls without prompts or events, in bytes. Large enough to register a
+/// worker with very many event streams.
 const SMALL_BODY_BYTES: usize = 1 << 20;
 
 /// Memory of a string in addition to its bytes.
@@ -19,7 +19,8 @@ const STRING_BYTES: usize = size_of::<String>();
 /// Memory of a map entry: two strings and their share of the tree.
 const ENTRY_BYTES: usize = 3 * STRING_BYTES;
 
-/// Memory of the largest element. Used for every element of a JSON body, because the type is known only after parsing.
+/// Memory of the largest element. Used for every element of a JSON body, because the type is known
+/// only after parsing.
 const MAX_ELEMENT_BYTES: usize = {
     let request = size_of::<v1::MatchRequest>();
     let event = size_of::<v1::PublishEvent>();
@@ -29,7 +30,7 @@ const MAX_ELEMENT_BYTES: usize = {
 /// Which limit applies to the number of elements in a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Limit {
-    /// Not a repeated field, but its message may contain some.
+    /// A singular field whose message may contain repeated fields.
     Singular,
     /// Packed numbers. Each takes at least one byte on the wire and always four in memory.
     Packed,
@@ -64,7 +65,7 @@ pub(super) struct MessageShape {
     pub(super) fields: &'static [Field],
 }
 
-/// A message without such fields, or a string.
+/// The shape of a string, or of a message with no fields to check.
 pub(super) static LEAF: MessageShape = MessageShape { fields: &[] };
 
 static PROMPT: MessageShape = MessageShape {
@@ -125,7 +126,7 @@ pub(super) static BATCH: MessageShape = MessageShape {
     )],
 };
 
-/// The checked fields have the same numbers as in `MatchRequest`.
+/// The shape of `ExplainRequest`, whose checked fields have the same numbers as in `MatchRequest`.
 pub(super) static EXPLAIN: MessageShape = MessageShape {
     fields: MATCH.fields,
 };
@@ -228,8 +229,9 @@ pub(super) struct MessageLimits {
     pub(super) shape: &'static MessageShape,
     /// Maximum size of one message, in bytes.
     pub(super) max_message_bytes: usize,
-    /// Maximum depth at which a field with too many elements fails the whole message. Deeper fields belong to one query
-    /// of a batch, which then returns an error of its own without failing the others.
+    /// Maximum depth at which a field with too many elements fails the whole message. Deeper fields
+    /// belong to one query of a batch, which then returns an error of its own without failing the
+    /// others.
     pub(super) max_counted_depth: usize,
     batch: usize,
     candidates: usize,
@@ -287,7 +289,8 @@ impl MessageLimits {
         ))
     }
 
-    /// Adds one element of a field to `decoded_bytes`, the message's decoded size. Fails above the limit.
+    /// Adds one element of a field to `decoded_bytes`, the message's decoded size. Fails above the
+    /// limit.
     pub(super) fn add(&self, field: &Field, decoded_bytes: &mut usize) -> Result<(), ApiError> {
         self.grow(field.bytes, decoded_bytes)
     }
@@ -298,7 +301,7 @@ impl MessageLimits {
         bytes: &[u8],
         decoded_bytes: &mut usize,
     ) -> Result<(), ApiError> {
-        // Only the last byte of a varint has no high bit.
+        // Count varints by their last byte, the only one with the high bit clear.
         let numbers = count(bytes, |byte| byte < 0x80).saturating_mul(size_of::<u32>());
         self.grow(numbers.saturating_sub(bytes.len()), decoded_bytes)
     }
@@ -322,7 +325,8 @@ impl MessageLimits {
     }
 }
 
-/// Returns the maximum decoded size of a message in bytes: `limits.max_body`, but at least [`SMALL_BODY_BYTES`].
+/// Returns the maximum decoded size of a message in bytes: `limits.max_body`, but at least
+/// [`SMALL_BODY_BYTES`].
 fn max_decoded_bytes(limits: &ApiLimits) -> usize {
     limits.body_bytes.max(SMALL_BODY_BYTES)
 }
@@ -357,22 +361,23 @@ pub(super) fn small_body_limit(limits: &ApiLimits) -> usize {
     limits.body_bytes.min(SMALL_BODY_BYTES)
 }
 
-/// Checks that a JSON body does not need much more memory than its length when decoded. Counts brackets and quotes
-/// without parsing: each object or list counts as the largest element, each pair of quotes as a string. Brackets inside
-/// strings are counted too, but normal messages contain few.
+/// Checks that a JSON body does not need much more memory than its length when decoded. Counts
+/// brackets and quotes without parsing: each object or list counts as the largest element, each
+/// pair of quotes as a string. Brackets inside strings are counted too, but normal messages contain
+/// few.
 ///
 /// # Errors
 /// Returns an error if the estimate exceeds the limit on decoded messages.
 pub(crate) fn check_json(body: &[u8], limits: &ApiLimits) -> Result<(), ApiError> {
     let limit = max_decoded_bytes(limits);
-    // Shorter bodies cannot exceed the limit.
+    // A body this short cannot exceed the limit.
     if body.len().saturating_mul(MAX_ELEMENT_BYTES) <= limit {
         return Ok(());
     }
     let parts = count(body, |byte| byte == b'{' || byte == b'[').saturating_mul(MAX_ELEMENT_BYTES);
     let texts = (count(body, |byte| byte == b'"') / 2).saturating_mul(STRING_BYTES);
-    // Numbers are separated by commas and take at most eight bytes each. Their text is already part of the body's
-    // length.
+    // Numbers are separated by commas and take at most eight bytes each. Their text is already part
+    // of the body's length.
     let numbers = count(body, |byte| byte == b',')
         .saturating_mul(size_of::<u64>())
         .saturating_sub(body.len());
@@ -400,7 +405,7 @@ mod tests {
 
     #[test]
     fn json_is_limited_by_its_decoded_size() {
-        // Only the full tier uses the default `limits.max_body`.
+        // Only the full test tier uses the default `limits.max_body`; other runs scale it down.
         let scaled = |size: usize| kvindex_testkit::count(size / 16, size);
         let mut limits = Config::defaults().limits;
         limits.body_bytes = scaled(limits.body_bytes);

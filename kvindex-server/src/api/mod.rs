@@ -70,7 +70,7 @@ pub(crate) struct Api {
     access: Arc<Access>,
     /// Limits the number of queries running at the same time.
     admission: AdmissionQueue,
-    /// Held while metrics are rendered, so that concurrent scrapes use one thread at a time.
+    /// Lock held while rendering metrics, so that concurrent scrapes use only one thread.
     scrape: tokio::sync::Mutex<()>,
     descriptions: convert::DescriptionCache,
     /// Time limit for receiving a request's body.
@@ -80,7 +80,7 @@ pub(crate) struct Api {
     /// Calls of the enabled dialects.
     dialect_calls: Vec<DialectCall>,
     gap_policy: kvindex_core::command::GapPolicy,
-    /// Becomes true when the server stops, which ends long-lived calls.
+    /// Shutdown signal, which ends long-lived calls when it becomes true.
     stopping: watch::Receiver<bool>,
     /// Whether the status page is served.
     serves_ui: bool,
@@ -137,7 +137,8 @@ impl Api {
         });
     }
 
-    /// Returns a registered worker of any tenant. Answers must not depend on workers that the caller may not see.
+    /// Returns a registered worker of any tenant. Answers must not depend on workers that the
+    /// caller may not see.
     pub(crate) fn definition(&self, worker_id: &str) -> Option<WorkerDefinition> {
         let id = WorkerId::new(worker_id).ok()?;
         self.node
@@ -145,8 +146,8 @@ impl Api {
             .map(|known| known.definition)
     }
 
-    /// Returns the distinct block sizes with which a tenant's workers of a model were registered. `None` stands for
-    /// workers registered without one.
+    /// Returns the distinct block sizes with which a tenant's workers of a model were registered.
+    /// `None` stands for workers registered without one.
     pub(crate) fn block_sizes(&self, tenant: &str, model: &str) -> Vec<Option<u32>> {
         self.node.block_sizes(tenant, model)
     }
@@ -156,7 +157,8 @@ impl Api {
         &self.limits
     }
 
-    /// Returns all metrics as text. Concurrent scrapes wait for each other, so they never occupy more than one thread.
+    /// Returns all metrics as text. Concurrent scrapes wait for each other, so they never occupy
+    /// more than one thread.
     async fn render_metrics(&self) -> String {
         let _one_at_a_time = self.scrape.lock().await;
         let others = [

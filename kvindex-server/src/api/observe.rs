@@ -12,7 +12,8 @@ use super::error::{grpc_code_name, http_code_name};
 use crate::node::metrics::CallLabels;
 use kvindex_net::trace::{self, Transport};
 
-/// Records when the request's headers arrived, and counts the call when the headers of its answer are ready.
+/// Records when the request's headers arrived, and counts the call when the headers of its answer
+/// are ready.
 pub(super) async fn observe<F: Future<Output = Response>>(
     api: &Api,
     method: Method,
@@ -51,7 +52,8 @@ pub(super) async fn observe<F: Future<Output = Response>>(
     response
 }
 
-/// Name of a call that was identified only when its body was read. Added to the answer.
+/// Response extension with the name of a call that could be identified only after its body was
+/// read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CallName(pub(crate) &'static str);
 

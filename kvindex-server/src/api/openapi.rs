@@ -20,7 +20,7 @@ use super::table::CALLS;
 
 const JSON: &str = "application/json";
 
-/// Statuses with an [`ErrorBody`].
+/// The HTTP statuses whose response is an [`ErrorBody`], with their descriptions.
 const ERRORS: [(&str, &str); 10] = [
     ("400", "The request is invalid; the error names the field"),
     ("401", "The token is missing, unknown or expired"),
@@ -44,7 +44,8 @@ pub(super) static PROTOCOL: LazyLock<FileDescriptorSet> = LazyLock::new(|| {
 /// The document's schemas by name.
 type Schemas = Map<String, Value>;
 
-/// Returns the operation of a call with this HTTP method, without what all calls share.
+/// Function that returns a call's OpenAPI operation for an HTTP method, without the parts common to
+/// all calls.
 pub(super) type Describe = fn(&str, &mut Schemas) -> Value;
 
 pub(super) async fn serve(_: Arc<Api>, _: Request) -> impl IntoResponse {
@@ -111,20 +112,21 @@ fn comment_of(path: &str) -> Option<String> {
     })
 }
 
-/// Adds a type and those that it contains, and returns a reference to it.
+/// Adds the schemas of `T` and of the types that it contains, and returns a `$ref` to the schema of
+/// `T`.
 fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
     let mut all = vec![(T::name().into_owned(), T::schema())];
     T::schemas(&mut all);
     add_schemas(&T::name(), all, schemas)
 }
 
-/// Adds `all`, and returns a reference to the schema `name`.
+/// Adds the schemas in `all`, and returns a `$ref` to the schema `name`.
 fn add_schemas(name: &str, all: Vec<(String, RefOr<Schema>)>, schemas: &mut Schemas) -> Value {
     schemas.extend(all.into_iter().map(|(name, schema)| (name, json!(schema))));
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
-/// Returns the fields of a message as parameters in `place`.
+/// Converts a message's fields to OpenAPI parameters. `place` is their location: `query` or `path`.
 fn parameters(message: &RefOr<Schema>, place: &str) -> Value {
     let message = json!(message);
     let parameter = |(name, field): (&String, &Value)| {
@@ -152,7 +154,8 @@ pub(super) fn messages<Q: ToSchema, R: ToSchema>(method: &str, schemas: &mut Sch
     operation(method, &Q::schema(), reference::<Q>, &response, schemas)
 }
 
-/// The part of [`messages`] that is the same for all types. `add_request` is called only for a request in a body.
+/// The non-generic part of [`messages`]. `add_request` is called only if the request is sent as a
+/// body.
 fn operation(
     method: &str,
     request: &RefOr<Schema>,

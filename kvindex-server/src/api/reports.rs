@@ -1,4 +1,4 @@
-//! The call `Report`. One report may have up to three readers:
+//! Implements the `Report` call. One report may have up to three readers:
 //!
 //! | the report has | reader | right |
 //! |---|---|---|
@@ -25,11 +25,12 @@ use crate::hits::{ReportedLoss, RouteReport, UnmatchedRequest};
 use crate::node::TrafficKey;
 use crate::schedule::{ModelKey, Report, SchedulerCall, SchedulerReply};
 
-/// Time for telling other nodes about their samples. A frozen one must not delay the caller's next reports.
+/// Timeout for forwarding reports to the nodes that own their samples. An unresponsive node must
+/// not delay the caller's next reports.
 const STATISTICS_TIMEOUT: Duration = Duration::from_millis(20);
-/// Work of one report, in the unit of `cost.rs`.
+/// Work of one report, in bytes to hash (see `cost.rs`).
 const REPORT_WORK: usize = 1 << 10;
-/// Maximum length of the reason why a request had no query.
+/// Maximum length of `unmatched`, the reason why a request was routed without an index query.
 const MAX_REASON_BYTES: usize = 32;
 
 /// A report with its request.
@@ -39,7 +40,7 @@ struct ReceivedReport<'a> {
     request: &'a v1::RoutedRequest,
 }
 
-/// Checks the reason why a request has no query.
+/// Validates `unmatched`, the reason why a request was routed without an index query.
 pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     if reason.len() > MAX_REASON_BYTES || !reason.bytes().all(is_allowed) {
@@ -51,7 +52,8 @@ pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Returns what the hit statistics learn from a request's plan; `None` if no worker computes its prompt.
+/// Converts a request's plan to a report for the hit statistics. Returns `None` if no worker
+/// computes its prompt.
 pub(super) fn route_report(
     request: &v1::RoutedRequest,
     state: RequestState,
@@ -143,12 +145,13 @@ impl<'a> ReceivedReport<'a> {
         }
     }
 
-    /// Returns what the hit statistics learn; `None` if the report changes nothing there.
+    /// Converts the report for the hit statistics. Returns `None` if it would not change them.
     fn route(self) -> Option<RouteReport> {
         let Self { report, request } = self;
         let state = report.state();
         let is_counted = request.sample_id != 0 || !request.unmatched.is_empty();
-        // `Schedule` has recorded the choice of a scheduled request, so its renewals tell nothing new.
+        // `Schedule` already recorded the route of a scheduled request, so its lease renewals add
+        // no information.
         let is_news = state.is_end() || self.has_state() && !self.has_reservation();
         if !is_counted || !is_news {
             return None;
@@ -157,7 +160,7 @@ impl<'a> ReceivedReport<'a> {
         route.cached_tokens = report.cached_tokens;
         route.has_usage = report.prompt_tokens.or(report.cached_tokens).is_some();
         route.prompt_tokens = report.prompt_tokens.map(capped).or(route.prompt_tokens);
-        // A request that breaks off after its first token has used the cache all the same.
+        // A request that is aborted after its first token still used the cache.
         if state.is_end() && state != RequestState::Ended && report.ttft_ms.is_some() {
             route.state = RequestState::Ended;
             route.is_unverified = true;
@@ -194,7 +197,8 @@ impl Api {
         }
         caller.budget().expect_work(count * REPORT_WORK).await;
         let reports = check_each(&message.reports, ReceivedReport::new)?;
-        // First, so that no mistake in the statistics keeps a reservation from ending.
+        // Notify the schedulers first, so that an invalid statistics field cannot prevent a
+        // reservation from ending.
         let delivered = self.tell_schedulers(caller, &reports).await?;
         check_each(reports.iter().copied(), ReceivedReport::check_statistics)?;
         self.count_results(caller, &reports)?;
@@ -202,7 +206,8 @@ impl Api {
         delivered.map(|()| v1::ReportResponse {})
     }
 
-    /// The outer error means that no report was recorded, and the inner one that some were over the rate limit.
+    /// Delivers the reports about reservations to their models' schedulers. The outer error means
+    /// that no report was recorded; the inner one, that some exceeded the rate limit.
     async fn tell_schedulers(
         &self,
         caller: &Caller,
@@ -249,7 +254,8 @@ impl Api {
             return Ok(());
         };
         self.access.metrics().record_refusal("rate_reports");
-        // The error has no time to retry, because a client would take that for overload, and keep its other reports back.
+        // Omit `retry-after`, because a client would interpret it as overload and delay its other
+        // reports.
         Err(ApiError::for_field(
             ApiErrorKind::Exhausted,
             "reports",
@@ -274,7 +280,7 @@ impl Api {
                 .or_default()
                 .push(*received);
         }
-        // All rights are checked first, so that a refused call counts nothing.
+        // Check all rights first, so that a refused call changes no counter.
         let mut by_model = Vec::new();
         for ((tenant, name), reports) in by_name {
             by_model.push((self.model_key(caller, tenant, name)?, reports));
@@ -301,7 +307,8 @@ impl Api {
         Ok(())
     }
 
-    /// Returns false if the caller may have invented the tenant. A token that lists its tenants cannot.
+    /// Returns whether the tenant is known to exist. Only a caller with access to all tenants can
+    /// name an arbitrary one.
     fn is_known_tenant(&self, caller: &Caller, tenant: &str) -> bool {
         tenant == DEFAULT_TENANT
             || !caller.has_all_tenants()
@@ -346,7 +353,8 @@ impl Api {
             .report_unmatched(&route.worker, &unmatched, id);
     }
 
-    /// Returns false for an unknown worker, and for one of another tenant. Reports about those are ignored alike.
+    /// Returns whether the caller may report on a worker. False for both unknown workers and those
+    /// of other tenants, so that reports about either are ignored in the same way.
     pub(super) fn may_report(&self, caller: &Caller, worker: &WorkerId) -> bool {
         let tenant = self.node.tenant_of(worker);
         tenant.is_some_and(|tenant| caller.can_access(&tenant))

@@ -1,6 +1,8 @@
-//! The path of a request through a port: [`observe`] measures it, [`guard`] checks it, and a route answers it.
+//! Request handling on a port: [`observe`] measures a request, [`guard`] checks it, and a route
+//! answers it.
 //!
-//! These steps are plain function calls. As axum layers they would be cloned and boxed for every request.
+//! These steps are plain function calls. As axum layers they would be cloned and boxed for every
+//! request.
 
 use axum::Router;
 use axum::extract::Request;
@@ -100,7 +102,7 @@ impl Routes {
                 call.grpc.as_ref(),
             );
         }
-        // HEAD has the routes of GET.
+        // Route HEAD like GET.
         let verb = if request.method() == http::Method::HEAD {
             "GET"
         } else {
@@ -133,7 +135,7 @@ impl Routes {
             )
             .await;
         }
-        // Boxed, so that its size does not add to the future of every call.
+        // Box the HTTP router's future, so that it does not enlarge the future of every call.
         let Ok(response) = Box::pin(self.http.clone().call(request)).await;
         response
     }

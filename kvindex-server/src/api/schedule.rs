@@ -1,5 +1,6 @@
-//! The calls `Schedule`, `PollDecisions` and `ScheduleStatus`. This node checks the caller and hashes the prompt; the
-//! model's node matches it and chooses.
+//! Implements the `Schedule`, `PollDecisions` and `ScheduleStatus` calls. This node checks the
+//! caller and hashes the prompt; the model's scheduling node matches the prompt and chooses the
+//! engines.
 
 use futures_util::future::join_all;
 use kvindex_core::Prompt;
@@ -27,7 +28,8 @@ use crate::schedule::{
 
 /// Number of best matches whose ends are looked up in a pool.
 const POOL_ROWS: usize = 16;
-/// Work of one candidate's name besides its bytes, and of one exclusion, in the unit of `cost.rs`.
+/// Fixed work per candidate name, in addition to its length, and work per exclusion. In bytes to
+/// hash (see `cost.rs`).
 const CANDIDATE_WORK: usize = 64;
 const EXCLUSION_WORK: usize = 8;
 
@@ -37,7 +39,7 @@ struct ScheduleCall<'a> {
     caller: &'a Caller,
     message: &'a v1::ScheduleRequest,
     validated: ValidatedSchedule<'a>,
-    /// `None` if the caller has no tokens.
+    /// The index query; `None` if the request is `unmatched` because the caller has no token ids.
     query: Option<ValidatedQuery<'a>>,
     key: ModelKey,
 }
@@ -67,7 +69,7 @@ impl Api {
         let polls = message.client_id != 0;
         let prompt_bytes = message.prompt.as_ref().map_or(0, Message::encoded_len);
         let other_bytes = message.encoded_len() - prompt_bytes;
-        // The request may wait for minutes, and needs its token ids no longer.
+        // Free the token ids, which are no longer needed, because the request may wait for minutes.
         drop(message);
         let reply = if polls {
             let call = SchedulerCall::Submit(Box::new(submission));
@@ -78,7 +80,8 @@ impl Api {
             reply
         } else {
             let on_wait = || release_body(caller, other_bytes);
-            // Boxed, so that the calls of client libraries stay small.
+            // Box the blocking path, so that the future stays small for client libraries, which
+            // poll instead.
             Box::pin(
                 self.schedulers
                     .decide(&key, submission, arrived.deadline(), on_wait),
@@ -128,7 +131,8 @@ impl Api {
             SchedulerReply::BadCandidates(CandidateError::UnknownList) => {
                 return Ok(v1::ScheduleResponse {
                     unknown_candidates: true,
-                    // Without it, a client would take this node for stale, and avoid it.
+                    // Include the freshness, or the client would consider this node stale and avoid
+                    // it.
                     freshness: Some(self.freshness(caller, FreshnessDetail::Summary)),
                     ..v1::ScheduleResponse::default()
                 });
@@ -139,15 +143,17 @@ impl Api {
         Ok(response)
     }
 
-    /// Removes what the caller may not see, and tells the hit statistics about the choice.
+    /// Removes data that the caller may not see, and records the chosen route in the hit
+    /// statistics.
     fn complete_response(&self, caller: &Caller, response: &mut v1::ScheduleResponse) {
-        // The log has the changes of all tenants.
+        // Hide the number of log entries, because the log contains the changes of all tenants.
         if let Some(freshness) = &mut response.freshness
             && !caller.has_all_tenants()
         {
             freshness.entries_behind = 0;
         }
-        // A sample on another node learns its route with the end of the request.
+        // Record the route only for this node's samples. Another node's sample receives its route
+        // with the request's final report.
         if let Some(request) = &response.reservation
             && request.sample_id != 0
             && request.sample_id == self.sample_id(request.sample_id as u32)
@@ -158,8 +164,9 @@ impl Api {
         }
     }
 
-    /// A poll is free if it waits, or returns only new decisions. Any other could be repeated without a pause, so it
-    /// counts as a query.
+    /// Returns the decisions for a client's waiting requests. A poll is exempt from the rate limit
+    /// if it waits, or returns only new decisions. Any other poll could be repeated in a tight
+    /// loop, so it is charged as a query.
     pub(super) async fn poll_decisions(
         &self,
         caller: &Caller,
@@ -254,7 +261,8 @@ impl Api {
 }
 
 impl ScheduleCall<'_> {
-    /// Does all work that grows with the prompt or with the names in the call, and charges the caller for it.
+    /// Builds the request for the scheduler. Performs all work that scales with the prompt or the
+    /// candidate names, and charges the caller for it.
     async fn submission(&self, arrived: Arrived) -> Result<SubmittedRequest, ApiError> {
         let Self {
             api, caller, key, ..
@@ -359,7 +367,8 @@ impl ScheduleCall<'_> {
     }
 }
 
-/// Returns the call's name in metrics. A call that has waited has its own, because its time says nothing about the node.
+/// Returns the call's name in metrics. Calls whose request was queued use a separate name, because
+/// their duration does not reflect the node's performance.
 pub(super) fn call_name(response: &v1::ScheduleResponse) -> CallName {
     let is_waiting = response.plan.is_empty() && response.reservation.is_some();
     CallName(if is_waiting || response.waited_ms > 0 {
@@ -405,7 +414,8 @@ fn refused(reply: &SchedulerReply) -> ApiError {
     }
 }
 
-/// Returns all but `kept_bytes` of a call's body to the caller's share. That memory is free already.
+/// Releases all but `kept_bytes` of the request body from the call's budget. The memory itself is
+/// already freed.
 fn release_body(caller: &Caller, kept_bytes: usize) {
     let budget = caller.budget();
     let freed = budget

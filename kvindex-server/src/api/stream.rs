@@ -1,5 +1,6 @@
 //! Watchers, the only long-lived calls. Each is a task with a bounded queue to its client.
-//! `ApiLimits::streams` limits their number, and the queued answers count toward their caller's share of memory.
+//! `ApiLimits::streams` limits their number, and the queued answers count toward their caller's
+//! share of memory.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::node::Metrics;
 /// Number of changes buffered for a client. Small, because buffered data becomes stale.
 const QUEUE_CAPACITY: usize = 64;
 
-/// How long to wait until a client reads the error that ends its stream.
+/// How long to wait for a client to read the error that ends its stream.
 const FINAL_ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Memory of a watched change without its blocks, in bytes: the message and its encoding as JSON.
@@ -28,13 +29,14 @@ const CHANGE_BYTES: usize = 1 << 10;
 /// Memory of each block of a watched change, in bytes.
 const CHANGE_BLOCK_BYTES: usize = 32;
 
-/// Number of changes after which a watcher lets other tasks run. One change can wake a thousand watchers.
+/// Number of changes after which a watcher yields to other tasks. One change can wake a thousand
+/// watchers.
 const CHANGES_PER_TURN: u64 = 4;
 
-/// An answer for a client, with the memory that it counts for.
+/// A queued answer for a client, and the budget that accounts for its memory.
 type Queued<T> = (T, CallBudget);
 
-/// An open stream. No longer counted when dropped.
+/// Guard that counts an open stream in the limits and metrics until it is dropped.
 #[derive(Debug)]
 struct StreamPermit {
     _budget: CallBudget,
@@ -58,7 +60,8 @@ struct StreamCaller {
 impl StreamCaller {
     fn new(api: &Arc<Api>, caller: Caller) -> Self {
         let mut changes = api.access.changes();
-        // The file may have changed since the guard authenticated the caller.
+        // Force a first check, because the access file may have changed since the guard
+        // authenticated the caller.
         changes.mark_changed();
         Self {
             api: Arc::clone(api),
@@ -67,8 +70,8 @@ impl StreamCaller {
         }
     }
 
-    /// Waits until the caller loses access to the stream: its token, the right, or a tenant. Returns the error for the
-    /// caller.
+    /// Waits until the caller loses access to the stream: its token, the right, or a tenant.
+    /// Returns the error for the caller.
     async fn access_revoked(&mut self) -> ApiError {
         loop {
             self.api
@@ -99,8 +102,9 @@ impl StreamCaller {
 }
 
 impl StreamCaller {
-    /// Sends an answer with the memory that was reserved for it, or the error that ends the stream. Returns whether the stream continues. A client that does not
-    /// read blocks only its own stream, and delays neither the stream's end nor the server's shutdown.
+    /// Sends an answer with the memory that was reserved for it, or the error that ends the stream.
+    /// Returns whether the stream continues. A client that does not read blocks only its own
+    /// stream, and delays neither the stream's end nor the server's shutdown.
     async fn send<T>(
         &mut self,
         to: &mpsc::Sender<Queued<Result<T, ApiError>>>,
@@ -160,7 +164,7 @@ impl Api {
         self.take(caller, Resource::RequestBytes, filter.bytes())?;
         let open = self.open_stream(caller)?;
         let (changes, stream) = mpsc::channel(QUEUE_CAPACITY);
-        // Subscribed before the call is answered, so that every change after the answer is reported.
+        // Subscribe before responding, so that every change after the response is reported.
         let mut watcher = self.node.watch_tenants(caller.tenants());
         let mut client = StreamCaller::new(self, caller.clone());
         let mut stopping = self.stopping.clone();
@@ -205,7 +209,8 @@ impl Api {
     }
 }
 
-/// Returns the answers of a queue. The largest one so far stays counted, because the encoder keeps its buffer.
+/// Converts a queue into a stream of answers. The memory of the largest answer so far stays
+/// charged, because the encoder keeps its buffer.
 fn dequeue<T>(queue: mpsc::Receiver<Queued<T>>) -> impl Stream<Item = T> {
     futures_util::stream::unfold(
         (queue, None),
@@ -220,9 +225,9 @@ fn dequeue<T>(queue: mpsc::Receiver<Queued<T>>) -> impl Stream<Item = T> {
     )
 }
 
-/// Selects the changes that a watcher gets.
+/// Selects the changes that a watcher receives.
 struct WatchFilter {
-    /// Empty for all workers.
+    /// Ids of the workers to watch; empty means all.
     workers: HashSet<String>,
     model: Option<String>,
 }

@@ -1,5 +1,6 @@
-//! The one table of the native calls. Routes of gRPC and HTTP, rights, limits, metrics and the OpenAPI document all
-//! follow from it. A new call needs its definition in a protocol file, its method on [`Api`](super::Api), and a row here.
+//! The table of native calls. The gRPC and HTTP routes, rights, limits, metrics and the OpenAPI
+//! document are all derived from it. A new call needs its definition in a protocol file, its method
+//! on [`Api`](super::Api), and a row here.
 
 use std::sync::LazyLock;
 
@@ -13,7 +14,7 @@ use super::message_limits as shapes;
 use super::schedule::call_name;
 use super::{grpc, http, openapi};
 
-/// Requests are looked up in this order.
+/// All native calls, in lookup order.
 pub(super) static CALLS: LazyLock<Vec<NativeCall>> = LazyLock::new(|| {
     [
         queries(),
@@ -143,7 +144,7 @@ fn ingest() -> Vec<NativeCall> {
             .post("/v1/workers", |cx, request| async move {
                 cx.api.register(&cx.caller, request).await
             }),
-        // Ids may contain slashes.
+        // The route uses a wildcard, because worker ids may contain slashes.
         call("unregister", Change)
             .rpc("/kvindex.v1.IngestService/Unregister")
             .delete("/v1/workers/{*worker_id}", |cx, request| async move {

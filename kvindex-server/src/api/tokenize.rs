@@ -1,5 +1,6 @@
-//! The call `Tokenize`, for the command line, the status page and InferNex's `/match_sort`: converts a request to the
-//! prompt for a query, in the same steps as the picker.
+//! Implements the `Tokenize` call, which converts an inference request to a query prompt in the
+//! same steps as the picker. Used by the command line, the status page and InferNex's
+//! `/match_sort`.
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
@@ -21,25 +22,27 @@ use super::Api;
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Resource, Right};
 
-/// Time limit for one engine, and number of engines tried. Both attempts fit into a client's default timeout, unless
-/// the prompt is long.
+/// Time limit for one engine, and number of engines tried. Both attempts fit into a client's
+/// default timeout, unless the prompt is long.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 2;
-/// Further time for each byte. An idle engine needs less than half of it.
+/// Additional timeout per request byte. An idle engine needs less than half of this.
 const MICROS_PER_BYTE: u64 = 2;
-/// Further time for each image, of which at most so many count. An idle engine needs up to half of it.
+/// Additional timeout per image, for up to `MAX_TIMED_MEDIA` images. An idle engine needs up to
+/// half of this.
 const TIME_PER_MEDIA: Duration = Duration::from_secs(1);
 const MAX_TIMED_MEDIA: usize = 16;
-/// Number of models that an error lists.
+/// Maximum number of models to list in an error.
 const MAX_LISTED_MODELS: usize = 10;
 
-/// The error if there is no engine to ask.
+/// Error message for a model without an engine that can tokenize.
 const NO_ADDRESS: &str = "no worker of this model is a vLLM or an SGLang with an HTTP address";
 
-/// The render route's hashes do not have the prefix that vLLM adds to them with this flag.
+/// Caveat for requests with both an adapter and media. With this flag, vLLM adds a prefix to media
+/// hashes that the render route's hashes lack.
 const ADAPTER_WITH_MEDIA: &str = "if the engine runs with --enable-tower-connector-lora, a match of an adapter ends at the first image";
 
-/// Fields that an engine must not get with the node's API key, each with the reason.
+/// Request fields that must not be sent to an engine with the node's API key, each with the reason.
 const REFUSED_FIELDS: [(&str, &str); 3] = [
     (
         "chat_template",
@@ -57,26 +60,26 @@ struct RenderingEngine {
     worker: WorkerId,
     model: EngineModel,
     by_tenant: bool,
-    /// Its address, and the headers for calls to it.
+    /// The engine's address, and the headers to send to it.
     target: Option<(EngineAddress, HeaderMap)>,
 }
 
 /// The model of a request, and the workers that may render it.
 struct RenderingModel<'a> {
     tenant: &'a str,
-    /// The name in the request.
+    /// The model name in the request.
     name: Option<&'a str>,
-    /// The name in the index.
+    /// The model name in the index.
     indexed: &'a str,
     engines: &'a [RenderingEngine],
 }
 
 /// A request's prompt, or a part of it.
 struct TokenizedPrompt {
-    /// Little-endian words.
+    /// Token ids as little-endian `u32` values.
     token_ids: Bytes,
     items: Vec<MediaItem>,
-    /// Why it is only a part.
+    /// The reason why only part of the prompt is matched, if that is the case.
     estimate: Option<String>,
 }
 
@@ -103,7 +106,8 @@ impl Api {
         } = self.select_engines(tenant, name.as_deref())?;
         let is_of_model = |engine: &RenderingEngine| engine.model.indexed == model;
         if name.is_none() || name == model {
-            // Another model that also has this name may have another tokenizer.
+            // Exclude other models that are served under the same name, because their tokenizer may
+            // differ.
             engines.retain(is_of_model);
         }
         if let Some(name) = &name
@@ -117,7 +121,7 @@ impl Api {
         let (Some(model), Some(first)) = (model, engines.first()) else {
             return Err(self.model_error(tenant, name.as_deref()));
         };
-        // A malformed name stays, and is refused below.
+        // Leave a malformed model name unchanged, so that it is refused below.
         if adapter.is_none() && (name.is_some() || body.raw("model").is_none()) {
             body.set(
                 "model",
@@ -167,7 +171,7 @@ impl Api {
         })
     }
 
-    /// Returns the tenant's workers that serve a name, in random order.
+    /// Returns the tenant's workers that serve the model `name`, in random order.
     fn select_engines(
         &self,
         tenant: &str,
@@ -202,7 +206,7 @@ impl Api {
                 .and_then(|report| report.models.clone());
         }
         fastrand::shuffle(&mut engines);
-        // Engines that have answered the node come first.
+        // Prefer engines that have reported their models to this node.
         engines.sort_by_key(|engine| engine.model.served.is_none());
         select_model(engines, name, |engine| &engine.model)
             .map_err(|_| self.model_error(tenant, name))
@@ -234,7 +238,8 @@ impl Api {
         ApiError::for_field(kind, "model", message)
     }
 
-    /// Returns a prompt with its media. If these get no hashes, it returns the text before them, with the cause.
+    /// Renders a prompt including its media. If the media cannot be hashed, returns only the text
+    /// before them, with the cause in `estimate`.
     async fn render_with_media(
         &self,
         model: &RenderingModel<'_>,
@@ -262,7 +267,8 @@ impl Api {
         Ok(text)
     }
 
-    /// Asks only one server, because the text may have to be rendered afterwards.
+    /// Renders a request with media. Tries only one server, to leave time for the text-only
+    /// fallback.
     async fn render_media(
         &self,
         model: &RenderingModel<'_>,
@@ -288,7 +294,7 @@ impl Api {
         })
     }
 
-    /// Returns a prompt up to its first media.
+    /// Renders a prompt up to its first media item.
     async fn render_text(
         &self,
         model: &RenderingModel<'_>,
@@ -332,7 +338,7 @@ impl Api {
                 break;
             }
         }
-        // Not `Unavailable`, which would make clients avoid this node.
+        // Do not return `Unavailable`, which would make clients avoid this node.
         Err(ApiError::new(ApiErrorKind::Precondition, failure))
     }
 
@@ -356,10 +362,12 @@ impl Api {
         Err(ApiError::new(ApiErrorKind::Precondition, failure))
     }
 
-    /// Returns the servers to try, each with its headers: the model's render service, or else some of its engines.
+    /// Returns the servers to try, each with its headers: the model's render service, or else some
+    /// of its engines.
     fn tokenizers(&self, model: &RenderingModel<'_>) -> Vec<(EngineAddress, HeaderMap)> {
         let engines = model.engines;
-        // A tenant's own model may have the name of the operator's.
+        // Use the render service only for the operator's engines, because a tenant's own model may
+        // have the same name.
         let service = self
             .render_services
             .get(model.indexed)
@@ -390,7 +398,7 @@ fn item_message(item: MediaItem) -> v1::PromptItem {
     }
 }
 
-/// Returns the time that one engine has for a call with so many bytes.
+/// Returns the timeout for one engine call with `bytes` bytes of input.
 fn time_limit(bytes: usize) -> Duration {
     ENGINE_TIMEOUT + Duration::from_micros(MICROS_PER_BYTE * bytes as u64)
 }
@@ -411,7 +419,7 @@ fn read_body(request: &v1::TokenizeRequest) -> Result<(EngineApi, RequestBody), 
         .map_err(|error| ApiError::invalid("request", error.to_string()))?;
     check_fields(&body)?;
     if let Some(arguments) = body.raw("chat_template_kwargs") {
-        // Engines take a template from here too.
+        // Engines also accept a chat template in `chat_template_kwargs`.
         let invalid = |error| ApiError::invalid("request.chat_template_kwargs", error);
         check_fields(&RequestBody::parse(arguments).map_err(|error| invalid(error.to_string()))?)?;
     }
@@ -452,7 +460,8 @@ fn check_fields(body: &RequestBody) -> Result<(), ApiError> {
     }
 }
 
-/// Returns a name of the base model that the engine accepts. The name in the index may be none of them.
+/// Returns a name under which the engine serves the base model, preferring `name`. The engine may
+/// not accept the name used in the index.
 fn served_name<'a>(model: &'a EngineModel, name: &'a str) -> &'a str {
     let names = model
         .served
@@ -474,7 +483,7 @@ fn invalid_prompt(error: &PromptError) -> ApiError {
     ApiError::for_field(kind, "request", error.to_string())
 }
 
-/// Returns what to do about an engine's error, beyond what its own text says.
+/// Returns the remedy to append to an engine's error message.
 fn remedy(error: &PromptError) -> &'static str {
     match error {
         PromptError::NoRenderRoute | PromptError::Truncated => {

@@ -1,4 +1,4 @@
-//! The call `Traffic`.
+//! Implements the `Traffic` call.
 
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_proto::v1::{self, EngineStatus};
@@ -30,7 +30,7 @@ impl Api {
             model: request.model.clone(),
             window,
         };
-        // Before the slot is taken, because a frozen node must not occupy it.
+        // Query the peers before acquiring a slot, so that an unresponsive node cannot tie it up.
         let of_peers = traffic_of_peers(&self.cluster, selection.clone()).await;
         let _slot = self.report_slot(caller, arrived).await?;
         let mut counts = BTreeMap::from_iter(self.node.traffic().counts(&selection));
@@ -68,7 +68,8 @@ impl Api {
         })
     }
 
-    /// Describes the selected workers, and gives each of their models an entry in `counts`. O(workers).
+    /// Returns the traffic of the selected workers, grouped by model, and adds any missing model to
+    /// `counts`. O(workers).
     fn engines_by_model(
         &self,
         selection: &TrafficSelection,
@@ -105,7 +106,8 @@ fn checked_minutes(minutes: u32) -> Result<u32, ApiError> {
     }
 }
 
-/// Returns the tenants that a caller has named or may read; `None` for all.
+/// Returns the tenant that the caller named, or else the tenants that it may read; `None` means
+/// all.
 fn selected_tenants(caller: &Caller, named: Option<&str>) -> Result<Option<Vec<String>>, ApiError> {
     caller.require(Right::Read)?;
     if let Some(named) = named {
@@ -116,7 +118,8 @@ fn selected_tenants(caller: &Caller, named: Option<&str>) -> Result<Option<Vec<S
     Ok(allowed.map(|tenants| tenants.map(str::to_owned).collect()))
 }
 
-/// Describes a worker by its counts, and by the last scrapes of its metrics endpoints.
+/// Builds a worker's traffic row from its request counts and the latest scrapes of its metrics
+/// endpoints.
 fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v1::EngineTraffic {
     let mut engine = v1::EngineTraffic {
         worker_id: worker.spec.id.to_string(),
@@ -132,7 +135,7 @@ fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v
         let Some(scrape) = node.scrapes().get(&target) else {
             continue;
         };
-        // One rank that is asleep or unreachable is worth showing.
+        // Report the worker as asleep or unreachable if any one of its ranks is.
         if matches!(engine.status(), EngineStatus::Unknown | EngineStatus::Up) {
             engine.set_status(status_of(&scrape.outcome));
         }

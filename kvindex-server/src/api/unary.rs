@@ -1,5 +1,5 @@
-//! Serves a unary gRPC call whose messages are bytes. With typed messages, tonic's framing would be compiled again for
-//! each call.
+//! Serves unary gRPC calls with messages as raw bytes. With typed messages, tonic's framing code
+//! would be compiled again for each call.
 
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
@@ -27,7 +27,7 @@ pub(super) async fn serve_unary(
     server.unary(service, request).await.into_response()
 }
 
-/// Passes messages on as they are.
+/// A codec that passes encoded messages through unchanged.
 #[derive(Clone, Copy)]
 struct BytesCodec;
 

@@ -1,6 +1,6 @@
-//! Checks gRPC messages against the limits of [`message_limits`](super::message_limits) while their bytes arrive,
-//! before they are decoded. A message that would take too much memory is refused while only its encoded bytes are in
-//! memory.
+//! Checks gRPC messages against the limits of [`message_limits`](super::message_limits) while their
+//! bytes arrive, before they are decoded. A message that would take too much memory is refused
+//! while only its encoded bytes are in memory.
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -16,36 +16,37 @@ use super::table::named;
 use crate::config::ApiLimits;
 use kvindex_net::size_hint_with;
 
-/// Bytes before each message: a flag and the length.
+/// Size of the gRPC header before each message: a compression flag and the length.
 const HEADER_BYTES: usize = 5;
 
-/// Nesting depth of checked messages: a publish request, its events, their blocks' keys, and one key.
+/// Nesting depth of checked messages: a publish request, its events, their blocks' keys, and one
+/// key.
 const MAX_DEPTH: usize = 4;
 
 /// Maximum number of checked fields in one message.
 const MAX_FIELDS: usize = 3;
 
-/// What the next byte belongs to.
+/// The part of the wire format that the scanner expects next.
 #[derive(Debug, Clone, Copy)]
 enum ScanState {
-    /// The bytes before a message, of which this many have arrived.
+    /// A message header. Holds the number of its bytes received so far.
     Header(usize),
     Key,
-    /// A number to skip.
+    /// A varint value to skip.
     Varint,
-    /// The length of this field.
+    /// The length prefix of the field with this number.
     Length(u32),
-    /// This many bytes to skip.
+    /// Bytes to skip. Holds the number remaining.
     Skip(usize),
-    /// This many bytes of packed numbers to count.
+    /// Packed numbers to count. Holds the number of bytes remaining.
     Packed(usize),
 }
 
-/// A message or nested message that has not ended.
+/// A top-level or nested message that is still being scanned.
 #[derive(Debug)]
 struct Level {
     shape: &'static MessageShape,
-    /// Bytes that have not arrived, excluding those of a nested message that has begun.
+    /// Remaining bytes of this message, excluding those of the nested message being scanned.
     left: usize,
     counts: [usize; MAX_FIELDS],
 }
@@ -90,7 +91,8 @@ impl WireScanner {
     /// Scans the next bytes.
     ///
     /// # Errors
-    /// Returns an error if a message is malformed or exceeds a limit. Nothing more may be read after that.
+    /// Returns an error if a message is malformed or exceeds a limit. Nothing more may be read
+    /// after that.
     pub(super) fn read(&mut self, mut bytes: &[u8]) -> Result<(), ApiError> {
         while let Some((first, rest)) = bytes.split_first() {
             match self.state {
@@ -270,7 +272,8 @@ pub(crate) fn walk(call: &str, message: &[u8], limits: &ApiLimits) -> bool {
     head.and_then(|()| scanner.read(message)).is_ok()
 }
 
-/// Makes the body of a request check its messages against the limits of its call before they are decoded.
+/// Wraps a request's body so that its messages are checked against the call's limits before they
+/// are decoded.
 pub(crate) fn with_message_limits(request: Request, call: CallSpec, limits: &ApiLimits) -> Request {
     request.map(|body| ScannedBody::wrap(body, MessageLimits::of(call, limits)))
 }
@@ -279,7 +282,7 @@ pub(crate) fn with_message_limits(request: Request, call: CallSpec, limits: &Api
 pub(super) struct ScannedBody {
     body: Body,
     scanner: WireScanner,
-    /// The rest of a frame whose message header was passed on alone.
+    /// The rest of a frame whose message header was forwarded separately.
     next: Option<Bytes>,
 }
 
@@ -317,7 +320,8 @@ impl HttpBody for ScannedBody {
             return Poll::Ready(Some(Err(axum::Error::new(Status::from(refused)))));
         }
         if starts_message && !this.scanner.is_between_messages() && chunk.len() > HEADER_BYTES {
-            // Pass the header on alone, so that tonic enlarges its buffer while there is nothing in it to copy.
+            // Forward the header separately, so that tonic grows its buffer while the buffer holds
+            // nothing to copy.
             this.next = Some(chunk.slice(HEADER_BYTES..));
             return Poll::Ready(Some(Ok(Frame::data(chunk.slice(..HEADER_BYTES)))));
         }

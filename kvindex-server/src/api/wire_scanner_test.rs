@@ -1,4 +1,5 @@
-//! Compares the scanner with the decoder: messages that pass the scanner are within the limits when decoded.
+//! Compares the scanner with the decoder: messages that pass the scanner are within the limits when
+//! decoded.
 #![allow(clippy::unwrap_used)]
 
 use super::*;
@@ -16,7 +17,8 @@ fn limits() -> ApiLimits {
     }
 }
 
-/// Scales a size. Only the full tier uses the default `limits.max_body`, and messages that exceed it.
+/// Scales a size. Only the full tier uses the default `limits.max_body`, and messages that exceed
+/// it.
 fn scaled(size: usize) -> usize {
     kvindex_testkit::count(size / 16, size)
 }
@@ -241,7 +243,8 @@ proptest! {
             let over = question.candidates.len() > 3;
             match scanned {
                 Ok(()) => prop_assert!(!over, "{question:?}"),
-                // The scanner also refuses groups, which the decoder skips, and counts duplicate labels.
+                // The scanner also refuses groups, which the decoder skips, and counts duplicate
+                // labels.
                 Err(reason) if !over => {
                     prop_assert!(reason.contains("protobuf") || reason.contains("labels"), "{reason}");
                 }

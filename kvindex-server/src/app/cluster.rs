@@ -1,5 +1,5 @@
-//! Runs a node as a member of its cluster: storage, the listener for other nodes if there is one, ingest, readiness and
-//! shutdown.
+//! Runs a node as a member of its cluster: storage, the listener for other nodes if there is one,
+//! ingest, readiness and shutdown.
 
 use futures_util::future::BoxFuture;
 use std::net::SocketAddr;
@@ -26,18 +26,22 @@ use kvindex_net::{HostPort, IpFamily, PeerTls, TaskFailure, Tasks, advertised_ad
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two comparisons of digests.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-/// Size of a log that no peer and no restart reads, in bytes, above which it is dropped.
+/// Log size in bytes above which entries are discarded on a node with no peers and no data
+/// directory, where they are never read again.
 const UNREAD_LOG_BYTES: u64 = 256 << 10;
-/// Growth of a log in memory, in bytes, after which its shard takes a snapshot. A shard with a larger snapshot waits
-/// for that size, which the sizing guide plans for.
+/// Growth of an in-memory log, in bytes, that triggers a snapshot. If the shard's last snapshot is
+/// larger, its size is the threshold instead; the sizing guide accounts for that.
 const IN_MEMORY_LOG_BYTES: u64 = 4 << 20;
-/// Entries that a log in memory keeps after a snapshot: about a second of events. An entry can have 1 MiB.
+/// Number of entries that an in-memory log keeps after a snapshot: about one second of events. An
+/// entry can be as large as 1 MiB.
 const IN_MEMORY_KEEP_ENTRIES: u64 = 16;
 
-/// Tasks that an ingest thread runs before it resumes those that have yielded, unless it runs out of work sooner.
+/// Number of tasks that an ingest thread polls before it resumes tasks that yielded, unless it runs
+/// out of work first.
 ///
-/// A stream yields before it proposes, so that all streams of a tick share a log entry. With tokio's default of 61, one
-/// of 64 streams resumes in the middle of most ticks, and a cluster writes nearly twice as many entries.
+/// A stream yields before it proposes, so that all streams of a tick share a log entry. With
+/// tokio's default of 61, one of 64 streams resumes in the middle of most ticks, and a cluster
+/// writes nearly twice as many entries.
 const INGEST_EVENT_INTERVAL: u32 = 4096;
 
 /// The cluster part of a running node.
@@ -51,7 +55,7 @@ pub(crate) struct ClusterRuntime {
     peer_tasks: Tasks,
 }
 
-/// The threads of ingest, so that decoding cannot delay queries.
+/// A dedicated runtime for ingest, so that decoding cannot delay queries.
 #[derive(Debug)]
 struct IngestRuntime(Option<Runtime>);
 
@@ -77,7 +81,8 @@ impl IngestRuntime {
 }
 
 impl Drop for IngestRuntime {
-    /// Does not wait, because it is dropped in a task and a DNS lookup may still run.
+    /// Shuts the runtime down without waiting, because the drop happens inside a task, and a DNS
+    /// lookup may still be running.
     fn drop(&mut self) {
         self.0
             .take()
@@ -93,8 +98,8 @@ pub(crate) struct PeerPort {
     options: PeerListener,
 }
 
-/// Creates the cluster part of the node, and binds the listener for other nodes if one is configured. Pass that to
-/// [`ClusterRuntime::load`].
+/// Creates the cluster part of the node, and binds the peer listener if one is configured. Pass the
+/// listener to [`ClusterRuntime::load`].
 pub(crate) fn create(
     config: &Config,
     public: SocketAddr,
@@ -175,7 +180,8 @@ fn create_with_peers(
     Ok((cluster, port))
 }
 
-/// Returns the index that a stopped node has stored in `server.data_dir`. Contacts no other node and no engine.
+/// Returns the index that a stopped node has stored in `server.data_dir`. Contacts no other node
+/// and no engine.
 ///
 /// # Errors
 /// Returns an error if the directory holds no data, is in use or is damaged.
@@ -209,7 +215,8 @@ fn peer_tls(
     Ok(Some(tls))
 }
 
-/// Returns the addresses to advertise: the configured ones, else the listen addresses, else an address of this machine.
+/// Returns the addresses to advertise: the configured ones, else the listen addresses, else an
+/// address of this machine.
 fn addresses(
     config: &ClusterConfig,
     local: SocketAddr,
@@ -241,10 +248,10 @@ fn cluster_deps(
     ingest: &Arc<Ingest>,
     transport: Arc<dyn Transport>,
 ) -> Result<ClusterDeps, StartError> {
-    // From the operating system, because two starts must never get the same number.
+    // Use the operating system's random source, because two starts must never draw the same nonce.
     let run = getrandom::u64()?;
-    // The upper bound is also the lease. No node becomes a candidate before the old leader's lease is over, so an
-    // election follows after six to eight heartbeats of silence.
+    // The upper bound is also the lease. No node becomes a candidate before the old leader's lease
+    // is over, so an election follows after six to eight heartbeats of silence.
     let election_timeout = config.heartbeat * 2..config.heartbeat * 4;
     let mut raft = RaftSettings::default()
         .with_heartbeat(config.heartbeat)
@@ -296,8 +303,8 @@ fn cluster_deps(
 }
 
 impl ClusterRuntime {
-    /// Loads the stored index, and then starts to talk to the other nodes. A node without a peer port waits for no
-    /// other node, so it is ready when this returns. O(stored data).
+    /// Loads the stored index, then starts communicating with the other nodes. A node without a
+    /// peer port waits for no other node, so it is ready when this returns. O(stored data).
     pub(crate) async fn load(
         mut self,
         peer_port: Option<PeerPort>,
@@ -319,7 +326,7 @@ impl ClusterRuntime {
         Ok(self)
     }
 
-    /// Waits until the node is [ready](Cluster::readiness). Stops it if it fails before.
+    /// Waits until the node is [ready](Cluster::readiness). Shuts the node down if it fails first.
     async fn until_ready(mut self) -> Result<Self, StopError> {
         let cluster = Arc::clone(&self.cluster);
         let failure = tokio::select! {
@@ -341,7 +348,7 @@ impl ClusterRuntime {
 
     /// Stops the cluster's tasks, ingest, and then the shards.
     pub(crate) async fn shutdown(mut self) -> Result<(), TaskFailure> {
-        // First, so that the assignment subscribes to nothing more.
+        // Stop the tasks first, so that the stream assignment opens no new subscriptions.
         let stopped = self.tasks.stop().await;
         self.ingest.shutdown().await;
         self.cluster.shutdown().await;

@@ -96,9 +96,10 @@ pub(crate) fn load_tls(
     config.tls.public.as_ref().map(load).transpose()
 }
 
-/// Starts a task for each listener. When the tasks stop, open calls have `server.drain` to end.
+/// Starts a task for each listener. On shutdown, open calls may take up to `server.drain` to
+/// finish.
 ///
-/// Only probes and metrics are answered until `true` is sent to the result.
+/// Only probes and metrics are answered until `true` is sent on the returned channel.
 pub(crate) fn serve(
     live: &LiveConfig,
     listeners: Listeners,
@@ -165,7 +166,7 @@ pub(crate) fn serve(
     calls_may_begin
 }
 
-/// Lets calls wait while the node starts, because a part of the index would give wrong answers.
+/// Delays calls while the node starts, because a partly loaded index would return wrong answers.
 struct StartGate {
     routes: api::Routes,
     is_open: watch::Receiver<bool>,
@@ -194,7 +195,7 @@ async fn serve_and_drain(
 ) {
     let served = kvindex_net::serve(server, Arc::new(routes), stopping.clone());
     let drain_timeout = async {
-        // An error means that the node was dropped, which is a stop too.
+        // An error means that the node was dropped, which also counts as stopping.
         let _ = stopping.wait_for(|stop| *stop).await;
         let timeout = live.get().drain;
         tokio::time::sleep(timeout).await;

@@ -1,5 +1,5 @@
-//! Composition root: builds metrics, node, ingest and API, in that order, and stops them in reverse. The only module
-//! that uses all others.
+//! Composition root: builds metrics, node, ingest and API, in that order, and stops them in
+//! reverse. The only module that uses all others.
 
 mod cluster;
 mod listeners;
@@ -26,8 +26,8 @@ pub use listeners::{ListenError, Listeners};
 pub use services::Services;
 pub use unprotected::{UnprotectedListener, unprotected};
 
-/// Time that a failed node gets to stop gracefully, in addition to `server.drain`. Its other parts may wait for the one
-/// that failed.
+/// Timeout for the graceful shutdown of a failed node, in addition to `server.drain`. It is needed
+/// because other components may be waiting for the failed one.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reason why a node could not start.
@@ -107,12 +107,13 @@ impl TenantStreamLimits for Access {
 pub struct App;
 
 impl App {
-    /// Starts a node on bound listeners; it is serving when this returns. A node without a peer port is also ready
-    /// then. Until then it answers only probes and metrics, and other calls wait. Binds the metrics listener if it is
-    /// configured but missing in `listeners`.
+    /// Starts a node on bound listeners; it is serving when this returns. A node without a peer
+    /// port is also ready then. Until then it answers only probes and metrics, and other calls
+    /// wait. Binds the metrics listener if it is configured but missing in `listeners`.
     ///
     /// # Errors
-    /// Returns an error if the stored data cannot be read, an address cannot be bound, or another part cannot start.
+    /// Returns an error if the stored data cannot be read, an address cannot be bound, or another
+    /// part cannot start.
     pub fn start(
         config: Config,
         listeners: Listeners,
@@ -168,7 +169,8 @@ impl App {
             api,
             ..
         } = &*services;
-        // Before the load, which can take minutes, so that probes and metrics answer meanwhile.
+        // Start serving before loading the index, which can take minutes, so that probes and
+        // metrics respond in the meantime.
         let calls_may_begin = listeners::serve(
             &live,
             listeners,
@@ -194,7 +196,8 @@ impl App {
             live.subscribe(),
         );
         if cluster.settings().is_alone() {
-            // It is ready already, so its first answer can have all listed workers.
+            // A standalone node is already ready. Register the configured workers now, so that its
+            // first answer can include them all.
             listed.apply_once().await;
         }
         unprotected::warn(&config, local_addr, metrics_addr);
@@ -332,7 +335,8 @@ impl RunningApp {
     /// Returns an error if a task has failed.
     pub fn shutdown(mut self) -> BoxFuture<'static, Result<(), StopError>> {
         Box::pin(async move {
-            // Ingest still runs, so no event is lost while other nodes take over.
+            // Hand over while ingest still runs, so that no event is lost while other nodes take
+            // over.
             self.member.cluster.prepare_stop().await;
             let stopped = self.tasks.stop().await;
             Ok(stopped.and(self.member.shutdown().await)?)

@@ -1,4 +1,5 @@
-//! The parts of a node that answer calls. They need no socket, so the simulation runs them as they are.
+//! The parts of a node that answer calls. They need no socket, so the simulation runs them
+//! unmodified.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -26,7 +27,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// Creates the services. The probes of pools are started in `tasks`.
+    /// Creates the services, and spawns the pool probes in `tasks`.
     ///
     /// # Errors
     /// Returns an error if the access file or the engines' key file cannot be used.
@@ -64,19 +65,22 @@ impl Services {
         })
     }
 
-    /// Returns the tasks of the schedulers, with their names. The caller must run them. None of them returns.
+    /// Returns the tasks of the schedulers, with their names. The caller must run them. None of
+    /// them returns.
     #[must_use]
     pub fn scheduling_tasks(&self) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         self.schedulers.tasks()
     }
 
-    /// Returns a handler for the calls of clients. Each request needs a [`kvindex_net::ConnectionInfo`] as an extension.
+    /// Returns a handler for the calls of clients. Each request needs a
+    /// [`kvindex_net::ConnectionInfo`] as an extension.
     #[must_use]
     pub fn request_handler(&self) -> Arc<dyn RequestHandler> {
         Arc::new(Routes::public(&self.api, compat::router(&self.api)))
     }
 
-    /// Returns what this node's scheduler of a model holds; `None` if the model has had no call here.
+    /// Returns the state of this node's scheduler for a model; `None` if this node has received no
+    /// call for that model.
     #[must_use]
     pub fn scheduler_state(&self, tenant: &str, model: &str) -> Option<SchedulerState> {
         Some(self.schedulers.existing(&model_key(tenant, model))?.state())

@@ -1,5 +1,5 @@
-//! Finds listeners that other machines can use without authentication or encryption. They are logged at start and shown
-//! by `kvindex doctor`, so that an open port is a deliberate choice.
+//! Finds listeners that other machines can use without authentication or encryption. They are
+//! logged at start and shown by `kvindex doctor`, so that an open port is a deliberate choice.
 
 use std::net::SocketAddr;
 
@@ -20,7 +20,8 @@ pub struct UnprotectedListener {
     pub remedy: &'static str,
 }
 
-/// Returns every such listener of a configuration. `public` and `metrics` are the addresses of the bound listeners.
+/// Returns the unprotected listeners of a configuration. `public` and `metrics` are the addresses
+/// of the bound listeners.
 #[must_use]
 pub fn unprotected(
     config: &Config,

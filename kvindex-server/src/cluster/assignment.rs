@@ -1,9 +1,10 @@
-//! Stream assignment: the leader of a worker's shard proposes the worker's events. Followers subscribe as well and
-//! buffer them (standby).
+//! Stream assignment: the leader of a worker's shard proposes the worker's events. Followers
+//! subscribe as well and buffer them (standby).
 //!
-//! One task compares the wanted with the actual assignment whenever workers, leaders or streams change, and once a
-//! second. A new leader first commits an empty entry: every proposal of an earlier leader is then applied or void, and
-//! the streams resume from the index's position.
+//! One task reconciles the actual assignment with the desired one. It runs a *round* whenever
+//! workers, leaders or streams change, and once a second. A new leader first commits an empty
+//! entry. After that, every proposal of an earlier leader is either applied or discarded, and the
+//! streams resume from the index's position.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -24,11 +25,13 @@ use crate::node::Node;
 use kvindex_ingest::CommandSink;
 use kvindex_ingest::internal::has_hash_profile;
 
-/// Interval of the comparison if there is no notification.
+/// Interval between reconciliation rounds if nothing wakes the task.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How long a new leader tries to commit its first entry in one round. The streams of other shards wait meanwhile.
+/// How long a new leader tries to commit its first entry in one round. The streams of other shards
+/// wait meanwhile.
 const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_millis(300);
-/// That time doubles after each round that it was too short for, up to about the time limit of other entries.
+/// Maximum number of times that `FIRST_ENTRY_TIMEOUT` is doubled, once after each round that times
+/// out. The result is about the timeout of other entries.
 const MAX_DOUBLINGS: u32 = 4;
 /// Delay before the next round if a shard's first entry is not committed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -38,19 +41,20 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(super) struct StreamAssignment {
     pub(super) streams: Arc<dyn Streams>,
     assignments: tokio::sync::Mutex<Assignments>,
-    /// Workers that are being changed, with the number of running changes.
+    /// Workers whose streams are paused, each with its number of changes in progress.
     paused: Mutex<BTreeMap<WorkerId, usize>>,
     /// Streams that cannot be subscribed to, with the last error.
     failed: Mutex<BTreeMap<StreamId, String>>,
     pub(super) wakeups: Arc<Wakeups>,
-    /// Incremented at the start and at the end of each round, so it is odd during a round.
+    /// Counter that is incremented at the start and at the end of each round, so it is odd during a
+    /// round.
     rounds: watch::Sender<u64>,
 }
 
-/// Reasons for the next round.
+/// Notifications that trigger the next reconciliation round.
 #[derive(Debug, Default)]
 pub(super) struct Wakeups {
-    /// Streams that went to standby by themselves.
+    /// Streams that fell back to standby on their own.
     fallen_back: Mutex<BTreeSet<StreamId>>,
     wake: Notify,
 }
@@ -66,18 +70,19 @@ impl Wakeups {
 #[derive(Debug, Default)]
 struct Assignments {
     subscriptions: BTreeMap<StreamId, OpenSubscription>,
-    /// Shards led by this node that have applied all earlier entries, with the term.
+    /// The term of each shard that this node leads and in which it has applied all earlier entries.
     ready: BTreeMap<ShardId, u64>,
     /// Number of times that [`FIRST_ENTRY_TIMEOUT`] is doubled in the next round.
     doublings: u32,
-    /// Streams of led shards whose worker has a new definition with a hash profile. Their events are read again when
-    /// they are next led, to check the profile.
+    /// Streams whose events must be reread when this node next leads them, to verify a hash
+    /// profile. A stream is added when its worker is redefined with a profile while this node leads
+    /// its shard.
     to_reread: BTreeSet<StreamId>,
 }
 
 impl Assignments {
-    /// Returns the streams that were led in a term that is over, and clears their term. Another node may have led in
-    /// between, so their position is outdated.
+    /// Returns the streams that this node led in a past term, and clears their term. Another node
+    /// may have led them since, so their position is outdated.
     fn take_outdated(
         &mut self,
         terms: &BTreeMap<ShardId, u64>,
@@ -102,7 +107,7 @@ struct OpenSubscription {
     leader_term: Option<u64>,
 }
 
-/// Guard: while it is alive, this node proposes no events of the worker.
+/// Guard that stops this node from proposing a worker's events until it is dropped.
 #[derive(Debug)]
 pub(super) struct PauseGuard<'a> {
     assignment: &'a StreamAssignment,
@@ -115,7 +120,7 @@ impl PauseGuard<'_> {
         let mut rounds = self.assignment.rounds.subscribe();
         let end_of_next = rounds.borrow().next_multiple_of(2) + 2;
         drop(self);
-        // After a timeout, the subscriptions only follow later.
+        // Ignore a timeout: a later round still updates the subscriptions.
         let _ = timeout(PERIOD, rounds.wait_for(|count| *count >= end_of_next)).await;
     }
 }
@@ -133,9 +138,9 @@ impl Drop for PauseGuard<'_> {
     }
 }
 
-/// A stream that is being moved to standby. If the caller is cancelled, open proposals may still be committed. The drop
-/// then reports the stream as fallen back, so that its shard commits another empty entry before the stream is led
-/// again.
+/// Cancellation guard for moving a stream to standby. If the caller is cancelled, in-flight
+/// proposals may still be committed. Dropping the guard then reports the stream as fallen back, so
+/// that its shard commits another empty entry before the stream is led again.
 struct StandbyGuard<'a> {
     assignment: &'a StreamAssignment,
     stream: Option<StreamId>,
@@ -163,7 +168,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     };
     let mut workers = member.machine.changes();
     loop {
-        // Registered before the round, so that no change during the round is missed.
+        // Start watching before the round, so that no change during the round is missed.
         let leaders = member.replica.watch();
         cluster.assignment.rounds.send_modify(|count| *count += 1);
         let all_ready = cluster.assignment.reconcile(&cluster, member).await;
@@ -224,7 +229,8 @@ impl StreamAssignment {
         paused
     }
 
-    /// Runs one round. Returns true if every shard led by this node is ready for its streams.
+    /// Runs one reconciliation round. Returns true if every shard led by this node is ready for its
+    /// streams.
     async fn reconcile(&self, cluster: &Cluster, member: &MemberState) -> bool {
         let node = &*cluster.node;
         let replica = &*member.replica;
@@ -263,7 +269,8 @@ impl StreamAssignment {
         all_ready
     }
 
-    /// Their proposals may still be committed, so the shards of these streams need another empty entry.
+    /// Puts each stream that fell back on standby. Its proposals may still be committed, so its
+    /// shard must commit another empty entry.
     async fn stand_by_fallen_back(
         &self,
         assignments: &mut Assignments,
@@ -273,7 +280,7 @@ impl StreamAssignment {
         for stream in fallen_back {
             assignments.ready.remove(&shard_of(&stream));
             let subscription = assignments.subscriptions.get_mut(&stream);
-            // The report may be older than the last order to lead.
+            // Request standby explicitly, because the fallback may predate the last call to `lead`.
             if subscription
                 .and_then(|subscription| subscription.leader_term.take())
                 .is_some()
@@ -283,7 +290,8 @@ impl StreamAssignment {
         }
     }
 
-    /// Commits an empty entry in each shard that this node newly leads. Returns true if all led shards have one.
+    /// Commits an empty entry in each shard that this node newly leads. Returns true if every shard
+    /// that it leads has committed one.
     async fn commit_first_entries(
         &self,
         assignments: &mut Assignments,
@@ -302,7 +310,8 @@ impl StreamAssignment {
         assignments
             .ready
             .retain(|shard, term| led.get(shard) == Some(term));
-        // First, so that the empty entry comes after everything that these streams proposed.
+        // Move outdated streams to standby first, so that the empty entry follows everything that
+        // they proposed.
         for stream in assignments.take_outdated(&led, |stream| replica.shard_of(&stream.worker)) {
             self.streams.stand_by(&stream).await;
         }
@@ -315,7 +324,8 @@ impl StreamAssignment {
             if decline_new_leadership(cluster, replica, *shard).await {
                 return None;
             }
-            // A stream whose stand-by was cancelled may still propose.
+            // Wait for the proposer's turn, because a stream whose move to standby was cancelled
+            // may still be proposing.
             let _turn = timeout(time_limit, proposer.turn(*shard)).await.ok()?;
             let remaining = time_limit.saturating_sub(began.elapsed());
             let done = replica
@@ -408,7 +418,8 @@ impl StreamAssignment {
             subscription.leader_term = leader_term;
             match leader_term {
                 Some(_) => {
-                    // Without the digest there is no evidence of the engine's generation, so the stream starts again.
+                    // To reread a stream, clear its payload digest. There is then no evidence of
+                    // the engine's generation, so the stream starts over.
                     let rereads = assignments.to_reread.remove(&stream);
                     let mut resume = proposer.position(&stream);
                     if rereads && let Some(resume) = &mut resume {
@@ -466,7 +477,7 @@ mod tests {
         }
     }
 
-    /// Ingest whose streams never confirm an order.
+    /// A fake ingest whose streams never acknowledge a command.
     #[derive(Debug)]
     struct Stuck;
 

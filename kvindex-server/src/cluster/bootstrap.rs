@@ -1,9 +1,11 @@
-//! Bootstrap and joining: a node without data founds a cluster with others, or joins an existing one.
+//! Bootstrap and joining: a node without data founds a cluster with others, or joins an existing
+//! one.
 //!
-//! A node without data greets all configured peers. If one of them is a member, the node asks it for an id. If none is,
-//! and enough nodes want the same cluster, the node with the lowest address founds it: it assigns the ids, stores the
-//! plan, has every other founder store it, and only then starts the shards' first election. After a crash in between,
-//! the founder continues from the stored plan.
+//! A node without data greets all configured peers. If one of them is a member, the node asks it
+//! for an id. If none is, and enough nodes are configured for the same cluster, the node with the
+//! lowest address founds it. That node assigns the ids, stores the plan, waits for every other
+//! founder to store it, and only then starts the shards' first election. If it crashes in between,
+//! it continues from the stored plan.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,19 +27,20 @@ use super::{Cluster, NodeRecord, NotReady, discovery, membership, readiness, suc
 use crate::config::DEFAULT_SHARDS;
 use crate::node::is_cut_off;
 
-/// Delay between two rounds.
+/// Delay before retrying a step of joining or bootstrapping.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Timeout of a greeting.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval of the check whether this node still belongs to the cluster.
+/// Interval between checks that this node still belongs to the cluster.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node waits for an up-to-date directory. It then announces its address even if the directory may have it,
-/// and refuses an admission.
+/// How long a node waits for an up-to-date directory. On timeout, it announces its address even if
+/// the directory may already contain it, and refuses to accept a joining node.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
-/// An unchanged reason for waiting is logged again after this number of rounds.
+/// Number of rounds after which an unchanged reason for waiting is logged again.
 const LOG_EVERY_ROUNDS: u32 = 30;
 
-/// Joins or founds a cluster, finishes the bootstrap on the founding node, and then watches this node's membership.
+/// Joins or founds a cluster, finishes the bootstrap on the founding node, and then watches this
+/// node's membership.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     let mut rounds = 0u32;
     while cluster.replica().is_none() {
@@ -51,7 +54,8 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
         }
     }
     cluster.finish_bootstrap().await;
-    // The start must be noticed also if no client asks for readiness.
+    // Run `until_started` here, so that the end of startup is detected even if no client polls
+    // readiness.
     tokio::join!(
         cluster.until_started(),
         cluster.announce_address(),
@@ -64,7 +68,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
 /// Results of greeting the configured peers.
 #[derive(Debug, Default)]
 pub(super) struct GreetingReplies {
-    /// Address and greeting of each peer, by its `run`.
+    /// Address and greeting of each peer, keyed by its process nonce (`run`).
     pub(super) greetings: BTreeMap<u64, (String, Greeting)>,
     /// Address of a member which reports that this node was removed from the cluster.
     pub(super) removed_by: Option<String>,
@@ -73,7 +77,8 @@ pub(super) struct GreetingReplies {
 }
 
 impl GreetingReplies {
-    /// Checks that this node speaks the latest version that a member of `cluster` reports.
+    /// Checks that this node supports the highest cluster version that any member of `cluster`
+    /// reports.
     pub(super) fn check_version_of(&self, cluster: ClusterId) -> Result<(), VersionError> {
         let greetings = self.greetings.values().map(|(_, greeting)| greeting);
         let members =
@@ -108,7 +113,8 @@ impl Cluster {
             .is_some_and(|replica| !replica.internal().lags().iter().any(is_cut_off))
     }
 
-    /// Greets all configured peers. Ignores this process itself, and the members of a replaced cluster.
+    /// Greets all configured peers. Ignores this process itself, and the members of a replaced
+    /// cluster.
     pub(super) async fn greet(&self, own: Greeting) -> GreetingReplies {
         let addresses = discovery::addresses(&self.settings.peers).await;
         let request = NodeRequest::Hello(own.clone());
@@ -139,14 +145,16 @@ impl Cluster {
         replies
     }
 
-    /// Runs one round of a node without data. The error is the reason why it has to wait.
+    /// Makes one attempt to join or found a cluster, on a node without data. The error explains why
+    /// the node must wait.
     pub(super) async fn join_or_bootstrap(&self) -> Result<(), String> {
         let _joining = readiness::begin_join(self).map_err(|reason| reason.to_string())?;
         let GreetingReplies {
             greetings, errors, ..
         } = self.greet(self.greeting()).await;
         let mut peers: Vec<_> = greetings.values().collect();
-        // A member that was removed or is cut off cannot admit this node, so the others are asked first.
+        // Prefer up-to-date members, because a removed or partitioned member cannot accept this
+        // node.
         peers.sort_by_key(|(_, greeting)| !greeting.led);
         let members: Vec<_> = (peers.into_iter())
             .filter_map(|(at, greeting)| Some((at, greeting.member?.0, greeting.shards)))
@@ -158,7 +166,7 @@ impl Cluster {
                     "{first} belongs to cluster {cluster} and {second} to {other}: remove one of them from cluster.peers"
                 ));
             }
-            // Checked before the node gets an id.
+            // Check the shard count before the node is assigned an id.
             self.check_shards(*shards)?;
             return self.join(first).await;
         }
@@ -231,7 +239,7 @@ impl Cluster {
         replies: BTreeMap<u64, (String, Greeting)>,
         errors: &[String],
     ) -> Result<(), String> {
-        // A node with data gives it up only for the data of a running cluster.
+        // A node discards its stored data only to join a running cluster, never to found a new one.
         if let Some(earlier) = self.storage.load().map_err(|error| error.to_string())? {
             return Err(format!(
                 "no member of cluster {} responds, whose data is in server.data_dir (empty it to create a new cluster)",
@@ -297,8 +305,8 @@ impl Cluster {
         self.become_member(NodeRecord { identity, founders }).await
     }
 
-    /// Finishes the bootstrap on the founding node: sends the plan to the other founders, starts the shards' first
-    /// election, and writes the directory.
+    /// Finishes the bootstrap on the founding node: sends the plan to the other founders, starts
+    /// the shards' first election, and writes the directory.
     async fn finish_bootstrap(&self) {
         let Some(member) = self
             .member
@@ -316,7 +324,8 @@ impl Cluster {
         };
         for (_, founder) in nodes.iter().filter(|(id, _)| **id != identity.node) {
             let address = &founder.address.peer;
-            // Once the cluster exists, an empty node at this address is a replacement, and must not get the old id.
+            // Stop once the cluster exists: an empty node at this address is then a replacement,
+            // and must not receive the old id.
             while self.directory().is_empty()
                 && !matches!(
                     self.call_peer(address, &NodeRequest::Found(plan.clone()), GREETING_TIMEOUT)
@@ -391,8 +400,9 @@ impl Cluster {
         }
     }
 
-    /// Sends a change to every listed node, and returns true if the leader among them has made it. A node at a new
-    /// address does not know the leader, whose messages go to the old address.
+    /// Sends a change to every node in the directory, and returns true if the leader among them
+    /// applied it. A node at a new address does not know the leader, because the leader still sends
+    /// to the old address.
     async fn offer_to_all_nodes(&self, replica: &Replica, change: DirectoryChange) -> bool {
         let shard = DIRECTORY_SHARD;
         let directory = self.directory();
@@ -421,9 +431,10 @@ impl Cluster {
             .is_ok()
     }
 
-    /// Returns once this node is removed from the cluster. The process must keep running: a service manager would
-    /// restart it, and it would join as a new node at once. Only a node that no operator wants to stop needs that
-    /// restart: one that was removed before it started, or by an admission at its own address.
+    /// Returns once this node is removed from the cluster. The process normally keeps running,
+    /// because a service manager would restart it, and it would immediately join as a new node. It
+    /// stops only if that restart is wanted: the node was removed before it started, or because a
+    /// new node was accepted at its address.
     async fn watch_membership(&self) {
         let Some(member) = self.member.get() else {
             return;
@@ -446,7 +457,7 @@ impl Cluster {
             let is_replaced = directory.nodes().any(|(other, known)| {
                 other > node && known.address.peer == self.settings.address.peer
             });
-            // The reason is set only here, and once.
+            // `set` cannot fail, because the reason is set only here, and only once.
             if is_replaced {
                 let _ = self.removed.set(format!(
                     "{removed}, because a node without data was admitted at its address: start it again to let it \
@@ -464,13 +475,15 @@ impl Cluster {
         }
     }
 
-    /// Returns who reports that this node has left all shards. Its own log cannot tell: the shards stop replicating to
-    /// it, and it may have been removed while it was down.
+    /// Returns the name of a peer that confirms that this node has left all shards. The node's own
+    /// log cannot show this: the shards stop replicating to it, and it may have been removed while
+    /// it was down.
     async fn witness_of_removal(&self, node: NodeId, greeting: Greeting) -> Option<String> {
         if let Some(address) = self.greet(greeting).await.removed_by {
             return Some(address);
         }
-        // `cluster.peers` may name none of the remaining members.
+        // Fall back to the directory, because `cluster.peers` may list none of the remaining
+        // members.
         if !self.directory().was_removed(node) {
             return None;
         }
@@ -479,13 +492,15 @@ impl Cluster {
     }
 
     pub(super) fn handle_hello(&self, other: &Greeting) -> NodeResponse {
-        // A new node must neither wait for this one to admit it, nor count it as a founder.
+        // Refuse new nodes while departing, so that they neither wait for this node to accept them
+        // nor count it as a founder.
         if other.member.is_none() && readiness::is_departing(self) {
             return NodeResponse::Refused(NotReady::Stopping.to_string());
         }
         if let (Some(member), Some((cluster, node))) = (self.member.get(), other.member)
             && cluster == member.replica.identity().cluster
-            // The node gives up its data when it hears this, so no shard may still need its vote.
+            // The other node discards its data when it receives `Removed`, so no shard may still
+            // need its vote.
             && membership::has_left(&member.replica, &member.machine.directory(), node)
         {
             return NodeResponse::Removed;
@@ -533,9 +548,9 @@ impl Cluster {
         }
     }
 
-    /// Checks that the requesting process still wants to join. A late request may come from a process that has ended,
-    /// or that has become a member through the bootstrap plan. Admitting it would remove the node that is now at this
-    /// address.
+    /// Checks that the requesting process still wants to join. A delayed request may come from a
+    /// process that exited, or that became a member through the bootstrap plan. Accepting it would
+    /// remove the node that is now at this address.
     async fn check_still_joining(&self, address: &NodeAddress, nonce: u64) -> Result<(), String> {
         let peer = &address.peer;
         match self
@@ -549,7 +564,7 @@ impl Cluster {
                 member: Some((cluster, node)),
                 ..
             })) => Err(format!("{peer} is already {node} of cluster {cluster}")),
-            // Other nodes may reach a peer that this node cannot reach.
+            // Allow an unreachable peer, because other nodes may be able to reach it.
             Ok(_) | Err(_) => Ok(()),
         }
     }
@@ -573,8 +588,9 @@ impl Cluster {
         if self.directory().is_empty() {
             return NodeResponse::Refused("the cluster is still being created; retry later".into());
         }
-        // An entry that is proposed without a quorum is committed when the voters return. It would then remove the one
-        // that has returned with its data at this address. A request must not wait for their return either.
+        // Refuse unless there is a quorum. An entry proposed without one is committed when the
+        // voters return, and would then remove a voter that came back at this address with its
+        // data. The request must not wait for their return either.
         if !self.is_up_to_date() || !self.directory_is_fresh(replica).await {
             return NodeResponse::Refused(
                 "the cluster has no quorum; start the voters that are down with their data, or see `kvindex cluster \
@@ -607,7 +623,8 @@ impl Cluster {
     }
 }
 
-/// Distinguishes this bootstrap from others that the same process may start.
+/// Hashes the founders' nonces, to distinguish this bootstrap from others that the same process may
+/// start.
 fn fingerprint(founders: &BTreeMap<NodeId, KnownNode>) -> u64 {
     let nonces: Vec<u8> = founders
         .values()

@@ -1,4 +1,5 @@
-//! Tells the application which node leads, and carries its calls to other nodes without reading them.
+//! Lets the application look up a shard's leader, and forwards its calls to other nodes as opaque
+//! bytes.
 
 use bytes::Bytes;
 use kvindex_core::replication::{NodeId, ShardId};
@@ -15,7 +16,7 @@ pub(crate) enum Leader {
     Unknown,
 }
 
-/// Why a carried call has no reply.
+/// Why a forwarded call received no reply.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CarryError {
     #[error("the node's address is unknown")]
@@ -26,7 +27,8 @@ pub(crate) enum CarryError {
 }
 
 impl Cluster {
-    /// Returns the leader of the shard that `hash` selects. A node that is alone, or no member yet, counts as the leader.
+    /// Returns the leader of the shard that `hash` selects. A node that is standalone, or not yet a
+    /// member, counts as the leader.
     pub(crate) fn leader_for(&self, hash: u64) -> Leader {
         let Some(replica) = self.replica().filter(|_| !self.settings.is_alone()) else {
             return Leader::ThisNode;
@@ -40,7 +42,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the listed nodes without this one.
+    /// Returns all nodes in the directory except this one.
     pub(crate) fn other_nodes(&self) -> Vec<NodeId> {
         let me = self.replica().map(|replica| replica.identity().node);
         let directory = self.directory();
@@ -48,7 +50,8 @@ impl Cluster {
         nodes.filter(|node| Some(*node) != me).collect()
     }
 
-    /// Passes `call` to the application of another node (see [`Cluster::handle`]), and returns its reply.
+    /// Passes `call` to the application of another node (see [`Cluster::handle`]), and returns its
+    /// reply.
     pub(crate) async fn carry(
         &self,
         node: NodeId,

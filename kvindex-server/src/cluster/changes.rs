@@ -22,7 +22,7 @@ use kvindex_engines::workers::WorkerDefinition;
 
 /// Delay before the next attempt to reach a leader.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Timeout of the check whether a node responds.
+/// Timeout for probing whether a node responds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reason why a change failed.
@@ -81,7 +81,7 @@ impl From<ProposeError> for ClusterError {
             },
             ProposeError::UnknownOutcome { reason, .. } => Self::UnknownOutcome { reason },
             ProposeError::Refused { .. } => Self::Refused(error.to_string()),
-            // The only statement that is true of every error.
+            // An unknown outcome is the only safe assumption for any other error.
             _ => Self::UnknownOutcome {
                 reason: error.to_string(),
             },
@@ -141,7 +141,8 @@ impl Cluster {
         }
     }
 
-    /// Replaces a worker's definition by one with its engine's new settings, unless it has been changed or removed.
+    /// Updates a worker's definition with its engine's new settings, unless the worker was changed
+    /// or removed since `before` was read.
     ///
     /// # Errors
     /// See [`RegisterError`] and [`ClusterError`].
@@ -159,7 +160,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes a worker and all its blocks on every node. Returns true if the worker was registered.
+    /// Removes a worker and all its blocks on every node. Returns true if the worker was
+    /// registered.
     ///
     /// # Errors
     /// See [`ClusterError`].
@@ -246,8 +248,8 @@ impl Cluster {
             .ok_or_else(|| no_leader("no leader is known to this node"))?
             .address
             .peer;
-        // The caller retries until its deadline, and it is then certain that nothing was changed. A call that times out
-        // would leave that open.
+        // Do not call an unresponsive leader, because a timeout would leave the outcome unknown.
+        // Instead, the caller retries until its deadline, and then knows that nothing was changed.
         if !self.transport.admits(address) {
             return Err(no_leader("the leader does not respond"));
         }
@@ -267,8 +269,9 @@ impl Cluster {
         }
     }
 
-    /// Makes a change on this node, the shard's leader. While a worker is replaced or removed, none of its events may
-    /// be in flight. Returns when this node's subscriptions follow the change.
+    /// Commits a change as the shard's leader. Pauses a worker's streams while it is replaced or
+    /// removed, because none of its events may be in flight then. Returns when this node's
+    /// subscriptions reflect the change.
     async fn change_as_leader(
         &self,
         replica: &Replica,
@@ -295,7 +298,7 @@ impl Cluster {
         Ok(answer)
     }
 
-    /// Returns the worker if the change adds, replaces or removes streams of it.
+    /// Returns the worker's id if the change adds, replaces or removes any of its streams.
     fn worker_with_changing_streams<'a>(&self, change: &'a WorkerChange) -> Option<&'a WorkerId> {
         let after = match change {
             WorkerChange::Register { definition, .. }
@@ -320,7 +323,7 @@ impl Cluster {
         (has_streams && before.as_ref() != after).then(|| change.worker())
     }
 
-    /// Makes a change that another node has forwarded.
+    /// Handles a change that another node forwarded.
     pub(super) async fn handle_change(
         &self,
         replica: &Replica,
@@ -351,11 +354,12 @@ impl Cluster {
         }
     }
 
-    /// Removes, promotes or demotes a node, and returns when the change is complete in all shards. Repeating a command
-    /// waits again.
+    /// Removes, promotes or demotes a node, and returns when the change is complete in all shards.
+    /// Repeating a command waits again.
     ///
     /// # Errors
-    /// Returns an error if a shard would be left without a live majority, or if the change is not complete in time.
+    /// Returns an error if a shard would be left without a live majority, or if the change is not
+    /// complete in time.
     pub async fn change_members(&self, command: MemberCommand) -> Result<(), MemberError> {
         member_commands::run(self, command).await
     }

@@ -1,23 +1,23 @@
-//! The digests that a node has recorded at the checkpoint entries of one shard. All nodes apply such an entry at the
-//! same position, so their digests there must be equal.
+//! The digests that a node recorded at the checkpoint entries of one shard. All nodes apply a
+//! checkpoint entry at the same log position, so their digests at that position must be equal.
 
 use std::collections::VecDeque;
 
-/// Number of checkpoints that a node remembers, for nodes that are behind.
+/// Number of checkpoints to retain, for comparison with nodes that lag behind.
 const KEPT: usize = 16;
 
 /// A node's digest of a shard at a checkpoint entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Checkpoint {
-    /// Index of the entry.
+    /// Log index of the checkpoint entry.
     pub(super) index: u64,
     pub(super) digest: u64,
 }
 
-/// Checkpoints of one shard on this node. They are in no snapshot.
+/// The checkpoints of one shard on this node. They are not included in snapshots.
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
-    /// Oldest first.
+    /// The most recent checkpoints, oldest first.
     recent: VecDeque<Checkpoint>,
     /// Whether the shard has changed since the latest checkpoint.
     has_new_changes: bool,
@@ -45,7 +45,8 @@ impl Checkpoints {
         self.has_new_changes
     }
 
-    /// Returns `None` if the present state was never part of a checkpoint, as after a start or an import.
+    /// Returns the latest checkpoint, or `None` if none was recorded since the state was loaded by
+    /// a start or an import.
     pub(super) fn latest(&self) -> Option<Checkpoint> {
         self.recent.back().copied()
     }

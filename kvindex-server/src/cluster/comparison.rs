@@ -1,9 +1,11 @@
-//! Compares each shard with its voters, and copies it again if it differs. See decision 0049.
+//! Compares this node's replica of each shard with those of the voters, and copies the shard again
+//! if it has diverged. See decision 0049.
 //!
-//! A leader proposes a checkpoint entry at intervals while its shard changes. A node that has no checkpoint, as after a
-//! start or an import, proposes one itself. After each checkpoint, a node asks the voters for their digests there until
-//! it agrees with a majority. The [`Verdict`] sets the replica's [`Agreement`], which trust states and the choice of
-//! leaders read.
+//! A leader periodically proposes a checkpoint entry while its shard changes. A node without a
+//! checkpoint, for example after a start or an import, proposes one itself. After each checkpoint,
+//! a node asks the voters for their digests at that entry until it agrees with a majority. The
+//! [`Verdict`] sets the replica's [`Agreement`], which affects trust states and the choice of
+//! leaders.
 
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -21,17 +23,18 @@ use super::verdict::{Digests, Verdict};
 use super::{Cluster, HostCommand};
 use crate::node::is_cut_off;
 
-/// Longest time between two rounds of a shard.
+/// Maximum interval between two comparison rounds of a shard.
 const PERIOD: Duration = Duration::from_millis(500);
-/// How long a node waits to apply a checkpoint that another node asks about, or that it has proposed.
+/// How long a node waits to apply a checkpoint that another node asks about, or that it has
+/// proposed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of the request for a digest. It includes [`APPLY_TIMEOUT`].
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause after the first attempt to copy a shard. It doubles with each further attempt, because a difference that
-/// returns after each copy would otherwise keep two nodes busy.
+/// Pause after the first attempt to copy a shard. It doubles with each further attempt, because a
+/// difference that returns after each copy would otherwise keep two nodes busy.
 const MIN_COPY_PAUSE: Duration = Duration::from_secs(1);
 const MAX_COPY_PAUSE: Duration = Duration::from_secs(300);
-/// Time without an attempt after which the pause is [`MIN_COPY_PAUSE`] again.
+/// Time without a copy attempt after which the pause resets to [`MIN_COPY_PAUSE`].
 const COPY_PAUSE_RESET: Duration = Duration::from_secs(900);
 
 /// Compares all shards for as long as the node runs.
@@ -58,7 +61,8 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     join_all(comparisons).await;
 }
 
-/// Returns this node's digest at the checkpoint entry `index`. Waits briefly if the node has not applied it yet.
+/// Returns this node's digest at the checkpoint entry `index`. Waits briefly if the node has not
+/// applied it yet.
 pub(super) async fn own_digest(cluster: &Cluster, shard: ShardId, index: u64) -> Option<u64> {
     let checkpoints = cluster.member.get()?.machine.checkpoints(shard)?;
     until_checkpoint(checkpoints, index, APPLY_TIMEOUT).await;
@@ -79,7 +83,7 @@ async fn until_checkpoint(
     let _ = timeout(time_limit, receiver.wait_for(is_reached)).await;
 }
 
-/// Spaces the attempts to copy one shard.
+/// Exponential backoff between attempts to copy one shard.
 #[derive(Debug, Default)]
 struct CopyPause {
     last_attempt: Option<Instant>,
@@ -116,7 +120,7 @@ struct ShardComparison<'a> {
     next_checkpoint: Instant,
     /// The last checkpoint at which this node agreed with a majority.
     agreed_at: Option<Checkpoint>,
-    /// The nodes to copy from, in the order of the attempts; empty if no copy is due.
+    /// The nodes to copy from, in the order in which they are tried; empty if no copy is due.
     sources: Vec<NodeId>,
     copy_pause: CopyPause,
 }
@@ -161,7 +165,8 @@ impl ShardComparison<'_> {
         until_checkpoint(self.checkpoints, 0, APPLY_TIMEOUT).await;
     }
 
-    /// Compares the latest checkpoint, unless this node has already agreed there.
+    /// Compares digests at the latest checkpoint, unless this node already agreed with a majority
+    /// on it.
     async fn compare(&mut self) {
         let latest = self.checkpoints.borrow().latest();
         let Some(own) = latest else {
@@ -174,7 +179,7 @@ impl ShardComparison<'_> {
             return;
         };
         let verdict = collect_digests(self.cluster, &status, own).await.verdict();
-        // An import has replaced the compared state meanwhile.
+        // Discard the verdict if an import replaced the compared state in the meantime.
         if self.checkpoints.borrow().digest_at(own.index).is_none() {
             return;
         }
@@ -190,7 +195,7 @@ impl ShardComparison<'_> {
         let before = self.replica.internal().agreement(shard);
         let agreement = match verdict {
             Verdict::Unknown => return,
-            // A source has gone down, which does not make this replica right.
+            // Stay diverged: a copy source going down does not make this replica correct.
             Verdict::Undecided if before == Agreement::Diverged => return,
             Verdict::Agrees => Agreement::Agrees,
             Verdict::Undecided | Verdict::Reference => Agreement::Disputed,
@@ -230,7 +235,7 @@ impl ShardComparison<'_> {
                     self.sources.clear();
                     break;
                 }
-                // The leadership task hands the shard over.
+                // A leader cannot copy its shard. Wait for the leadership task to transfer it.
                 Err(CopyError::Leads) => return,
                 Err(error) => {
                     tracing::warn!(%shard, %source, %error, "copying the shard failed; retrying");
@@ -238,7 +243,8 @@ impl ShardComparison<'_> {
             }
         }
         self.copy_pause.start();
-        // A failed copy may have replaced some workers. The next checkpoint also makes a source build a new snapshot.
+        // Forget the checkpoints even after a failed copy, which may have replaced some workers.
+        // The next checkpoint also causes a source to build a new snapshot.
         self.checkpoints.send_modify(Checkpoints::forget);
     }
 }

@@ -400,8 +400,8 @@ async fn running_node_fails_if_another_is_admitted_at_its_address() {
     assert!(reason.unwrap().contains("admitted at its address"));
 }
 
-/// A node with a new subscription, for example after its restart, lacks the batches that the engine published just
-/// before. No engine without a replay socket can send them again.
+/// A node with a new subscription, for example after its restart, lacks the batches that the engine
+/// published just before. No engine without a replay socket can send them again.
 #[tokio::test(start_paused = true)]
 async fn preferred_node_leads_only_when_its_subscriptions_are_old() {
     let rig = Arc::<Rig>::default();

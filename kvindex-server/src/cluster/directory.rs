@@ -1,5 +1,6 @@
-//! Directory of the cluster's nodes. Shard 0 replicates it, and every shard's leader derives the shard's membership
-//! from it. Ids are never reused, because votes and acknowledgements are bound to an id.
+//! Directory of the cluster's nodes. Shard 0 replicates it, and every shard's leader derives the
+//! shard's membership from it. Ids are never reused, because votes and acknowledgements are bound
+//! to an id.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -18,14 +19,14 @@ pub struct KnownNode {
     pub voter: bool,
 }
 
-/// The cluster's nodes, the last id that was given out, and its version.
+/// The cluster's nodes, the last assigned node id, and the cluster version.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Directory {
     last_id: u64,
     nodes: BTreeMap<NodeId, KnownNode>,
     version: Option<Version>,
     revision: u64,
-    /// Number of voters after an operator last changed it; 0 if none has.
+    /// Number of voters after an operator last changed that number; 0 if no operator did.
     chosen_voters: usize,
 }
 
@@ -60,30 +61,31 @@ pub enum DirectoryChange {
         /// The first version of the cluster.
         version: Version,
     },
-    /// Admits a node without data. Removes the previous node at this address, because its data is lost, and
-    /// passes its vote on.
+    /// Accepts a node without data. The node replaces any previous node at its address, whose data
+    /// is lost, and inherits that node's vote.
     Admit {
         /// Addresses of the node.
         address: NodeAddress,
         /// See [`KnownNode::nonce`].
         nonce: u64,
-        /// `cluster.size` of the admitting node. See [`Directory::wanted_voters`].
+        /// `cluster.size` of the accepting node. See [`Directory::wanted_voters`].
         size: u16,
-        /// Versions that the node speaks. They must include the cluster's.
+        /// Versions that the node supports. They must include the cluster's version.
         versions: Versions,
     },
-    /// Records an operator's command, unless the nodes have changed since it was judged.
+    /// Records an operator's command, unless the nodes changed after it was validated.
     Command {
         /// The command.
         command: MemberCommand,
-        /// The [revision](Directory::revision) by which it was judged.
+        /// The [revision](Directory::revision) against which the command was validated.
         revision: u64,
     },
-    /// Like [`Self::Command`], for a node that leaves because it stops. The wanted number of voters stays the same.
+    /// Like [`Self::Command`], for a node that leaves on shutdown. The target number of voters
+    /// stays the same.
     Departure {
         /// The node's removal, or the promotion of its successor.
         command: MemberCommand,
-        /// The [revision](Directory::revision) by which it was judged.
+        /// The [revision](Directory::revision) against which the command was validated.
         revision: u64,
     },
     /// Changes the addresses of a node.
@@ -97,16 +99,18 @@ pub enum DirectoryChange {
     Upgrade {
         /// The new version.
         version: Version,
-        /// The nodes that have announced it.
+        /// The nodes that announced support for the new version.
         nodes: Vec<NodeId>,
     },
-    /// Makes a node the only one, and a voter. Only `kvindex cluster recover` writes this, into a stopped node's log.
+    /// Makes a node the only member and voter. Only `kvindex cluster recover` writes this change,
+    /// into a stopped node's log.
     Recover {
         /// Id of the surviving node.
         node: NodeId,
         /// Addresses of the node.
         address: NodeAddress,
-        /// The highest id that the node knows. Other shards may contain an id that the directory lacks.
+        /// The highest id that the node knows. Other shards may contain an id that the directory
+        /// lacks.
         last_id: NodeId,
         /// The newest version in the node's logs.
         version: Version,
@@ -116,17 +120,17 @@ pub enum DirectoryChange {
 /// Result of a [`DirectoryChange`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DirectoryAnswer {
-    /// The node is admitted with this id.
+    /// The node was accepted with this id.
     Admitted(NodeId),
     /// The change is applied.
     Done,
-    /// The directory does not contain the node, or has one that the change does not know.
+    /// The directory does not contain the node, or contains a node that the change does not list.
     Unknown,
-    /// The nodes have changed since the command was judged. Nothing is applied.
+    /// The nodes changed after the command was validated. Nothing is applied.
     Outdated,
     /// The cluster is still being founded; retry later.
     NotFounded,
-    /// The node is not admitted because of its versions.
+    /// The node was rejected because it does not support the cluster's version.
     Incompatible(VersionError),
 }
 
@@ -142,8 +146,8 @@ impl Directory {
         self.nodes.get(&node)
     }
 
-    /// Returns true if the node was removed from the cluster. Ids are given out in order, so an outdated directory
-    /// never reports this for a node that joined later.
+    /// Returns true if the node was removed from the cluster. Ids are assigned in order, so an
+    /// outdated directory never reports this for a node that joined later.
     #[must_use]
     pub fn was_removed(&self, node: NodeId) -> bool {
         node.0 <= self.last_id && !self.nodes.contains_key(&node)
@@ -167,7 +171,8 @@ impl Directory {
         self.revision
     }
 
-    /// Returns the number of voters below which a new node gets a vote: `size`, or more if an operator has promoted more.
+    /// Returns the target number of voters: `size`, or more if an operator promoted more. Below
+    /// this number, a new node becomes a voter.
     #[must_use]
     pub fn wanted_voters(&self, size: u16) -> usize {
         self.chosen_voters.max(usize::from(size))
@@ -179,7 +184,7 @@ impl Directory {
         self.nodes.values().filter(|known| known.voter).count()
     }
 
-    /// Returns true if the directory is as the command leaves it.
+    /// Returns true if the directory already reflects the command.
     #[must_use]
     pub fn asks_for(&self, command: MemberCommand) -> bool {
         match command {
@@ -189,8 +194,9 @@ impl Directory {
         }
     }
 
-    /// Applies a change by the rules of its log entry's version, which are the same in all versions so far. A changed
-    /// rule must not depend on [`version`](Self::version) instead: the entry may be older.
+    /// Applies a change by the rules of its log entry's version, which are the same in all versions
+    /// so far. A changed rule must not depend on [`version`](Self::version) instead: the entry may
+    /// be older.
     pub fn apply(&mut self, change: DirectoryChange, _version: Version) -> DirectoryAnswer {
         let before = self.nodes.clone();
         let answer = self.apply_to_nodes(change);
@@ -217,7 +223,8 @@ impl Directory {
                 versions,
             } => {
                 match self.version.map(|version| versions.check(version)) {
-                    // The founding nodes must be listed first: an earlier node would get one of their ids.
+                    // The founding nodes must be listed first, or the joining node would be
+                    // assigned one of their ids.
                     None => DirectoryAnswer::NotFounded,
                     Some(Err(error)) => DirectoryAnswer::Incompatible(error),
                     Some(Ok(())) => DirectoryAnswer::Admitted(self.admit(address, nonce, size)),

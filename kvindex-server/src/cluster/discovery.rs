@@ -7,7 +7,8 @@ use kvindex_net::canonical;
 /// Prefix of an entry whose DNS name resolves to many nodes.
 const DNS_PREFIX: &str = "dns:";
 
-/// Returns every address to greet. Names that cannot be resolved are skipped, and tried again in the next round.
+/// Resolves the configured peers to the addresses to contact. Names that cannot be resolved are
+/// skipped, and tried again in the next round.
 pub(super) async fn addresses(peers: &[String]) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for peer in peers {

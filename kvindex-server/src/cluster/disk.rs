@@ -1,4 +1,4 @@
-//! Tells which nodes cannot write to their disk. Each node's log notices this; see [`DiskFault`].
+//! Reports which nodes cannot write to their disk. Each node's log detects this; see [`DiskFault`].
 
 use futures_util::future::join_all;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::messages::{MemberRequest, NodeResponse};
 /// Timeout of the request to another node, which answers from memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns why this node cannot store anything at the moment.
+/// Returns the disk fault that currently prevents this node from writing, if any.
 pub(super) fn own_fault(cluster: &Cluster) -> Option<DiskFault> {
     cluster.replica()?.internal().disk_fault()
 }
@@ -25,8 +25,8 @@ pub(super) fn handle(cluster: &Cluster) -> NodeResponse {
     NodeResponse::DiskFault(format!("{node}: {fault}; {}", fault.remedy()))
 }
 
-/// Asks all other nodes about their disks. Returns node, cause and remedy of each fault. Leaves out nodes that do not
-/// respond.
+/// Asks all other nodes for their disk faults. Returns the node, cause and remedy of each fault.
+/// Skips nodes that do not respond.
 pub(crate) async fn faults_of_others(cluster: &Cluster) -> Vec<String> {
     let me = cluster.replica().map(|replica| replica.identity().node);
     let directory = cluster.directory();

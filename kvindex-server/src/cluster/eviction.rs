@@ -1,9 +1,10 @@
 //! Eviction: keeps every node's index below that node's memory cap.
 //!
-//! Replicas must stay equal, so only a shard's leader selects the blocks to evict there, and proposes their removal as
-//! ordinary entries. Memory use differs between nodes (tables, hashes, caps), the number of index entries does not. So a
-//! node above its cap computes how many entries each tenant may keep in each shard, and sends each [`ShardLimit`] to
-//! that shard's leader. A limit that is already met evicts nothing, so repeated and concurrent requests do not add up.
+//! Replicas must stay equal, so only a shard's leader selects the blocks to evict there, and
+//! proposes their removal as ordinary entries. Memory use differs between nodes (tables, hashes,
+//! caps), the number of index entries does not. So a node above its cap computes how many entries
+//! each tenant may keep in each shard, and sends each [`ShardLimit`] to that shard's leader. A
+//! limit that is already met evicts nothing, so repeated and concurrent requests do not add up.
 
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ use crate::node::in_place;
 const PERIOD: Duration = Duration::from_millis(100);
 /// Time limit for each request, barrier and proposal.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Continuous eviction for one node is logged again after this time.
+/// Minimum interval between two log lines about evictions for the same node.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Approximate number of blocks in one entry: 128 KiB, applied in about ten milliseconds.
 const BLOCKS_PER_ENTRY: usize = 16_384;
@@ -43,14 +44,16 @@ pub(crate) struct EvictionRequest {
 /// The eviction rounds of the shards that this node leads.
 #[derive(Debug, Default)]
 pub(super) struct EvictionRounds {
-    /// The lock of a shard is held during its round.
+    /// One lock per shard, held for the duration of a round.
     running: parking_lot::Mutex<BTreeMap<ShardId, Arc<tokio::sync::Mutex<()>>>>,
-    /// The requesting nodes that were logged within [`LOG_INTERVAL`], and when.
+    /// Maps each requesting node that was logged within [`LOG_INTERVAL`] to the time of that log
+    /// line.
     logged: parking_lot::Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl EvictionRounds {
-    /// Starts a round, which lasts until the guard is dropped. Returns `None` if the shard has one already.
+    /// Starts a round, which lasts until the guard is dropped. Returns `None` if a round is already
+    /// running in the shard.
     fn try_start(&self, shard: ShardId) -> Option<tokio::sync::OwnedMutexGuard<()>> {
         let lock = Arc::clone(self.running.lock().entry(shard).or_default());
         lock.try_lock_owned().ok()
@@ -103,11 +106,11 @@ fn limits_for_cap(index: &KvIndex, cap: usize) -> Option<BTreeMap<u16, ShardLimi
     if index.bytes() <= cap {
         return None;
     }
-    // 5 % below the cap, so that evictions are not needed constantly.
+    // Aim for 5 % below the cap, so that eviction does not run constantly.
     Some(index.internal().shard_limits(cap / 20 * 19))
 }
 
-/// Logs that no eviction brings the index below its cap, with the largest tenant.
+/// Warns that eviction cannot bring the index below its cap, and names the largest tenant.
 fn warn_of_empty_streams(index: &KvIndex, cap: usize) {
     let usage = index.internal().usage();
     if usage.bytes > cap
@@ -122,7 +125,7 @@ fn warn_of_empty_streams(index: &KvIndex, cap: usize) {
     }
 }
 
-/// Has the shard's leader run one round, and waits for its end.
+/// Asks the shard's leader to run one eviction round, and waits for it to finish.
 async fn send_to_leader(
     cluster: &Cluster,
     replica: &Replica,
@@ -145,7 +148,7 @@ async fn send_to_leader(
     }
 }
 
-/// Handles the request of another node.
+/// Handles another node's eviction request.
 pub(super) async fn handle(
     cluster: &Cluster,
     replica: &Replica,
@@ -160,8 +163,9 @@ pub(super) async fn handle(
         .map_or_else(NodeResponse::Unsure, |()| NodeResponse::Done)
 }
 
-/// Runs one round in a shard that this node leads: waits until its committed entries are applied, selects blocks and
-/// proposes their removal. A node that needs more asks again.
+/// Runs one eviction round in a shard that this node leads: waits until the committed entries are
+/// applied, selects blocks and proposes their removal. A node that is still above its cap sends
+/// another request.
 async fn evict(
     cluster: &Cluster,
     replica: &Replica,

@@ -1,4 +1,5 @@
-//! Statistics in a cluster: reports of routes go to the node that sampled the query, and counts come from all nodes.
+//! Cluster-wide statistics: forwards route reports to the node that sampled the query, and collects
+//! counts from all nodes.
 
 use futures_util::future::join_all;
 use kvindex_core::replication::NodeId;
@@ -10,10 +11,11 @@ use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::{AgedScrape, TrafficCounts, TrafficKey, TrafficSelection};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit of a call for scrapes. A later reply would be of little use, because each page is read once a second.
+/// Timeout for fetching scrapes from another node. A later reply would be of little use, because
+/// each engine is scraped once a second.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends a report to another node. A report that does not arrive is not sent again.
+/// Forwards a route report to another node, without retries.
 pub(crate) async fn forward_report(cluster: &Cluster, node: NodeId, report: RouteReport) {
     if let Some(known) = cluster.directory().get(node) {
         let _ = cluster
@@ -22,7 +24,7 @@ pub(crate) async fn forward_report(cluster: &Cluster, node: NodeId, report: Rout
     }
 }
 
-/// Returns the counts of each other node, or its id if it does not respond.
+/// Returns the hit counts of each other node, or its id if it does not respond.
 pub(crate) async fn hits_of_peers(
     cluster: &Cluster,
     models: Vec<(String, String)>,
@@ -36,7 +38,7 @@ pub(crate) async fn hits_of_peers(
     .await
 }
 
-/// Returns the last minutes of each other node, or its id if it does not respond.
+/// Returns the recent traffic counts of each other node, or its id if it does not respond.
 pub(crate) async fn traffic_of_peers(
     cluster: &Cluster,
     selection: TrafficSelection,
@@ -49,7 +51,8 @@ pub(crate) async fn traffic_of_peers(
     .await
 }
 
-/// Returns the scrapes of engines that a node has taken after the one with `last_id`; none if it does not reply.
+/// Fetches a node's engine scrapes that are newer than `last_id`. Returns an empty list if the node
+/// does not reply.
 pub(crate) async fn fetch_scrapes(
     cluster: &Cluster,
     node: NodeId,
@@ -72,7 +75,8 @@ pub(crate) async fn fetch_scrapes(
     Vec::new()
 }
 
-/// Sends a request to all other nodes at once. `expected` returns the content of the right kind of response.
+/// Sends a request to all other nodes concurrently. `expected` extracts the payload from a response
+/// of the expected variant.
 async fn ask_peers<T>(
     cluster: &Cluster,
     request: MemberRequest,

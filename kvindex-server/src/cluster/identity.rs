@@ -1,8 +1,8 @@
-//! A node's identity, stored as `node.json` in its data directory and replaced atomically. A directory without this
-//! file belongs to a new node.
+//! A node's identity, stored as `node.json` in its data directory and replaced atomically. A
+//! directory without this file belongs to a new node.
 //!
-//! In every version the file is a JSON object whose field `checksum` covers the other fields, so that a damaged file is
-//! not taken for that of another node, cluster or version.
+//! In every version the file is a JSON object whose field `checksum` covers the other fields, so
+//! that a damaged file is not taken for that of another node, cluster or version.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -60,7 +60,7 @@ pub enum IdentityError {
         /// Version of the file.
         found: u32,
     },
-    /// A recovery has begun to change the directory, and has not finished.
+    /// A recovery started to modify the directory, but did not finish.
     #[error(
         "the recovery of {path} is not finished: run `kvindex cluster recover --data-dir {path}` again"
     )]
@@ -96,14 +96,15 @@ struct IdentityFile {
     log: LogPhase,
 }
 
-/// How the directory's log relates to the identity.
+/// State of the log in the data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum LogPhase {
-    /// The node has not used its id yet, so a missing log is no loss.
+    /// The log may not exist yet. The node has not used its id, so a missing log does not mean data
+    /// loss.
     Awaited,
     Created,
-    /// A recovery changes the log, which may then no longer fit to the cluster id.
+    /// A recovery is modifying the log, which may no longer match the cluster id.
     Recovering,
 }
 
@@ -137,7 +138,8 @@ pub struct NodeRecord {
     pub founders: BTreeMap<NodeId, KnownNode>,
 }
 
-/// Reads the identity; returns `None` for a new directory. `shards` is the configured number of shards, if any.
+/// Reads the identity; returns `None` for a new directory. `shards` is the configured number of
+/// shards, if any.
 pub(crate) fn load(
     directory: &Path,
     shards: Option<u16>,
@@ -214,7 +216,8 @@ fn read(directory: &Path) -> Result<Option<(NodeIdentity, IdentityFile)>, Identi
     Ok(Some((identity, stored)))
 }
 
-/// Returns XXH3-64 of the fields as compact JSON with sorted keys, so that the file's layout does not matter.
+/// Returns XXH3-64 of the fields as compact JSON with sorted keys, so that the file's layout does
+/// not matter.
 fn checksum(fields: &serde_json::Value) -> String {
     let mut sorted = fields.clone();
     sorted.sort_all_objects();
@@ -253,7 +256,7 @@ pub(super) fn confirm_log(directory: &Path) -> Result<(), IdentityError> {
     }
 }
 
-/// Writes the identity with a mark that makes [`load`] fail until the next [`store`].
+/// Writes the identity with a recovery marker, which makes [`load`] fail until the next [`store`].
 pub(super) fn store_recovering(
     directory: &Path,
     identity: NodeIdentity,

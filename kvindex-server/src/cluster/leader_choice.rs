@@ -1,9 +1,10 @@
-//! Decides whether a shard's leader hands the shard over, and to which voter. One pure function holds all reasons, so
-//! that they cannot work against each other.
+//! Decides whether a shard's leader transfers leadership, and to which voter. All rules are in one
+//! pure function, so that they cannot conflict.
 //!
-//! Only the leader's subscriptions feed the index. A voter *receives* a stream if it is connected to the engine and has
-//! not fallen silent while batches reached other voters. The stream is *settled* there if that connection is also old
-//! enough to cover all batches that the index still lacks. The first rule that applies decides:
+//! Only the leader's subscriptions feed the index. A voter *receives* a stream if it is connected
+//! to the engine and has not fallen silent while batches reached other voters. The stream is
+//! *settled* there if that connection is also old enough to cover all batches that the index still
+//! lacks. The first rule that applies decides:
 //!
 //! | cause | the shard goes to |
 //! |---|---|
@@ -12,9 +13,10 @@
 //! | connections | a voter with more settled streams than the leader receives |
 //! | balance | the preferred voter, if each stream that the leader receives, or has recently received, is settled there |
 //!
-//! For example, the leader receives engine A. It keeps the shard if another voter receives only B, even the preferred
-//! one. It hands the shard to a voter that receives B and C. No transfer but the first kind lowers the number of
-//! received streams, so the shard comes to rest as long as the connections do not change.
+//! For example, suppose the leader receives the stream of engine A. It keeps the shard if another
+//! voter, even the preferred one, receives only B. It transfers the shard to a voter that receives
+//! B and C. Only the first rule can lower the number of received streams, so leadership stabilizes
+//! as long as the connections do not change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,16 +28,17 @@ use tokio::time::Instant;
 
 use crate::node::MAX_DELAY;
 
-/// Age at which a connection covers all batches that the index still lacks. It is longer than an election, and than the
-/// time that batches are queued on a busy node.
+/// Age at which a connection covers all batches that the index still lacks. It is longer than an
+/// election, and than the time that batches are queued on a busy node.
 pub(super) const MIN_CONNECTION_AGE: Duration = Duration::from_secs(5);
-/// Time for which another voter must have the better connections without interruption. With [`MIN_CONNECTION_AGE`], it
-/// exceeds the longest pause between two attempts to connect, so the restart of an engine moves no shard.
+/// How long another voter must continuously have better connections before a transfer. Together
+/// with [`MIN_CONNECTION_AGE`], this exceeds the maximum reconnect delay, so an engine restart
+/// moves no shard.
 const MIN_ADVANTAGE: Duration = Duration::from_secs(5);
-/// Time for which a leader keeps a shard before it hands it over for balance.
+/// Minimum time that a leader keeps a shard before transferring it for load balancing.
 const MIN_TENURE: Duration = Duration::from_secs(5);
-/// Time for which a stream that the preferred voter lacked keeps the shard from it, although the leader no longer receives
-/// the stream either. It covers the restart of an engine.
+/// How long a stream that the preferred voter lacks still blocks a balancing transfer after the
+/// leader also stops receiving it. Long enough to cover an engine restart.
 const UNREACHED_MEMORY: Duration = Duration::from_secs(10 * 60);
 
 /// How well a node could lead a shard, as reported by that node.
@@ -43,8 +46,8 @@ const UNREACHED_MEMORY: Duration = Duration::from_secs(10 * 60);
 pub(crate) struct Candidacy {
     /// Why the node must not lead the shard; `None` if it may.
     pub(super) obstacle: Option<String>,
-    /// The node has recently handed the shard to a voter with better connections. Its own may be unstable, so it does not
-    /// get the shard back for balance.
+    /// Whether the node recently transferred the shard to a voter with better connections. Its own
+    /// connections may be unstable, so load balancing does not return the shard to it.
     pub(super) has_yielded: bool,
     /// Last log entry that the node has applied.
     pub(super) applied: Option<u64>,
@@ -52,13 +55,15 @@ pub(crate) struct Candidacy {
     pub(super) streams: BTreeMap<StreamId, ConnectedStream>,
 }
 
-/// A node's connection to the engine of a stream. Ages need no common clock.
+/// A node's connection to the engine of a stream. Times are given as ages, so nodes need no common
+/// clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ConnectedStream {
     pub(super) age: Duration,
-    /// Number and age of the last batch that the node has received.
+    /// Sequence number and age of the last batch that the node received.
     pub(super) last_batch: Option<(u64, Duration)>,
-    /// The node follows the log, but a batch that it has received has not appeared there for [`MAX_DELAY`].
+    /// Whether a received batch has been missing from the log for [`MAX_DELAY`], although the node
+    /// is following the log.
     pub(super) is_overdue: bool,
 }
 
@@ -86,17 +91,18 @@ impl ConnectedStream {
 pub(super) struct OtherVoter {
     pub(super) node: NodeId,
     pub(super) candidacy: Candidacy,
-    /// The voter holds nearly all entries. A shard accepts no changes until its next leader has them all.
+    /// Whether the voter holds nearly all log entries. During a transfer, the shard accepts no
+    /// changes until its next leader holds them all.
     pub(super) is_caught_up: bool,
     /// Last entry that the voter is known to hold.
     pub(super) matched: Option<u64>,
 }
 
-/// What a leader knows about the voters of its shard.
+/// A leader's view of the voters of its shard.
 #[derive(Debug, Clone)]
 pub(super) struct Voters {
     pub(super) leader: Candidacy,
-    /// The other voters that have answered.
+    /// The other voters that responded to the survey.
     pub(super) others: Vec<OtherVoter>,
     /// The voter that leads the shard if the shards are spread evenly.
     pub(super) preferred: Option<NodeId>,
@@ -121,14 +127,15 @@ pub(super) struct Transfer {
 /// Whether a leader already proposes the events of its shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LeaderStage {
-    /// Not yet. Without a replay socket, batches that it has not received are lost once it begins.
+    /// The leader is not proposing events yet. Without a replay socket, batches that it did not
+    /// receive are lost once it starts.
     Elected,
     Established,
 }
 
 impl Voters {
-    /// Returns the transfer that the present connections call for; `None` if the leader keeps the shard. O(streams ×
-    /// voters²).
+    /// Returns the transfer that the present connections call for; `None` if the leader keeps the
+    /// shard. O(streams × voters²).
     pub(super) fn choose(&self, stage: LeaderStage) -> Option<Transfer> {
         let mut eligible = self
             .others
@@ -168,8 +175,9 @@ impl Voters {
         })
     }
 
-    /// Returns the streams of which another voter holds an overdue batch that has not reached the leader. The leader
-    /// cannot tell this by itself, because a connection that loses everything looks like an idle engine.
+    /// Returns the streams for which another voter holds an overdue batch that the leader did not
+    /// receive. The leader cannot detect this alone, because a connection that drops every batch
+    /// looks like an idle engine.
     pub(super) fn missed_by_leader(&self) -> impl Iterator<Item = &StreamId> {
         let streams = self.leader.streams.iter();
         let missed = streams.filter(|(stream, own)| {
@@ -211,9 +219,10 @@ impl Voters {
 pub(super) struct Tenure {
     pub(super) term: u64,
     began: Instant,
-    /// Since when another voter has had the better connections.
+    /// Start of the current period in which another voter has better connections.
     outdone_since: Option<Instant>,
-    /// The streams that are not settled at the preferred voter, and when the leader last received each.
+    /// The streams that are not settled at the preferred voter, and when the leader last received
+    /// each.
     unreached: BTreeMap<StreamId, Instant>,
 }
 

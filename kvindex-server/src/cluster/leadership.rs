@@ -1,6 +1,6 @@
-//! Hands shards over to better leaders. Raft elects any voter whose log is complete; that leader then asks the other
-//! voters how well they could lead, and [`leader_choice`](super::leader_choice) decides. Every transfer of leadership
-//! starts in this module.
+//! Transfers shards to better leaders. Raft elects any voter whose log is complete; that leader
+//! then surveys how well the other voters could lead, and [`leader_choice`](super::leader_choice)
+//! decides. Every leadership transfer starts in this module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,29 +22,32 @@ use super::messages::{MemberRequest, NodeResponse};
 use super::missed_streams::StreamWithMissedEventss;
 use crate::node::{MAX_DELAY, is_cut_off};
 
-/// Interval between two rounds.
+/// Interval between two surveys of the voters.
 const PERIOD: Duration = Duration::from_millis(500);
-/// Timeout of the request to another voter.
+/// Timeout of a survey request to another voter.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same for a leader that was just elected. The shard's streams wait meanwhile.
+/// Survey timeout for a newly elected leader. The shard's streams wait during this survey.
 const ELECTED_SURVEY_TIMEOUT: Duration = Duration::from_millis(200);
 /// A node that lacks at most this number of entries counts as caught up.
 const MAX_LAG_ENTRIES: u64 = 100;
-/// How long a stopping node waits for other nodes to take over leadership, and an operator for the chosen node.
+/// How long a stopping node waits for other nodes to take over leadership. Also limits the wait for
+/// the node that an operator chose as leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which a node that has handed a shard to a voter with better connections does not get it back for balance.
+/// How long load balancing does not return a shard to a node that transferred it to a voter with
+/// better connections.
 const PAUSE_AFTER_YIELDING: Duration = Duration::from_secs(300);
 
-/// What this node remembers for its candidacies.
+/// State that this node keeps between leadership surveys.
 #[derive(Debug, Default)]
 pub(super) struct Leadership {
-    /// When this node last handed each shard to a voter with better connections.
+    /// When this node last transferred each shard to a voter with better connections.
     yielded_at: Mutex<BTreeMap<ShardId, Instant>>,
     missed: StreamWithMissedEventss,
 }
 
-/// Returns why this node must not lead the shard; `None` if it may. A leader with a reason hands the shard over at
-/// once, and no transfer goes to a node with one. The text follows "node 2 must not lead shard 0: ".
+/// Returns why this node must not lead the shard; `None` if it may. Such a node gives up leadership
+/// at once, and is never the target of a transfer. The text follows "node 2 must not lead shard 0:
+/// ".
 fn reason_not_to_lead(cluster: &Cluster, shard: ShardId) -> Option<String> {
     let status = cluster.replica()?.shard_status(shard)?;
     if let Some(cause) = status.stopped {
@@ -84,7 +87,8 @@ fn streams_by_shard(cluster: &Cluster, replica: &Replica) -> BTreeMap<ShardId, V
     streams
 }
 
-/// Records the streams that the leader of some shards misses, and returns this node's candidacies for these shards.
+/// Handles a leader's survey: records the streams whose batches the leader misses, and returns this
+/// node's candidacies for the given shards.
 pub(super) fn answer_survey(
     cluster: &Cluster,
     replica: &Replica,
@@ -97,7 +101,7 @@ pub(super) fn answer_survey(
     own_candidacies(cluster, replica, &shards)
 }
 
-/// Returns the candidacies of this node for some shards.
+/// Returns this node's candidacies for `shards`.
 fn own_candidacies(
     cluster: &Cluster,
     replica: &Replica,
@@ -167,7 +171,7 @@ fn voters_of(status: &ShardStatus) -> impl Iterator<Item = NodeId> {
     voters.map(|(node, _)| *node)
 }
 
-/// Asks the other voters of some led shards for their candidacies, with one request to each.
+/// Asks the other voters of the shards in `led` for their candidacies, with one request per voter.
 async fn survey(
     cluster: &Cluster,
     replica: &Replica,
@@ -221,7 +225,8 @@ fn other_voter(status: &ShardStatus, node: NodeId, candidacy: Candidacy) -> Othe
     }
 }
 
-/// Returns true if `node` holds nearly all entries of the shard. Only the shard's leader knows this.
+/// Returns true if `node` holds nearly all entries of the shard. Only the shard's leader knows
+/// this.
 pub(super) fn is_caught_up(status: &ShardStatus, node: NodeId) -> bool {
     let matched = status.members.get(&node).and_then(|member| member.matched);
     is_near_end(status, matched)
@@ -237,7 +242,7 @@ fn preferred_leader(status: &ShardStatus) -> Option<NodeId> {
     voters_of(status).nth(usize::from(status.shard.0) % count)
 }
 
-/// Hands led shards over to better leaders, for as long as the node runs.
+/// Transfers the shards that this node leads to better leaders, for as long as the node runs.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     cluster.until_joined().await;
     let Some(replica) = cluster.replica() else {
@@ -250,7 +255,8 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
         let surveyed = survey(&cluster, replica, led, SURVEY_TIMEOUT).await;
         for (status, voters) in &surveyed {
             let streams: BTreeSet<StreamId> = voters.missed_by_leader().cloned().collect();
-            // A voter that has not answered may be the one that holds the batches.
+            // Clear the missed streams only if all voters responded, because a silent voter may
+            // hold the missed batches.
             let have_all_answered = voters.others.len() + 1 >= voters_of(status).count();
             if have_all_answered || !streams.is_empty() {
                 cluster.leadership.missed.set(status.shard, streams);
@@ -272,7 +278,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     }
 }
 
-/// Returns true if the transfer has begun. Otherwise a later round repeats it.
+/// Starts a leadership transfer. Returns false if it could not start; a later round then retries.
 async fn start_transfer(
     cluster: &Cluster,
     replica: &Replica,
@@ -309,8 +315,8 @@ async fn start_transfer(
     true
 }
 
-/// Hands over a shard that this node has begun to lead, if another voter should propose its events. Returns true if it
-/// did.
+/// Transfers a shard that this node was just elected to lead, if another voter is better suited to
+/// propose its events. Returns true if a transfer started.
 pub(super) async fn decline_new_leadership(
     cluster: &Cluster,
     replica: &Replica,
@@ -331,8 +337,9 @@ pub(super) async fn decline_new_leadership(
     start_transfer(cluster, replica, &status, transfer).await
 }
 
-/// Returns true if this node may lead the shard and has old connections to all its engines. A fail-over then need not
-/// wait for the answer of the failed node.
+/// Returns true if this node may lead the shard and has been connected to all its engines for at
+/// least `MIN_CONNECTION_AGE`. A failover can then skip the survey, which would wait for the failed
+/// node.
 fn cannot_be_outdone(cluster: &Cluster, replica: &Replica, shard: ShardId) -> bool {
     let is_old = |stream: &StreamId| {
         let reception = cluster.assignment.streams.reception(stream);

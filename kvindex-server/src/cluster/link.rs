@@ -1,5 +1,5 @@
-//! Link to one peer address: a gRPC channel that connects when there are calls. However many calls wait, it has at most
-//! one connection and one connection attempt.
+//! Link to one peer address: a gRPC channel that connects on demand. A link has at most one
+//! connection and one connection attempt, however many calls are waiting.
 
 use hyper_util::rt::TokioIo;
 use kvindex_net::{HostPort, PeerTls, Remote};
@@ -13,17 +13,19 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 
-/// Maximum size of a body in bytes. Snapshots are sent in much smaller parts, and log entries are smaller still.
+/// Maximum size of a body in bytes. Snapshots are sent in much smaller parts, and log entries are
+/// smaller still.
 pub(super) const MAX_BODY: usize = 64 << 20;
 
 /// Maximum size of a message in bytes: a body and its framing.
 pub(super) const MAX_MESSAGE: usize = MAX_BODY + 64;
 
-/// After an attempt, calls without a connection fail at once for this long. A peer that is down costs ten attempts a
-/// second, and a recovered one is found well within a second.
+/// Minimum delay between connection attempts, during which calls without a connection fail at once.
+/// A peer that is down costs ten attempts a second, and a recovered peer is detected well within a
+/// second.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The same result of an attempt is logged again only after this time without attempts.
+/// Time without connection attempts after which an unchanged result is logged again.
 const LOG_AFTER_QUIET: Duration = Duration::from_secs(10);
 
 /// Timeouts of links to other nodes.
@@ -79,8 +81,9 @@ pub(super) fn open(
         .max_encoding_message_size(MAX_MESSAGE)
 }
 
-/// Only sets the `:authority` header, which must not have the interface name of an IPv6 address. The connector
-/// determines the target, and reports an invalid address.
+/// Builds the channel's endpoint. Its URI only sets the `:authority` header, which must not contain
+/// the interface name of an IPv6 address. The connector determines the target, and reports an
+/// invalid address.
 fn endpoint(address: &str) -> Endpoint {
     let without_interface = |address: HostPort| match address.host.ip() {
         Some(ip) => HostPort::from(SocketAddr::new(ip, address.port)),
@@ -97,7 +100,7 @@ trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> PeerIo for S {}
 
-/// Makes the connections of one channel.
+/// Opens the connections of one channel.
 struct Connector {
     address: String,
     timeout: Duration,
@@ -128,7 +131,8 @@ impl Connector {
         loop {
             let began = Instant::now();
             let result = self.dial().await;
-            // The channel polls an attempt only while a call waits. A much later call needs a new one.
+            // The channel polls this future only while a call waits, so the result may be stale. In
+            // that case, dial again.
             if began.elapsed() <= self.timeout + RETRY_AFTER {
                 self.record(result.as_ref().err());
                 return result.map(TokioIo::new);
@@ -158,7 +162,8 @@ impl Connector {
         Ok(Box::new(secured?))
     }
 
-    /// Logs repeated results once: a peer that stays unreachable, and one that closes every connection.
+    /// Records the result of a connection attempt. Repeated results are logged only once, for
+    /// example if a peer stays unreachable or closes every connection.
     fn record(&self, error: Option<&io::Error>) {
         let failure = error.map(|error| (error.kind(), describe(error)));
         let mut last = self.last.lock();
@@ -179,17 +184,17 @@ impl Connector {
     }
 }
 
-/// Returns the text of a connection's error. TLS errors get their own explanation.
+/// Formats a connection error, with a specific explanation for TLS errors.
 pub(super) fn describe(error: &(dyn std::error::Error + 'static)) -> String {
     match error.source() {
-        // Its own text is only "transport error".
+        // Skip tonic's wrapper, whose message is only "transport error".
         Some(cause) if error.is::<tonic::transport::Error>() => describe(cause),
         _ => kvindex_net::explain_tls_error(error).unwrap_or_else(|| with_causes(error)),
     }
 }
 
-/// Returns true if the connection broke because the peer stopped responding: a keep-alive probe or the kernel timed
-/// out.
+/// Returns true if the connection broke because the peer stopped responding: a keep-alive probe or
+/// the kernel timed out.
 pub(super) fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut next = Some(error);
     while let Some(error) = next {

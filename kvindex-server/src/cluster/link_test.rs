@@ -1,4 +1,5 @@
-//! Tests of links to unresponsive addresses: how fast calls fail, and how few connections are attempted.
+//! Tests of links to unresponsive addresses: how fast calls fail, and how few connections are
+//! attempted.
 #![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
@@ -55,7 +56,8 @@ async fn counting_listener(
     (address, seen)
 }
 
-/// Returns an address that does not respond to connection attempts, and the sockets that keep it so.
+/// Returns an address that does not respond to connection attempts, and the sockets that keep it
+/// so.
 async fn full_listener() -> (String, impl Sized) {
     // The kernel drops connections that do not fit into the backlog, which resembles packet loss.
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
@@ -199,7 +201,8 @@ async fn call_does_not_get_the_result_of_an_abandoned_attempt() {
     };
     let transport = GrpcTransport::new(settings);
     for _ in 0..2 {
-        // The first call leaves before its attempt fails. The second one must wait for a new attempt.
+        // The first call leaves before its attempt fails. The second one must wait for a new
+        // attempt.
         let error = call_error(&transport, &address, Duration::from_millis(100)).await;
         assert!(matches!(error, TransportError::Timeout { .. }), "{error}");
         tokio::time::sleep(Duration::from_millis(600)).await;

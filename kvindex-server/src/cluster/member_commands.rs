@@ -1,8 +1,9 @@
-//! Runs an operator's commands that change the members: remove, promote and demote.
+//! Runs an operator's membership commands: remove, promote and demote.
 //!
-//! A command has three parts. The node *judges* it by the voters that each shard really has, and by which of them
-//! respond. It then *records* the command in the directory, unless the directory has changed since the judgement.
-//! Finally it *waits* until every shard's leader has taken its steps, so that the operator may stop a node at once.
+//! A command has three phases. The node *validates* it against each shard's actual voters, and
+//! which of them respond. It then *records* the command in the directory, unless the directory
+//! changed after the validation. Finally it *waits* until every shard's leader has applied the
+//! change, so that the operator may stop a node at once.
 //!
 //! A node without a data directory [leaves](leave) by the same commands when it stops.
 
@@ -22,13 +23,15 @@ use super::{Cluster, ClusterError, Directory, NotReady};
 
 /// Time after which a command stops waiting. Clients allow 30 s.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time after which a stopping node gives up leaving its cluster. Service managers allow 30 s or more for a stop.
+/// Time after which a stopping node gives up leaving its cluster. Service managers allow 30 s or
+/// more for a stop.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A cluster that does not answer for this time has no quorum. It is enough for several elections.
+/// Time without a response after which the cluster is assumed to have no quorum. Long enough for
+/// several elections.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of the check whether a node can vote.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay between two attempts, and between two checks of the progress.
+/// Delay between retries, and between progress checks.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Reason why a [`MemberCommand`] was refused, or is not complete.
@@ -54,24 +57,24 @@ pub enum MemberError {
         shard: ShardId,
         /// Number of voters that the shard would have.
         voters: usize,
-        /// How many of them are live.
+        /// Number of those voters that are live.
         live: usize,
     },
-    /// The node that should get a vote is not live.
+    /// The node to promote is not live.
     #[error("{0} does not respond or has not caught up; promote it when it is ready")]
     NotLive(NodeId),
-    /// The shards are still making the opposite change.
+    /// The shards are still applying the opposite change.
     #[error("the last change of the vote of {0} is not complete; wait for it, or remove the node")]
     VoteIsChanging(NodeId),
-    /// The command cannot be judged. Nothing was changed.
+    /// The command cannot be validated without a quorum. Nothing was changed.
     #[error(
         "{0}; start the voters that are down, or see `kvindex cluster recover --help` if their data is lost"
     )]
     NoQuorum(ReadError),
-    /// Other changes came first, again and again. Nothing was changed.
+    /// The command repeatedly conflicted with concurrent changes. Nothing was changed.
     #[error("the members keep changing; repeat the command")]
     Contended,
-    /// The command is recorded, and the shards go on with it.
+    /// The command is recorded, and the shards are still applying it.
     #[error(
         "the change is accepted but not complete: {0}; keep all nodes running, and repeat the command to wait again"
     )]
@@ -84,13 +87,13 @@ pub enum MemberError {
     Cluster(#[from] ClusterError),
 }
 
-/// How far the shards are with a command.
+/// The shards' progress in applying a membership command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CommandProgress {
     Complete,
-    /// Contains what is missing.
+    /// The command is not complete. The text describes what it is waiting for.
     Pending(String),
-    /// The directory no longer asks for the change.
+    /// A later change to the directory undid the command.
     Superseded,
 }
 
@@ -101,7 +104,8 @@ pub(super) async fn run(cluster: &Cluster, command: MemberCommand) -> Result<(),
     wait_until_complete(cluster, command, deadline).await
 }
 
-/// Removes this node from its cluster, because it is about to stop and cannot come back under its id.
+/// Removes this node from its cluster, because it is about to stop and cannot come back under its
+/// id.
 pub(super) async fn leave(cluster: &Cluster) {
     let left = timeout(LEAVE_TIMEOUT, try_to_leave(cluster)).await;
     let timed_out = || MemberError::Pending("the time for leaving is over".into());
@@ -123,7 +127,8 @@ async fn try_to_leave(cluster: &Cluster) -> Result<(), MemberError> {
     let me = replica.identity().node;
     let removal = MemberCommand::Remove(me);
     let mut deadline = Instant::now() + QUORUM_TIMEOUT;
-    // No operator can repeat this command, and another node may have missed only one probe.
+    // Retry on errors: no operator can repeat this command, and another node may have missed only
+    // one probe.
     while !cluster.directory().asks_for(removal) {
         let error = match record_departure_step(cluster, me).await {
             Ok(command) if command == removal => break,
@@ -146,8 +151,8 @@ async fn try_to_leave(cluster: &Cluster) -> Result<(), MemberError> {
     wait_until_complete(cluster, removal, Instant::now() + LEAVE_TIMEOUT).await
 }
 
-/// Records the next command of a node that leaves, and returns it. A voter that the cluster would miss first promotes a
-/// live learner.
+/// Records and returns the next command of a departing node. If its departure would leave fewer
+/// voters than wanted, the node first promotes a live learner.
 async fn record_departure_step(
     cluster: &Cluster,
     me: NodeId,
@@ -175,7 +180,7 @@ async fn record_departure_step(
     }
 }
 
-/// Judges the command and records it in the directory.
+/// Validates the command and records it in the directory.
 async fn record(
     cluster: &Cluster,
     command: MemberCommand,
@@ -183,7 +188,8 @@ async fn record(
 ) -> Result<(), MemberError> {
     cluster.replica().ok_or(ClusterError::NotJoined)?;
     loop {
-        // A removal is final, so even an old directory proves it. A removed node gets no newer one.
+        // A removal is final, so even a stale directory proves it. A removed node receives no
+        // further directory updates.
         if matches!(command, MemberCommand::Remove(_)) && cluster.directory().asks_for(command) {
             return Ok(());
         }
@@ -227,13 +233,14 @@ async fn live_nodes(cluster: &Cluster, shards: &[ShardStatus]) -> BTreeSet<NodeI
     join_all(probes).await.into_iter().flatten().collect()
 }
 
-/// Returns a response that says whether this node can vote: it must have the id `node`, be up to date in all shards,
-/// and not be about to leave.
+/// Reports whether this node can vote: it must have the id `node`, be up to date in all shards, and
+/// not be about to leave.
 pub(super) fn can_vote(cluster: &Cluster, node: NodeId) -> NodeResponse {
     let me = cluster.replica().map(|replica| replica.identity().node);
     let keeps_voting = match cluster.readiness() {
         Ok(()) | Err(NotReady::NoVote { .. } | NotReady::ReplacedNodeVotes { .. }) => true,
-        // A node that is leaving keeps its vote until the shards no longer need it, but must not get one.
+        // A leaving node keeps its vote until the shards no longer need it, but must not be
+        // promoted.
         Err(NotReady::Leaving) => {
             let shards = cluster.status();
             shards
@@ -249,8 +256,8 @@ pub(super) fn can_vote(cluster: &Cluster, node: NodeId) -> NodeResponse {
     }
 }
 
-/// Checks that every shard has a live majority after the command. Nodes that are only about to get a vote do not count,
-/// nor do those that are about to lose it.
+/// Checks that every shard has a live majority after the command. Nodes that are about to gain or
+/// lose their vote do not count.
 fn judge(
     command: MemberCommand,
     directory: &Directory,
@@ -268,21 +275,23 @@ fn judge(
         MemberCommand::Promote(_) => Some(MemberCommand::Demote(node)),
         MemberCommand::Demote(_) => Some(MemberCommand::Promote(node)),
     };
-    // A leader may be about to take a step of the opposite change, after this one seems complete.
+    // Refuse while the opposite change is in progress. A leader could otherwise apply a step of it
+    // after this command appears complete.
     if let Some(opposite) = opposite
         && !shards.iter().all(|status| shows(status, opposite))
     {
         return Err(MemberError::VoteIsChanging(node));
     }
     if command == MemberCommand::Promote(node) {
-        // One more live voter never costs a live majority.
+        // Adding a live voter never breaks a live majority.
         return live.get(&node).map(drop).ok_or(MemberError::NotLive(node));
     }
     for status in shards {
         let present = voters_of(status);
         let mut voters = present.clone();
         voters.retain(|voter| directory.get(*voter).is_some_and(|known| known.voter));
-        // An earlier change may be stuck because nodes have failed since. Their removal lets it go on.
+        // An earlier change may be stuck because nodes failed after it began. Removing those nodes
+        // unblocks it.
         let helps_earlier_change = voters != present && !live.contains(&node);
         voters.remove(&node);
         if voters.is_empty() {
@@ -322,8 +331,8 @@ async fn wait_until_complete(
     }
 }
 
-/// Returns the progress as the first listed node to answer reports it. This node's own view is not enough, because the
-/// shards stop replicating to it if it is removed.
+/// Asks all nodes in the directory for the command's progress, and returns the first answer. This
+/// node's own view is not enough, because the shards stop replicating to it if it is removed.
 pub(super) async fn progress(
     cluster: &Cluster,
     command: MemberCommand,
@@ -348,7 +357,7 @@ pub(super) async fn progress(
     first_answer.map(|(progress, _)| progress)
 }
 
-/// Returns a response that says whether the shards have carried out a command, judged by their latest members.
+/// Reports whether the shards have applied a command, based on their latest memberships.
 pub(super) async fn report_progress(cluster: &Cluster, command: MemberCommand) -> NodeResponse {
     if let Err(error) = cluster
         .barrier(ReadLevel::Linearizable, QUORUM_TIMEOUT)
@@ -372,14 +381,14 @@ pub(super) async fn report_progress(cluster: &Cluster, command: MemberCommand) -
     NodeResponse::Progress(progress)
 }
 
-/// Returns the first shard whose committed members do not show the command.
+/// Returns the first shard whose committed membership does not reflect the command.
 fn first_pending(command: MemberCommand, shards: &[ShardStatus]) -> Option<ShardId> {
     let is_complete = |status: &ShardStatus| status.has_settled_members() && shows(status, command);
     let pending = shards.iter().find(|status| !is_complete(status));
     pending.map(|status| status.shard)
 }
 
-/// Returns true if the shard's members are as the command leaves them.
+/// Returns true if the shard's membership reflects the command.
 fn shows(status: &ShardStatus, command: MemberCommand) -> bool {
     let member = status.members.get(&command.node());
     match command {
@@ -389,7 +398,8 @@ fn shows(status: &ShardStatus, command: MemberCommand) -> bool {
     }
 }
 
-/// Sends [`MemberRequest::CanVote`] or [`MemberRequest::Progress`] to a node, which may be this one.
+/// Sends [`MemberRequest::CanVote`] or [`MemberRequest::Progress`] to a node, which may be this
+/// one.
 async fn ask(
     cluster: &Cluster,
     node: NodeId,

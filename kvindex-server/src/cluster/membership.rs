@@ -1,8 +1,8 @@
-//! Moves each shard's members towards the directory. The shard's leader does this in steps, and never takes one after
-//! which a majority of the voters would not respond.
+//! Reconciles each shard's membership with the directory. The shard's leader does this in steps,
+//! and never takes a step that would leave the shard without a live majority.
 //!
-//! For example, node 3 of three loses its data and joins again as node 4. The directory then lists 1, 2 and 4, and each
-//! leader takes these steps (`*` marks a voter):
+//! For example, node 3 of three loses its data and joins again as node 4. The directory then lists
+//! 1, 2 and 4, and each leader takes these steps (`*` marks a voter):
 //!
 //! | step | members afterwards |
 //! |---|---|
@@ -11,10 +11,11 @@
 //! | drop 3 | `1* 2* 4` |
 //! | give 4 its vote, once it has caught up | `1* 2* 4*` |
 //!
-//! Two voters need the same two nodes as three of which one is lost, so no step weakens the shard.
+//! A quorum of two voters needs the same two nodes as a quorum of three with one lost, so no step
+//! reduces the shard's fault tolerance.
 //!
-//! A removed node stays a learner of shard 0 until it has left all other shards. It therefore still receives the
-//! directory, and hands over the shards that it leads.
+//! A removed node stays a learner of shard 0 until it has left all other shards. It therefore still
+//! receives the directory, and hands over the shards that it leads.
 
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
@@ -30,14 +31,15 @@ use super::leadership::is_caught_up;
 use super::state_machine::DIRECTORY_SHARD;
 use super::{Cluster, Directory, readiness};
 
-/// Interval at which a leader looks for a step.
+/// Interval at which a leader checks whether a membership step is due.
 const PERIOD: Duration = Duration::from_millis(100);
-/// Time after a step, in which the shard's status comes to show it.
+/// Delay after a step, so that the shard's status can reflect it.
 const STEP_DELAY: Duration = Duration::from_millis(5);
 /// How long a leader waits for the latest directory before a step.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Updates the memberships for as long as the node runs. A shard that is stuck does not delay the others.
+/// Updates the memberships for as long as the node runs. A shard that is stuck does not delay the
+/// others.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     cluster.until_joined().await;
     let Some(replica) = cluster.replica() else {
@@ -63,8 +65,8 @@ async fn update_shard(cluster: &Cluster, replica: &Replica, shard: ShardId) {
     }
 }
 
-/// Returns the next step, but only by the latest directory. This node may be far behind in shard 0, and would then undo
-/// the steps of an earlier leader.
+/// Returns the next step, after confirming it against the latest directory. A node that lags in
+/// shard 0 could otherwise undo the steps of an earlier leader.
 async fn confirmed_step(cluster: &Cluster, replica: &Replica, shard: ShardId) -> Option<Step> {
     let step = due_step(cluster, replica, shard)?;
     let reads_all_shards = shard == DIRECTORY_SHARD && matches!(step, Step::Drop(_));
@@ -80,7 +82,8 @@ async fn confirmed_step(cluster: &Cluster, replica: &Replica, shard: ShardId) ->
     due_step(cluster, replica, shard).filter(|confirmed| *confirmed == step)
 }
 
-/// Returns the next step according to what this node has applied; `None` if it does not lead the shard.
+/// Returns the next step according to what this node has applied; `None` if it does not lead the
+/// shard.
 fn due_step(cluster: &Cluster, replica: &Replica, shard: ShardId) -> Option<Step> {
     let status = replica.shard_status(shard)?;
     if status.role != Role::Leader {
@@ -91,7 +94,8 @@ fn due_step(cluster: &Cluster, replica: &Replica, shard: ShardId) -> Option<Step
         return None;
     }
     let me = replica.identity().node;
-    // This node has failed to leave. A new voter would become ready, and lose its quorum a moment later.
+    // This node is stopping after it failed to leave, so take no step. A new voter would become
+    // ready, and lose its quorum a moment later.
     if cluster.lifecycle.is_stopping()
         && readiness::is_departing(cluster)
         && !directory.was_removed(me)
@@ -128,7 +132,8 @@ pub(super) fn has_majority(voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) -
     2 * voters.intersection(live).count() > voters.len()
 }
 
-/// Returns true if `node` was removed and has left all shards, so that none can need its vote or its data.
+/// Returns true if `node` was removed and has left all shards, so that none can need its vote or
+/// its data.
 pub(super) fn has_left(replica: &Replica, directory: &Directory, node: NodeId) -> bool {
     // Shard 0 is the last one that drops a node.
     let members = replica.shard_status(DIRECTORY_SHARD);
@@ -173,15 +178,15 @@ impl Step {
     }
 }
 
-/// What a shard's leader knows when it chooses a step.
+/// The state from which a shard's leader chooses the next step.
 struct LeaderView<'a> {
     leader: NodeId,
     directory: &'a Directory,
-    /// The shard that is changed.
+    /// Status of the shard being changed.
     status: &'a ShardStatus,
     /// All shards, starting with shard 0.
     all_shards: &'a [ShardStatus],
-    /// A member that has acknowledged nothing for this time is not live.
+    /// Maximum time without an acknowledgement for which a member still counts as live.
     max_silence: Duration,
 }
 
@@ -206,8 +211,8 @@ impl LeaderView<'_> {
         Some(Step::Add(node, known.address.clone()))
     }
 
-    /// Returns the voters that are closest to the directory's and have a live majority; `None` if these are the present
-    /// ones.
+    /// Returns the voter set that is closest to the directory's and has a live majority; `None` if
+    /// that is the current set.
     fn next_voters(&self) -> Option<BTreeSet<NodeId>> {
         let present = voters_of(self.status);
         let live = self.live_members();
@@ -218,12 +223,14 @@ impl LeaderView<'_> {
         let mut wanted: BTreeSet<NodeId> = listed.map(|(node, _)| node).collect();
         wanted
             .retain(|node| present.contains(node) || (live.contains(node) && self.can_vote(*node)));
-        // A leader that must give up its vote hands the shard over first, and its successor takes the step.
+        // A leader that must give up its vote transfers leadership first, and its successor removes
+        // the vote.
         if present.contains(&self.leader) {
             wanted.insert(self.leader);
         }
         if !has_majority(&wanted, &live) {
-            // The shard still needs the live voters that the directory no longer wants.
+            // Keep the live voters that the directory no longer lists as voters, because the quorum
+            // still needs them.
             wanted.extend(present.intersection(&live));
         }
         (wanted != present && has_majority(&wanted, &live)).then_some(wanted)
@@ -242,7 +249,8 @@ impl LeaderView<'_> {
         live
     }
 
-    /// Returns true if a learner has caught up, and receives the directory, which it needs as a leader.
+    /// Returns true if a learner has caught up, and receives the directory, which it needs as a
+    /// leader.
     fn can_vote(&self, node: NodeId) -> bool {
         let receives_directory = self
             .all_shards

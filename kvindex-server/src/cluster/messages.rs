@@ -1,5 +1,6 @@
-//! Messages between nodes, apart from the shards' Raft messages: greetings, bootstrap, joining, and changes for the
-//! leader of a shard. They travel in the same [`Envelope`](kvindex_core::internal::replication::Envelope) as those of the shards.
+//! Messages between nodes, apart from the shards' Raft messages: greetings, bootstrap, joining, and
+//! changes for the leader of a shard. They travel in the same
+//! [`Envelope`](kvindex_core::internal::replication::Envelope) as those of the shards.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -20,25 +21,25 @@ use crate::node::{
     WorkerChange,
 };
 
-/// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version must be able to read it,
-/// so its format never changes.
+/// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version
+/// must be able to read it, so its format never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Greeting {
     /// The node's cluster and its id there; `None` before it is a member.
     pub(crate) member: Option<(ClusterId, NodeId)>,
     /// Addresses of the node.
     pub(crate) address: NodeAddress,
-    /// Random number drawn at each start; tells two processes apart.
+    /// Random number drawn at each start, which distinguishes processes.
     pub(crate) run: u64,
     /// Number of shards of its cluster, or of the cluster that it would found.
     pub(crate) shards: u16,
     /// Intended number of voters of its cluster.
     pub(crate) size: u16,
-    /// True if the node has had recent contact with a leader of every shard that a quorum follows.
+    /// True if, in every shard, the node recently had contact with a leader that has a quorum.
     pub(crate) led: bool,
-    /// Versions that the node's program speaks.
+    /// Versions that the node's binary supports.
     pub(crate) versions: Versions,
-    /// Version of its cluster, if the node knows it.
+    /// Version of the node's cluster, if known.
     pub(crate) cluster_version: Option<Version>,
 }
 
@@ -85,8 +86,8 @@ pub(crate) enum MemberRequest {
     Change { shard: ShardId, command: Bytes },
     /// Asks the shard's leader to transfer leadership to `to`.
     HandOver { shard: ShardId, to: NodeId },
-    /// Asks how well the receiver could lead some shards. Each comes with the streams whose batches do not reach the
-    /// sender, which leads it.
+    /// Asks how well the receiver could lead some of the sender's shards. Each shard maps to the
+    /// streams whose batches do not reach the sender.
     Candidacies {
         shards: BTreeMap<ShardId, BTreeSet<StreamId>>,
     },
@@ -94,30 +95,32 @@ pub(crate) enum MemberRequest {
     Evict(EvictionRequest),
     /// Asks for the receiver's digest of a shard at the checkpoint entry `index`.
     Digest { shard: ShardId, index: u64 },
-    /// Passes on a router's report about a query that the receiver has sampled.
+    /// Forwards a router's report about a query that the receiver sampled.
     Report(RouteReport),
     /// Asks for the receiver's hit statistics of some tenants' models.
     Hits {
         models: Vec<(String, String)>,
         window_ms: u64,
     },
-    /// Carries a call of the application, which the cluster does not read.
+    /// Carries an application call, which is opaque to the cluster.
     Carried(Bytes),
-    /// Asks whether the receiver can write to its disk. It replies [`NodeResponse::Done`] if it can.
+    /// Asks whether the receiver can write to its disk. It replies [`NodeResponse::Done`] if it
+    /// can.
     DiskFault,
-    /// Asks whether the receiver is this node, and the shards can count on its vote.
+    /// Asks whether the receiver has the given id and is able to vote.
     CanVote(NodeId),
-    /// Asks how far the shards are with a command.
+    /// Asks for the shards' progress in applying a membership command.
     Progress(MemberCommand),
-    /// Asks the leader of shard 0 to count the streams of a worker that is about to change.
+    /// Asks the leader of shard 0 to count a worker's streams against the limits before the worker
+    /// is changed.
     ClaimStreams(StreamClaim),
-    /// Tells the node that has granted a claim that its change has ended.
+    /// Notifies the node that granted a claim that the worker change has finished.
     ReleaseStreams { ticket: u64 },
-    /// Asks for the scrapes of engines that the receiver has taken after the one with this id.
+    /// Asks for the receiver's engine scrapes that are newer than `last_id`.
     Scrapes { last_id: Option<u64> },
-    /// Asks for the receiver's counts of the last minutes.
+    /// Asks for the receiver's recent traffic counts.
     Traffic(TrafficSelection),
-    /// Passes on the block hashes of a query that the sender has sampled for prefix recovery.
+    /// Forwards the block hashes of a query that the sender sampled for prefix recovery.
     SampledChains(SampledChains),
 }
 
@@ -143,8 +146,8 @@ pub(crate) enum NodeResponse {
     Refused(String),
     /// Reply to a greeting from a node that was removed from this cluster.
     Removed,
-    /// Digest at a checkpoint; `None` if the node has not recorded it. It names the node, because a new node may have
-    /// taken over the address of a voter.
+    /// Digest at a checkpoint; `None` if the node has not recorded it. It names the node, because a
+    /// new node may have taken over the address of a voter.
     Digest {
         from: NodeId,
         digest: Option<u64>,
@@ -154,7 +157,7 @@ pub(crate) enum NodeResponse {
     Carried(Bytes),
     Progress(CommandProgress),
     Candidacies(BTreeMap<ShardId, Candidacy>),
-    /// The replying node cannot write to its disk: its id, the cause and the remedy.
+    /// The replying node cannot write to its disk. Contains its id, the cause and the remedy.
     DiskFault(String),
     /// The ticket of a granted claim.
     StreamsClaimed(Result<u64, StreamLimitError>),
@@ -163,7 +166,7 @@ pub(crate) enum NodeResponse {
 }
 
 impl NodeResponse {
-    /// Returns the error text for a response that the caller did not want.
+    /// Returns the error text for a failure or an unexpected response.
     pub(crate) fn into_reason(self) -> String {
         match self {
             Self::Unsure(reason) | Self::Refused(reason) => reason,

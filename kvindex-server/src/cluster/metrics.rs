@@ -1,5 +1,5 @@
-//! Metrics of the cluster as this node sees it: nodes, shards, proposals and the log. They are computed at each scrape.
-//! The number of shards is fixed when the cluster is created.
+//! Metrics of the cluster as this node sees it: nodes, shards, proposals and the log. They are
+//! computed at each scrape. The number of shards is fixed when the cluster is created.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -75,7 +75,8 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
     registry
 }
 
-/// Reports what the log's last probe has found. A scrape must not access a disk, which may hang.
+/// Registers disk metrics from the log's last probe. A scrape must not access the disk, which may
+/// hang.
 fn disk(registry: &mut Registry, replica: &Replica) {
     let fault = replica.internal().disk_fault();
     let faults = Family::<FaultLabels, Gauge>::default();

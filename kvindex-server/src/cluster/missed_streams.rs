@@ -1,5 +1,6 @@
-//! Streams whose batches do not reach their shard's leader. The leader finds them in its survey and tells the other
-//! voters with the next one, because a voter whose own connection is silent cannot see the delay.
+//! Tracks streams whose batches do not reach their shard's leader. The leader detects them in one
+//! survey and reports them to the other voters in the next, because a voter whose own connection is
+//! silent cannot see the delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,7 +10,8 @@ use kvindex_core::replication::ShardId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Time for which a finding holds unless it is replaced. It outlasts a survey that times out.
+/// Time after which a shard's set of missed streams expires unless it is replaced. Long enough to
+/// outlast a survey that times out.
 const LIFETIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -18,12 +20,12 @@ struct MissedInShard {
     found_at: Instant,
 }
 
-/// The latest finding of each shard's leader.
+/// The missed streams that each shard's leader last reported.
 #[derive(Debug, Default)]
 pub(super) struct StreamWithMissedEventss(Mutex<BTreeMap<ShardId, MissedInShard>>);
 
 impl StreamWithMissedEventss {
-    /// Replaces the finding for a shard.
+    /// Replaces the missed streams of a shard.
     pub(super) fn set(&self, shard: ShardId, streams: BTreeSet<StreamId>) {
         let found_at = Instant::now();
         let missed = MissedInShard { streams, found_at };

@@ -1,6 +1,6 @@
-//! A node's membership in a cluster: peer discovery, bootstrap, the directory of nodes, each shard's members, stream
-//! assignment, and forwarding of changes to the leader of their shard. Every change of the index is proposed here; a
-//! single node is a cluster of one.
+//! A node's membership in a cluster: peer discovery, bootstrap, the directory of nodes, each
+//! shard's members, stream assignment, and forwarding of changes to the leader of their shard.
+//! Every change of the index is proposed here; a single node is a cluster of one.
 
 mod assignment;
 mod bootstrap;
@@ -100,7 +100,7 @@ pub enum JoinError {
     /// The shards cannot be started.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// This node does not speak its cluster's version.
+    /// This node does not support its cluster's version.
     #[error(transparent)]
     Version(#[from] VersionError),
     /// A node without a peer port cannot create its cluster.
@@ -116,7 +116,7 @@ pub enum JoinError {
         /// The damaged file, and what is wrong with it.
         damage: String,
     },
-    /// The stored data is damaged, and the node's cluster has not admitted it under a new id.
+    /// The stored data is damaged, and the cluster did not accept the node under a new id.
     #[error(
         "server.data_dir is damaged: {damage}. The cluster cannot replace the data ({obstacle}), so the node keeps its \
          files. Start the other nodes, and then this one. If most of them are lost, run `kvindex cluster recover` on \
@@ -126,7 +126,7 @@ pub enum JoinError {
     DamagedWithoutCluster {
         /// The damaged file, and what is wrong with it.
         damage: String,
-        /// Why the last request for admission failed.
+        /// Why the last join request failed.
         obstacle: String,
     },
     /// There is no stored data to read.
@@ -135,7 +135,7 @@ pub enum JoinError {
     /// A recovered cluster has replaced the one that the stored data belong to.
     #[error(transparent)]
     Replaced(#[from] Replaced),
-    /// A recovery has changed the stored identity after this node had read it.
+    /// A recovery changed the stored identity after this node read it.
     #[error("server.data_dir was recovered while this node started: start the node again")]
     RecoveredMeanwhile,
     /// Another process runs as this node.
@@ -179,7 +179,7 @@ pub struct ClusterDeps {
     pub streams: Arc<dyn Streams>,
     /// Observer of all applied entries, for simulations; `None` in production.
     pub observer: Option<Arc<dyn ApplyObserver>>,
-    /// Random number drawn at each start; tells two processes apart.
+    /// Random number drawn at each start, which distinguishes processes.
     pub process_nonce: u64,
 }
 
@@ -195,20 +195,22 @@ pub struct Cluster {
     /// Serializes attempts to become a member.
     join_lock: tokio::sync::Mutex<()>,
     member: OnceLock<MemberState>,
-    /// Turns true once the node is a member.
+    /// Whether the node has become a member.
     joined: watch::Sender<bool>,
     lifecycle: readiness::Lifecycle,
-    /// Set if this node was removed from its cluster, and must be restarted to join as a new node.
+    /// Failure message, set if this node was removed from its cluster and must restart to join as a
+    /// new node.
     removed: OnceLock<String>,
     evictions: eviction::EvictionRounds,
-    /// Set once this node has met a cluster that was recovered from its own. The node must stop.
+    /// Error that stops this node, set once it encounters a cluster that was recovered from its
+    /// own.
     replaced: OnceLock<Replaced>,
-    /// Notified at each request from a cluster that this node's has replaced.
+    /// Notified on each request from a member of a cluster that this node's cluster replaced.
     former_member_seen: tokio::sync::Notify,
     assignment: StreamAssignment,
     leadership: leadership::Leadership,
     claims: stream_claims::OpenClaims,
-    /// Number of times that this node has copied a shard because it differed.
+    /// Number of times that this node copied a shard because its replica had diverged.
     shard_copies: AtomicU64,
 }
 
@@ -272,8 +274,8 @@ impl Cluster {
         })
     }
 
-    /// Rejoins the cluster with the data of an earlier run, if there is any. Otherwise a node without a peer port
-    /// creates its cluster.
+    /// Rejoins the cluster with the data of an earlier run, if there is any. Otherwise a node
+    /// without a peer port creates its cluster.
     ///
     /// # Errors
     /// Returns an error if the stored data cannot be used, or if another process runs as this node.
@@ -287,8 +289,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Applies the stored snapshots and committed entries to the node, and stops the shards. Leaves damaged data in
-    /// place.
+    /// Applies the stored snapshots and committed entries to the node, and stops the shards. Leaves
+    /// damaged data in place.
     pub(crate) async fn read_stored(&self) -> Result<(), JoinError> {
         let record = self.storage.load().map_err(StorageError::from)?;
         let record = record.ok_or(JoinError::NoData)?;
@@ -302,8 +304,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the tasks that join the cluster and then do the work of a member, with their names. The caller must run
-    /// them. None of them returns; drop them to stop.
+    /// Returns the tasks that join the cluster and then do the work of a member, with their names.
+    /// The caller must run them. None of them returns; drop them to stop.
     #[must_use]
     pub fn tasks(self: &Arc<Self>) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         vec![
@@ -345,7 +347,8 @@ impl Cluster {
             self.settings.snapshot_content,
         ));
         let backend = self.storage.logs()?;
-        // Only the open log keeps a recovery out of the data directory.
+        // Read the identity again: a recovery could have changed it until opening the log locked
+        // the data directory.
         let stored = self.storage.load().map_err(StorageError::from)?;
         if stored.is_some_and(|stored| stored.identity != identity) {
             return Err(JoinError::RecoveredMeanwhile);
@@ -407,7 +410,8 @@ impl Cluster {
         &self.settings
     }
 
-    /// Checks whether this node is ready: it can answer, and its cluster does not depend on the node that it replaces.
+    /// Checks whether this node is ready: it can answer, and its cluster does not depend on the
+    /// node that it replaces.
     ///
     /// # Errors
     /// Returns the first reason why it is not.
@@ -453,7 +457,8 @@ impl Cluster {
     /// Waits until this node's answers are as fresh as `level` requires.
     ///
     /// # Errors
-    /// Returns an error if a shard has no leader with a quorum, or if this node is not a member yet.
+    /// Returns an error if a shard has no leader with a quorum, or if this node is not a member
+    /// yet.
     pub async fn barrier(&self, level: ReadLevel, timeout: Duration) -> Result<(), ReadError> {
         let replica = self.replica().ok_or_else(not_joined_error)?;
         let shards = (0..replica.identity().shards).map(ShardId);
@@ -471,8 +476,8 @@ impl Cluster {
             .await
     }
 
-    /// Handles a message from another node and returns the reply. `application` answers the calls that the cluster
-    /// only carries.
+    /// Handles a message from another node and returns the reply. `application` answers the calls
+    /// that the cluster only carries.
     pub async fn handle(&self, request: Bytes, application: &dyn PeerHandler) -> Bytes {
         requests::handle(self, &request, application)
             .await
@@ -506,8 +511,8 @@ impl Cluster {
         requests::send(&*self.transport, address, request, timeout).await
     }
 
-    /// Returns true if this node's digest of a shard has differed from a voter's, and has not agreed with a majority
-    /// since. The shard's streams are then suspect on this node.
+    /// Returns true if this node's digest of a shard has differed from a voter's, and has not
+    /// agreed with a majority since. The shard's streams are then suspect on this node.
     #[must_use]
     pub fn has_diverged(&self, shard: ShardId) -> bool {
         self.replica()
@@ -521,17 +526,20 @@ impl Cluster {
         }
     }
 
-    /// Returns the workers with a stream that this node cannot subscribe to, and the errors. They are retried.
+    /// Returns the workers with a stream that this node cannot subscribe to, and the errors. They
+    /// are retried.
     pub(crate) fn failed_subscriptions(&self) -> std::collections::BTreeMap<WorkerId, String> {
         self.assignment.failed_subscriptions()
     }
 
-    /// Resolves with the reason when this node must stop: its log is damaged or cannot be written, a shard has stopped,
-    /// the node was removed from its cluster before it started or by an admission at its address, or a recovered cluster
-    /// has replaced its own. It then acknowledges no further changes.
+    /// Resolves with the reason when this node must stop: its log is damaged or cannot be written,
+    /// a shard stopped, the node was removed from its cluster (before it started, or because a new
+    /// node was accepted at its address), or a recovered cluster replaced its own. The node then
+    /// acknowledges no further changes.
     pub async fn until_failed(&self) -> String {
         loop {
-            // A service manager would restart the node with an empty directory, which hides the loss.
+            // Keep running if the data directory is gone. A service manager would restart the node
+            // with an empty directory, which hides the loss.
             if matches!(disk::own_fault(self), Some(DiskFault::Gone { .. })) {
                 tokio::time::sleep(FAILURE_CHECK_INTERVAL).await;
                 continue;
@@ -556,8 +564,9 @@ impl Cluster {
         }
     }
 
-    /// Prepares a planned stop: ends readiness, and transfers leadership of this node's shards where possible. A node
-    /// without a data directory first leaves its cluster, because it cannot come back as the same voter.
+    /// Prepares a planned stop: ends readiness, and transfers leadership of this node's shards
+    /// where possible. A node without a data directory first leaves its cluster, because it cannot
+    /// come back as the same voter.
     pub async fn prepare_stop(&self) {
         if !self.storage.survives_restart()
             && !self.settings.is_alone()
@@ -571,7 +580,8 @@ impl Cluster {
         }
     }
 
-    /// Stops the shards. If the log is damaged, leaves a note for the next start, which may not notice that by itself.
+    /// Stops the shards. If the log is damaged, records the damage for the next start, which might
+    /// not detect it otherwise.
     pub async fn shutdown(&self) {
         let Some(replica) = self.replica() else {
             return;

@@ -46,7 +46,8 @@ fn register(worker: &str, model: &str, role: &str) -> ShardCommand {
     })
 }
 
-/// Returns an event that stores a prompt of this many blocks. `first` is its first engine hash, and its only token.
+/// Returns an event that stores a prompt of this many blocks. `first` is its first engine hash, and
+/// its only token.
 fn stored(first: u32, blocks: u32, block_size: u32) -> KvEvent {
     let hashes = (first..first + blocks).map(|hash| EngineBlockHash(hash.into()));
     let tokens = vec![first; (blocks * block_size) as usize];
@@ -93,7 +94,8 @@ impl Source {
         self.machine.apply(SHARD, position, entry).unwrap();
     }
 
-    /// Applies the next batch of a stream, if its worker is registered. Every second one is a pushed batch.
+    /// Applies the next batch of a stream, if its worker is registered. Every second one is a
+    /// pushed batch.
     fn send(&mut self, stream: StreamId, events: Vec<KvEvent>) {
         let stamp = self.machine.node.stream_stamp(&stream).unwrap_or_default();
         let batch = PushedBatch {
@@ -218,7 +220,8 @@ fn commands_between_the_pieces_of_a_worker_are_restored_on_any_older_replica() {
     assert!(divided > 8, "{divided}");
 }
 
-/// Returns a source whose worker has two ranks. The second one uses all block sizes that the worker may have.
+/// Returns a source whose worker has two ranks. The second one uses all block sizes that the worker
+/// may have.
 fn source_at_the_limit() -> Source {
     let mut source = Source::new();
     source.apply(register("a", "m", "decode"));
@@ -316,7 +319,8 @@ fn undecodable_piece_costs_the_blocks_unless_its_checksum_is_wrong() {
     assert_imports_without_blocks(&replica(), piece);
 }
 
-/// The log accepts any definition that it can decode, whatever the checks and settings of this node.
+/// The log accepts any definition that it can decode, whatever the checks and settings of this
+/// node.
 #[test]
 fn definition_that_fails_every_check_reads_back() {
     let raw = RawWorker {

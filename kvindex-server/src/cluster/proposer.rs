@@ -1,8 +1,10 @@
-//! Proposes the streams' commands to the shards' logs, in entries of bounded size. An entry is proposed only after the
-//! previous one is applied here, so that no command is committed without the earlier ones.
+//! Proposes the streams' commands to the shards' logs, in entries of bounded size. An entry is
+//! proposed only after the previous one is applied here, so that no command is committed without
+//! the earlier ones.
 //!
-//! The streams of a shard take turns. The one whose turn it is also proposes the commands of those that wait, so a busy
-//! shard writes few large entries. A committed entry arrives in `state_machine.rs`, on every node.
+//! The streams of a shard take turns. The one whose turn it is also proposes the commands of those
+//! that wait, so a busy shard writes few large entries. A committed entry arrives in
+//! `state_machine.rs`, on every node.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,20 +27,22 @@ use kvindex_ingest::{CommandSink, Rejected, Resume};
 use super::assignment::Wakeups;
 use crate::node::is_cut_off;
 
-/// Time limit for commands, including the wait for their turn. When it expires, their streams fall back to standby.
+/// Time limit for commands, including the wait for their turn. When it expires, their streams fall
+/// back to standby.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts of a leader that has no recent contact with a quorum.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 
-/// Maximum size of an entry in bytes, unless a single batch is larger. A follower receives, writes and confirms such an
-/// entry well within an election timeout.
+/// Maximum size of an entry in bytes, unless a single batch is larger. A follower receives, writes
+/// and confirms such an entry well within an election timeout.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
 /// Maximum number of blocks in an entry, unless a single batch has more.
 const MAX_ENTRY_BLOCKS: usize = 65_536;
 /// Upper bound of the encoded size of a command without blocks, in bytes.
 const SMALL_COMMAND_BYTES: usize = 1024;
 
-/// Iterator over the commands of one shard as log entries, in order. Each entry is encoded when it is requested.
+/// Iterator over the commands of one shard as log entries, in order. Each entry is encoded when it
+/// is requested.
 struct Entries {
     version: Version,
     commands: std::iter::Peekable<std::vec::IntoIter<Command>>,
@@ -78,8 +82,8 @@ fn command_size(command: &Command) -> (usize, usize) {
     }
 }
 
-/// Proposes commands entry by entry and stops at the first failure: later commands must not be applied without the
-/// earlier ones. Without commands, proposes one empty entry.
+/// Proposes commands entry by entry and stops at the first failure: later commands must not be
+/// applied without the earlier ones. Without commands, proposes one empty entry.
 async fn propose_in_order<F: Future<Output = Result<(), String>>>(
     version: Version,
     commands: Vec<Command>,
@@ -104,8 +108,8 @@ fn leader_term(replica: &Replica, shard: ShardId) -> Option<u64> {
         .map(|status| status.term)
 }
 
-/// Proposes one entry. Retries while this node leads in the same term but has no recent contact with a quorum, as when
-/// disks are busy.
+/// Proposes one entry. Retries while this node leads in the same term but has no recent contact
+/// with a quorum, as when disks are busy.
 async fn propose(
     replica: &Replica,
     shard: ShardId,
@@ -144,20 +148,21 @@ struct Proposal {
 #[derive(Debug, Default)]
 struct ShardQueue {
     waiting: Mutex<VecDeque<Proposal>>,
-    /// Held while entries are proposed. Its waiters get it in order.
+    /// FIFO lock, held while entries are proposed.
     turn: tokio::sync::Mutex<()>,
 }
 
 /// Proposals that are committed together.
 struct Turn {
     commands: Vec<Command>,
-    /// The earliest of their deadlines.
+    /// The earliest deadline of the proposals.
     deadline: Instant,
     senders: Vec<oneshot::Sender<()>>,
 }
 
 impl ShardQueue {
-    /// Takes the first proposals, until they fill an entry. Skips those whose stream has gone.
+    /// Dequeues proposals until they fill an entry. Skips proposals whose stream is no longer
+    /// waiting.
     fn take_turn(&self) -> Turn {
         let mut turn = Turn {
             commands: Vec::new(),
@@ -210,7 +215,8 @@ impl Proposer {
         }
     }
 
-    /// Waits for the proposals that have begun in a shard. Later ones wait for the returned guard.
+    /// Waits for the proposals in progress in a shard. Later proposals wait until the returned
+    /// guard is dropped.
     pub(super) async fn turn(&self, shard: ShardId) -> tokio::sync::MutexGuard<'_, ()> {
         self.queues[usize::from(shard.0)].turn.lock().await
     }
@@ -224,7 +230,7 @@ impl Proposer {
             deadline: Instant::now() + PROPOSE_TIMEOUT,
             committed,
         });
-        // The other streams of this tick are about to run. Their commands belong in the same entry.
+        // Yield so that the other streams of this tick can add their commands to the same entry.
         tokio::task::yield_now().await;
         let _turn = queue.turn.lock().await;
         loop {
@@ -254,7 +260,8 @@ impl Proposer {
         {
             Ok(()) => senders.into_iter().for_each(|sender| _ = sender.send(())),
             Err(error) => {
-                // Each further turn would wait for its timeout too.
+                // Reject the queued proposals too. Each further turn would otherwise wait for its
+                // own timeout.
                 let streams = senders.len() + queue.waiting.lock().drain(..).count();
                 tracing::warn!(%shard, error, streams, "commands rejected; streams moved to standby");
             }
@@ -301,8 +308,8 @@ mod tests {
     use crate::node::CUT_OFF_AFTER;
     use kvindex_ingest::internal::SETTLED_MS;
 
-    /// Returns one batch of a stream with `removals` removals of `blocks` blocks each, every one on a tier with its own
-    /// name.
+    /// Returns one batch of a stream with `removals` removals of `blocks` blocks each, every one on
+    /// a tier with its own name.
     fn events(seq: u64, stream: u32, removals: usize, blocks: usize) -> Command {
         let stream = StreamId {
             worker: WorkerId::new("w").unwrap(),
@@ -372,8 +379,9 @@ mod tests {
         }
     }
 
-    /// Events that a leader received before this node was connected to the engine must be applied here, or void, before
-    /// replicated events count as a sign of the engine's current generation.
+    /// Replicated events may count as evidence of the engine's current generation only once all
+    /// events that a leader received before this node connected to the engine are applied here or
+    /// discarded.
     #[test]
     fn settling_time_covers_the_longest_replication_delay() {
         assert!(Duration::from_millis(SETTLED_MS) >= CUT_OFF_AFTER + PROPOSE_TIMEOUT);

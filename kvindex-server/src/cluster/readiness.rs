@@ -1,10 +1,11 @@
-//! Decides whether a node is ready. Start-up, `/readyz`, gRPC's health check and `kvindex doctor` all ask
-//! [`Cluster::readiness`].
+//! Decides whether a node is ready. Start-up, `/readyz`, gRPC's health check and `kvindex doctor`
+//! all ask [`Cluster::readiness`].
 //!
-//! Readiness has two readers. Clients ask whether the node can answer. An operator, or Kubernetes, asks whether the next
-//! node may be stopped. A starting node is therefore ready only when it has caught up *and* has its vote in every
-//! shard. These conditions are checked until they hold once: a node that is cut off later still answers queries, and a
-//! later change of members must not make all nodes unready at the same time.
+//! Readiness serves two purposes. Clients check whether the node can answer. An operator, or
+//! Kubernetes, checks whether the next node may be stopped. A starting node is therefore ready only
+//! when it has caught up *and* is a voter in every shard. These conditions only need to hold once:
+//! a node that is cut off later still answers queries, and a later membership change must not make
+//! all nodes unready at the same time.
 
 use parking_lot::Mutex;
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub enum NotReady {
         /// Result of the last attempt to join or to found a cluster.
         obstacle: String,
     },
-    /// The node reads its stored snapshots and logs.
+    /// The node is loading its stored snapshots and logs.
     #[error(
         "the node is loading its stored index: {workers} workers and {entries} entries so far; each snapshot is verified first, so wait"
     )]
@@ -50,10 +51,10 @@ pub enum NotReady {
         /// The first shard in which the node is behind.
         shard: ShardId,
     },
-    /// The node is meant to vote, but a shard does not count on it yet.
+    /// The node is meant to vote, but is not yet a voter in every shard.
     #[error("the node has no vote in {shard} yet; do not stop another node until it is ready")]
     NoVote {
-        /// The first such shard.
+        /// The first shard in which the node has no vote.
         shard: ShardId,
     },
     /// A shard still counts the vote of the lost node whose address this node has taken.
@@ -86,29 +87,30 @@ pub enum NotReady {
     Stopping,
 }
 
-/// The part of a node's life that readiness depends on. After loading, a node never returns to an earlier phase.
+/// Lifecycle phase of a node, on which readiness depends. After loading, a node never returns to an
+/// earlier phase.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Phase {
-    /// The node reads its stored data. It is `Starting` before and afterwards.
+    /// The node is loading its stored data. It is `Starting` before and afterwards.
     Loading,
     /// The node has not been ready yet.
     Starting {
         /// Result of the last attempt to join; unused once the node is a member.
         obstacle: String,
     },
-    /// The node has been ready.
+    /// The node has been ready at least once.
     Started,
-    /// The node removes itself from its cluster before it stops.
+    /// The node is removing itself from its cluster before it stops.
     Leaving,
     Removed(NodeId),
     Stopping,
 }
 
-/// The phase of a node.
+/// Tracks a node's lifecycle phase and the joins in progress.
 #[derive(Debug)]
 pub(super) struct Lifecycle {
     phase: Mutex<Phase>,
-    /// Locked for reading while the node joins a cluster, or admits another node.
+    /// Read-locked while the node joins a cluster or accepts another node.
     joins: RwLock<()>,
 }
 
@@ -129,7 +131,7 @@ impl Default for Lifecycle {
 }
 
 impl Lifecycle {
-    /// Shows the node as loading until `load` has ended.
+    /// Reports the node as loading until `load` completes.
     pub(super) async fn while_loading<T>(&self, load: impl Future<Output = T>) -> T {
         self.replace(&Phase::initial(), Phase::Loading);
         let result = load.await;
@@ -162,7 +164,8 @@ impl Lifecycle {
         }
     }
 
-    /// Returns false if the node has no membership to give up, or is already stopping.
+    /// Enters the `Leaving` phase. Returns false if the node has no membership to give up, or is
+    /// already stopping.
     pub(super) fn begin_leaving(&self) -> bool {
         let mut phase = self.phase.lock();
         let is_member = matches!(*phase, Phase::Starting { .. } | Phase::Started);
@@ -172,7 +175,8 @@ impl Lifecycle {
         is_member
     }
 
-    /// Waits for the joins and admissions that [began](begin_join) before the node was departing.
+    /// Waits for all joins, by this node or through it, that [began](begin_join) before its
+    /// departure.
     pub(super) async fn until_joins_have_ended(&self) {
         drop(self.joins.write().await);
     }
@@ -197,14 +201,15 @@ impl Lifecycle {
     }
 }
 
-/// Returns true if the node is about to stop, and its id ends with it.
+/// Returns true if the node is about to stop and cannot restart with the same id.
 pub(super) fn is_departing(cluster: &Cluster) -> bool {
     let phase = cluster.lifecycle.phase();
     matches!(phase, Phase::Leaving | Phase::Stopping) && !cluster.storage.survives_restart()
 }
 
-/// Permits this node to join a cluster or to admit a node, while the guard lives. A [departing](is_departing) node does
-/// neither, because a new node would then depend on a vote that is about to be lost.
+/// Returns a guard that permits this node to join a cluster or to accept a node. A
+/// [departing](is_departing) node does neither, because a new node would then depend on a vote that
+/// is about to be lost.
 pub(super) fn begin_join(cluster: &Cluster) -> Result<RwLockReadGuard<'_, ()>, NotReady> {
     match cluster.lifecycle.joins.try_read() {
         Ok(guard) if !is_departing(cluster) => Ok(guard),

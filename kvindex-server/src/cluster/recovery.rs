@@ -1,12 +1,14 @@
-//! Makes a cluster of one from the data directory of a stopped node, after its cluster has lost the majority.
+//! Creates a single-node cluster from the data directory of a stopped node, after its cluster lost
+//! its majority.
 //!
 //! The recovery has three steps, and holds the log's lock during all of them:
 //!
 //! 1. `node.json` is marked as recovering. No node starts with such a directory.
-//! 2. Every shard's log gets entries that make this node the only member.
-//! 3. `node.json` gets the new cluster id, without the mark.
+//! 2. Entries that make this node the only member are appended to every shard's log.
+//! 3. `node.json` is rewritten with the new cluster id and without the mark.
 //!
-//! So no node ever runs with the new members under the old id, and an interrupted recovery can be repeated.
+//! This order ensures that no node ever runs with the new members under the old id, and that an
+//! interrupted recovery can be repeated.
 
 use futures_util::future::BoxFuture;
 use std::path::{Path, PathBuf};
@@ -58,7 +60,7 @@ pub enum RecoveryError {
         /// The error of the failed read.
         cause: String,
     },
-    /// A write has failed.
+    /// A write failed.
     #[error(
         "the recovery of {path} is not finished: {cause}\nRemove the cause, and run the command again"
     )]
@@ -70,7 +72,7 @@ pub enum RecoveryError {
     },
 }
 
-/// What a surviving node has stored.
+/// Summary of a surviving node's stored data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Survivor {
     /// The node's id, and the cluster that has lost its majority.
@@ -83,7 +85,7 @@ pub struct Survivor {
     pub workers: usize,
     /// Number of index entries.
     pub entries: usize,
-    /// Shards of which the node has nothing, because it was still joining. Their workers are lost.
+    /// Shards for which the node has no data, because it was still joining. Their workers are lost.
     pub empty_shards: Vec<ShardId>,
 }
 
@@ -93,13 +95,14 @@ pub struct Recovery {
     path: PathBuf,
     survivor: Survivor,
     replica: StoppedReplica,
-    /// The node's address until it announces the one at which it runs next.
+    /// Placeholder address, used until the restarted node announces its actual address.
     address: NodeAddress,
     version: Version,
 }
 
 impl Recovery {
-    /// Locks a stopped node's data directory and reads all of it. This takes the time and the memory of a node's start.
+    /// Locks a stopped node's data directory and reads all of it. This takes the time and the
+    /// memory of a node's start.
     ///
     /// # Errors
     /// Returns an error if the directory is empty, in use, damaged or unreadable.
@@ -107,7 +110,7 @@ impl Recovery {
         Box::pin(async move {
             let storage = find_storage(path)?;
             let logs = storage.logs().map_err(|error| storage_error(path, error))?;
-            // Read under the lock, because another recovery may have changed it.
+            // Read the identity under the log's lock, because another recovery may have changed it.
             let identity =
                 read_identity(path)?.ok_or_else(|| damaged(path, "node.json is missing"))?;
             let snapshots = storage
@@ -136,7 +139,8 @@ impl Recovery {
             }
             let directory = machine.directory();
             let listed = directory.get(identity.node);
-            // No peer address, because a new node that takes the old one would replace this node.
+            // Leave the peer address empty, because a new node at the old address would otherwise
+            // replace this node.
             let address = NodeAddress {
                 peer: String::new(),
                 public: listed.map_or_else(String::new, |known| known.address.public.clone()),
@@ -189,7 +193,8 @@ impl Recovery {
                 .make_only_member(old.node, &self.address, DIRECTORY_SHARD, command)
                 .await
                 .map_err(|error| unfinished(path, error))?;
-            // All of the log was readable, and entries that it lacks are part of the accepted loss.
+            // The damage note no longer applies: the whole log was readable, and missing entries
+            // are part of the accepted data loss.
             delete_damage_note(path).map_err(|error| unfinished(path, error))?;
             let record = NodeRecord {
                 identity: NodeIdentity { cluster, ..old },
@@ -201,7 +206,8 @@ impl Recovery {
     }
 }
 
-/// Returns the storage in a directory, with the log store that has written it. Creates nothing.
+/// Returns the existing storage in a directory, with the log backend that wrote it. Creates
+/// nothing.
 fn find_storage(path: &Path) -> Result<DataDirectory, RecoveryError> {
     let identity = read_identity(path)?;
     let backend =

@@ -1,7 +1,8 @@
 //! Rejoining with the data of an earlier run.
 //!
-//! A node gives up its data only if a running cluster can give it back. So damaged data stays in place until the node's
-//! own cluster has admitted it under a new id, which takes a majority of the other nodes. Otherwise the start fails.
+//! A node discards its data only if a running cluster can restore it. Damaged data therefore stays
+//! in place until the node's own cluster accepts it under a new id, which requires a majority of
+//! the other nodes. Otherwise the start fails.
 
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -11,12 +12,14 @@ use kvindex_core::replication::{ClusterId, NodeIdentity};
 use super::messages::Greeting;
 use super::{Cluster, JoinError, StorageError};
 
-/// How long a node with damaged data asks for admission. The other nodes may have to elect leaders first.
+/// How long a node with damaged data tries to join as a new node. The other nodes may have to elect
+/// leaders first.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay between two requests for admission.
+/// Delay between two join requests.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// Rejoins under the stored identity, unless another process uses it or the cluster has removed the node.
+/// Rejoins under the stored identity, unless another process uses it or the cluster has removed the
+/// node.
 pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> {
     let Some(record) = cluster.storage.load().map_err(StorageError::from)? else {
         return Ok(());
@@ -113,7 +116,8 @@ async fn replace_damaged_data(
     }
 }
 
-/// Asks a member for a new id, if it has a leader in every shard. The error is the reason why the node got none.
+/// Requests a new id from a member that has a leader in every shard. On failure, returns the
+/// reason.
 async fn ask_for_admission(cluster: &Cluster, ours: ClusterId) -> Result<(), String> {
     let replies = cluster.greet(cluster.greeting()).await;
     let running = replies.greetings.values().find(|(_, greeting)| {

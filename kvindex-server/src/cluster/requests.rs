@@ -1,4 +1,4 @@
-//! Sends requests to other nodes, and passes each request of another node to its handler.
+//! Sends requests to other nodes, and dispatches incoming requests to their handlers.
 
 use bytes::Bytes;
 use std::time::Duration;

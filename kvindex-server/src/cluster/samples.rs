@@ -1,5 +1,5 @@
-//! Hashes this node's sampled queries for prefix recovery, and sends the hashes to all other nodes. Only a shard's leader
-//! inserts recovered prefixes, but a router may query any node.
+//! Hashes this node's sampled queries for prefix recovery, and sends the hashes to all other nodes.
+//! Only a shard's leader inserts recovered prefixes, but a router may query any node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,11 @@ use kvindex_ingest::internal::SampledChains;
 use super::Cluster;
 use super::messages::MemberRequest;
 
-/// Time limit of a call. Lost chains are not sent again, because later queries have the same prefixes.
+/// Time limit of a call. Lost chains are not sent again, because later queries have the same
+/// prefixes.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Samples that may be in flight, which is more than the budget allows during one timeout. So a node that does not
-/// answer delays no other node's chains.
+/// Maximum number of samples in flight. It exceeds the sampling budget for one timeout, so an
+/// unresponsive node does not delay the chains for other nodes.
 const MAX_IN_FLIGHT: usize = 256;
 
 pub(super) async fn run(cluster: Arc<Cluster>) {

@@ -1,5 +1,5 @@
-//! Server side of a peer link. A call runs to its end even if the caller has cancelled it: changes of a shard must not
-//! stop half-way.
+//! Server side of a peer link. A call runs to completion even if the caller cancels it, because a
+//! change to a shard must not stop halfway.
 
 use axum::body::Body;
 use axum::http;
@@ -20,7 +20,7 @@ use tower::ServiceExt;
 use super::link::{MAX_BODY, MAX_MESSAGE};
 use crate::config::{Config, DescriptorBudget};
 
-/// How long open calls may continue after the node is told to stop.
+/// How long open calls may continue after shutdown begins.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 /// Maximum number of running calls. HTTP/2 limits only those that the caller has not cancelled.
@@ -28,8 +28,9 @@ const MAX_CALLS: usize = 8 * Remote::Peer.http2().max_streams as usize;
 
 /// Handles calls from other nodes.
 pub trait PeerHandler: Send + Sync + 'static {
-    /// Handles one message and returns the reply. Calls run concurrently and in any order, and continue after the
-    /// caller has cancelled them. A reply of more than 64 MiB fails the call, and so does a panic.
+    /// Handles one message and returns the reply. Calls run concurrently and in any order, and
+    /// continue after the caller has cancelled them. A reply of more than 64 MiB fails the call,
+    /// and so does a panic.
     fn handle(&self, request: Bytes) -> BoxFuture<'_, Bytes>;
 }
 
@@ -54,8 +55,8 @@ impl Default for PeerListener {
     }
 }
 
-/// Serves peers on `listener` until `stopping` is true or its sender is dropped. Open calls then have two seconds to
-/// end.
+/// Serves peers on `listener` until `stopping` is true or its sender is dropped. Open calls then
+/// have two seconds to end.
 pub fn serve_peers(
     listener: TcpListener,
     options: PeerListener,
@@ -95,7 +96,7 @@ struct PeerRoutes(PeerServer<PeerService>);
 impl RequestHandler for PeerRoutes {
     fn handle(&self, request: http::Request<Body>) -> BoxFuture<'_, http::Response<Body>> {
         Box::pin(async move {
-            // TLS has authenticated the peer, if anything does.
+            // Peers are authenticated by TLS or not at all, so there is nothing more to check.
             kvindex_net::mark_authorized(request.extensions());
             let Ok(response) = self.0.clone().oneshot(request).await;
             response.map(Body::new)
@@ -106,7 +107,8 @@ impl RequestHandler for PeerRoutes {
 struct PeerService {
     handler: Arc<dyn PeerHandler>,
     permits: Arc<Semaphore>,
-    /// Closed when the listener has ended. A call that outlived it would keep the log locked.
+    /// Closed when the listener stops, which aborts the running calls. A call that outlived the
+    /// listener would keep the log locked.
     ended: watch::Receiver<()>,
 }
 

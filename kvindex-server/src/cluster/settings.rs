@@ -7,7 +7,8 @@ use kvindex_core::replication::{NodeAddress, RaftSettings};
 /// Cluster settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// Addresses at which other nodes and clients reach this node. The first is empty without a peer port.
+    /// Addresses at which other nodes and clients reach this node. The first is empty without a
+    /// peer port.
     pub address: NodeAddress,
     /// Peers to contact: `host:port`, or `dns:host:port` for every address of a DNS name.
     pub peers: Vec<String>,
@@ -18,7 +19,7 @@ pub struct ClusterSettings {
     pub shards: Option<u16>,
     /// Raft timing and snapshot settings of the shards.
     pub raft: RaftSettings,
-    /// What snapshots hold.
+    /// Content of the node's snapshots.
     pub snapshot_content: SnapshotContent,
     /// Time limit for a change.
     pub change_timeout: Duration,
@@ -34,11 +35,12 @@ impl ClusterSettings {
     }
 }
 
-/// What snapshots hold.
+/// Content of a node's snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SnapshotContent {
     /// The shard's state.
     Full,
-    /// Nothing, because neither a peer nor a restart can read a snapshot. It then only ends the log.
+    /// No content, for a node whose snapshots are never read by a peer or after a restart. A
+    /// snapshot then only serves to truncate the log.
     Empty,
 }

@@ -1,5 +1,5 @@
-//! Finds the shards whose log entries are not being applied, for example because the disk hangs. A pushed batch waits
-//! only there, so no stream's task notices its delay.
+//! Detects shards whose log entries are not being applied, for example because the disk hangs. A
+//! pushed batch waits only in the log, so no stream task notices its delay.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -14,12 +14,13 @@ use crate::node::MAX_DELAY;
 /// Interval between two checks.
 const PERIOD: Duration = Duration::from_millis(250);
 
-/// The last entry of a shard's log at the recent checks, oldest first.
+/// A shard's last log index at each recent check, oldest first.
 #[derive(Debug, Default)]
 struct LogEnds(VecDeque<(Instant, Option<u64>)>);
 
 impl LogEnds {
-    /// Records a check. Returns true if an entry that the log had [`MAX_DELAY`] ago is still not applied.
+    /// Records a check. Returns true if an entry that was in the log [`MAX_DELAY`] ago is still not
+    /// applied.
     fn is_stalled(&mut self, status: &ShardStatus) -> bool {
         self.0.push_back((Instant::now(), status.last));
         let is_old = |(at, _): &(Instant, Option<u64>)| at.elapsed() >= MAX_DELAY;
@@ -29,7 +30,7 @@ impl LogEnds {
         let Some((_, old_end)) = self.0.front().copied().filter(is_old) else {
             return false;
         };
-        // A new leader may have removed entries since.
+        // A new leader may have truncated the log since that check.
         status.lag.applied < old_end.min(status.last)
     }
 }

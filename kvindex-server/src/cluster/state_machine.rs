@@ -1,4 +1,5 @@
-//! A node's state machine: applies the shards' logs to the index, the workers and the directory of nodes.
+//! A node's state machine: applies the shards' logs to the index, the workers and the directory of
+//! nodes.
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -27,7 +28,8 @@ pub(crate) const DIRECTORY_SHARD: ShardId = ShardId(0);
 
 /// Wraps the state machine to observe all applied entries. Used by simulations.
 pub trait ApplyObserver: std::fmt::Debug + Send + Sync + 'static {
-    /// Returns the state machine to use instead of `machine`. It must forward every call to `machine`.
+    /// Returns the state machine to use instead of `machine`. It must forward every call to
+    /// `machine`.
     fn wrap(&self, machine: Arc<NodeStateMachine>) -> Arc<dyn StateMachine>;
 }
 
@@ -38,15 +40,17 @@ pub struct NodeStateMachine {
     shards: u16,
     snapshot_content: SnapshotContent,
     directory: RwLock<Directory>,
-    /// The newest version in the directory, an entry or a snapshot. Another shard may show it before shard 0 does.
+    /// The newest version seen in the directory, an entry or a snapshot. It may appear in another
+    /// shard before it does in shard 0.
     version: AtomicU8,
-    /// By shard.
+    /// Recorded checkpoints, indexed by shard.
     checkpoints: Vec<watch::Sender<Checkpoints>>,
     /// Incremented after the workers' streams may have changed.
     changed: watch::Sender<u64>,
 }
 
-/// Everything of a piece except the index. A piece is this header as one line of JSON, and the index's export.
+/// Header of a snapshot piece, with everything except the index. A piece consists of this header as
+/// one line of JSON, followed by the index export.
 #[derive(Debug, Serialize, Deserialize)]
 struct SnapshotHeader {
     version: Version,
@@ -132,7 +136,7 @@ impl NodeStateMachine {
         Ok(answer)
     }
 
-    /// Notes a version that the cluster has reached. Fails if this node does not speak it.
+    /// Records a version that the cluster has reached. Fails if this node does not support it.
     fn follow_version(&self, version: Version) -> Result<(), String> {
         Versions::OWN
             .check(version)
@@ -180,7 +184,7 @@ fn changes_range(command: &ShardCommand, range: &StreamRange) -> Result<bool, St
     })
 }
 
-/// Returns the header of a piece and the index's export.
+/// Splits a snapshot piece into its header and the index export.
 fn split_piece(piece: &[u8]) -> Option<(&[u8], &[u8])> {
     let end = piece.iter().position(|byte| *byte == b'\n')?;
     Some((&piece[..end], &piece[end + 1..]))
@@ -258,7 +262,8 @@ impl StateMachine for NodeStateMachine {
 
     fn prepare_import(&self, piece: &Bytes) {
         if let Some((_, index)) = split_piece(piece) {
-            // The import reports the error. A piece without workers has no export.
+            // Ignore errors here: the import reports them, and a piece without workers has no
+            // export.
             _ = self.node.index().internal().prepare_import(index);
         }
     }

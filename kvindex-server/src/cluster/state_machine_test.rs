@@ -1,4 +1,5 @@
-//! Tests of the comparison of digests, and of a panic while a log entry or a pushed batch is applied.
+//! Tests of the comparison of digests, and of a panic while a log entry or a pushed batch is
+//! applied.
 #![allow(clippy::unwrap_used)]
 
 use futures_util::FutureExt;
@@ -90,8 +91,8 @@ fn metrics(node: &Node) -> String {
     node.metrics().render(&node.stats(), &[], &[], None, &[])
 }
 
-/// Applies an entry in which `a` extends the prompt and then stores another one, with a panic at this access to the
-/// index. Returns `None` if there are fewer accesses.
+/// Applies an entry in which `a` extends the prompt and then stores another one, with a panic at
+/// this access to the index. Returns `None` if there are fewer accesses.
 fn replica_after_panic(access: u64) -> Option<NodeStateMachine> {
     let replica = replica();
     let command = |batch| {
@@ -181,7 +182,8 @@ fn second_panic_while_blocks_are_copied_costs_all_blocks_but_no_worker() {
         node.index().internal().check_invariants().unwrap();
         (node.entry_count() == 0).then_some(node)
     };
-    // The first two accesses of the recovery count the workers' entries. A panic there aborts the process.
+    // The first two accesses of the recovery count the workers' entries. A panic there aborts the
+    // process.
     let nodes: Vec<Arc<Node>> = (3..).map_while(all_lost).collect();
     assert!(nodes.len() >= 5, "{}", nodes.len());
     for node in nodes {
@@ -232,7 +234,8 @@ fn snapshot_of_a_newer_version_is_refused_with_the_remedy() {
     );
 }
 
-/// Returns the number of accesses to runs and owners for importing a snapshot with one piece for each worker.
+/// Returns the number of accesses to runs and owners for importing a snapshot with one piece for
+/// each worker.
 fn import_work(workers: u32) -> u64 {
     let names: Vec<String> = (0..workers).map(|number| format!("w{number}")).collect();
     let source = replica_with(names.iter().map(String::as_str));

@@ -18,10 +18,10 @@ use super::identity::{self, IdentityError, NodeRecord};
 
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";
-/// File that describes damage which the node found while it ran. It is inside the log's directory, so that it leaves
-/// together with the log.
+/// File that describes damage detected at runtime. It is inside the log directory, so that it is
+/// moved or deleted with the log.
 const DAMAGE_NOTE: &str = "log/damaged";
-/// Start of the name of a folder with earlier data. A number follows.
+/// Name prefix of the numbered folders that hold data that was moved aside.
 const ASIDE_PREFIX: &str = "aside-";
 
 /// Reason why a node's storage cannot be used.
@@ -46,8 +46,9 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
     /// Returns an error if the identity cannot be read or is malformed.
     fn load(&self) -> Result<Option<NodeRecord>, IdentityError>;
 
-    /// Stores the identity of a node that has just got its id, and has no log yet. Moves the data of an earlier id
-    /// aside. A crash during the call leaves the earlier identity or the new one, never none.
+    /// Stores the identity of a node that was just assigned its id and has no log yet. Moves the
+    /// data of an earlier id aside. A crash during the call leaves either the earlier identity or
+    /// the new one.
     ///
     /// # Errors
     /// Returns an error if the earlier data cannot be moved, or the identity cannot be written.
@@ -61,13 +62,13 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
     /// Returns an error if the identity cannot be written.
     fn store(&self, record: &NodeRecord) -> Result<(), IdentityError>;
 
-    /// Returns the damage of a member's data that opening it would not show: a missing log, or what
-    /// [`note_damage`](Self::note_damage) has stored.
+    /// Returns damage that opening the data would not detect: a missing log, or damage recorded by
+    /// [`note_damage`](Self::note_damage).
     fn known_damage(&self) -> Option<String> {
         None
     }
 
-    /// Stores for the next start that the log is damaged or incomplete.
+    /// Records for the next start that the log is damaged or incomplete.
     ///
     /// # Errors
     /// Returns an error if the note cannot be written.
@@ -75,7 +76,7 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns true if the next process finds what this one has stored.
+    /// Returns true if the stored data persists across restarts.
     fn survives_restart(&self) -> bool {
         true
     }
@@ -93,7 +94,8 @@ pub trait NodeStorage: Debug + Send + Sync + 'static {
     fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError>;
 }
 
-/// Storage of a node without a data directory. Its log does not survive a restart, so its id must not either.
+/// Storage of a node without a data directory. Its log does not survive a restart, so its id must
+/// not either.
 #[derive(Debug)]
 pub struct InMemory;
 
@@ -138,7 +140,7 @@ impl DataDirectory {
         }
     }
 
-    /// Returns the paths of the other files that the next start needs.
+    /// Returns the paths outside the log that the next start needs.
     fn files_beside_the_log(&self) -> Result<Vec<PathBuf>, IdentityError> {
         let stored = identity::load_for_recovery(&self.path)?;
         let shards = stored.map_or(0, |identity| identity.shards);
@@ -168,14 +170,15 @@ impl DataDirectory {
         self.path.join(format!("{ASIDE_PREFIX}{number}"))
     }
 
-    /// Moves log and snapshots to a new `aside-N`. The identity is only copied, because a directory without one could
-    /// found an empty cluster after a crash.
+    /// Moves log and snapshots to a new `aside-N`. The identity is only copied, because a directory
+    /// without one could found an empty cluster after a crash.
     fn move_aside(&self) -> io::Result<PathBuf> {
         let last = self.aside_numbers()?.pop().unwrap_or(0);
         let aside = self.aside(last.saturating_add(1));
         fs::create_dir_all(&aside)?;
         fs::copy(self.path.join(identity::FILE), aside.join(identity::FILE))?;
-        // The log comes first: without it, the next start knows that the rest is incomplete.
+        // Move the log first: after a crash, a missing log indicates that the remaining data is
+        // incomplete.
         for part in [LOG, SNAPSHOTS] {
             let from = self.path.join(part);
             if from.try_exists()? {
@@ -186,7 +189,7 @@ impl DataDirectory {
         Ok(aside)
     }
 
-    /// Deletes all `aside-N` folders but the newest, which stays for finding the cause of the damage.
+    /// Deletes all `aside-N` folders except the newest, which is kept for diagnosing the damage.
     fn delete_older_asides(&self) -> io::Result<()> {
         let mut older = self.aside_numbers()?;
         older.pop();

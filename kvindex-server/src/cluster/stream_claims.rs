@@ -1,11 +1,13 @@
-//! Keeps simultaneous changes from exceeding the limits of event streams together.
+//! Prevents concurrent worker changes from jointly exceeding the event stream limits.
 //!
-//! Workers are in different shards, so no log orders their registrations. A node therefore first claims a worker's new
-//! streams at the leader of shard 0, which counts the open claims in memory. After the change, the node releases its
-//! claim. The leader keeps a claim until it has applied the change, or until the change must have ended.
+//! Workers are in different shards, so no log orders their registrations. A node therefore first
+//! claims a worker's new streams at the leader of shard 0, which counts the open claims in memory.
+//! After the change, the node releases its claim. The leader keeps a claim until it has applied the
+//! change, or until the change must have ended.
 //!
-//! If that leader does not respond, a node checks the claim by itself, and a new leader knows no claims. The limits can
-//! then be exceeded, but no node follows more streams than it has descriptors for.
+//! If that leader does not respond, a node checks the claim by itself, and a new leader knows no
+//! claims. The limits can then be exceeded, but no node follows more streams than it has
+//! descriptors for.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -22,7 +24,7 @@ use crate::node::{ChangeAnswer, RegisterError, StreamClaim, StreamLimitError};
 
 /// Time limit for a call to the leader of shard 0.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time that the leader waits to learn of the other shards' changes.
+/// How long the leader waits to catch up with changes in other shards.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The claims that this node has granted.
@@ -47,7 +49,8 @@ enum ClaimTicket {
     Remote { address: String, ticket: u64 },
 }
 
-/// A claim for the streams of a worker that is being changed. If it is dropped, it expires.
+/// A claim for the streams of a worker that is being changed. A claim that is dropped without being
+/// released remains until it expires.
 #[must_use]
 pub(super) struct HeldClaim(Option<ClaimTicket>);
 
@@ -55,7 +58,7 @@ impl HeldClaim {
     /// Claims the streams that `definition` adds to its worker.
     ///
     /// # Errors
-    /// Returns the limit that they exceed.
+    /// Returns an error if the added streams exceed a limit.
     pub(super) async fn acquire(
         cluster: &Cluster,
         definition: &WorkerDefinition,
@@ -70,7 +73,7 @@ impl HeldClaim {
         Ok(Self(Some(ticket)))
     }
 
-    /// Ends the claim, unless its change may still be made.
+    /// Releases the claim, unless the change has an unknown outcome and may still be applied.
     pub(super) async fn release(
         self,
         cluster: &Cluster,
@@ -84,7 +87,7 @@ impl HeldClaim {
             Some(ClaimTicket::Local(ticket)) => release(cluster, ticket).await,
             Some(ClaimTicket::Remote { address, ticket }) => {
                 let request = MemberRequest::ReleaseStreams { ticket };
-                // After a failure, the claim expires.
+                // If the call fails, the claim expires by itself.
                 let _ = cluster.call_member(&address, request, CALL_TIMEOUT).await;
             }
         }
@@ -120,12 +123,12 @@ fn remote_leader(cluster: &Cluster) -> Option<String> {
     cluster.transport.admits(address).then(|| address.clone())
 }
 
-/// Counts a claim on this node, and returns its ticket.
+/// Grants a claim on this node, and returns its ticket.
 pub(super) async fn grant(cluster: &Cluster, claim: &StreamClaim) -> Result<u64, StreamLimitError> {
     if let Ok(ticket) = try_grant(cluster, claim) {
         return Ok(ticket);
     }
-    // This node may not have applied a removal that was already acknowledged.
+    // Catch up and retry: this node may not have applied a removal that was already acknowledged.
     let _ = cluster
         .barrier(ReadLevel::Linearizable, BARRIER_TIMEOUT)
         .await;
@@ -144,14 +147,14 @@ fn try_grant(cluster: &Cluster, claim: &StreamClaim) -> Result<u64, StreamLimitE
     let ticket = table.last_ticket;
     let granted = GrantedClaim {
         claim: claim.clone(),
-        // A forwarded change may get the time limit twice.
+        // A forwarded change may take up to twice the timeout.
         expires_at: now + 2 * cluster.settings.change_timeout,
     };
     table.by_ticket.insert(ticket, granted);
     Ok(ticket)
 }
 
-/// Ends a claim that this node has granted, once its workers show the result of the change.
+/// Releases a claim that this node granted, once this node has applied the worker change.
 pub(super) async fn release(cluster: &Cluster, ticket: u64) {
     let worker = {
         let table = cluster.claims.0.lock();

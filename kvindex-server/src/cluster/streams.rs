@@ -1,5 +1,5 @@
-//! Subscriptions to the engines' event streams, as controlled by the stream assignment. Ingest implements them; a
-//! simulation wraps it to observe the calls.
+//! Subscriptions to the engines' event streams, as controlled by the stream assignment. Ingest
+//! implements them; a simulation wraps it to observe the calls.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -29,10 +29,12 @@ pub trait Streams: Debug + Send + Sync + 'static {
     /// Starts proposing the stream's events. `resume` is the index's position in the stream.
     fn lead(&self, stream: &StreamId, resume: Option<Resume>);
 
-    /// Moves the stream to standby. Once this resolves, no further events of the stream are proposed.
+    /// Moves the stream to standby. Once this resolves, no further events of the stream are
+    /// proposed.
     fn stand_by<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()>;
 
-    /// Returns what this node receives of a stream; `None` if it is not connected to the engine.
+    /// Returns this node's reception status for a stream; `None` if it is not connected to the
+    /// engine.
     fn reception(&self, stream: &StreamId) -> Option<Reception>;
 }
 
@@ -67,7 +69,7 @@ impl Streams for Ingest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct DesiredStream {
     pub(super) worker: WorkerId,
-    /// Changes when the subscription has to be renewed.
+    /// Revision of the subscription. The subscription is renewed when this value changes.
     pub(super) since: u64,
     pub(super) source: Subscription,
 }

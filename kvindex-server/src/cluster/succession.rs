@@ -1,8 +1,8 @@
 //! Keeps the members of a lost cluster apart from the cluster that was recovered from it.
 //!
-//! Both have the same `cluster.peers`, so they greet each other. Their ids show which cluster is the later one (see
-//! [`ClusterId::replaces`]), and that cluster always wins: its members and new nodes ignore the former members, and a
-//! former member stops.
+//! Both clusters have the same `cluster.peers`, so their nodes greet each other. The cluster ids
+//! show which one is newer (see [`ClusterId::replaces`]), and that cluster always wins: its members
+//! and new nodes ignore the former members, and a former member stops.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::Cluster;
 use super::bootstrap::GreetingReplies;
 use super::messages::Greeting;
 
-/// Shortest time between two rounds of greetings that requests of former members cause.
+/// Minimum interval between greeting rounds triggered by requests from former members.
 const GREETING_PAUSE: Duration = Duration::from_secs(1);
 
 /// A node's cluster was replaced by a recovered one. The node must stop, and keeps its data.
@@ -32,8 +32,9 @@ pub struct Replaced {
     address: String,
 }
 
-/// Greets the peers whenever a former member has sent a request, so that it stops. Former members that form a majority
-/// greet no node by themselves, but their leaders keep sending to the survivor's address.
+/// Greets the peers whenever a former member sends a request, which causes that member to stop.
+/// Former members that form a majority send no greetings themselves, but their leaders keep sending
+/// to the survivor's address.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     loop {
         cluster.former_member_seen.notified().await;
@@ -42,7 +43,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     }
 }
 
-/// Wakes [`run`] if a request comes from a cluster that this node's has replaced.
+/// Wakes [`run`] if a request comes from a cluster that this node's cluster replaced.
 pub(super) fn note_request(cluster: &Cluster, envelope: Envelope) {
     if let Envelope::Shard { sender, .. } = envelope
         && let Some(replica) = cluster.replica()
@@ -52,7 +53,7 @@ pub(super) fn note_request(cluster: &Cluster, envelope: Envelope) {
     }
 }
 
-/// Makes this node stop if `other` comes from a cluster that replaces the one in this node's greeting.
+/// Stops this node if the cluster in `other` replaces the cluster in `own`.
 pub(super) fn stop_if_replaced(cluster: &Cluster, own: &Greeting, other: &Greeting) {
     if let Some(ours) = cluster_of(own)
         && let Some(theirs) = cluster_of(other)
@@ -66,7 +67,8 @@ pub(super) fn stop_if_replaced(cluster: &Cluster, own: &Greeting, other: &Greeti
     }
 }
 
-/// Removes the greetings of former members: those whose cluster is replaced by this node's, or by that of another peer.
+/// Removes the greetings of former members, whose cluster was replaced by that of this node or of
+/// another peer.
 pub(super) fn ignore_former_members(replies: &mut GreetingReplies, own: &Greeting) {
     let peers = replies.greetings.values().map(|(_, greeting)| greeting);
     let clusters: Vec<ClusterId> = peers.chain([own]).filter_map(cluster_of).collect();

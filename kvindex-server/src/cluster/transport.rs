@@ -1,4 +1,5 @@
-//! Calls to other nodes: one [link](super::link) to each address in use, and the state of the path to it.
+//! Transport for calls to other nodes. Keeps one [link](super::link) per address in use, and tracks
+//! the health of the network path to it.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -22,9 +23,9 @@ pub struct GrpcTransport {
     settings: LinkSettings,
     tls: Option<PeerTls>,
     metrics: NetMetrics,
-    /// The link to each address, with the start of its last call.
+    /// Maps each address to its link and the start time of its last call.
     links: Mutex<HashMap<String, (Arc<PeerChannel>, Instant)>>,
-    /// Reference point of the times in the paths' states.
+    /// Epoch of the timestamps in `PathHealth`.
     origin: Instant,
 }
 
@@ -65,11 +66,13 @@ impl GrpcTransport {
         self.links.lock().len()
     }
 
-    /// Drops the links that have had no calls for [`LinkSettings::idle`], with their metrics. Never returns.
+    /// Drops the links that have had no calls for [`LinkSettings::idle`], with their metrics. Never
+    /// returns.
     pub async fn drop_idle_links(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.settings.idle / 4).await;
-            // If only this map holds a link, no call is running, and none can start while the map is locked.
+            // If only this map holds a link, no call is running, and none can start while the map
+            // is locked.
             let is_idle = |_: &String, (link, used): &mut (Arc<PeerChannel>, Instant)| {
                 Arc::strong_count(link) == 1 && used.elapsed() >= self.settings.idle
             };
@@ -117,7 +120,8 @@ impl GrpcTransport {
         let started = Instant::now();
         let answer =
             tokio::time::timeout(timeout, link.client.clone().call(PeerRequest { body })).await;
-        // Errors of the connection are the source of the status; errors from the other node have no source.
+        // A connection error is attached as the status's `source`; an error returned by the other
+        // node has none.
         let outcome = match answer
             .as_ref()
             .map(|answer| answer.as_ref().err().and_then(Error::source))
@@ -160,7 +164,7 @@ impl Transport for GrpcTransport {
     }
 
     fn admits(&self, address: &str) -> bool {
-        // An address that was not called recently has no state, and is admitted.
+        // An address that was not called recently has no path state, so calls to it are allowed.
         self.links
             .lock()
             .get(address)

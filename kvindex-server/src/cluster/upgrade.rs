@@ -1,7 +1,8 @@
-//! Raises the cluster's version to the newest one that all members speak.
+//! Raises the cluster's version to the newest one that all members support.
 //!
-//! The leader of shard 0 asks every member, and only the answers of running processes count. A member that is down may
-//! come back with an older program, so it holds the version back until it responds or is removed.
+//! The leader of shard 0 asks every member, and only the answers of running processes count. A
+//! member that is down may restart with an older binary, so it blocks the upgrade until it responds
+//! or is removed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +14,11 @@ use kvindex_core::replication::Role;
 use super::state_machine::DIRECTORY_SHARD;
 use super::{Cluster, DirectoryChange};
 
-/// Interval between two rounds.
+/// Interval between two checks for a possible upgrade.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Raises the version for as long as the node runs. Sends nothing while the cluster has this node's newest version.
+/// Raises the version for as long as the node runs. Sends nothing while the cluster has this node's
+/// newest version.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     cluster.until_joined().await;
     let Some(replica) = cluster.replica() else {
@@ -37,7 +39,8 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     }
 }
 
-/// Returns the change to the newest version of all members, if they all respond and that version is not the current one.
+/// Returns an upgrade to the newest version that all members support, if they all respond and that
+/// version is newer than the current one.
 async fn possible_upgrade(cluster: &Cluster) -> Option<DirectoryChange> {
     let directory = cluster.directory();
     let greetings = join_all(

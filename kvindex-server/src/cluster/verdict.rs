@@ -1,6 +1,7 @@
 //! Decides from the voters' digests at one checkpoint whether a node's replica of a shard is right.
 //!
-//! For example, node 1 asks, and node 3 leads. Letters are digests, and `-` is a voter that did not answer:
+//! For example, node 1 asks, and node 3 leads. Letters are digests, and `-` is a voter that did not
+//! answer:
 //!
 //! | voters 1, 2, 3 | verdict |
 //! |---|---|
@@ -29,11 +30,13 @@ pub(super) struct Digests {
 pub(super) enum Verdict {
     /// A majority of the voters has this node's digest.
     Agrees,
-    /// This node must take the state of one of these voters.
+    /// This node must copy the shard from one of these voters.
     Copy(Vec<NodeId>),
-    /// No majority exists, and this node has the leader's digest, which the others will take.
+    /// No majority exists, and this node's digest matches the leader's, whose state the others will
+    /// copy.
     Reference,
-    /// A voter differs from this node, and missing answers leave open which state is right.
+    /// A voter's digest differs from this node's, and too few voters answered to decide which is
+    /// correct.
     Undecided,
     /// No voter is known to differ, but too few have answered.
     Unknown,
@@ -82,7 +85,8 @@ impl Digests {
 mod tests {
     use super::*;
 
-    /// `voters` has one letter for each voter, from node 1. The last voter leads.
+    /// Returns the verdict for the digest `own`. `voters` has one letter per voter, starting with
+    /// node 1. The last voter leads.
     fn verdict(own: char, voters: &str) -> Verdict {
         let digest = |letter: char| (letter != '-').then(|| u64::from(letter));
         let digests = Digests {
@@ -116,7 +120,7 @@ mod tests {
             ('a', "aab--", Verdict::Undecided),
             ('a', "a--", Verdict::Unknown),
             ('a', "a-", Verdict::Unknown),
-            // Learners.
+            // This node is a learner, so its digest is not among the voters'.
             ('x', "a", copy(&[1])),
             ('x', "aa-", copy(&[1, 2])),
             ('x', "a--", Verdict::Undecided),

@@ -1,4 +1,5 @@
-//! Parses the typed bodies of Mooncake's, Dynamo's and kv-conductor's APIs from JSON or MessagePack.
+//! Parses the typed bodies of Mooncake's, Dynamo's and kv-conductor's APIs from JSON or
+//! MessagePack.
 
 use axum::http::StatusCode;
 use kvindex_core::limits::MAX_PROMPT_TOKENS;
@@ -63,8 +64,8 @@ impl DialectBody<'_> {
         }
     }
 
-    /// Parses a JSON body, and ignores unknown fields. Unlike [`Self::parse`], it compiles no MessagePack decoder for
-    /// `T`.
+    /// Parses a JSON body, and ignores unknown fields. Unlike [`Self::parse`], it compiles no
+    /// MessagePack decoder for `T`.
     pub(super) fn parse_json<T: DeserializeOwned>(self) -> Result<T, Refusal> {
         self.check_limits()?;
         self.decode_json()
@@ -103,7 +104,8 @@ impl DialectBody<'_> {
         Ok(body)
     }
 
-    /// serde accepts an array as the values of a struct's fields, so this is checked first.
+    /// Checks that the body is an object, because serde would also deserialize a struct from an
+    /// array.
     fn check_object(self) -> Result<(), &'static str> {
         let is_object = if self.wire.is_msgpack() {
             let marker = self.bytes.first().copied().map(Marker::from_u8);
@@ -123,7 +125,8 @@ impl DialectBody<'_> {
         msgpack
     }
 
-    /// Parses the body as a `T` again, and returns where that fails. Tracking the path would slow down the first pass.
+    /// Parses the body as a `T` again, and returns the path of the failing field. Tracking the path
+    /// would slow down the first pass.
     fn error_path<T: DeserializeOwned>(self) -> Path {
         if self.wire.is_msgpack() {
             track_error::<T>(&mut self.msgpack())
@@ -136,7 +139,7 @@ impl DialectBody<'_> {
         track_error::<T>(&mut serde_json::Deserializer::from_slice(self.bytes))
     }
 
-    /// Returns the refusal for a body whose parsing has failed with `message`.
+    /// Returns the refusal for a body that failed to parse with `message`.
     fn explain(self, message: &str, error_path: fn(Self) -> Path) -> Refusal {
         let malformed = |message: &str| {
             let is_msgpack = self.wire.is_msgpack();
@@ -164,7 +167,8 @@ fn track_error<'de, T: Deserialize<'de>>(from: impl Deserializer<'de>) -> Path {
     track.path()
 }
 
-/// Returns `None` if the error is about no field. serde tells the kind of an error only in its text.
+/// Converts a parse error to a refusal that names the field; `None` if the error concerns no field.
+/// serde exposes the error kind only in the message.
 fn field_refusal(path: &Path, message: &str) -> Option<Refusal> {
     if let Some((field, _)) = message
         .strip_prefix("missing field `")
@@ -187,15 +191,15 @@ fn field_refusal(path: &Path, message: &str) -> Option<Refusal> {
     }
 }
 
-/// Token ids or hashes. A number can take one byte in a body and eight in memory, so those beyond the longest prompt are
-/// only counted.
+/// A list of token ids or hashes. A number can take one byte in a body and eight in memory, so
+/// values beyond the maximum prompt length are counted but not stored.
 #[derive(Debug)]
 pub(super) enum Numbers<T> {
     List {
         kept: Vec<T>,
         received: usize,
     },
-    /// MessagePack's bytes.
+    /// Values packed into a MessagePack binary field.
     Packed(Vec<u8>),
 }
 

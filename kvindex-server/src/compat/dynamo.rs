@@ -1,5 +1,5 @@
-//! API of Dynamo's standalone indexer. Its routing group corresponds to kvindex's tenant; like Dynamo, kvindex ignores
-//! `tenant_id`. Sources and deliberate differences: docs/dialects.md.
+//! API of Dynamo's standalone indexer. Its routing group corresponds to kvindex's tenant; like
+//! Dynamo, kvindex ignores `tenant_id`. Sources and deliberate differences: docs/dialects.md.
 
 use axum::http::StatusCode;
 use kvindex_core::SequenceHash;
@@ -20,8 +20,8 @@ use crate::access::Right;
 use crate::api::{ApiError, CallKind, CallSpec, DialectCall, RequestContext};
 use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 
-/// Routes. `/metrics` is kvindex's own; `/dump` and the calls for peers expose Dynamo's internal state and are not
-/// served.
+/// Routes. `/metrics` is kvindex's own; `/dump` and the calls for peers expose Dynamo's internal
+/// state and are not served.
 pub(super) const ROUTES: [DialectCall; 6] = [
     DialectCall::new("POST", "/query", CallSpec::new(QUERY, CallKind::Query)),
     DialectCall::new(
@@ -63,7 +63,7 @@ struct DynamoQueryBody {
     lora_name: Option<String>,
     cache_salt: Option<String>,
     token_ids: Option<Numbers<u32>>,
-    /// Signed or unsigned.
+    /// Local block hashes, as signed or unsigned 64-bit integers.
     block_hashes: Option<Numbers<Number>>,
 }
 
@@ -76,7 +76,7 @@ pub(super) struct DynamoRegisterBody {
     block_size: u32,
     endpoint: String,
     replay_endpoint: Option<String>,
-    /// The engine, as in Mooncake's API. Dynamo's own requests do not name it.
+    /// The engine type, as in Mooncake's API. Dynamo's own requests omit it.
     r#type: Option<String>,
 }
 
@@ -109,7 +109,7 @@ struct DynamoInstanceMatch {
 }
 
 impl DynamoAnswer {
-    /// Creates an answer without the workers that have no match.
+    /// Creates an answer that omits workers without a match.
     fn of(workers: &[v1::WorkerMatch]) -> Self {
         let mut instances = fold(workers);
         for ranks in instances.values_mut() {
@@ -162,8 +162,8 @@ pub(super) struct DynamoQuery {
 }
 
 impl DynamoQuery {
-    /// Reads a query by token ids or by local hashes. Local hashes do not depend on preceding blocks; kvindex's
-    /// sequence hashes are computed from them.
+    /// Reads a query by token ids or by local hashes. Local hashes do not depend on preceding
+    /// blocks; kvindex's sequence hashes are computed from them.
     pub(super) fn read(body: DialectBody<'_>, by: QueryBy) -> Result<Self, Refusal> {
         let DynamoQueryBody {
             model_name: model,
@@ -174,7 +174,7 @@ impl DynamoQuery {
             block_hashes,
         } = body.parse_json()?;
         let tenant = routing_group.unwrap_or_default();
-        // Error messages repeat these names.
+        // Limit the length of these names, because error messages echo them.
         for (field, name) in [
             ("model_name", non_empty("model_name", &model)?),
             ("routing_group", &tenant),
@@ -234,11 +234,13 @@ impl DynamoQuery {
             QueryBy::Hashes => query_by_hash(ctx, self.prompt).await?,
             QueryBy::Tokens => ctx.query(self.prompt).await?,
         };
-        // Every worker of the model is listed, with a match or without.
+        // The result includes workers without a match, so an empty list means that the model has no
+        // workers.
         if found.workers.is_empty() {
             return Err(no_indexer(&model, &found.tenant));
         }
-        // Workers without a match are omitted. If no worker has one, the answer is based on all of them.
+        // Workers without a match are omitted. If no worker has one, the answer is based on all of
+        // them.
         if found.workers.iter().any(|worker| worker.matched_tokens > 0) {
             found.workers.retain(|worker| worker.matched_tokens > 0);
         }
@@ -266,11 +268,11 @@ fn no_indexer(model: &str, group: &str) -> Refusal {
     ))
 }
 
-/// Maximum block sizes that are tried for one query by hashes.
+/// Maximum number of block sizes to try for one query by hashes.
 const MAX_SIZES: usize = 4;
 
-/// Runs a query by hashes. They do not contain their block size, so the one registered for the model's workers is tried
-/// first and, while nothing is found, those in the engines' events.
+/// Runs a query by hashes. Hashes do not indicate their block size, so this first tries the size
+/// registered for the model's workers, and then the sizes in the engines' events until one matches.
 async fn query_by_hash(ctx: &RequestContext, prompt: v1::Prompt) -> Result<QueryResult, Refusal> {
     let tenant = ctx.tenant(Right::Read, &prompt.tenant)?;
     let registered: Vec<u32> = ctx
@@ -348,7 +350,8 @@ fn conflict(message: String) -> Refusal {
     Refusal::new(StatusCode::CONFLICT, "invalid_registration", message)
 }
 
-/// Checks that an instance has only one model and group, and that these have only one block size.
+/// Checks that an instance belongs to only one model and routing group, and that their workers all
+/// use the same block size.
 fn check_consistent(
     ctx: &RequestContext,
     rank: &RankRegistration<'_>,
@@ -383,7 +386,8 @@ fn check_consistent(
     refusal.map_or(Ok(()), |message| Err(conflict(message)))
 }
 
-/// Handles `/unregister`. Removes one rank, or all ranks of an instance if the request names no rank or no group.
+/// Handles `/unregister`. Removes one rank, or all ranks of an instance if the request names no
+/// rank or no group.
 pub(super) async fn unregister(
     ctx: &RequestContext,
     body: DynamoUnregisterBody,
@@ -453,8 +457,8 @@ struct ListedRank {
     last_error: Option<String>,
 }
 
-/// Handles `/workers`. Dynamo's instance ids are numbers, so workers with other names, which were registered natively,
-/// are not listed.
+/// Handles `/workers`. Dynamo's instance ids are numbers, so workers with other names, which were
+/// registered natively, are not listed.
 pub(super) async fn workers(
     ctx: &RequestContext,
     params: WorkersParams,

@@ -1,5 +1,5 @@
-//! Groups workers into instances. Other indexers register each data-parallel rank separately and answer by instance.
-//! Here each such rank is a worker with a label that names its instance.
+//! Groups workers into instances. Other indexers register each data-parallel rank separately and
+//! answer by instance. Here each such rank is a worker with a label that names its instance.
 
 use kvindex_proto::v1;
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ pub(super) type RankMatches = BTreeMap<u32, RankMatch>;
 pub(super) type Instances = BTreeMap<String, RankMatches>;
 
 impl RankMatch {
-    /// Returns the maximum of each value, for two workers with the same rank.
+    /// Merges the matches of two workers with the same rank by taking the maximum of each field.
     fn merge_max(self, other: Self) -> Self {
         Self {
             matched: self.matched.max(other.matched),
@@ -65,8 +65,8 @@ pub(super) fn instance(worker: &v1::WorkerMatch) -> &str {
         .unwrap_or(&worker.worker_id)
 }
 
-/// Returns whether a worker's block size differs from `requested`. The size in its events takes precedence over the
-/// registered one.
+/// Returns whether a worker's block size differs from `requested`. The size in its events takes
+/// precedence over the registered one.
 pub(super) fn has_other_block_size(worker: &v1::WorkerMatch, requested: u32) -> bool {
     let registered = || worker.labels.get(BLOCK_SIZE_LABEL)?.parse().ok();
     let size = if worker.block_size == 0 {
@@ -77,7 +77,8 @@ pub(super) fn has_other_block_size(worker: &v1::WorkerMatch, requested: u32) -> 
     size != 0 && size != requested
 }
 
-/// Returns a worker's rank. Workers without events are listed as rank 0, so their rank is read from the id.
+/// Returns a worker's rank. Workers without events are listed as rank 0, so their rank is read from
+/// the id.
 fn rank_of(worker: &v1::WorkerMatch) -> u32 {
     let has_rank_in_id = worker.block_size == 0 && worker.labels.contains_key(INSTANCE_LABEL);
     let rank_from_id = has_rank_in_id

@@ -1,5 +1,6 @@
-//! Handles the paths that Mooncake's, Dynamo's and kv-conductor's APIs share. The first two may be served together:
-//! Dynamo's field for the model is `model_name`, and Mooncake's is `model` or `modelname`.
+//! Handles the paths that Mooncake's, Dynamo's and kv-conductor's APIs share. The first two may be
+//! served together: Dynamo's field for the model is `model_name`, and Mooncake's is `model` or
+//! `modelname`.
 
 use axum::Router;
 use axum::extract::rejection::QueryRejection;
@@ -156,7 +157,7 @@ impl DialectQuery {
     }
 }
 
-/// Parses a query. Returns it with its format, which the body may refine.
+/// Parses a query. Also returns its wire format, which may depend on the body.
 fn parse_query(
     body: DialectBody<'_>,
     by: QueryBy,
@@ -176,7 +177,8 @@ fn parse_query(
             ),
         )
     };
-    // Each dialect has its own error for a body above a limit, so such a body must reach its parser whole.
+    // Each dialect has its own error for a body above a limit, so such a body must reach its parser
+    // whole.
     if body.wire.is_msgpack() || check_json(body.bytes, body.limits).is_err() {
         return parse(body.bytes);
     }
@@ -202,7 +204,8 @@ fn parse_query(
 /// Handles `/query` and `/query_by_hash`.
 async fn handle_query(ctx: RequestContext, request: Request, by: QueryBy) -> Response {
     let header_format = WireFormat::of(&ctx.api, request.headers());
-    // Large bodies wait for a slot, which covers everything that this closure does.
+    // Parse inside this closure, so that the slot that a large body waits for covers all of the
+    // parsing.
     let read = |bytes: &Bytes| {
         let body = DialectBody {
             wire: header_format,
@@ -233,7 +236,7 @@ async fn handle_query(ctx: RequestContext, request: Request, by: QueryBy) -> Res
     )
 }
 
-/// What a request does with its rank.
+/// Whether a request registers or unregisters a rank.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RankChange {
     Register,

@@ -1,5 +1,6 @@
-//! Registers ranks of instances as workers. Other indexers register each data-parallel rank separately, but a worker
-//! whose streams change loses its blocks. Therefore each rank becomes a worker, with a label that names its instance.
+//! Registers ranks of instances as workers. Other indexers register each data-parallel rank
+//! separately, but a worker whose streams change loses its blocks. Therefore each rank becomes a
+//! worker, with a label that names its instance.
 
 use kvindex_proto::v1;
 use std::collections::BTreeMap;
@@ -11,8 +12,8 @@ use crate::api::{ApiError, ApiErrorKind, RequestContext};
 use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 use kvindex_net::Endpoint;
 
-/// Label with the LoRA adapter given at registration. It is only returned in lists, because events name their adapter
-/// themselves.
+/// Label with the LoRA adapter given at registration. It is only returned in lists, because events
+/// name their adapter themselves.
 pub(super) const LORA_LABEL: &str = "kvindex.io/lora-name";
 
 /// A rank to register.
@@ -29,17 +30,18 @@ pub(super) struct RankRegistration<'a> {
     pub(super) block_size: Option<u32>,
     pub(super) lora: &'a str,
     pub(super) hash_profile: Option<v1::HashProfile>,
-    /// Whether it replaces a different registration of the same rank.
+    /// Whether to replace a different registration of the same rank.
     pub(super) replace: bool,
 }
 
-/// Returns the id of a rank's worker. It begins with the tenant, which callers restricted to tenants must use as a
-/// prefix.
+/// Returns the id of a rank's worker. It begins with the tenant, which callers restricted to
+/// tenants must use as a prefix.
 pub(super) fn worker_id(tenant: &str, instance: &str, rank: u32) -> String {
     format!("{tenant}/{instance}/{rank}")
 }
 
-/// Returns the name of a worker's instance. A worker that was registered natively has its id as the name.
+/// Returns the name of a worker's instance. A worker that was registered natively has its id as the
+/// name.
 pub(super) fn instance_name(worker: &v1::Worker) -> &str {
     worker
         .labels
@@ -97,7 +99,8 @@ impl RankRegistration<'_> {
 }
 
 impl RequestContext {
-    /// Returns the tenant named in the request, or else the caller's, after checking the caller's right.
+    /// Returns the tenant named in the request, or else the caller's, after checking the caller's
+    /// right.
     pub(super) fn tenant(&self, right: Right, named: &str) -> Result<String, Refusal> {
         Ok(self
             .caller
@@ -122,8 +125,8 @@ impl RequestContext {
             == v1::RegisterOutcome::Created)
     }
 
-    /// Unregisters a rank. Returns whether it was registered. A worker with the same id but without the instance's
-    /// label was registered in another way and is not removed.
+    /// Unregisters a rank. Returns whether it was registered. A worker with the same id but without
+    /// the instance's label was registered in another way and is not removed.
     pub(super) async fn unregister(
         &self,
         tenant: &str,
@@ -185,7 +188,7 @@ impl RequestContext {
 }
 
 impl Refusal {
-    /// Replaces native field names by those of these APIs.
+    /// Replaces native field names in the error with the dialects' names.
     fn with_dialect_field(mut self) -> Self {
         let Some(field) = self.field.take() else {
             return self;

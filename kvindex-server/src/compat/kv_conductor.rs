@@ -1,7 +1,7 @@
 //! API of kv-conductor, the index that MindIE Motor's scheduler and InferNex's hermes-router call.
 //!
-//! Source: `motor/kv_conductor/src/protocols.rs` in Ascend/MindIE-Motor, commit aefde3e6. docs/dialects.md lists the
-//! deliberate differences.
+//! Source: `motor/kv_conductor/src/protocols.rs` in Ascend/MindIE-Motor, commit aefde3e6.
+//! docs/dialects.md lists the deliberate differences.
 
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS};
 use kvindex_proto::v1;
@@ -19,7 +19,8 @@ use super::wire::QueryBy;
 use crate::access::Right;
 use crate::api::{CallKind, CallSpec, DialectCall, RequestContext};
 
-/// Routes. `/events` is not served: engines that push their events use the native `Publish`.
+/// Routes of kv-conductor's API. `/events` is not served: engines that push their events use the
+/// native `Publish`.
 pub(super) const ROUTES: [DialectCall; 6] = [
     call("POST", "/query", "kv_conductor_query", CallKind::Query),
     call(
@@ -69,7 +70,7 @@ struct KvConductorQueryBody {
     cache_identity: Option<IgnoredAny>,
 }
 
-/// A query by token ids or by local block hashes, which are Dynamo's.
+/// A query by token ids or by local block hashes, which are the same as Dynamo's.
 #[derive(Debug)]
 pub(super) struct KvConductorQuery {
     pub(super) prompt: v1::Prompt,
@@ -81,14 +82,15 @@ pub(super) type KvConductorAnswer = BTreeMap<String, BTreeMap<String, InstanceBl
 /// The match of one instance.
 #[derive(Debug, Serialize)]
 pub(super) struct InstanceBlocks {
-    /// In tokens, at the best rank.
+    /// Longest match of any rank, in tokens.
     longest_matched: u64,
     /// The ranks with a match. The keys are strings, also in MessagePack.
     #[serde(rename = "DP")]
     ranks: BTreeMap<String, RankBlocks>,
 }
 
-/// The match of one rank. The three parts follow each other in the prompt, so a block counts once.
+/// The match of one rank. The three block counts cover consecutive parts of the prompt, so each
+/// block counts once.
 #[derive(Debug, Serialize)]
 struct RankBlocks {
     matched_tokens: u64,
@@ -124,7 +126,8 @@ impl KvConductorQuery {
     pub(super) fn read(body: DialectBody<'_>, by: QueryBy) -> Result<Self, Refusal> {
         let query: KvConductorQueryBody = body.parse()?;
         if query.cache_identity.is_some() {
-            // Ignoring it would give the matches of the base model to a request with an adapter or a salt.
+            // Ignoring this field would return the base model's matches for a request with an
+            // adapter or a salt.
             let message = "is not supported; use the client's legacy identity mode";
             return Err(Refusal::of_field("cache_identity", "unsupported", message));
         }
@@ -162,7 +165,8 @@ impl KvConductorQuery {
         let model = self.prompt.model.clone();
         let block_size = self.prompt.block_size;
         let found = ctx.query(self.prompt).await?;
-        // Every worker of the model is listed, with a match or without.
+        // The result includes workers without a match, so an empty list means that the model has no
+        // workers.
         if found.workers.is_empty() {
             let tenant = &found.tenant;
             return Err(Refusal::not_found(format!(
@@ -200,7 +204,7 @@ impl KvConductorRegisterBody {
     /// Returns the one endpoint at which the rank publishes the events of all its media.
     fn device_endpoint(&self) -> Result<&str, Refusal> {
         let unsupported = |field, message: &str| Refusal::of_field(field, "unsupported", message);
-        // Motor's client writes an empty text for a medium without an endpoint.
+        // Motor's client sends an empty string for a medium without an endpoint.
         let media = || {
             self.medium_endpoints
                 .iter()
@@ -239,7 +243,7 @@ impl KvConductorRegisterBody {
     }
 }
 
-/// Handles `/register`. As in kv-conductor, a rank that is registered again gets its new endpoint.
+/// Handles `/register`. As in kv-conductor, registering a rank again replaces its endpoint.
 pub(super) async fn register(
     ctx: &RequestContext,
     body: KvConductorRegisterBody,
@@ -281,7 +285,7 @@ pub(super) async fn unregister(
     }
 }
 
-/// Answer of `/workers`. Clients register the ranks again that it lacks.
+/// Answer of `/workers`. Clients re-register any ranks that are missing from it.
 #[derive(Debug, Serialize)]
 pub(super) struct InstanceList {
     workers: Vec<InstanceSummary>,
@@ -292,7 +296,7 @@ struct InstanceSummary {
     instance_id: String,
     model_name: String,
     tenant_id: String,
-    /// By rank.
+    /// Endpoints, keyed by data-parallel rank.
     endpoints: BTreeMap<u32, RankEndpoints>,
 }
 

@@ -1,9 +1,10 @@
-//! APIs of other indexers ("dialects") on the public port, so that a router written for one of them only needs another
-//! address. A dialect is a thin adapter: it reads the request, runs the same query as a native call, with the same
-//! access rules and limits, and writes the answer in its own format. It has no index and no matching of its own.
+//! APIs of other indexers ("dialects") on the public port, so that a router written for one of them
+//! only needs another address. A dialect is a thin adapter: it reads the request, runs the same
+//! query as a native call, with the same access rules and limits, and writes the answer in its own
+//! format. It has no index and no matching of its own.
 //!
-//! A dialect is one module with a table of its routes, a name in `config/dialects.rs`, and an entry in [`calls`]
-//! and [`router`]. Access control and metrics identify its calls by that table.
+//! A dialect is one module with a table of its routes, a name in `config/dialects.rs`, and an entry
+//! in [`calls`] and [`router`]. Access control and metrics identify its calls by that table.
 
 mod body;
 mod dynamo;

@@ -1,4 +1,5 @@
-//! Determines the model for dialects whose requests have no field for it: from a header or the configuration.
+//! Determines the model for dialects whose requests have no field for it: from a header or the
+//! configuration.
 
 use axum::http::HeaderMap;
 use kvindex_core::limits::MAX_NAME_BYTES;
@@ -9,8 +10,8 @@ use crate::config::DialectsConfig;
 /// Header or gRPC metadata with the model, for dialects whose requests have no field for it.
 pub(super) const MODEL_HEADER: &str = "x-kvindex-model";
 
-/// Returns the model from the header, or else the configured one. An unreadable header is an error, because the answer
-/// would be about another model than intended.
+/// Returns the model from the header, or else the configured one. An unreadable header is an error,
+/// because the answer would be about another model than intended.
 pub(super) fn model(headers: &HeaderMap, config: &DialectsConfig) -> Result<String, ApiError> {
     let Some(header) = headers.get(MODEL_HEADER) else {
         return Ok(config.model.clone());

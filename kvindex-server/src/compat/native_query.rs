@@ -8,7 +8,8 @@ use crate::access::Right;
 use crate::api::RequestContext;
 use crate::config::ApiLimits;
 
-/// Header with the worst trust state of the workers in an answer, for which dialects' bodies have no field.
+/// Header with the worst trust state of the workers in an answer, for which dialects' bodies have
+/// no field.
 const TRUST_HEADER: &str = "x-kvindex-trust";
 
 /// Result of a query.
@@ -16,7 +17,7 @@ const TRUST_HEADER: &str = "x-kvindex-trust";
 pub(super) struct QueryResult {
     /// Tenant of the query.
     pub(super) tenant: String,
-    /// Workers in the answer: all of the model, unless a dialect removes some.
+    /// Workers in the answer: all workers of the model, unless a dialect filters them.
     pub(super) workers: Vec<v1::WorkerMatch>,
 }
 
@@ -25,8 +26,8 @@ impl RequestContext {
         self.api.limits()
     }
 
-    /// Runs a native match query. The native API rejects empty prompts, so they are replaced by a prompt of one token,
-    /// and the result lists all workers without a match.
+    /// Runs a native match query. The native API rejects empty prompts, so they are replaced by a
+    /// prompt of one token, and the result lists all workers without a match.
     pub(super) async fn query(&self, mut prompt: v1::Prompt) -> Result<QueryResult, Refusal> {
         let is_empty = prompt.token_ids.is_empty()
             && prompt.token_ids_le.is_empty()

@@ -1,6 +1,6 @@
-//! API of SGLang's KV indexer for SGLang's router: finds the longest cached prefix by the engine's own block hashes.
-//! The router continues without the indexer on a few error codes, and fails the request on all others, so the codes
-//! matter.
+//! API of SGLang's KV indexer for SGLang's router: finds the longest cached prefix by the engine's
+//! own block hashes. The router continues without the indexer on a few error codes, and fails the
+//! request on all others, so the codes matter.
 
 use axum::Router;
 use axum::extract::{Request as HttpRequest, State};
@@ -17,7 +17,7 @@ use crate::api::{
 };
 use crate::config::{ApiLimits, DialectsConfig};
 
-/// Routes.
+/// Routes of SGLang's indexer API.
 pub(super) const ROUTES: [DialectCall; 4] = [
     DialectCall::new(
         GRPC,
@@ -44,11 +44,11 @@ const NOT_SERVED: CallSpec = CallSpec::new("sglang_not_served", CallKind::Report
 /// Label with a worker's URL, if it differs from `http://` and its address.
 const URL_LABEL: &str = "kvindex.io/url";
 
-/// Tiers known to SGLang's indexer. A match that continues on another tier ends there.
+/// Tiers known to SGLang's indexer. A match is truncated where it continues on any other tier.
 const TIERS: [&str; 3] = ["device", "host", "disk"];
 
-/// Returns the routes of the service. The transport rejects messages above the limit as out of range, which SGLang's
-/// router expects for a prompt that is too long.
+/// Returns the routes of the service. The transport rejects messages above the limit as out of
+/// range, which SGLang's router expects for a prompt that is too long.
 pub(super) fn router(api: &Arc<Api>) -> Router {
     let service = KvIndexerServer::new(SglangIndexer {
         api: Arc::clone(api),
@@ -63,7 +63,7 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
         ))
 }
 
-/// Bounds the messages of calls that are not served, like those of other calls without a prompt.
+/// Applies the message size limit for calls without a prompt to the calls that are not served.
 async fn limit_message(State(limits): State<ApiLimits>, request: HttpRequest) -> HttpRequest {
     let is_served = request.uri().path() == MATCH;
     if is_served {
@@ -159,14 +159,16 @@ fn to_match_request(
     })
 }
 
-/// Converts the result into an answer, with one entry for each URL: its rank with the longest prefix.
+/// Converts the result into an answer, with one entry for each URL: its rank with the longest
+/// prefix.
 fn answer(workers: &[v1::WorkerMatch], hashes: usize) -> wire::MatchExternalKvPrefixResponse {
     let mut matched: Vec<_> = workers
         .iter()
         .filter_map(|worker| Some((url(worker)?, (blocks(worker), worker.worker_id.clone()))))
         .filter(|(_, (blocks, _))| *blocks > 0)
         .collect();
-    // The native result is sorted by the tokens of all tiers. The sort is stable, so equal entries keep that order.
+    // The native result is sorted by the tokens of all tiers. The sort is stable, so equal entries
+    // keep that order.
     matched.sort_by_key(|(_, (blocks, _))| std::cmp::Reverse(*blocks));
     let mut seen = HashSet::new();
     let matches: Vec<_> = matched
@@ -206,8 +208,8 @@ fn blocks(worker: &v1::WorkerMatch) -> u32 {
     u32::try_from(longest).unwrap_or(u32::MAX)
 }
 
-/// Converts an error. Prompts above a limit are reported as out of range, so that the router continues without the
-/// indexer.
+/// Converts an error. Prompts above a limit are reported as out of range, so that the router
+/// continues without the indexer.
 fn status(error: ApiError) -> Status {
     let is_too_large = error.is_too_large();
     let status = Status::from(error);

@@ -1,5 +1,6 @@
-//! Message formats of the three APIs that share their paths: Mooncake's, Dynamo's and kv-conductor's. The format of a call
-//! follows from the configuration, its content type, and the name of its model field.
+//! Message formats of the three APIs that share their paths: Mooncake's, Dynamo's and
+//! kv-conductor's. The format of a call follows from the configuration, its content type, and the
+//! name of its model field.
 
 use axum::Json;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -13,7 +14,7 @@ use crate::config::Dialects;
 
 const MSGPACK: &str = "application/msgpack";
 
-/// How a query gives its prompt.
+/// How a query specifies its prompt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueryBy {
     /// As token ids, at `/query`.
@@ -37,7 +38,7 @@ pub(crate) enum WireFormat {
     Dynamo,
 }
 
-/// An error in Mooncake's format. The others have only the first field.
+/// An error body in Mooncake's format. The other dialects use only `error`.
 #[derive(Debug, Serialize)]
 struct DialectErrorBody {
     error: String,
@@ -50,7 +51,7 @@ struct DialectErrorBody {
 }
 
 fn is_msgpack(headers: &HeaderMap) -> bool {
-    // Requests without a body have no content type, but may state the wanted one.
+    // Requests without a body have no content type, so fall back to the `Accept` header.
     let media_type = headers
         .get(header::CONTENT_TYPE)
         .or_else(|| headers.get(header::ACCEPT));
@@ -71,7 +72,7 @@ impl WireFormat {
         }
     }
 
-    /// Returns the format after reading the body, which shows whether it is Dynamo's.
+    /// Refines the format from the body: a `model_name` field identifies a Dynamo request.
     pub(super) fn refined_by_body(self, body: &[u8], served: Dialects) -> Self {
         #[derive(Deserialize)]
         struct DynamoMarker {
@@ -80,7 +81,7 @@ impl WireFormat {
         let is_ambiguous = served.dynamo && self == Self::Mooncake;
         let has_marker =
             || serde_json::from_slice(body).is_ok_and(|it: DynamoMarker| it.model_name.is_some());
-        // serde would copy a body that is one string into its error.
+        // Parse only objects: serde would copy a body that is a single string into its error.
         let is_object = body.trim_ascii_start().starts_with(b"{");
         if is_ambiguous && is_object && has_marker() {
             Self::Dynamo
@@ -97,8 +98,8 @@ impl WireFormat {
         matches!(self, Self::MooncakeMsgPack | Self::KvConductorMsgPack)
     }
 
-    /// Checks the content type. Only Mooncake's format restricts it, and accepts that of forms as well, which
-    /// `curl -d` sends.
+    /// Checks the content type. Only Mooncake's format restricts it, and also accepts the form
+    /// content type that `curl -d` sends.
     pub(super) fn check_content_type(self, headers: &HeaderMap) -> Result<(), Refusal> {
         let value = headers
             .get(header::CONTENT_TYPE)
@@ -137,7 +138,7 @@ impl WireFormat {
             Ok(bytes) => {
                 (status, headers, [(header::CONTENT_TYPE, MSGPACK)], bytes).into_response()
             }
-            // Plain structs cannot fail.
+            // Serializing plain structs cannot fail.
             Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
         }
     }
@@ -177,7 +178,8 @@ impl WireFormat {
         )
     }
 
-    /// Marks the response of a Dynamo call with the call's name for metrics, because its path is ambiguous.
+    /// Marks the response of a Dynamo call with the call's name for metrics, because its path is
+    /// ambiguous.
     pub(super) fn with_call_name(self, mut response: Response, name: &'static str) -> Response {
         if self == Self::Dynamo {
             response.extensions_mut().insert(CallName(name));

@@ -27,32 +27,37 @@ section! {
     /// Configuration of a node's cluster and storage.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct ClusterConfig {
-        /// Address and port for the other nodes of the cluster, its peers; without it the node is a cluster of one.
+        /// Address and port for the other nodes of the cluster, its peers; without it the node is a
+        /// cluster of one.
         pub listen: Option<SocketAddr> = "cluster.listen", "", Optional("", Listen(9591)), essential;
-        /// Address at which other nodes, its peers, reach this one. Without a value: the listen address, or one of this
-        /// machine.
+        /// Address at which other nodes, its peers, reach this one. Without a value: the listen
+        /// address, or one of this machine.
         pub peer_address: Option<String> = "cluster.advertise", "", Optional("", Text);
-        /// Address at which clients reach this node of a cluster. Without a value: the listen address, or one of this
-        /// machine.
+        /// Address at which clients reach this node of a cluster. Without a value: the listen
+        /// address, or one of this machine.
         pub client_address: Option<String> = "server.advertise", "", Optional("", Text);
-        /// Addresses of other nodes, separated by commas: host:port, or dns:host:port for all addresses of a DNS name.
+        /// Addresses of other nodes, separated by commas: host:port, or dns:host:port for all
+        /// addresses of a DNS name.
         pub peers: Vec<String> = "cluster.peers", "", PeerList, essential;
         /// Number of voting nodes; the cluster is created when this many nodes have started.
         pub size: u16 = "cluster.size", "3", Count(1..=9);
-        /// Number of shards, fixed when the cluster is created; 0 for that of the existing cluster, or 3 in a new one.
+        /// Number of shards, fixed when the cluster is created; 0 for that of the existing cluster,
+        /// or 3 in a new one.
         pub shards: Option<u16> = "cluster.shards", "0", Optional("0", Count(1..=MAX_SHARDS));
-        /// Directory for the node's identity, log and snapshots; without it the node stores nothing on disk.
+        /// Directory for the node's identity, log and snapshots; without it the node stores nothing
+        /// on disk.
         pub data_dir: Option<PathBuf> = "server.data_dir", "", Optional("", FilePath), essential;
         /// Storage engine of the log in server.data_dir: segments or sled.
         pub log_store: BackendKind = "cluster.log_store", "segments", OneOf(&LOG_STORES);
-        /// Interval between a leader's heartbeats; an election starts after 6 to 8 intervals without one.
+        /// Interval between a leader's heartbeats; an election starts after 6 to 8 intervals
+        /// without one.
         pub heartbeat: Duration = "cluster.heartbeat", "100ms", TIMEOUT;
         /// Log size after which a shard writes a snapshot; at most 4 MiB without server.data_dir.
         pub snapshot_after: u64 = "cluster.snapshot_log", "64MiB", ByteSize(1 << 20..=1 << 40);
     }
 }
 
-/// Addresses of other nodes.
+/// Syntax of a comma-separated list of peer addresses.
 struct PeerList;
 
 impl ValueSyntax<Vec<String>> for PeerList {
@@ -114,14 +119,15 @@ impl ClusterConfig {
     }
 }
 
-/// Returns why other machines cannot reach an address that is announced to them. Its default port is that of `bound`. A
-/// loopback address is accepted only if `bound` is one too.
+/// Returns why other machines cannot reach an advertised address, if they cannot. The port defaults
+/// to that of `bound`. A loopback address is accepted only if `bound` is one too.
 fn why_unreachable(text: &str, bound: SocketAddr) -> Option<String> {
     let address = match HostPort::parse_or(text, bound.port()) {
         Ok(address) => address,
         Err(error) => return Some(error.to_string()),
     };
-    // Without a port in the text, 0 stands for the port that the system will choose for the listener.
+    // Reject only an explicit port 0. An inherited 0 stands for the port that the system will
+    // choose for the listener.
     if address.port == 0 && text.ends_with(":0") {
         return Some("has port 0".into());
     }

@@ -1,4 +1,5 @@
-//! Divides the process's limit of open files, so that no use of descriptors can take those of another.
+//! Divides the process's open file limit among the parts of a node, so that no part can starve
+//! another of descriptors.
 //!
 //! | part | descriptors | with a limit of 65,536 |
 //! |---|---|---|
@@ -12,20 +13,23 @@ use rustix::process::{Resource, getrlimit};
 
 use super::Config;
 
-/// Descriptors of runtimes, listeners, links to peers, DNS lookups and files that are reloaded. An idle node has about
-/// 35.
+/// Descriptors of runtimes, listeners, links to peers, DNS lookups and files that are reloaded. An
+/// idle node has about 35.
 const BASE_DESCRIPTORS: usize = 96;
-/// One descriptor in this many stays free for ZeroMQ's contexts, and for sockets that are being opened or closed.
+/// One descriptor in this many stays free for ZeroMQ's contexts, and for sockets that are being
+/// opened or closed.
 const LIMIT_PER_SPARE: usize = 32;
-/// Shards to reserve files for if `cluster.shards` is not set. The existing cluster may have more than a new one.
+/// Number of shards to reserve files for if `cluster.shards` is not set. An existing cluster may
+/// have more shards than a new one.
 const ASSUMED_SHARDS: u16 = 8;
-/// Nodes that may be members beyond `cluster.size`, while they replace others.
+/// Number of members beyond `cluster.size` to allow for while nodes are being replaced.
 const EXTRA_MEMBERS: usize = 2;
-/// Maximum connections to the metrics port and to the peer port: a few for each scraper, probe and node.
+/// Maximum connections to the metrics port and to the peer port: a few for each scraper, probe and
+/// node.
 const MAX_SIDE_CONNECTIONS: usize = 256;
-/// Connections of each kind that a node allows even if its limit is too low for them.
+/// Minimum number of connections of each kind, even if the open file limit is too low for them.
 const MIN_CONNECTIONS: usize = 8;
-/// Linux's highest limit. Stands for no limit.
+/// Linux's highest open file limit, used if the process has no limit.
 const MAX_LIMIT: u64 = 1 << 30;
 
 /// How many descriptors each part of a node may use.
@@ -42,7 +46,7 @@ pub struct DescriptorBudget {
 }
 
 impl DescriptorBudget {
-    /// Divides the limit in `config`.
+    /// Divides the open file limit in `config`.
     #[must_use]
     pub fn of(config: &Config) -> Self {
         let limit = config.limits.open_files;
@@ -88,7 +92,7 @@ mod tests {
         DescriptorBudget::of(&config)
     }
 
-    /// docs/reference/limits.md has these numbers.
+    /// These numbers appear in docs/reference/limits.md.
     #[test]
     fn documented_examples_are_true() {
         let parts = |budget: DescriptorBudget| {

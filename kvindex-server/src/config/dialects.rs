@@ -12,19 +12,20 @@ section! {
     /// Configuration of the APIs of other indexers.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct DialectsConfig {
-        /// APIs of other indexers to serve, separated by commas: dynamo, infernex, kv_conductor, mooncake and sglang (needs
-        /// model and block_size).
+        /// APIs of other indexers to serve, separated by commas: dynamo, infernex, kv_conductor,
+        /// mooncake and sglang (needs model and block_size).
         pub served: Dialects = "compat.dialects", "", DialectList;
-        /// What InferNex's l3_hit_ratio counts: pool (the prefix in the whole pool) or segment (only in the pod's own
-        /// part of it, as in InferNex).
+        /// What InferNex's l3_hit_ratio counts: pool (the prefix in the whole pool) or segment
+        /// (only in the pod's own part of it, as in InferNex).
         pub infernex_l3: L3Source =
             "compat.infernex_l3", "pool", OneOf(L3Source::VARIANTS);
         /// Model for dialect requests that name none.
         pub model: String = "compat.model", "", Text;
-        /// Tenant for dialect requests that name none. Without a value: the token's only tenant, or default.
+        /// Tenant for dialect requests that name none. Without a value: the token's only tenant, or
+        /// default.
         pub tenant: String = "compat.tenant", "", Text;
-        /// Block size in tokens for dialect requests that name none, used for SGLang's hashes; 0 for
-        /// any.
+        /// Block size in tokens for dialect requests that name none, used for SGLang's hashes; 0
+        /// for any.
         pub block_size: u32 = "compat.block_size", "0", Count(0..=MAX_BLOCK_SIZE as u64);
     }
 }

@@ -1,4 +1,5 @@
-//! Keys for discovery: where to search for engines, which pods are engines, and which labels describe them.
+//! Keys for discovery: where to search for engines, which pods are engines, and which labels
+//! describe them.
 
 use std::time::Duration;
 
@@ -23,16 +24,18 @@ enum DiscoverySource {
 
 section! {
     pub(super) struct DiscoveryKeys {
-        /// Where to discover engines: off or kubernetes. Outside a cluster, KUBECONFIG selects the API server.
+        /// Where to discover engines: off or kubernetes. Outside a cluster, KUBECONFIG selects the
+        /// API server.
         source: DiscoverySource = "discovery.source", "off", OneOf(DiscoverySource::VARIANTS), essential, live;
         /// Namespace to search; * for all. Without a value: the node's own.
         namespace: Option<String> = "discovery.namespace", "", Optional("", Text), live;
-        /// Label selector for engine pods, such as a=b,c=d; with a service selector as well, pods that match either.
+        /// Label selector for engine pods, such as a=b,c=d; with a service selector as well, pods
+        /// that match either.
         pod_selector: Option<Selector> = "discovery.pod_selector", "", Optional("", Parsed), essential, live;
         /// Label selector for Services whose pods are engines.
         service_selector: Option<Selector> = "discovery.service_selector", "", Optional("", Parsed), live;
-        /// Interval at which the API server is asked for missed changes. New settings that find no engine unregister no
-        /// running worker within this time.
+        /// Interval at which the API server is asked for missed changes. New settings that find no
+        /// engine unregister no running worker within this time.
         resync: Duration = "discovery.resync", "1m", Time(1000..=86_400_000), live;
         /// Name or number of the port on which engines publish events.
         port: PortRef = "discovery.port", "zmq-pub", Parsed, live;
@@ -40,8 +43,8 @@ section! {
         replay_port: PortRef = "discovery.replay_port", "zmq-replay", Parsed, live;
         /// Name or number of the port for inference requests.
         http_port: PortRef = "discovery.http_port", "http", Parsed, live;
-        /// Labels or annotations that hold a pod's engine, model, role, group or dp_size, such as role=llm-d.ai/role,
-        /// separated by commas. The others keep InferNex's keys.
+        /// Labels or annotations that hold a pod's engine, model, role, group or dp_size, such as
+        /// role=llm-d.ai/role, separated by commas. The others keep InferNex's keys.
         labels: LabelKeys = "discovery.labels", "", Parsed, live;
         /// Tenant of discovered engines.
         tenant: String = "discovery.tenant", "default", Name, live;

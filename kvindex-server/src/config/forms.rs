@@ -1,5 +1,5 @@
-//! Forms in which values are written: numbers, sizes, durations, addresses, paths and words. The file, variables and
-//! flags use the same ones.
+//! Syntax of configuration values: numbers, sizes, durations, addresses, paths and words. The file,
+//! environment variables and flags use the same syntax.
 
 use kvindex_engines::EngineAddress;
 use std::collections::BTreeMap;
@@ -15,14 +15,14 @@ use serde_json::{Value, json};
 
 use kvindex_net::HostPort;
 
-/// Placeholder of values that are separated by commas.
+/// Placeholder in `--help` for a comma-separated list.
 pub(super) const LIST: &str = "LIST";
 
 /// Reads and prints values of type `T`.
 pub(super) trait ValueSyntax<T> {
     /// Placeholder in `--help`.
     const PLACEHOLDER: &'static str;
-    /// Whether an empty text is a value. If not, it stands for the default.
+    /// Whether an empty string is a valid value. If not, it selects the default.
     const ALLOWS_EMPTY: bool = false;
     /// Whether the value is printed without quotation marks.
     const IS_UNQUOTED: bool = false;
@@ -30,7 +30,7 @@ pub(super) trait ValueSyntax<T> {
     /// Parses a value.
     ///
     /// # Errors
-    /// Returns what is accepted.
+    /// Returns a description of the accepted values if `text` is invalid.
     fn parse(&self, text: &str) -> Result<T, String>;
 
     /// Returns the value as text.
@@ -121,7 +121,7 @@ impl ValueSyntax<bool> for Switch {
     }
 }
 
-/// The name of one of these values of an enum.
+/// The name of one of the listed enum variants.
 pub(super) struct OneOf<T: 'static>(pub(super) &'static [T]);
 
 impl<T: Copy + Into<&'static str>> OneOf<T> {
@@ -188,7 +188,7 @@ const UNITS: [(&str, u64); 9] = [
     ("B", 1),
 ];
 
-/// Returns a number of bytes with a unit.
+/// Formats a number of bytes with a unit.
 pub(super) fn size(bytes: u64) -> String {
     let unit = UNITS
         .iter()
@@ -274,7 +274,7 @@ impl ValueSyntax<Duration> for Time {
 /// Parses a duration with its unit, such as `500ms`, for a flag.
 ///
 /// # Errors
-/// Returns what is accepted, unless the duration is within `millis`.
+/// Returns a description of the accepted values if `text` is not a duration within `millis`.
 pub fn parse_duration(text: &str, millis: RangeInclusive<u64>) -> Result<Duration, String> {
     Time(millis).parse(text)
 }
@@ -282,12 +282,12 @@ pub fn parse_duration(text: &str, millis: RangeInclusive<u64>) -> Result<Duratio
 /// Parses a size with its unit, such as `64MiB`, for a flag.
 ///
 /// # Errors
-/// Returns what is accepted, unless the size is within `bytes`.
+/// Returns a description of the accepted values if `text` is not a size within `bytes`.
 pub fn parse_size(text: &str, bytes: RangeInclusive<u64>) -> Result<usize, String> {
     ByteSize(bytes).parse(text)
 }
 
-/// An address and port to listen on, with the default port.
+/// An address and port to listen on. The field is the default port.
 pub(super) struct Listen(pub(super) u16);
 
 impl ValueSyntax<SocketAddr> for Listen {
@@ -307,7 +307,7 @@ impl ValueSyntax<SocketAddr> for Listen {
     }
 }
 
-/// An HTTP address for each of some models, separated by commas.
+/// A comma-separated list of `MODEL=HOST:PORT` pairs.
 pub(super) struct ModelAddresses;
 
 impl ValueSyntax<BTreeMap<String, EngineAddress>> for ModelAddresses {
@@ -345,7 +345,7 @@ impl ValueSyntax<BTreeMap<String, EngineAddress>> for ModelAddresses {
     }
 }
 
-/// A value that parses itself.
+/// A value that is parsed with `FromStr`.
 pub(super) struct Parsed;
 
 impl<T: FromStr<Err: Display> + Display> ValueSyntax<T> for Parsed {
@@ -364,7 +364,7 @@ impl<T: FromStr<Err: Display> + Display> ValueSyntax<T> for Parsed {
     }
 }
 
-/// A value, or a text that stands for none.
+/// An optional value. The first field is the text that means `None`.
 pub(super) struct Optional<F>(pub(super) &'static str, pub(super) F);
 
 impl<T, F: ValueSyntax<T>> ValueSyntax<Option<T>> for Optional<F> {
@@ -393,7 +393,7 @@ impl<T, F: ValueSyntax<T>> ValueSyntax<Option<T>> for Optional<F> {
     }
 }
 
-/// A number in the inner form, or 0.
+/// A number in the syntax `F`, or 0.
 pub(super) struct OrZero<F>(pub(super) F);
 
 impl<T: Default, F: ValueSyntax<T>> ValueSyntax<T> for OrZero<F> {

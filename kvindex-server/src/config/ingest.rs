@@ -20,16 +20,16 @@ section! {
     pub struct IngestConfig {
         /// Threads that receive events from engines.
         pub threads: usize => cores().div_ceil(4).min(MAX_THREADS);
-        /// What to do with a worker's blocks when lost events cannot be recovered: purge or keep_as_suspect. A worker's
-        /// own definition takes precedence.
+        /// What to do with a worker's blocks when lost events cannot be recovered: purge or
+        /// keep_as_suspect. A worker's own definition takes precedence.
         pub gap_policy: GapPolicy = "ingest.gap_policy", "purge", OneOf(GapPolicy::ALL);
         /// Time without events after which an engine's last batch is requested again.
         pub idle_poll: Duration => kvindex_ingest::IngestConfig::default().idle_poll;
         /// Timeout for the first and for each further batch of a replay; ten times that in total.
         pub replay_timeout: Duration => kvindex_ingest::IngestConfig::default().replay_timeout;
-        /// Maximum size of event batches that wait to be applied to the index; above it the stream with most bytes
-        /// drops its oldest batches, or the connection with most unread bytes is closed. If a control group limits the
-        /// memory, it is 1/8 of that.
+        /// Maximum size of event batches that wait to be applied to the index; above it the stream
+        /// with most bytes drops its oldest batches, or the connection with most unread bytes is
+        /// closed. If a control group limits the memory, it is 1/8 of that.
         pub backlog_bytes: usize => kvindex_ingest::IngestConfig::default().budget;
     }
 }
@@ -44,7 +44,7 @@ impl From<IngestConfig> for kvindex_ingest::IngestConfig {
 }
 
 impl IngestConfig {
-    /// Sets the maximum size of the backlog, but at least [`MIN_BACKLOG_BYTES`].
+    /// Sets the maximum backlog size to `bytes`, but to at least [`MIN_BACKLOG_BYTES`].
     pub(super) fn limit_backlog(&mut self, bytes: u64) {
         self.backlog_bytes = usize::try_from(bytes.max(MIN_BACKLOG_BYTES)).unwrap_or(usize::MAX);
     }

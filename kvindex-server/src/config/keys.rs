@@ -1,6 +1,6 @@
-//! Defines the keys. A key is a field of a configuration struct, written once in [`section!`] with its help text, name,
-//! default and accepted values. The file's syntax, flags, variables, `--help`, the reference page, printed
-//! configurations and errors follow from that definition.
+//! Defines the keys. A key is a field of a configuration struct, written once in [`section!`] with
+//! its help text, name, default and accepted values. The file's syntax, flags, variables, `--help`,
+//! the reference page, printed configurations and errors follow from that definition.
 
 use clap::{Arg, ArgMatches, Command};
 use kvindex_engines::workers::RawWorker;
@@ -30,7 +30,7 @@ const WITHOUT_PREFIX: [&str; 2] = ["server", "limits"];
 /// Minimum similarity, from 0 to 1, at which a key is suggested for an unknown one.
 const MIN_KEY_SIMILARITY: f64 = 0.45;
 
-/// Minimum Jaro-Winkler similarity of two words that are spellings of the same one.
+/// Minimum Jaro-Winkler similarity for two words to count as spellings of the same word.
 const MIN_WORD_SIMILARITY: f64 = 0.85;
 
 /// Values in effect by key, in TOML syntax.
@@ -40,13 +40,13 @@ pub(super) type Shown = BTreeMap<&'static str, String>;
 #[derive(Debug)]
 pub struct Key {
     pub(super) name: &'static str,
-    /// What the key means.
+    /// Help text of the key.
     pub help: &'static str,
     /// Whether the key is among those that a new operator needs first.
     pub is_essential: bool,
     /// Whether a running node applies a new value without a restart.
     pub is_live: bool,
-    /// JSON Schema of its values.
+    /// JSON Schema of the key's values.
     pub schema: serde_json::Value,
     default: &'static str,
     placeholder: &'static str,
@@ -141,7 +141,7 @@ impl Key {
         )
     }
 
-    /// Returns the key that was probably meant by an unknown one: the one with the most similar words.
+    /// Returns the key whose words are most similar to those of an unknown key, as a suggestion.
     pub(super) fn nearest(written: &str) -> Option<&'static Self> {
         let (section, name) = written
             .split_once('.')
@@ -163,7 +163,7 @@ impl Key {
             let all: Vec<&str> = key.name.split(['.', '_']).collect();
             let own: Vec<&str> = key.key().split('_').collect();
             let help = key.help.to_lowercase();
-            // A word of the help text is a weaker hint than one of the name.
+            // A match in the help text counts less than a match in the name.
             let hint = |word: &str| {
                 if word.len() > 2 && help.contains(word) {
                     0.5
@@ -179,7 +179,7 @@ impl Key {
             let same_section = if key.section() == section { 0.05 } else { 0.0 };
             (found / written.len() as f64 + covered / own.len() as f64) / 2.0 + same_section
         };
-        // Of equal ones, `max_by` returns the last.
+        // Iterate in reverse so that the first key wins ties: `max_by` returns the last maximum.
         let scores = Self::all().iter().rev().map(|key| (score(key), key));
         scores
             .max_by(|a, b| a.0.total_cmp(&b.0))
@@ -187,7 +187,7 @@ impl Key {
             .map(|(_, key)| key)
     }
 
-    /// Returns true if the file may have an array of strings in place of a text with commas.
+    /// Returns true if the file may give an array of strings instead of a comma-separated string.
     pub(super) fn is_list(&self) -> bool {
         self.placeholder == LIST
     }
@@ -215,10 +215,10 @@ pub trait Section: Sized {
     /// Returns an error if a value is not accepted.
     fn read(from: &Reader) -> Result<Self, ConfigError>;
 
-    /// Adds the values in effect.
+    /// Adds this section's effective values to `to`.
     fn show(&self, to: &mut Shown);
 
-    /// Adds the keys.
+    /// Appends this section's key definitions to `to`.
     fn keys(to: &mut Vec<Key>);
 
     /// Returns the default values.
@@ -232,12 +232,13 @@ pub trait Section: Sized {
     }
 }
 
-/// A part of the configuration whose type differs from its keys, for example because some keys need others.
+/// A part of the configuration whose type differs from its keys, for example because some keys need
+/// others.
 pub(super) trait FromKeys: Sized {
-    /// The keys.
+    /// The section that defines the keys.
     type Keys: Section;
 
-    /// Checks the values together.
+    /// Validates the combination of values, and builds the configuration from them.
     fn from_keys(keys: Self::Keys, from: &Reader) -> Result<Self, ConfigError>;
 
     /// Returns the values in effect.
@@ -258,9 +259,10 @@ impl<C: FromKeys> Section for C {
     }
 }
 
-/// Defines a struct and its keys: `pub field: Type = "section.key", "default", form;`, with the marks `essential` and
-/// `live` after the form. `pub field: Type;` contains further keys. `pub field: Type => value;` has no key: only
-/// programs that embed a node, such as tests, change it.
+/// Defines a struct and its keys: `pub field: Type = "section.key", "default", form;`, with the
+/// marks `essential` and `live` after the form. `pub field: Type;` contains further keys.
+/// `pub field: Type => value;` has no key: only programs that embed a node, such as tests, change
+/// it.
 macro_rules! section {
     (@read $from:ident, $type:ty => $fixed:expr) => { $fixed };
     (@show $to:ident, $value:expr, $type:ty => $fixed:expr) => {};
@@ -326,18 +328,19 @@ pub struct Flags<S = Config> {
 }
 
 impl Flags {
-    /// Gives the key with this name, such as `server.listen`, a value as its flag would.
+    /// Sets a key, such as `server.listen`, as if its flag had been given.
     pub fn set(&mut self, key: &'static str, value: impl Into<String>) {
         debug_assert!(Key::find(key).is_some(), "{key} is no key");
         self.values.insert(key, value.into());
     }
 
-    /// Makes the `KVINDEX_*` variables set no key.
+    /// Ignores the `KVINDEX_*` environment variables.
     pub fn ignore_environment(&mut self) {
         self.reads_environment = false;
     }
 
-    /// Adds a static worker with an address, unless the file defines a worker with the same address.
+    /// Adds a static worker with an address, unless the file defines a worker with the same
+    /// address.
     pub fn add_engine(&mut self, worker: RawWorker) {
         self.engines.push(worker);
     }

@@ -17,23 +17,27 @@ pub(super) const INDEX_CAP: &str = "limits.max_index";
 /// Key whose default depends on [`INDEX_CAP`].
 pub(super) const WORKER_LIMIT: &str = "limits.max_workers";
 
-/// Long answers need this much, however short the requests are.
+/// Lower bound of `held_bytes`. Large responses need this much memory, however small the requests
+/// are.
 const MIN_HELD_BYTES: usize = 64 << 20;
 
 const MAX_WORKERS: u64 = 65_536;
 
-/// Minimum. In a smaller index the journal and empty tables would use most of the memory.
+/// Minimum memory cap of the index. In a smaller index, the journal and empty tables would use most
+/// of the memory.
 const MIN_INDEX_BYTES: u64 = 16 << 20;
 
-/// Bytes of the maximum index size for each worker that may register.
+/// Bytes of the index's memory cap per worker, from which the default worker limit is derived.
 const BYTES_PER_WORKER: usize = 64 << 10;
 
-// The default of max_body fits four prompts of the maximum length as packed bytes, or one as JSON numbers.
+// The default of max_body fits four prompts of the maximum length as packed bytes, or one as JSON
+// numbers.
 section! {
     /// Limits on requests. Errors name the limit that was exceeded.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct ApiLimits {
-        /// Maximum size of a request. All requests in memory may take eight times as much, and so may all answers.
+        /// Maximum size of a request. All requests in memory may take eight times as much, and so
+        /// may all answers.
         pub body_bytes: usize = "limits.max_body", "64MiB", ByteSize(1024..=1 << 30);
         /// Maximum length of a prompt in tokens.
         pub prompt_tokens: usize => MAX_PROMPT_TOKENS;
@@ -45,14 +49,16 @@ section! {
         pub streams: usize => 1024;
         /// Changes buffered for a slow watcher before some are dropped.
         pub watch_buffer: usize => 4096;
-        /// The process's limit of open files, which [`DescriptorBudget`](super::DescriptorBudget) divides.
+        /// The process's limit of open files, which [`DescriptorBudget`](super::DescriptorBudget)
+        /// divides.
         pub open_files: usize => open_file_limit();
-        /// Maximum registered workers. The default is higher if max_index is above 256 MiB: one worker for every
-        /// 64 KiB.
+        /// Maximum registered workers. The default is higher if max_index is above 256 MiB: one
+        /// worker for every 64 KiB.
         pub workers: usize = "limits.max_workers", "4096", Count(1..=MAX_WORKERS);
-        /// Maximum memory of the index; above it blocks are evicted, 0 for no limit. Unless it is set, it is half
-        /// of the memory above 320 MiB: of the machine, or of the control group if that has less. It is a quarter for
-        /// a node with cluster.listen but without server.data_dir.
+        /// Maximum memory of the index; above it blocks are evicted, 0 for no limit. Unless it is
+        /// set, it is half of the memory above 320 MiB: of the machine, or of the control group if
+        /// that has less. It is a quarter for a node with cluster.listen but without
+        /// server.data_dir.
         pub index_bytes: usize = "limits.max_index", "0", OrZero(ByteSize(MIN_INDEX_BYTES..=1 << 44)), essential;
     }
 }
@@ -61,19 +67,21 @@ section! {
     /// Access control, and limits on concurrent calls.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct AccessConfig {
-        /// File with tokens and tenants, reloaded when it changes; without it every client may query, and clients on loopback
-        /// may make changes.
+        /// File with tokens and tenants, reloaded when it changes; without it every client may
+        /// query, and clients on loopback may make changes.
         pub file: Option<PathBuf> = "access.file", "", Optional("", FilePath), essential;
-        /// Without an access file, let other machines register and remove workers, publish events and change the cluster.
+        /// Without an access file, let other machines register and remove workers, publish events
+        /// and change the cluster.
         pub remote_changes: bool = "access.remote_changes", "false", Switch;
-        /// Without an access file, public DNS names by which browsers and clients on loopback may reach this node,
-        /// separated by commas.
+        /// Without an access file, public DNS names by which browsers and clients on loopback may
+        /// reach this node, separated by commas.
         pub hosts: Vec<String> = "access.hosts", "", HostNames;
         /// Maximum queries running at the same time.
         pub running_queries: usize => cores();
         /// Timeout for receiving a request's body.
         pub body_timeout: Duration => Duration::from_secs(30);
-        /// Maximum size of all request bodies in memory, and separately of all answers; one tenant gets at most half.
+        /// Maximum size of all request bodies in memory, and separately of all answers; one tenant
+        /// gets at most half.
         pub held_bytes: usize => 512 << 20;
         /// Maximum calls that are not completely answered yet.
         pub open_calls: usize => 4096;
@@ -106,7 +114,7 @@ impl ValueSyntax<Vec<String>> for HostNames {
 }
 
 impl AccessConfig {
-    /// Makes space for several requests of the maximum size.
+    /// Sets `held_bytes` so that several requests of the maximum size fit.
     pub(super) fn derive_held_bytes(&mut self, body_bytes: usize) {
         self.held_bytes = (8 * body_bytes).max(MIN_HELD_BYTES);
     }
@@ -117,7 +125,8 @@ pub(super) fn cores() -> usize {
 }
 
 impl ApiLimits {
-    /// Raises the maximum number of workers with the maximum size of the index, unless it is set. Returns true if so.
+    /// Raises the worker limit in proportion to the index's memory cap, unless the limit is set
+    /// explicitly. Returns true if it was raised.
     pub(super) fn derive_workers(&mut self, from: &Reader) -> bool {
         let workers = (self.index_bytes / BYTES_PER_WORKER).min(MAX_WORKERS as usize);
         let is_raised = workers > self.workers && !from.is_set(WORKER_LIMIT);
@@ -127,7 +136,7 @@ impl ApiLimits {
         is_raised
     }
 
-    /// Sets the maximum memory of the index, but at least [`MIN_INDEX_BYTES`].
+    /// Sets the index's memory cap to `bytes`, but to at least [`MIN_INDEX_BYTES`].
     pub(super) fn cap_index(&mut self, bytes: u64) {
         self.index_bytes = usize::try_from(bytes.max(MIN_INDEX_BYTES)).unwrap_or(usize::MAX);
     }

@@ -53,7 +53,8 @@ impl LiveConfig {
         self.current.subscribe()
     }
 
-    /// Applies the changes that need no restart, and returns all changes. `settings` must be those of `new`.
+    /// Applies the changes that need no restart, and returns all changes. `settings` must be those
+    /// of `new`.
     pub fn apply(&self, new: &Config, settings: &[Setting]) -> ConfigChanges {
         let mut changes = ConfigChanges::default();
         self.current.send_if_modified(|current| {
@@ -110,8 +111,9 @@ impl Config {
         }
     }
 
-    /// Copies the values of the keys that are marked `live`; a test compares them. All other keys configure
-    /// components that are created once, when the node starts. Discovery is restarted.
+    /// Copies the values of the keys that are marked `live`; a test checks this function against
+    /// the marks. All other keys configure components that are created once, when the node starts.
+    /// Discovery is restarted.
     fn apply_live_keys(&mut self, new: &Self) {
         self.log.filter.clone_from(&new.log.filter);
         self.drain = new.drain;

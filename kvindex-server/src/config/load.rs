@@ -16,7 +16,7 @@ use kvindex_engines::workers::RawWorker;
 /// Prefix of kvindex's environment variables.
 const PREFIX: &str = "KVINDEX_";
 
-/// Variables with this prefix that are used by the command line.
+/// Names of the `KVINDEX_*` variables that the CLI uses, without the prefix.
 const OTHER_VARIABLES: [&str; 10] = [
     "CONFIG",
     "SERVER",
@@ -33,7 +33,8 @@ const OTHER_VARIABLES: [&str; 10] = [
 /// Lists of tables, which exist only in the file.
 const LISTS: [&str; 2] = ["workers", "pools"];
 
-/// Sections that users expect, each with the place of its settings. The most similar key would mislead them.
+/// Sections that users may expect but that do not exist, each with a hint where the settings
+/// belong. Suggesting the most similar key would be misleading.
 const MISPLACED: [(&[&str], &str); 2] = [
     (
         &["engines", "engine", "worker", "backends"],
@@ -45,11 +46,11 @@ const MISPLACED: [(&[&str], &str); 2] = [
     ),
 ];
 
-/// A value as written.
+/// An unparsed value and its origin.
 #[derive(Debug)]
 struct RawSetting {
     text: String,
-    /// File, variable or flag.
+    /// The file, variable or flag that set the value.
     origin: String,
 }
 
@@ -63,7 +64,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Reads `file`, then `KVINDEX_*` variables, then `flags`; later ones win. Empty variables are ignored.
+    /// Reads `file`, then `KVINDEX_*` variables, then `flags`; later ones win. Empty variables are
+    /// ignored.
     fn gather<S>(file: Option<&Path>, flags: &Flags<S>) -> Result<Self, ConfigError> {
         let mut reader = Self::default();
         if let Some(path) = file {
@@ -97,7 +99,8 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Adds a worker from the command line. The file's definition for the same address wins, because it says more.
+    /// Adds a worker from the command line. A definition for the same address in the file takes
+    /// precedence, because it is more detailed.
     fn add_engine(&mut self, worker: &RawWorker) {
         let is_listed = |listed: &RawWorker| listed.address == worker.address;
         if !self.workers.iter().any(is_listed) {
@@ -150,7 +153,7 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Adds a value of the file.
+    /// Records a value from the configuration file.
     fn write(&mut self, name: &str, value: Value) -> Result<(), ConfigError> {
         let origin = self.file.clone();
         let Some(key) = Key::find(name) else {
@@ -197,7 +200,7 @@ impl Reader {
             .map_err(|reason| self.invalid(key, text, &reason))
     }
 
-    /// Returns whether the key has a value.
+    /// Returns true if the key was explicitly set to a non-empty value.
     pub(super) fn is_set(&self, key: &str) -> bool {
         self.written
             .get(key)
@@ -227,8 +230,9 @@ impl Reader {
 }
 
 impl Config {
-    /// Reads `file`, then `KVINDEX_*` variables, then `flags`; later ones win. Empty variables are ignored. The size
-    /// of the backlog and the default size of the index follow from the [`MemoryLimit`].
+    /// Reads `file`, then `KVINDEX_*` variables, then `flags`; later ones win. Empty variables are
+    /// ignored. The size of the backlog and the default size of the index follow from the
+    /// [`MemoryLimit`].
     ///
     /// # Errors
     /// Returns an error if the file cannot be read, a key is unknown, or a value is not accepted.

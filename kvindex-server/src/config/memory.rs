@@ -1,5 +1,5 @@
-//! Finds the memory that this process may use: that of the machine, or its limit in cgroups v1 or v2. The defaults of
-//! `limits.max_index` and `the ingest budget` follow from it.
+//! Determines how much memory this process may use: the machine's memory, or its limit in cgroups
+//! v1 or v2. The defaults of `limits.max_index` and the ingest budget are derived from it.
 
 use std::path::PathBuf;
 
@@ -8,11 +8,11 @@ use super::forms::size;
 
 /// Memory used by everything that does not grow with the index: process, log store, connections.
 const BASE_BYTES: u64 = 320 << 20;
-/// Peak memory beyond [`BASE_BYTES`], as a multiple of the index size. `docs/sizing.md` measures 1.5 while snapshots are
-/// written and read.
+/// Peak memory beyond [`BASE_BYTES`], as a multiple of the index size. `docs/sizing.md` measures
+/// 1.5 while snapshots are written and read.
 const PEAK_FACTOR: u64 = 2;
-/// Like [`PEAK_FACTOR`], for a node that keeps its log and its snapshots in memory. Together they take up to twice the
-/// index.
+/// Like [`PEAK_FACTOR`], for a node that keeps its log and its snapshots in memory. Together they
+/// take up to twice the index.
 const PEAK_FACTOR_IN_MEMORY: u64 = 4;
 
 /// Memory to plan for an entry of the index, in bytes; see `docs/sizing.md`.
@@ -21,9 +21,9 @@ const BYTES_PER_ENTRY: u64 = 46;
 /// The memory that the sizing guide plans for an index, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlannedMemory {
-    /// For the index itself.
+    /// Memory for the index itself.
     pub index_bytes: u64,
-    /// For a node that has a data directory, or no peers.
+    /// Memory limit for a node that has a data directory or no peers.
     pub limit_bytes: u64,
 }
 
@@ -103,8 +103,8 @@ impl MemoryLimit {
     }
 }
 
-/// Returns a node's peak memory as a multiple of its index. A node with neither peers nor a data directory keeps no
-/// snapshots, because nothing would read them.
+/// Returns a node's peak memory as a multiple of its index. A node with neither peers nor a data
+/// directory keeps no snapshots, because nothing would read them.
 fn peak_factor(cluster: &ClusterConfig) -> u64 {
     if cluster.listen.is_some() && cluster.data_dir.is_none() {
         PEAK_FACTOR_IN_MEMORY

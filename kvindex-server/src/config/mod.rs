@@ -1,7 +1,9 @@
-//! Configuration: checked values with typed units. Other modules read no configuration from files, variables or flags.
+//! Configuration: checked values with typed units. Other modules read no configuration from files,
+//! variables or flags.
 //!
-//! The file has sections. `key` in `[section]` is `--section-key` on the command line and `KVINDEX_SECTION_KEY` in the
-//! environment. The names of `[server]` and `[limits]` are left out: `listen` in `[server]` is `--listen`.
+//! The file has sections. `key` in `[section]` is `--section-key` on the command line and
+//! `KVINDEX_SECTION_KEY` in the environment. The names of `[server]` and `[limits]` are left out:
+//! `listen` in `[server]` is `--listen`.
 //!
 //! Every key is a field of a struct in this module, defined once with `keys::section`.
 
@@ -61,11 +63,11 @@ section! {
         pub log: LogConfig;
         /// Maximum time that open calls may take to finish at shutdown.
         pub drain: Duration = "server.drain", "10s", Time(0..=3_600_000), live;
-        /// File with the API key of the engines (their --api-key), for the node's own calls to them. Changes of the file
-        /// apply within seconds.
+        /// File with the API key of the engines (their --api-key), for the node's own calls to
+        /// them. Changes of the file apply within seconds.
         pub engine_key_file: Option<PathBuf> = "server.engine_key_file", "", Optional("", FilePath);
-        /// Services that render requests for Tokenize in place of a model's engines, such as llama=render:8000, separated
-        /// by commas. They get the engines' API key.
+        /// Services that render requests for Tokenize in place of a model's engines, such as
+        /// llama=render:8000, separated by commas. They get the engines' API key.
         pub render_services: BTreeMap<String, EngineAddress> = "server.render_services", "", ModelAddresses;
         /// Receiving events from engines.
         pub ingest: IngestConfig;
@@ -168,7 +170,7 @@ pub enum ConfigError {
     Malformed {
         /// The file.
         file: String,
-        /// What is invalid.
+        /// The parse error.
         error: TomlError,
     },
     /// An unknown key, or a key in the wrong section.
@@ -184,7 +186,7 @@ pub enum ConfigError {
         /// The most similar key, if any is similar.
         nearest: Option<&'static Key>,
     },
-    /// A section that users expect, although its settings have another place.
+    /// A section that users may expect, but whose settings belong elsewhere.
     #[error("{section} ({origin}): unknown section; {remedy}")]
     Misplaced {
         /// The section as written.
@@ -203,7 +205,7 @@ pub enum ConfigError {
         value: String,
         /// Where the value was set.
         origin: String,
-        /// What is accepted.
+        /// Description of the accepted values.
         reason: String,
     },
 }

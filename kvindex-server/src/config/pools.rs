@@ -1,5 +1,5 @@
-//! Pools, defined in the file as `[[pools]]`, and the keys under which engines store blocks there. docs/pools.md
-//! describes the fields.
+//! Pools, defined in the file as `[[pools]]`, and the keys under which engines store blocks there.
+//! docs/pools.md describes the fields.
 
 use kvindex_core::engine::{Release, parse_version};
 use kvindex_core::internal::mirror::HashProfile;
@@ -18,10 +18,10 @@ use kvindex_net::HostPort;
 
 /// Placeholder for the block's hash in a key template.
 pub(crate) const HASH_PLACEHOLDER: &str = "{hash}";
-/// Limits on the keys of one block, and on the length of a template in bytes.
+/// Maximum number of keys per block, and maximum length of a template in bytes.
 const MAX_TEMPLATES: usize = 256;
 const MAX_TEMPLATE_BYTES: usize = 512;
-/// The most layers that a model may have in vLLM's keys. Llama 3.1 405B has 126.
+/// Maximum number of model layers supported in vLLM's keys. Llama 3.1 405B has 126.
 const MAX_LAYERS: u16 = 160;
 /// The first release of vLLM whose keys name layers.
 const KEYS_WITH_LAYERS: Release = Release::new(0, 36, 0);
@@ -39,11 +39,11 @@ pub struct PoolConfig {
     pub model: String,
     /// Roles of the workers that load from the pool; empty for all.
     pub(crate) roles: Vec<String>,
-    /// Empty if they are to be found in Kubernetes.
+    /// Addresses of the Mooncake masters; empty to discover them in Kubernetes.
     pub(crate) masters: Vec<HostPort>,
     pub(crate) block_size: usize,
     pub(crate) keys: PoolKeys,
-    /// `engine_version`, if it is given.
+    /// Engine release parsed from `engine_version`, if given.
     pub(crate) release: Option<Release>,
     /// `hash_profile` as written.
     pub(crate) hash_settings: RawHashProfile,
@@ -51,7 +51,7 @@ pub struct PoolConfig {
     pub(crate) timeout: Duration,
 }
 
-/// A pool as written.
+/// A pool definition from the file, before validation.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawPool {
@@ -69,7 +69,8 @@ pub(super) struct RawPool {
     timeout: Option<String>,
 }
 
-/// The keys of one block: either a known form with its values, or explicit templates. Each rank writes its own.
+/// Format of a block's keys in the pool: either a known form with its parameters, or explicit
+/// templates. Each rank writes its own keys.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct PoolKeys {
@@ -102,7 +103,7 @@ pub(crate) enum PoolKeyForm {
     VllmAscend,
     /// HiCache of SGLang 0.5.23.
     Sglang,
-    /// The same with an MLA model.
+    /// HiCache of SGLang 0.5.23 with an MLA model.
     SglangMla,
 }
 
@@ -110,10 +111,11 @@ pub(crate) enum PoolKeyForm {
 pub(crate) type KeyTemplates = Vec<String>;
 
 impl PoolKeys {
-    /// Returns the ways in which the keys of a block may be written. The last key tells them apart.
+    /// Returns the possible variants of a block's key templates. The last key of each variant
+    /// distinguishes it from the others.
     ///
-    /// Only vLLM has several. Release 0.36 writes the layers of each pipeline stage, whose number the node does not
-    /// know, and earlier releases write the stage's rank.
+    /// Only vLLM has several variants. Release 0.36 writes the layer range of each pipeline stage,
+    /// and the node does not know the model's layer count. Earlier releases write the stage's rank.
     pub(crate) fn variants(&self, release: Option<Release>) -> Vec<KeyTemplates> {
         let Some(form) = self.form else {
             return vec![self.templates.clone()];
@@ -138,7 +140,8 @@ impl PoolKeys {
         variants
     }
 
-    /// Returns the keys of all ranks. `stage_name` gives the part of vLLM's key that names a pipeline stage.
+    /// Returns the keys of all ranks. `stage_name` gives the part of vLLM's key that names a
+    /// pipeline stage.
     fn expand(&self, form: PoolKeyForm, stage_name: impl Fn(u8) -> String) -> KeyTemplates {
         let model = &self.model;
         let hash = HASH_PLACEHOLDER;
@@ -188,7 +191,8 @@ impl PoolKeys {
                 templates.len()
             ));
         }
-        // The master splits its parameter at commas, even at escaped ones.
+        // Keys must not contain commas, because the master splits its query parameter at commas,
+        // even escaped ones.
         let is_invalid = |key: &&String| {
             key.matches(HASH_PLACEHOLDER).count() != 1
                 || key.contains(',')
@@ -202,8 +206,9 @@ impl PoolKeys {
     }
 }
 
-/// Returns the first layer of a pipeline stage, as vLLM divides them by default: the last stage has the smaller share,
-/// and the stages just before it get the remaining layers. For example, 32 layers in 3 stages start at 0, 11 and 22.
+/// Returns the first layer of a pipeline stage under vLLM's default partition: layers are divided
+/// evenly, and the remainder goes to the stages just before the last. For example, 32 layers in 3
+/// stages start at 0, 11 and 22.
 fn first_layer(layers: u16, stages: u8, stage: u8) -> u16 {
     let share = layers / u16::from(stages);
     let last = u16::from(stages) - 1;
@@ -327,7 +332,8 @@ mod tests {
     use super::{PoolKeyForm, PoolKeys};
     use crate::config::Config;
 
-    /// The keys follow `PoolKey` in vLLM 0.36 and in vllm-ascend 0.18.0, and vLLM's `get_default_pp_partition`.
+    /// The keys follow `PoolKey` in vLLM 0.36 and in vllm-ascend 0.18.0, and vLLM's
+    /// `get_default_pp_partition`.
     #[test]
     fn keys_are_those_of_the_connectors() {
         let variants = |form, pp| {

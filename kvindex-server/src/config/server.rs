@@ -20,8 +20,8 @@ pub enum LogFormat {
     Json,
 }
 
-// The default filter suppresses messages of libraries about each late heartbeat, refused request or written table,
-// because kvindex logs their consequences itself.
+// The default filter suppresses messages of libraries about each late heartbeat, refused request or
+// written table, because kvindex logs their consequences itself.
 section! {
     /// Format and filter of logs.
     #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,11 +38,14 @@ section! {
     /// Configuration of the metrics listener, connections and the status page.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct NetConfig {
-        /// Separate address and port for metrics and health probes; the public port then serves no metrics.
+        /// Separate address and port for metrics and health probes; the public port then serves no
+        /// metrics.
         pub metrics_listen: Option<SocketAddr> = "server.metrics_listen", "", Optional("", Listen(9592));
-        /// Maximum open client connections; fewer if the limit of open files is low. A further one replaces an idle one.
+        /// Maximum open client connections; fewer if the limit of open files is low. A further one
+        /// replaces an idle one.
         pub max_connections: usize = "limits.max_connections", "4096", Count(1..=1 << 20);
-        /// Serve the status page at /ui on the public port; its data needs a token if an access file is set.
+        /// Serve the status page at /ui on the public port; its data needs a token if an access
+        /// file is set.
         pub ui: bool = "server.ui", "true", Switch;
     }
 }

@@ -1,4 +1,5 @@
-//! Keys for TLS. An incomplete configuration is rejected, so that a node never starts unencrypted by mistake.
+//! Keys for TLS. An incomplete configuration is rejected, so that a node never starts unencrypted
+//! by mistake.
 
 use std::path::PathBuf;
 
@@ -38,22 +39,25 @@ pub struct PeerTlsConfig {
 
 section! {
     pub(super) struct TlsKeys {
-        /// Certificate chain for the public port and the metrics port, PEM; without it there is no TLS.
+        /// Certificate chain for the public port and the metrics port, PEM; without it there is no
+        /// TLS.
         cert: Option<PathBuf> = "tls.cert", "", Optional("", FilePath), essential;
         /// Private key of the certificate, PEM.
         key: Option<PathBuf> = "tls.key", "", Optional("", FilePath), essential;
         /// CA of client certificates, PEM; if set, clients are asked for a certificate.
         client_ca: Option<PathBuf> = "tls.client_ca", "", Optional("", FilePath);
-        /// Whether clients must present a certificate: require or optional. Without a value: require, if client_ca is
-        /// set.
+        /// Whether clients must present a certificate: require or optional. Without a value:
+        /// require, if client_ca is set.
         client_auth: Option<ClientAuth> = "tls.client_auth", "", Optional("", OneOf(ClientAuth::VARIANTS));
-        /// Certificate of this node for connections between nodes, PEM, valid for server and client use.
+        /// Certificate of this node for connections between nodes, PEM, valid for server and client
+        /// use.
         peer_cert: Option<PathBuf> = "tls.peer_cert", "", Optional("", FilePath);
         /// Private key of peer_cert, PEM.
         peer_key: Option<PathBuf> = "tls.peer_key", "", Optional("", FilePath);
         /// CA that signs the certificates of the nodes and no others, PEM.
         peer_ca: Option<PathBuf> = "tls.peer_ca", "", Optional("", FilePath);
-        /// Name in the certificate of every node. Without a value: the address by which the node is reached.
+        /// Name in the certificate of every node. Without a value: the address by which the node is
+        /// reached.
         peer_name: Option<String> = "tls.peer_name", "", Optional("", Text);
     }
 }

@@ -1,16 +1,17 @@
-//! Reads TOML files by way of a JSON value. TOML's own deserializer would compile each struct several times, once for
-//! each kind of table and each of its special types.
+//! Parses TOML files via a JSON value. TOML's own deserializer would be instantiated several times
+//! per struct, once for each kind of table and each of its special types.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// Why a text is not the expected TOML file.
+/// Error from parsing a TOML file.
 #[derive(Debug, thiserror::Error)]
 pub enum TomlError {
-    /// The text is not TOML. The message has the line and the column.
+    /// The text is not valid TOML. The message includes the line and column.
     #[error("{0}")]
     Syntax(Box<toml::de::Error>),
-    /// A field is unknown, missing or of another type. The message has its path, such as `workers[0].block_size`.
+    /// A field is unknown, missing or of the wrong type. The message includes its path, such as
+    /// `workers[0].block_size`.
     #[error("{0}")]
     Field(serde_path_to_error::Error<serde_json::Error>),
 }

@@ -1,6 +1,8 @@
-//! Opens the connections between peers ahead of their first pull, for the models that this node schedules.
+//! Opens connections between peer engines ahead of their first pull, for the models that this node
+//! schedules.
 //!
-//! A model's scheduler decides which connections are due, and limits their rate. Each is one request of one token.
+//! A model's scheduler decides which connections are due, and limits their rate. Each connection is
+//! opened by a one-token request.
 
 use axum::http::StatusCode;
 use futures_util::StreamExt;
@@ -16,13 +18,16 @@ use super::{Engines, key_remedy};
 use crate::node::{EngineProblem, Node};
 use crate::schedule::{ConnectionOrder, ConnectionResult, ModelScheduler, Schedulers};
 
-/// Time between two calls for the connections that are due. A scheduler has new ones at most every 250 ms.
+/// Interval at which the schedulers are polled for due connections. A scheduler produces new ones
+/// at most every 250 ms.
 const ORDER_INTERVAL: Duration = Duration::from_millis(100);
-/// Time limit of a request, which waits behind the others at a busy engine.
+/// Timeout of a connecting request, which may queue behind other requests at a busy engine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time limit for getting one of the tenant's turns. With the request, it is below the 60 s that a scheduler waits.
+/// Timeout for acquiring one of the tenant's call turns. Together with the request timeout, it
+/// stays below the 60 s that a scheduler waits.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
-/// vLLM's handshake runs beside the request, and may end after it. A pull before its end would count as failed.
+/// Time allowed for vLLM's handshake, which runs concurrently with the request and may finish after
+/// it. A pull during the handshake would count as failed.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
 
 /// Sends the requests that connect peers.
@@ -42,7 +47,8 @@ impl ConnectionOpener {
         }
     }
 
-    /// Never returns. Each connection has a future of its own, so none waits for a slow engine.
+    /// Opens connections as they become due, and never returns. Attempts run concurrently, so a
+    /// slow engine does not delay the others.
     pub(crate) async fn run(self) {
         let mut attempts = FuturesUnordered::new();
         let mut ticks = interval(ORDER_INTERVAL);
@@ -81,7 +87,7 @@ impl ConnectionOpener {
             return ConnectionResult::NotSent;
         };
         let worker = worker.definition;
-        // The id may belong to another engine by now, even to one of another tenant.
+        // The worker id may now refer to another engine, even one of another tenant.
         if worker.pull_key().ok() != Some(order.key) {
             return ConnectionResult::NotSent;
         }
@@ -115,7 +121,8 @@ impl ConnectionOpener {
         }
     }
 
-    /// Returns a name that the engine accepts. An operator may have given the worker's model another one.
+    /// Returns a model name that the engine accepts. An operator may have registered the worker
+    /// under a different model name.
     fn served_name(&self, worker: &WorkerDefinition) -> String {
         let report = self.node.reports().get(&worker.spec.id);
         let models = report.as_ref().and_then(|report| report.models.as_ref());

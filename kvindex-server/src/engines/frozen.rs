@@ -1,19 +1,22 @@
-//! Notices a metrics endpoint that no longer follows its engine, as behind a proxy that caches it.
+//! Detects a frozen metrics endpoint, for example one behind a caching proxy.
 //!
-//! Such an endpoint may show no request for ever. The scheduler would then discount all that it sends there, and the engine
-//! would look idle and attract the rest. But an engine that sends events computes, so its counters must move too.
+//! A frozen endpoint may report zero requests forever. The scheduler would then discount every
+//! request that it sends there, so the engine would look idle and attract all other requests. An
+//! engine that publishes events is computing, so its counters must advance too.
 
-/// Scrapes with new events and equal counters that prove it. One may only show that events take longer than the scrape.
+/// Number of scrapes with new events but unchanged counters after which an endpoint counts as
+/// frozen. A single one may only mean that the events lagged behind the scrape.
 const CONTRADICTIONS: u32 = 2;
-/// They are forgotten after this many scrapes without events. An idle engine's events may have been replayed.
+/// Number of scrapes without new events after which the contradiction count resets. An idle
+/// engine's events may have been replayed.
 const QUIET_SCRAPES: u32 = 10;
 
-/// Two values that change when an engine works.
+/// Two values that change while an engine is processing requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct SignsOfWork {
-    /// From the scrape; `None` if it has no counters.
+    /// Progress value derived from the scraped counters; `None` if the scrape has no counters.
     pub(super) progress: Option<u64>,
-    /// From the index.
+    /// Progress of the engine's event streams, according to the index.
     pub(super) events: u64,
 }
 

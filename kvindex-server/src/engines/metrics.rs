@@ -1,8 +1,8 @@
-//! Exports what the engines report about themselves, under the same names for every kind of engine. Only the node that
-//! has read an engine's target exports it, so sums over nodes are correct.
+//! Exports the engines' own metrics, under the same names for every kind of engine. Only the node
+//! that scraped a target exports it, so sums over nodes are correct.
 //!
-//! The counters are the engines' own, so their ratio is the true hit rate, whatever the responses tell. A value that
-//! an engine does not report has no series.
+//! The counters come from the engines, so their ratio is the true hit rate, regardless of what
+//! responses report. A value that an engine does not report has no series.
 
 use kvindex_engines::PullCounters;
 use kvindex_scheduler::Role;
@@ -35,7 +35,8 @@ impl ScrapeSeries {
         let Some(metrics) = scrape.metrics() else {
             return;
         };
-        // A worker has a target for each rank with a port of its own, and each target restarts by itself.
+        // Label by address too: a worker has one target for each rank with its own port, and each
+        // target restarts independently.
         let labels = [
             ("tenant", escape_label(&scrape.target.tenant)),
             ("model", escape_label(&scrape.target.model)),
@@ -48,7 +49,7 @@ impl ScrapeSeries {
         if let Some(waiting) = metrics.waiting {
             self.waiting.get_or_create(&labels).set(waiting as f64);
         }
-        // A decode worker counts each prompt a second time, and as cached.
+        // Skip decode workers, which would count each prompt a second time, and as cached.
         if role == Role::Decode {
             return;
         }
@@ -124,7 +125,7 @@ impl ScrapeSeries {
     }
 }
 
-/// Returns the last scrapes that this node has taken. O(targets).
+/// Returns a registry with the metrics from this node's latest scrapes. O(targets).
 pub(crate) fn scrapes_registry(node: &Node) -> Registry {
     let series = ScrapeSeries::default();
     for aged in node.scrapes().own_after(None) {
@@ -144,7 +145,7 @@ mod tests {
     use kvindex_core::{WorkerId, WorkerSpec};
     use kvindex_engines::{EngineMetrics, PromptCounters};
 
-    /// Returns the lines with values that a target with these metrics gets.
+    /// Returns the sample lines that are exported for a target with these metrics.
     fn exported(metrics: EngineMetrics, role: Role) -> Vec<String> {
         let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m\"");
         let scrape = TargetScrape {

@@ -1,5 +1,5 @@
-//! The node's HTTP calls to engines: it completes definitions that have only an address, and keeps up to date what
-//! each engine serves, and its metrics. It also has peers connect to each other.
+//! The node's HTTP calls to engines. They complete worker definitions that have only an address,
+//! poll what each engine serves, scrape its metrics, and open connections between peer engines.
 
 mod connections;
 mod frozen;
@@ -32,8 +32,9 @@ pub(crate) use poller::Poller;
 pub(crate) use scrapes::{MetricsReader, targets_of};
 use turns::{CallQueue, CallTurn, Turns};
 
-/// Time for the further calls about transfers while a worker is registered. With `DESCRIBE_TIMEOUT`, it fits into the
-/// deadline of a Register call. The poller asks again for what takes longer.
+/// Time limit for the follow-up calls about KV transfers during a registration. Together with
+/// `DESCRIBE_TIMEOUT`, it fits into the deadline of a `Register` call. The poller later repeats
+/// calls that take longer.
 const REGISTRATION_TRANSFER_TIME: Duration = Duration::from_millis(800);
 
 /// The file with the engines' API key cannot be used.
@@ -47,13 +48,13 @@ pub struct EngineKeyError {
 /// Why a definition was not completed from its engine.
 #[derive(Debug)]
 pub(crate) enum CompletionError {
-    /// The engine has not described itself. It may still be loading.
+    /// The engine did not return a description. It may still be loading.
     NotDescribed {
         address: EngineAddress,
         /// The cause and its remedy, without the address.
         reason: String,
     },
-    /// The engine's account does not make a valid definition.
+    /// The engine's description does not yield a valid definition.
     Unusable(FieldError),
 }
 
@@ -65,7 +66,7 @@ pub struct Engines {
     turns: Turns,
     renderer: Renderer,
     key_file: Option<PathBuf>,
-    /// The header with the key; empty without one.
+    /// The `Authorization` header with the API key; empty if there is no key.
     credentials: ArcSwap<HeaderMap>,
 }
 
@@ -73,7 +74,7 @@ fn render_timeout(time_limit: Duration) -> PromptError {
     PromptError::Failed(format!("no response within {} s", time_limit.as_secs()))
 }
 
-/// Returns what the reader needs for one call on behalf of a tenant.
+/// Builds the `EngineReader` parameters for one call on behalf of a tenant.
 fn asked_for(
     tenant: &str,
     address: &EngineAddress,
@@ -89,7 +90,7 @@ fn asked_for(
 }
 
 impl Engines {
-    /// Reads the API key, if there is one.
+    /// Creates the clients, and reads the API key if one is configured.
     ///
     /// # Errors
     /// Returns an error if the file cannot be read, or does not contain one line of text.
@@ -97,7 +98,7 @@ impl Engines {
         Self::open_with_trust(config, ServerTrust::AnyCertificate)
     }
 
-    /// Like [`Self::open`], but only the engines in `trust` are called.
+    /// Like [`Self::open`], but calls only engines whose certificate `trust` accepts.
     pub(crate) fn open_with_trust(
         config: &Config,
         trust: ServerTrust,
@@ -117,12 +118,13 @@ impl Engines {
         })
     }
 
-    /// Returns the budget of all the node's HTTP calls.
+    /// Returns the connection budget that all of the node's HTTP calls share.
     pub(crate) fn connections(&self) -> &ConnectionBudget {
         &self.connections
     }
 
-    /// Returns what the reader needs for one call to a worker's engine, or to one of its ranks.
+    /// Builds the `EngineReader` parameters for one call to a worker's engine, or to one of its
+    /// ranks.
     fn asked(
         &self,
         worker: &WorkerDefinition,
@@ -154,7 +156,8 @@ impl Engines {
         });
     }
 
-    /// Returns the headers for a call to a worker's engine. An address that a tenant has chosen gets no key.
+    /// Returns the headers for a call to a worker's engine. The API key is never sent to an address
+    /// that a tenant chose.
     pub(crate) fn headers_for(&self, worker: &WorkerDefinition) -> HeaderMap {
         if worker.by_tenant {
             HeaderMap::new()
@@ -168,7 +171,8 @@ impl Engines {
         HeaderMap::clone(&self.credentials.load())
     }
 
-    /// Has an engine render a prompt for a tenant. `time_limit` begins with the tenant's turn.
+    /// Asks an engine to render a prompt to token ids for a tenant. `time_limit` starts once the
+    /// call has acquired its turn.
     pub(crate) async fn token_ids(
         &self,
         tenant: &str,
@@ -187,7 +191,7 @@ impl Engines {
             .map_err(|_| render_timeout(time_limit))?
     }
 
-    /// Like [`Self::token_ids`], for a request with its media.
+    /// Like [`Self::token_ids`], for a request that contains media.
     pub(crate) async fn media(
         &self,
         tenant: &str,
@@ -204,7 +208,8 @@ impl Engines {
             .map_err(|_| render_timeout(time_limit))?
     }
 
-    /// Has an engine convert token ids to text for a tenant. `time_limit` begins with the tenant's turn.
+    /// Asks an engine to detokenize token ids for a tenant. `time_limit` starts once the call has
+    /// acquired its turn.
     pub(crate) async fn text(
         &self,
         tenant: &str,
@@ -227,12 +232,12 @@ impl Engines {
             .unwrap_or_else(timed_out)
     }
 
-    /// Fills the fields that a definition leaves to its engine. If the engine does not respond and the definition does
-    /// not need it, they stay as in the `registered` worker, so that it keeps its blocks; the poller completes them
-    /// later.
+    /// Fills in the fields that a definition leaves to its engine. If the engine does not respond
+    /// and the definition is usable without it, these fields keep their values from the
+    /// `registered` worker, so that the worker keeps its blocks; the poller completes them later.
     ///
     /// # Errors
-    /// Returns an error with the remedy if the engine does not tell what the definition needs.
+    /// Returns an error with the remedy if the engine does not report what the definition needs.
     pub fn complete<'a>(
         &'a self,
         worker: &'a WorkerDefinition,
@@ -250,8 +255,8 @@ impl Engines {
         })
     }
 
-    /// Asks a worker's engine for all that it tells. The further calls about transfers get `transfer_time`, and only an
-    /// engine that has a part in transfers gets them.
+    /// Fetches the full description of a worker's engine. If the engine takes part in KV transfers,
+    /// follow-up calls about them may take up to `transfer_time`.
     async fn describe(
         &self,
         worker: &WorkerDefinition,
@@ -259,11 +264,12 @@ impl Engines {
         transfer_time: Duration,
     ) -> Result<EngineDescription, DescribeError> {
         let mut told = self.reader.describe(asked.clone()).await?;
-        // SGLang has told everything already.
+        // SGLang's description already includes its transfer settings.
         if told.kind == Some(EngineKind::Sglang) || !told.transfer.concerns(worker) {
             return Ok(told);
         }
-        // The questions depend on the ranks. The caller reports an account that makes no definition.
+        // The follow-up calls depend on the ranks of the completed definition. If completion fails,
+        // the caller reports the error.
         if let Ok(completed) = worker.completed(&told) {
             let report = std::mem::take(&mut told.transfer);
             told.transfer = self
@@ -274,7 +280,8 @@ impl Engines {
         Ok(told)
     }
 
-    /// Like [`Self::complete`], with an error that tells a silent engine from an unusable one.
+    /// Like [`Self::complete`], but the error distinguishes an unresponsive engine from an unusable
+    /// one.
     pub(crate) async fn ask_and_complete(
         &self,
         worker: &WorkerDefinition,
@@ -325,7 +332,7 @@ fn read_key(path: &Path) -> Result<HeaderMap, EngineKeyError> {
     Ok(HeaderMap::from_iter([(header::AUTHORIZATION, value)]))
 }
 
-/// Returns what to do about an engine that demands an API key.
+/// Returns the remedy for an engine that requires an API key.
 fn key_remedy(worker: &WorkerDefinition) -> &'static str {
     if worker.by_tenant {
         "have an operator register the worker: the node sends no API key to an address that a tenant has chosen"
@@ -334,7 +341,7 @@ fn key_remedy(worker: &WorkerDefinition) -> &'static str {
     }
 }
 
-/// Returns what to do about an engine that has not described itself.
+/// Returns the remedy for a failure to fetch an engine's description.
 fn remedy(error: &DescribeError, worker: &WorkerDefinition) -> &'static str {
     match error {
         DescribeError::Unauthorized(_) => key_remedy(worker),

@@ -1,9 +1,9 @@
-//! Asks the engine of every worker with an address what it serves, and keeps the fields that came from an engine equal
-//! to its account.
+//! Polls the engine of every worker that has an address, and keeps the fields that came from an
+//! engine in sync with what it reports.
 //!
-//! One task has a future for each worker. Names and adapters are asked often, with one request. All other facts change
-//! only with a restart, so they are asked after a sign of one, and otherwise rarely. The candidates of discovery are
-//! asked in the same way.
+//! One task runs a future for each worker. Model names and adapters are polled often, with one
+//! request. Everything else changes only on a restart, so it is fetched after a sign of a restart,
+//! and otherwise rarely. Discovery candidates are polled in the same way.
 
 use arc_swap::ArcSwap;
 use futures_util::StreamExt;
@@ -24,15 +24,17 @@ use crate::cluster::Cluster;
 use crate::node::{ConfirmedTransfer, EngineProblem, EngineReport, Node, ScrapeTarget};
 use kvindex_engines::workers::{EndpointUsers, WorkerDefinition};
 
-/// Mean time between two requests for an engine's names. Below the time for which an idle connection is reused.
+/// Mean interval between requests for an engine's model names. Shorter than the time for which an
+/// idle connection is reused.
 const NAMES_INTERVAL: Duration = Duration::from_secs(3);
-/// Time between two full descriptions.
+/// Interval between requests for an engine's full description.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(60);
-/// The same after a failure, and while no closed stream would show a restart: one is not connected, or there is none.
+/// Interval between full descriptions after a failure, and while a closed stream could not reveal a
+/// restart, because a stream is not connected or the worker has none.
 const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for the further calls about transfers. No caller waits for them.
+/// Time limit for the follow-up calls about KV transfers. No caller waits for them.
 const TRANSFER_TIME: Duration = Duration::from_secs(8);
-/// Time for which changes of workers are collected, because each comparison reads all workers.
+/// Debounce delay for worker changes, because each reconciliation reads all workers.
 const CHANGE_DELAY: Duration = Duration::from_millis(50);
 
 /// Polls the engines of all workers.
@@ -41,11 +43,11 @@ pub(crate) struct Poller {
     engines: Arc<Engines>,
     node: Arc<Node>,
     cluster: Arc<Cluster>,
-    /// As of the last change of the workers.
+    /// The workers that use each event endpoint, as of the last worker change.
     endpoint_users: ArcSwap<EndpointUsers>,
 }
 
-/// A worker whose engine is polled, and the handle that ends this.
+/// Maps each polled worker to its definition and the handle that aborts its polling.
 type Polled = HashMap<WorkerId, (WorkerDefinition, AbortHandle)>;
 
 impl Poller {
@@ -58,7 +60,7 @@ impl Poller {
         }
     }
 
-    /// Never returns.
+    /// Starts and stops polls as the workers change. Never returns.
     pub(crate) async fn run(self) {
         let mut polled = Polled::new();
         let mut polls = FuturesUnordered::new();
@@ -95,7 +97,8 @@ impl Poller {
         }
     }
 
-    /// Ends the polls of workers that were removed or changed. A report is kept while it describes the same engine.
+    /// Stops polling workers that were removed or changed. A worker's report is kept if it still
+    /// describes the same engine.
     fn stop_outdated(&self, polled: &mut Polled) {
         polled.retain(|id, (before, handle)| {
             let now = self
@@ -126,7 +129,8 @@ impl Poller {
             .unwrap_or_default();
         let follows_engine = !worker.from_engine.is_empty() || worker.transfer.told.is_some();
         if report.description.is_some() && follows_engine {
-            // The worker was just updated. An engine that keeps changing its answer must not flood the log.
+            // The worker was just updated, so wait first. An engine that keeps changing its answer
+            // must not flood the log.
             sleep(NAMES_INTERVAL).await;
         }
         if report.models.is_none() && self.node.is_registered(&worker.spec.id) {
@@ -166,13 +170,13 @@ impl Poller {
             } else {
                 CallQueue::Failing
             };
-            // Varied, so that workers which were registered together are not asked together.
+            // Add jitter, so that workers that were registered together are not polled together.
             sleep(NAMES_INTERVAL.mul_f32(0.8 + 0.4 * fastrand::f32())).await;
         }
     }
 
-    /// Waits briefly for a target's first scrape. The requests that routers send once they see the engine's names then
-    /// count in the hit statistics.
+    /// Waits briefly for a target's first scrape, so that the hit statistics include the requests
+    /// that routers send as soon as they see the engine's model names.
     async fn until_first_scrape(&self, target: &ScrapeTarget) {
         let began = Instant::now();
         while self.node.scrapes().get(target).is_none() && began.elapsed() < READ_INTERVAL {
@@ -184,8 +188,9 @@ impl Poller {
         self.endpoint_users.load().without_shared_streams(worker)
     }
 
-    /// Replaces a definition, unless it has been changed or removed meanwhile. Only the leader of the
-    /// worker's shard does so, but every node returns the limit that the new definition exceeds.
+    /// Replaces a definition, unless it was changed or removed in the meantime. Only the leader of
+    /// the worker's shard applies the update, but every node returns an error if the new definition
+    /// exceeds a limit.
     async fn update(
         &self,
         before: &WorkerDefinition,
@@ -221,26 +226,30 @@ struct WorkerPoll<'a> {
     worker: WorkerDefinition,
     address: EngineAddress,
     report: EngineReport,
-    /// Time of the last attempt at a full description; `None` if the engine may have restarted since.
+    /// Time of the last attempt at a full description; `None` if the engine may have restarted
+    /// since.
     described_at: Option<Instant>,
-    /// Whether that attempt has failed, or has found that the definition must change.
+    /// Whether the last attempt at a description failed, was incomplete, or showed that the
+    /// definition must change.
     is_unsettled: bool,
 }
 
 impl WorkerPoll<'_> {
-    /// Asks for the names, and for a full description if one is due. Returns false if the engine lists no names.
+    /// Fetches the model names, and a full description if one is due. Returns false if the names
+    /// cannot be fetched.
     async fn run(&mut self, turn: &CallTurn) -> bool {
         let Poller { engines, .. } = self.poller;
         let asked = engines.asked(&self.worker, &self.address, turn);
         let models = match engines.reader.list_models(asked).await {
             Ok(models) => models.served(&self.worker.base_names),
             Err(error) => {
-                // The last names are kept: they are the best guess for an engine that is busy or restarts.
+                // Keep the last known names: they are the best guess for an engine that is busy or
+                // restarting.
                 self.described_at = None;
                 self.report.transfer = None;
                 self.report.is_described = false;
                 let problem = self.failure(&error);
-                // No list of workers shows a candidate's problems.
+                // Log a discovery candidate's problem, because no worker list shows it.
                 let is_candidate = !self.poller.node.is_registered(&self.worker.spec.id);
                 if is_candidate
                     && self.worker.needs_engine()
@@ -266,7 +275,7 @@ impl WorkerPoll<'_> {
         true
     }
 
-    /// Returns the problem of the first of the worker's metrics endpoints that has one.
+    /// Returns the first problem among the worker's metrics endpoints.
     fn metrics_problem(&self) -> Option<EngineProblem> {
         targets_of(&self.worker).find_map(|target| {
             let scrape = self.poller.node.scrapes().get(&target)?;
@@ -286,7 +295,7 @@ impl WorkerPoll<'_> {
         };
         let is_outdated =
             |at: Instant| at.elapsed() >= interval || self.may_have_restarted_since(at);
-        // Another engine may have come or gone that tells the same event endpoint.
+        // Another engine that reports the same event endpoint may have been added or removed.
         let has_other_streams =
             self.poller.without_shared_streams(self.worker.clone()) != self.worker;
         self.described_at.is_none_or(is_outdated)
@@ -298,7 +307,9 @@ impl WorkerPoll<'_> {
                 .is_none_or(|before| before.names != models.names)
     }
 
-    /// Pulls and pairs depend on facts that change with a restart, so an engine with such facts is asked at once.
+    /// Returns true if the worker has KV transfer settings, and a stream connected after `time`.
+    /// Pulls and pairs depend on these settings, which a restart changes, so they are fetched again
+    /// at once.
     fn may_have_restarted_since(&self, time: Instant) -> bool {
         !self.worker.transfer.is_empty() && self.poller.node.has_connected_since(&self.worker, time)
     }
@@ -347,7 +358,7 @@ impl WorkerPoll<'_> {
         let current = match completed.map(|completed| self.poller.without_shared_streams(completed))
         {
             Ok(completed) if completed == *worker => {
-                // vLLM may tell the size of its host tier only after its first request.
+                // vLLM may report the size of its host tier only after its first request.
                 let lacks_size = worker.pull_key().is_ok() && worker.host_tier_tokens().is_none();
                 self.is_unsettled = concerns_worker && (told.transfer.gap.is_some() || lacks_size);
                 Ok(completed)

@@ -1,4 +1,4 @@
-//! Compares a worker's definition with its engine's own account, and finds the engine flags that are missing.
+//! Compares a worker's definition with its engine's description, and finds missing engine flags.
 
 use kvindex_core::engine::parse_version;
 use kvindex_engines::{EngineDescription, EngineFlag, EventSource, FlagState, ReportGap};
@@ -39,8 +39,8 @@ pub(super) fn find(
     problems
 }
 
-/// Returns the problem of an engine whose metrics endpoint is refused or exceeds a limit. An engine that does not respond
-/// at all has another problem already.
+/// Returns the problem for a scrape that was refused or exceeded a limit. An engine that does not
+/// respond at all is already reported as another problem.
 pub(super) fn of_scrape(outcome: &ScrapeOutcome) -> Option<EngineProblem> {
     let (cause, remedy) = match outcome {
         ScrapeOutcome::Read(_) | ScrapeOutcome::NoResponse => return None,
@@ -57,8 +57,8 @@ pub(super) fn of_scrape(outcome: &ScrapeOutcome) -> Option<EngineProblem> {
     Some(EngineProblem::warning(message, remedy))
 }
 
-/// Returns the problem of a bootstrap server that has stopped answering. The definition then keeps the ids that it has
-/// told before, so the check of pairs finds no fault.
+/// Returns a problem if the bootstrap server stopped responding. The definition then keeps the
+/// engine ids that were reported earlier, so the P/D pair check finds no fault.
 fn silent_bootstrap(worker: &WorkerDefinition, told: &EngineDescription) -> Option<EngineProblem> {
     let facts = &worker.transfer;
     if told.transfer.gap != Some(ReportGap::Bootstrap) || facts.engine_ids().is_empty() {
@@ -68,7 +68,8 @@ fn silent_bootstrap(worker: &WorkerDefinition, told: &EngineDescription) -> Opti
     Some(EngineProblem::from(&fault))
 }
 
-/// Decode workers often have neither a prefix cache nor events, because they get no prompts to compute.
+/// Returns true for a decode worker. Decode workers compute no prompts, so they often have neither
+/// a prefix cache nor events.
 fn is_decode(worker: &WorkerDefinition, told: &EngineDescription) -> bool {
     let defined = Role::of_label(worker.spec.role.as_deref());
     told.role.unwrap_or(defined) == Role::Decode
@@ -87,7 +88,8 @@ fn missing_flags(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<Eng
         let alarm = match flag {
             EngineFlag::PrefixCaching | EngineFlag::KvEvents if is_decode(worker, told) => continue,
             EngineFlag::KvEvents if pushes_events => continue,
-            // These matter only to a worker that expects events. An embedding engine, for example, has no prefix cache.
+            // These two flags raise an alarm only for a worker that expects events. An embedding
+            // engine, for example, has no prefix cache.
             EngineFlag::PrefixCaching => !worker.lacks_events(),
             EngineFlag::KvEvents => has_written_streams,
             EngineFlag::PageSize
@@ -105,7 +107,7 @@ fn missing_flags(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<Eng
     problems
 }
 
-/// Returns the problem of an engine that tells the event endpoint of another one.
+/// Returns a problem if the engine reports the same event endpoint as another engine.
 fn shared_endpoint(worker: &WorkerDefinition) -> Option<EngineProblem> {
     let endpoint = &worker.withheld_streams().next()?.endpoint;
     let message = format!(
@@ -118,13 +120,15 @@ fn shared_endpoint(worker: &WorkerDefinition) -> Option<EngineProblem> {
     Some(EngineProblem::warning(message, remedy))
 }
 
-/// Returns the problem of an engine that may publish events, but at no endpoint that the node knows or may follow.
+/// Returns a problem if the engine may publish events, but not at an endpoint that the node knows
+/// and is allowed to follow.
 fn unfollowed_events(worker: &WorkerDefinition, told: &EngineDescription) -> Option<EngineProblem> {
     let address = worker.engine_address()?;
     let kind = told.kind?;
     let gain = EngineFlag::KvEvents.gain();
     if worker.spec.pod.is_some() {
-        // Events that are off are a missing flag, and the ranks in other pods may have workers of their own.
+        // Disabled events are reported as a missing flag, and ranks in other pods may have workers
+        // of their own.
         let is_off = UnusableEvents::of(told, &address) == Some(UnusableEvents::Off);
         let message = "discovery has found no port at which the pod publishes KV events; `kvindex discover --explain` \
                        tells why";
@@ -134,11 +138,11 @@ fn unfollowed_events(worker: &WorkerDefinition, told: &EngineDescription) -> Opt
         );
         return (worker.lacks_events() && !is_off).then(|| EngineProblem::warning(message, remedy));
     }
-    // The texts name no address, so that the workers with the same problem can be listed together.
+    // The messages omit the address, so that workers with the same problem can be grouped.
     let give_endpoints = "`kvindex register HOST:PORT --replace --endpoint tcp://HOST:5557 --replay-endpoint tcp://HOST:6590`, \
                           or the same fields in the configuration file";
     let (message, remedy) = match UnusableEvents::of(told, &address)? {
-        // This is a missing flag.
+        // Already reported as a missing flag.
         UnusableEvents::Off => return None,
         UnusableEvents::NotTold => (
             "the engine does not tell where it publishes KV events; vLLM does since 0.31"

@@ -1,8 +1,10 @@
-//! Keeps the scrapes of all engines' metrics current. The node that schedules a model reads the targets of its engines,
-//! and the other nodes fetch the results from it. While no node is known to schedule a model, each one reads.
+//! Keeps all engines' metrics current. The node that schedules a model scrapes that model's
+//! engines, and the other nodes fetch the results from it. While a model has no known scheduling
+//! node, every node scrapes its engines.
 //!
-//! A target is read whether or not its model has requests, because the first request must already avoid an engine that
-//! sleeps. Each new scrape goes to the model's scheduler and to the hit statistics.
+//! A target is scraped whether or not its model has requests, because even the first request must
+//! avoid a sleeping engine. Each new scrape is passed to the model's scheduler and to the hit
+//! statistics.
 
 use axum::http::StatusCode;
 use futures_util::StreamExt;
@@ -28,16 +30,18 @@ use crate::schedule::{ModelKey, Schedulers};
 
 /// Time between two scrapes of a target.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval doubles up to this while a scrape is too large or too slow, because each attempt is costly.
+/// Maximum scrape interval. The interval doubles while scrapes are too large or too slow, because
+/// each attempt is costly.
 const MAX_READ_INTERVAL: Duration = Duration::from_secs(8);
 /// Time limit for a scrape.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two calls for another node's scrapes. It adds to their age at a gateway.
+/// Interval for fetching another node's scrapes. It adds to their age at a gateway.
 const FETCH_INTERVAL: Duration = Duration::from_millis(250);
-/// Time between two looks for a change of the workers, so that a new engine is read before its first requests.
+/// Interval for checking whether the workers changed. Short, so that a new engine is scraped before
+/// its first requests.
 pub(super) const CHANGE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Reads or fetches the metrics of all engines.
+/// Scrapes the metrics of all engines, or fetches the scrapes from other nodes.
 #[derive(Debug)]
 pub(crate) struct MetricsReader {
     engines: Arc<Engines>,
@@ -49,12 +53,13 @@ pub(crate) struct MetricsReader {
 /// The workers at a target's address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct TargetWorkers {
-    /// The first of them. Its definition tells how to call the engine.
+    /// The first worker at the address. Its definition determines how the engine is called.
     worker: WorkerId,
     ranks: usize,
 }
 
-/// Something that this node repeats for as long as the workers and the scheduling nodes stay the same.
+/// A recurring job: scraping a target, or fetching another node's scrapes. Duties change only when
+/// the workers or the scheduling nodes do.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Duty {
     Read(ScrapeTarget, TargetWorkers),
@@ -76,7 +81,8 @@ impl MetricsReader {
         }
     }
 
-    /// Never returns. Each duty has a future of its own, so none waits for a slow engine or node.
+    /// Runs all duties, and never returns. They run concurrently, so a slow engine or node does not
+    /// delay the others.
     pub(crate) async fn run(self) {
         let mut handles: HashMap<Duty, AbortHandle> = HashMap::new();
         let mut running = FuturesUnordered::new();
@@ -109,7 +115,8 @@ impl MetricsReader {
         }
     }
 
-    /// Waits for a change of the workers, but only for one interval, because the scheduling nodes change too.
+    /// Waits until the workers change, but for at most one scrape interval, because the scheduling
+    /// nodes may change too.
     async fn until_duties_may_change(&self, version: u64) {
         let began = Instant::now();
         loop {
@@ -120,7 +127,7 @@ impl MetricsReader {
         }
     }
 
-    /// Returns the targets of all workers. O(ranks).
+    /// Returns the scrape targets of all workers. O(ranks).
     fn sources(&self) -> BTreeMap<ScrapeTarget, TargetWorkers> {
         let mut sources: BTreeMap<ScrapeTarget, TargetWorkers> = BTreeMap::new();
         let mut pushing = Vec::new();
@@ -249,7 +256,8 @@ impl MetricsReader {
             return ScrapeOutcome::NoResponse;
         };
         let worker = worker.definition;
-        // The id may belong to another engine by now, whose API key must not go to this address.
+        // The worker id may now refer to another engine, whose API key must not be sent to this
+        // address.
         if !targets_of(&worker).any(|own| own == *target) {
             return ScrapeOutcome::NoResponse;
         }
@@ -293,7 +301,7 @@ impl MetricsReader {
         }
     }
 
-    /// Passes a new scrape to its users on this node.
+    /// Passes a new scrape to this node's scheduler and hit statistics.
     fn apply(&self, scrape: &TargetScrape) {
         self.update_scheduler(&scrape.target, Some(scrape));
         let Some(metrics) = scrape.metrics() else {
@@ -310,7 +318,8 @@ impl MetricsReader {
         hits.record_prompt_counters(&scrape.worker, &scrape.target.address, counters);
     }
 
-    /// A node that does not schedule the model may have a scheduler too, to stand in or to take over.
+    /// Passes a scrape to the model's scheduler, if this node has one. A node that does not
+    /// schedule the model may keep a scheduler as a fallback or for failover.
     fn update_scheduler(&self, target: &ScrapeTarget, scrape: Option<&TargetScrape>) {
         if let Some(model) = self.schedulers.existing(&model_of(target)) {
             if !self.schedulers.is_scheduling_node(&model.key) {
@@ -321,7 +330,7 @@ impl MetricsReader {
     }
 }
 
-/// Returns the targets of a worker: that at its address, and one for each rank with a port of its own.
+/// Returns a worker's scrape targets: one at its address, and one for each rank with its own port.
 pub(crate) fn targets_of(worker: &WorkerDefinition) -> impl Iterator<Item = ScrapeTarget> {
     let ranks = worker.ranks().into_iter();
     let of_ranks = ranks.filter_map(|rank| worker.rank_address(rank));

@@ -1,4 +1,5 @@
-//! Limits the calls to each tenant's engines, so that slow or talkative engines delay only those of their own tenant.
+//! Limits the calls to each tenant's engines, so that slow engines or large responses delay only
+//! that tenant's calls.
 
 use kvindex_engines::ReadMeter;
 use parking_lot::Mutex;
@@ -8,28 +9,28 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
 
-/// Engines of one tenant that are asked at the same time, in each queue.
+/// Maximum number of concurrent engine calls per tenant and queue.
 const MAX_TURNS: usize = 32;
 /// Number of variants of [`CallQueue`].
 const QUEUES: usize = 4;
-/// Least time between two scrapes of a tenant's metrics, because the meter counts answers but not calls. More than
-/// 1,000 engines are read less often than once a second.
+/// Minimum interval between the starts of a tenant's scrapes, because the meter counts responses
+/// but not calls. With more than 1,000 engines, each is scraped less than once a second.
 const SCRAPE_PAUSE: Duration = Duration::from_millis(1);
 
-/// The calls of a tenant that wait for each other.
+/// A class of engine calls. Each class has its own queue per tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallQueue {
-    /// Regular calls to engines that respond.
+    /// Periodic calls to engines that respond.
     Healthy,
-    /// Regular calls to engines whose last one has failed or hung.
+    /// Periodic calls to engines whose last call failed or hung.
     Failing,
     /// Calls for which a client waits: for a registration, or for `Tokenize`.
     Registration,
-    /// Requests that connect peers. They may wait long at a busy engine.
+    /// Requests that connect peer engines. They may queue for a long time at a busy engine.
     Connection,
 }
 
-/// The turns of all tenants.
+/// Per-tenant limiter of engine calls. Each call needs a permit, called a turn.
 #[derive(Debug)]
 pub(super) struct Turns {
     per_queue: usize,
@@ -40,11 +41,11 @@ pub(super) struct Turns {
 struct TenantTurns {
     queues: [Arc<Semaphore>; QUEUES],
     meter: Arc<ReadMeter>,
-    /// The earliest start of the next scrape of metrics.
+    /// Earliest time at which the tenant's next scrape may start.
     next_target: Mutex<Instant>,
 }
 
-/// The right to call one engine, one request at a time.
+/// A permit to call one engine, one request at a time.
 #[derive(Debug)]
 pub(super) struct CallTurn {
     tenant: Arc<TenantTurns>,
@@ -58,7 +59,8 @@ impl CallTurn {
 }
 
 impl Turns {
-    /// Half of `connections` may be idle, and a tenant gets at most half of the others.
+    /// Creates a limiter for a budget of `connections`. Half of them may be idle, and one tenant
+    /// may use at most half of the rest.
     pub(super) fn new(connections: usize) -> Self {
         Self {
             per_queue: (connections / 4 / QUEUES).clamp(1, MAX_TURNS),
@@ -79,7 +81,7 @@ impl Turns {
         }
     }
 
-    /// Like [`Self::take`], for a scrape of metrics.
+    /// Like [`Self::take`], but also spaces out the tenant's scrapes.
     pub(super) async fn take_for_scrape(&self, tenant: &str, queue: CallQueue) -> CallTurn {
         let turns = self.of_tenant(tenant);
         let start = {

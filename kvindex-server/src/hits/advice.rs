@@ -1,4 +1,5 @@
-//! Puts a model's counts into words: a summary, and the causes of lost hits with their remedies.
+//! Generates text from a model's hit counts: a summary, and the causes of lost hits with their
+//! remedies.
 
 use kvindex_engines::{BlindReason, TOO_SHORT};
 use kvindex_traffic::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, whole_percent as percent};
@@ -9,49 +10,53 @@ use super::losses::with_commas;
 use super::rate::{HitRate, RateSource};
 use super::requests::{NO_EVENTS, QueryScope};
 
-/// Number of samples below which shares mean little.
+/// Minimum number of samples for shares to be meaningful.
 const MIN_SAMPLES: f64 = 20.0;
-/// The same for tracked blocks that engines computed.
+/// Minimum number of tracked, computed blocks for the recomputed share to be meaningful.
 const MIN_COMPUTED_BLOCKS: u64 = 100;
-/// Share of the tokens from which a bin is named as a cause.
+/// Minimum share of the tokens for a bin to be reported as a cause.
 const MIN_TOKEN_SHARE: f64 = 0.1;
-/// Share of the prompts from which their form is named as a cause.
+/// Minimum share of the prompts for a prompt pattern to be reported as a cause.
 const MIN_PROMPT_SHARE: f64 = 0.3;
-/// Number of failed checks that an alarm needs. The chart's alerts use the same number and shares.
+/// Minimum number of failed checks for an alarm. The chart's alerts use the same number and shares.
 const MIN_FAILED_CHECKS: f64 = 5.0;
 const MIN_MISMATCHED_SHARE: f64 = 0.05;
-/// Lower, because one stream of many may fail.
+/// Minimum share of failed checks for the stale-stream alarm. Lower than `MIN_MISMATCHED_SHARE`,
+/// because only one of many streams may fail.
 const MIN_STALE_SHARE: f64 = 0.01;
-/// Share of the tokens without `cached_tokens`, or with a known prefix, from which the text says so.
+/// Minimum share of tokens without `cached_tokens`, or matched by a known prefix, for the text to
+/// mention it.
 const MIN_ESTIMATED_SHARE: f64 = 0.1;
-/// Share by which the length of a prompt may be wrong if it is estimated from the bytes of its text.
+/// Maximum relative error of a prompt length that is estimated from the bytes of its text.
 const MAX_LENGTH_ERROR: f64 = 0.3;
-/// How to get `cached_tokens` into a `usage`, and how to get a `usage`.
+/// Remedies for responses whose `usage` lacks `cached_tokens`, and for responses without a `usage`.
 const ASK_FOR_CACHED_TOKENS: &str =
     "Start vLLM with --enable-prompt-tokens-details, and SGLang with --enable-cache-report.";
 const ASK_FOR_USAGE: &str = "Most were reported without a usage. A streamed chat or completion has it only with \
     \"stream_options\": {\"include_usage\": true} in the request. If the usage then lacks cached_tokens, start \
     vLLM with --enable-prompt-tokens-details, and SGLang with --enable-cache-report.";
-/// Share of the tokens from which the summary explains those that were never seen.
+/// Minimum share of never-seen tokens for the summary to explain them.
 const MIN_NEVER_SEEN_SHARE: f64 = 0.5;
 
-/// Follows the headline while the index gives wrong matches.
+/// Warning appended to the headline while the index returns wrong matches.
 pub(crate) const UNRELIABLE: &str =
     " The bins and the curve are unreliable while there is an alarm.";
 
 /// Name of the finding about tokens that another worker had cached.
 pub(super) const ROUTED_PAST: &str = "routed_past";
-/// Gain of the hit rate by four times the cache, from which evictions are blamed on the caches' size.
+/// Minimum hit rate gain from quadrupling the caches for evictions to be attributed to cache size.
 const MIN_CACHE_GAIN: f64 = 0.05;
-/// Twice the cache is enough if four times would add less than this to the hit rate.
+/// Doubling the caches counts as sufficient if quadrupling them would add less than this to the hit
+/// rate.
 const MAX_FURTHER_GAIN: f64 = 0.03;
-/// Share of the tokens from which losses without a cause count as evictions. A template that rewrites the previous turn
-/// loses far less.
+/// Minimum share of the tokens for unexplained losses to count as evictions. A chat template that
+/// rewrites the previous turn loses far less.
 const MIN_UNEXPLAINED_SHARE: f64 = 0.25;
-/// The KV of one token in an 8B model such as Llama 3.1, in bfloat16. Engines do not tell that of their own model.
+/// KV cache size of one token in an 8B model such as Llama 3.1, in bfloat16. Engines do not report
+/// this size for their own model.
 const EXAMPLE_TOKEN_KIB: u64 = 128;
 
-/// A bin and the lost turns both show these two causes, so they share their remedies.
+/// Remedies for the causes that appear both as a bin and as a loss of a conversation turn.
 pub(super) const EVICTION_REMEDY: &str = "Unless engines have restarted, add a host tier or enlarge it, add engines, or \
     let batch agents take turns with --admission.";
 pub(super) const DETOUR_REMEDY: &str = "A few moves are the price of an even load. If there are many, add engines, and \
@@ -66,13 +71,14 @@ pub struct HitFinding {
     pub cause: &'static str,
     /// Whether the index gives the router wrong matches.
     pub is_alarm: bool,
-    /// What was found.
+    /// Description of the finding.
     pub message: String,
-    /// What to do.
+    /// Recommended action.
     pub remedy: &'static str,
 }
 
-/// Returns the hit rate and its source as a sentence. Scripts look for "hit rate is N %" and "is at least N %".
+/// Returns the hit rate and its source as a sentence. Scripts look for "hit rate is N %" and "is at
+/// least N %".
 pub(crate) fn headline(counts: &HitCounts) -> String {
     let rate = HitRate::of(counts);
     let Some(share) = rate.share.map(percent) else {
@@ -140,7 +146,7 @@ pub fn summary(counts: &HitCounts) -> String {
             " Of the tokens that engines computed, {} were cached at another engine.",
             percent(share)
         );
-        // Only the scheduler plans pulls, so without a router they are not the next step.
+        // Only the scheduler plans pulls, so suggest them only if a router is in use.
         let is_routed = counts.hit_rate().is_some();
         if share >= MIN_TOKEN_SHARE && is_routed && !has_pulls(counts) {
             text +=
@@ -166,7 +172,7 @@ pub fn summary(counts: &HitCounts) -> String {
     text
 }
 
-/// Returns how to get `cached_tokens`, for the larger part of the responses that lack it.
+/// Returns the remedy for the main reason why responses lack `cached_tokens`.
 fn remedy_for_unmeasured(counts: &HitCounts) -> &'static str {
     let unmeasured = counts.routed_tokens - counts.measured_tokens;
     if 2.0 * counts.tokens_without_usage > unmeasured {
@@ -180,7 +186,8 @@ fn has_pulls(counts: &HitCounts) -> bool {
     counts.engines_pulled > 0 || counts.has_planned_pulls()
 }
 
-/// Returns a sentence about the pulled part of the hit rate, from the same source as that; `None` if nothing was pulled.
+/// Returns a sentence about the pulled part of the hit rate, using the same source as the hit rate;
+/// `None` if nothing was pulled.
 fn pulled_part(counts: &HitCounts) -> Option<String> {
     let share = match HitRate::of(counts).source {
         RateSource::Engines => ratio(counts.engines_pulled as f64, counts.engines.prompt as f64)?,
@@ -197,7 +204,8 @@ fn pulled_part(counts: &HitCounts) -> Option<String> {
     })
 }
 
-/// Returns the share of the computed tokens that another engine had cached; `None` if too few blocks were tracked.
+/// Returns the share of the computed tokens that another engine had cached; `None` if too few
+/// blocks were tracked.
 fn recomputed_share(counts: &HitCounts) -> Option<f64> {
     let computed = counts.computed;
     ratio(computed.recomputed, computed.all).filter(|_| computed.blocks >= MIN_COMPUTED_BLOCKS)
@@ -222,7 +230,8 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     all
 }
 
-/// Names the ways in which prompts defeat the cache. They show in the queries, whatever the engines did.
+/// Returns findings for prompt patterns that defeat the cache. They are detected from the queries,
+/// regardless of what the engines did.
 fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
     let mut all = Vec::new();
     let mut add = |cause, message, remedy| {
@@ -273,7 +282,8 @@ fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
     all
 }
 
-/// Names the prefill that routing by matches would save, unless a router reports its routes.
+/// Returns a finding about the prefill that cache-aware routing would save, unless a router reports
+/// its routes.
 fn missing_router(counts: &HitCounts) -> Option<HitFinding> {
     if counts.hit_rate().is_some() || counts.running_tokens >= 1.0 {
         return None;
@@ -297,7 +307,8 @@ fn known_prefix_share(counts: &HitCounts) -> f64 {
     ratio(tokens, counts.prompt_tokens() as f64).unwrap_or(0.0)
 }
 
-/// Names the large bins of lost hits, unless the engines contradict the bins.
+/// Returns a finding for each large bin of lost hits, unless the engines' counters contradict the
+/// bins.
 fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
     if counts.samples < MIN_SAMPLES || HitRate::of(counts).is_disputed {
         return Vec::new();
@@ -342,7 +353,7 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
         }
         let share = percent(counts.share(bin));
         let mut message = format!("{share} of the prompt tokens {what}.");
-        // Only whole prompts count as unused.
+        // `Unused` is never an estimate, because it counts only prompts that were matched in full.
         if by_prefix >= MIN_ESTIMATED_SHARE && bin != Bin::Unused {
             message += " The share is an estimate, because long conversations were matched by their prefixes.";
         }
@@ -359,7 +370,7 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
 /// Returns how many times larger the caches should be; `None` if that would hardly help.
 fn needed_cache_factor(counts: &HitCounts) -> Option<f64> {
     if hidden_evictions(counts).is_some() {
-        // The curve lacks the hidden evictions, so advise its largest size.
+        // The curve does not include hidden evictions, so recommend its largest size.
         return Some(LARGEST_CACHE_FACTOR);
     }
     let [_, today, doubled, quadrupled] = counts.curve()[..] else {
@@ -376,8 +387,8 @@ fn needed_cache_factor(counts: &HitCounts) -> Option<f64> {
     })
 }
 
-/// Returns the remedies for caches that are too small, with the size of a host tier; `None` if they are not.
-/// `cached_blocks` has an entry for each cache.
+/// Returns the remedies for caches that are too small, including a recommended host tier size;
+/// `None` if they are large enough. `cached_blocks` has one entry per cache.
 pub(crate) fn remedy_for_small_caches(
     counts: &HitCounts,
     cached_blocks: &[usize],
@@ -395,7 +406,8 @@ pub(crate) fn remedy_for_small_caches(
     ))
 }
 
-/// Replaces the advice to add cache memory if existing caches are hardly used. `cached_blocks` has an entry for each.
+/// Replaces the advice to add cache memory if existing caches are hardly used. `cached_blocks` has
+/// one entry per cache.
 pub(crate) fn with_uneven_caches(
     mut findings: Vec<HitFinding>,
     cached_blocks: &[usize],
@@ -419,10 +431,11 @@ pub(crate) fn with_uneven_caches(
     findings
 }
 
-/// Names evictions that the bins lack.
+/// Returns a finding for evictions that the bins do not capture.
 ///
-/// An engine evicts a context from its end, and also while its request waits. A match by a known prefix shows neither.
-/// If responses have `cached_tokens`, such turns are losses without a cause. Otherwise the engines count fewer hits.
+/// An engine evicts a context from its end, and may do so while its request is queued. A match by a
+/// known prefix detects neither. If responses include `cached_tokens`, such turns appear as
+/// unexplained losses. Otherwise the engines count fewer hits than kvindex.
 fn hidden_evictions(counts: &HitCounts) -> Option<HitFinding> {
     if counts.samples < MIN_SAMPLES || known_prefix_share(counts) < MIN_ESTIMATED_SHARE {
         return None;
@@ -430,7 +443,7 @@ fn hidden_evictions(counts: &HitCounts) -> Option<HitFinding> {
     let evicted = counts.share(Bin::Evicted);
     let hidden = if HitRate::of(counts).is_disputed {
         let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
-        // Without any evictions, the difference has another cause.
+        // If the index shows hardly any evictions, the difference has another cause.
         (own > theirs && evicted >= MIN_CACHE_GAIN).then_some(own - theirs)?
     } else {
         let unexplained = counts.losses.unexplained_tokens() as f64;
@@ -450,7 +463,7 @@ fn hidden_evictions(counts: &HitCounts) -> Option<HitFinding> {
     })
 }
 
-/// Names a hit rate that the engines' own counters contradict, with the likely reason.
+/// Returns a finding, with the likely reason, if the engines' own counters contradict the hit rate.
 fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
     if !HitRate::of(counts).is_disputed {
         return None;
@@ -459,7 +472,8 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
     let routed = counts.routed_tokens;
     let served = counts.engines.prompt as f64;
     let bypassed = ratio(served - routed, served)?;
-    // A response without `cached_tokens` may have no usage at all, and its prompt's length is then an estimate too.
+    // A response without `cached_tokens` may have no usage at all, and its prompt's length is then
+    // an estimate too.
     let length_error = MAX_LENGTH_ERROR * counts.unmeasured_share();
     let (cause, remedy) = if bypassed >= MAX_DIFFERENCE + length_error {
         (
@@ -495,7 +509,8 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
     })
 }
 
-/// Names the requests that were routed without a match, if they have many tokens. Short prompts need no match.
+/// Returns a finding if a large share of the tokens was routed without a match. Short prompts need
+/// no match, and do not count.
 fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
     let blind = || {
         let unmatched = counts.requests.unmatched();
@@ -516,7 +531,8 @@ fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
     })
 }
 
-/// Returns what to do about requests that had no match. Routers choose the reasons; these are the gateway's.
+/// Returns the remedy for requests that had no match. Each router defines its own reasons; this
+/// function knows the gateway's.
 fn remedy_without_match(reason: &str) -> &'static str {
     let known = match reason {
         NO_EVENTS => Some(BlindReason::NotIndexed),
@@ -638,7 +654,8 @@ mod tests {
         assert!(remedy_without_match("no_render_route").contains(&Rendering.advice(Vllm)));
     }
 
-    /// Returns the counts of a fleet in which 30 % of the tokens were evicted `age` turnovers before their request.
+    /// Returns the counts of a fleet in which 30 % of the tokens were evicted `age` turnovers
+    /// before their request.
     fn with_evictions(age: f64) -> HitCounts {
         let mut counts = HitCounts {
             samples: 100.0,

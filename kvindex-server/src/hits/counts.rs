@@ -1,4 +1,5 @@
-//! The results for one model. All are sums, so periods and nodes can be added.
+//! Hit counts for one model. All values are sums, so counts from different periods and nodes can be
+//! added.
 
 use kvindex_traffic::TokenSums;
 use serde::{Deserialize, Serialize};
@@ -13,30 +14,30 @@ use super::requests::{QueryScope, RequestGroups, UnmatchedRequest};
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 
-/// What became of a prompt token. The first bin that applies counts.
+/// Cache outcome of a prompt token. Each token counts in the first bin that applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 #[allow(missing_docs)] // see `description`
 pub enum Bin {
     Reused,
-    /// Reused behind the chosen worker's own match, in a request whose plan had a pull.
+    /// Reused beyond the chosen worker's own match, in a request whose plan included a pull.
     Pulled,
     Unused,
-    /// `Reused` and `Unused` as one, if the report has no `cached_tokens`.
+    /// `Reused` and `Unused` combined, if the report has no `cached_tokens`.
     AtChosen,
-    /// `Pulled` and `PullFailed` as one, if the report has no `cached_tokens`.
+    /// `Pulled` and `PullFailed` combined, if the report has no `cached_tokens`.
     PullPlanned,
     PullFailed,
     Elsewhere,
-    /// The bins above as one, if there is no report.
+    /// All bins above combined, if there is no report.
     Unreported,
     Evicted,
     Cleared,
     NeverSeen,
     PartialBlock,
-    /// Computed, in a request or a part of one that had no query.
+    /// Computed, in a request or a part of a request that was not queried.
     NotQueried,
-    /// `Reused` and `NotQueried` as one, if the report has no `cached_tokens`.
+    /// `Reused` and `NotQueried` combined, if the report has no `cached_tokens`.
     Unknown,
 }
 
@@ -68,7 +69,7 @@ impl Bin {
         }
     }
 
-    /// Returns true if the engine has not computed the bin's tokens, by a measurement or an estimate.
+    /// Returns true if the bin's tokens are cache hits, whether measured or estimated.
     fn is_hit(self) -> bool {
         matches!(
             self,
@@ -92,7 +93,7 @@ impl<K: PartialEq + Clone> TopSums<K> {
         if let Some((_, sum)) = self.0.iter_mut().find(|(known, _)| known == key) {
             *sum += amount;
         } else {
-            // Frees half, so that a new frequent key has time to grow.
+            // Drop the smaller half, so that a new frequent key has time to grow.
             if self.0.len() == Self::MAX_KEYS {
                 self.0.truncate(Self::MAX_KEYS / 2);
             }
@@ -123,7 +124,7 @@ impl<K: PartialEq + Clone> TopSums<K> {
 pub(crate) struct FailedChecks {
     pub(crate) requests: f64,
     pub(super) workers: TopSums<String>,
-    /// First token of the first missing block.
+    /// Request counts by the token position at which the first missing block starts.
     pub(super) positions: TopSums<u32>,
 }
 
@@ -147,7 +148,7 @@ pub struct ComputedTokens {
 }
 
 impl ComputedTokens {
-    /// Adds a tracked block that stands for `tokens`, and that no other engine had cached.
+    /// Adds a tracked block that represents `tokens` tokens, and that no other engine had cached.
     pub(super) fn add_new_block(&mut self, tokens: f64) {
         self.merge(Self {
             all: tokens,
@@ -156,7 +157,7 @@ impl ComputedTokens {
         });
     }
 
-    /// Adds a tracked block that stands for `tokens`, and that another engine had cached.
+    /// Adds a tracked block that represents `tokens` tokens, and that another engine had cached.
     pub(super) fn add_recomputed_block(&mut self, tokens: f64) {
         self.merge(Self {
             all: tokens,
@@ -172,20 +173,22 @@ impl ComputedTokens {
     }
 }
 
-/// The counts of one period. Tokens and prompts are estimates for all traffic; samples and checks are not scaled.
+/// The counts of one period. Tokens and prompts are estimates for all traffic; samples and checks
+/// are not scaled.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct HitCounts {
     pub(super) bins: [f64; Bin::VARIANTS.len()],
-    /// The part of all bins that belongs to requests with a reported route.
+    /// Tokens of requests with a reported route, summed over all bins.
     pub(super) routed_tokens: f64,
     /// The part of `routed_tokens` whose responses had `cached_tokens`.
     pub(super) measured_tokens: f64,
-    /// The part of `routed_tokens` whose responses had no `usage` at all, such as streams that do not ask for it.
+    /// The part of `routed_tokens` whose responses had no `usage` at all, such as streams that do
+    /// not ask for it.
     pub(super) tokens_without_usage: f64,
     /// Tokens of scheduled requests whose end has not been reported. They are in no bin.
     pub(super) running_tokens: f64,
     pub(crate) requests: RequestGroups,
-    /// Counted for all requests, and apart from the bins.
+    /// Lost prefixes by cause. Counted for all requests, and separately from the bins.
     pub(crate) losses: Losses,
     pub(super) curve: CurveSums,
     pub(crate) samples: f64,
@@ -197,20 +200,20 @@ pub struct HitCounts {
     pub(super) short_prompts: f64,
     /// Prompts that miss from token 0 on, and whose text was seen with another salt.
     pub(super) resalted_prompts: f64,
-    /// Prompts by the first token of their first new block.
+    /// Prompt counts by the token position at which the first new block starts.
     pub(crate) breaks: TopSums<u32>,
-    /// The part of `breaks` whose following text was seen behind another prefix.
+    /// The part of `breaks` whose remaining text was seen before, after a different prefix.
     pub(crate) repeats: TopSums<u32>,
     /// Requests whose prompt was compared with the blocks that their engine stored.
     pub(crate) checks: f64,
-    /// The engine stored other blocks.
+    /// Checks that failed because the engine stored different blocks.
     pub(crate) mismatched: FailedChecks,
-    /// The index lacks the engine's events.
+    /// Checks that failed because the index lacks the engine's events.
     pub(crate) stale: FailedChecks,
     /// Tokens that engines computed.
     pub computed: ComputedTokens,
     pub(crate) engines: TokenSums,
-    /// The part of the engines' cached tokens that they have pulled, by their own counters.
+    /// The part of the engines' cached tokens that they pulled, according to their own counters.
     pub(crate) engines_pulled: u64,
 }
 
@@ -275,7 +278,7 @@ impl HitCounts {
         self.bins[bin as usize].round() as u64
     }
 
-    /// Returns the bins that are shown: those of pulls only if a pull was planned.
+    /// Returns the bins to show. The pull bins are included only if a pull was planned.
     pub(crate) fn shown_bins(&self) -> Vec<Bin> {
         let mut bins = Bin::VARIANTS.to_vec();
         if !self.has_planned_pulls() {
@@ -324,12 +327,13 @@ impl HitCounts {
             .sum()
     }
 
-    /// Returns kvindex's own figure for the share of the prompt tokens that were not computed again; `None` if most
-    /// routes were not reported. It may be an estimate, so users are shown the figure that `rate.rs` selects.
+    /// Returns kvindex's own figure for the share of the prompt tokens that were not computed
+    /// again; `None` if most routes were not reported. It may be an estimate, so users are shown
+    /// the figure that `rate.rs` selects.
     #[must_use]
     pub fn hit_rate(&self) -> Option<f64> {
-        // A query without a report is left out: its request may be running, or be counted as unmatched because the
-        // answer came too late.
+        // A query without a report is left out: its request may be running, or be counted as
+        // unmatched because the answer came too late.
         let hit_bins = Bin::VARIANTS.iter().filter(|bin| bin.is_hit());
         let hits: f64 = hit_bins.map(|bin| self.bins[*bin as usize]).sum();
         if self.routed_tokens.round() < self.tokens(Bin::Unreported) as f64 {
@@ -338,7 +342,8 @@ impl HitCounts {
         ratio(hits, self.routed_tokens)
     }
 
-    /// Returns the hit rate by cache size; empty while the caches are not full, because their size is unknown.
+    /// Returns the hit rate by cache size; empty while the caches are not full, because their size
+    /// is unknown.
     #[must_use]
     pub fn curve(&self) -> Vec<CurvePoint> {
         let stored = self.computed.all / self.prompt_tokens().max(1) as f64;
@@ -347,7 +352,8 @@ impl HitCounts {
     }
 }
 
-/// Counts by the start of their period: minutes for at least the last hour, hours before.
+/// Hit counts keyed by the start of their period. Periods are minutes for at least the last hour,
+/// and hours before that.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Timeline(BTreeMap<u64, HitCounts>);
 
@@ -387,7 +393,8 @@ impl Timeline {
         window
     }
 
-    /// Adds the queries of another node. Its events and engines are the same as this node's, so they are left out.
+    /// Adds the query counts of another node. Counts from events and engine metrics are the same on
+    /// every node, so they are skipped.
     pub fn add_node(&mut self, other: Self) {
         for (at_ms, counts) in other.0 {
             let queries = HitCounts {

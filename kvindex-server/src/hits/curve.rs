@@ -1,26 +1,31 @@
-//! Estimates the hit rate of LRU caches of other sizes from the ages of the blocks that prompts ask for.
+//! Estimates the hit rate of LRU caches of other sizes from the ages of the blocks that prompts ask
+//! for.
 //!
-//! An LRU cache keeps a block for about the same time after each use. If that time is *t*, the blocks younger than *t*
-//! are hits, and the cache's size is the integral of the miss rate from 0 to *t*. Source: the average eviction time
-//! model (Hu et al., USENIX ATC 2016). Unlike reuse distances, ages can be measured on a sample of the queries.
+//! An LRU cache keeps a block for about the same time after each use. If that time is *t*, the
+//! blocks younger than *t* are hits, and the cache's size is the integral of the miss rate from 0
+//! to *t*. Source: the average eviction time model (Hu et al., USENIX ATC 2016). Unlike reuse
+//! distances, ages can be measured on a sample of the queries.
 //!
-//! Time is measured in *turnovers*: one passes while a stream stores as many blocks as its cache holds.
+//! Time is measured in *turnovers*: one passes while a stream stores as many blocks as its cache
+//! holds.
 
 use serde::{Deserialize, Serialize};
 
-/// Cache sizes of the curve, as multiples of today's.
+/// Cache sizes on the curve, as multiples of the current size.
 const CACHE_SIZES: [f64; 4] = [0.5, 1.0, 2.0, LARGEST_CACHE_FACTOR];
 pub(super) const LARGEST_CACHE_FACTOR: f64 = 4.0;
-/// Number of buckets of an age. Each one ends at √2 times the end of the previous one.
+/// Number of buckets in an age histogram. Each bucket's upper bound is √2 times the previous one.
 const BUCKETS: usize = 24;
-/// End of the first bucket, in turnovers.
+/// Upper bound of the first bucket, in turnovers.
 const FIRST_AGE: f64 = 1.0 / 32.0;
-/// Largest size that the model may give for today's cache: 1, and a margin for noise.
+/// Largest relative size that the eviction time model may predict for the current cache: 1, plus a
+/// margin for noise.
 const MAX_SIZE_TODAY: f64 = 1.1;
-/// Keeps ratios of miss rates finite.
+/// Lower bound on miss rates, which keeps their ratios finite.
 const MIN_MISS_RATE: f64 = 0.001;
 
-/// The age of a block that a prompt asks for, in turnovers. Ordered by the cache size that a hit needs.
+/// The age of a block that a prompt asks for, in turnovers. Ordered by the cache size that a hit
+/// needs.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 pub(super) enum BlockAge {
     /// Time since the last use of a cached block.
@@ -62,7 +67,7 @@ impl AgeHistogram {
     }
 }
 
-/// Matched tokens: exact for today's caches, and by age for other sizes.
+/// Matched tokens: exact for the current caches, and by age for other cache sizes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct MatchedTokens {
     pub(super) today: f64,
@@ -84,12 +89,13 @@ struct HitRange {
 }
 
 impl HitRange {
-    /// Returns the hit rate of a routing with `affinity`: 0 is random, 1 follows the longest match.
+    /// Returns the hit rate of routing with the given `affinity`: 0 is random, 1 follows the
+    /// longest match.
     fn at(self, affinity: f64) -> f64 {
         self.mean + affinity * (self.best - self.mean)
     }
 
-    /// Returns the range at `share` of the way to `other`.
+    /// Interpolates linearly towards `other` by the fraction `share`.
     fn towards(self, other: Self, share: f64) -> Self {
         Self {
             best: self.best + share * (other.best - self.best),
@@ -106,7 +112,7 @@ pub(super) struct CurveSums {
     pub(super) best: MatchedTokens,
     /// Mean match of all workers: the result of random routing.
     pub(super) mean: MatchedTokens,
-    /// This and the following fields cover only queries with a report.
+    /// Tokens of queries with a route report. The following fields also cover only these queries.
     pub(super) reported: f64,
     pub(super) hits: f64,
     /// How far the chosen worker's match exceeds the mean.
@@ -118,17 +124,18 @@ pub(super) struct CurveSums {
 /// Estimated hit rates for one cache size, from 0 to 1.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct CurvePoint {
-    /// Cache size, as a multiple of today's.
+    /// Cache size, as a multiple of the current size.
     pub size: f64,
-    /// With today's routing; `None` if no route was reported.
+    /// Hit rate with the current routing; `None` if no route was reported.
     pub routed: Option<f64>,
-    /// If every request went to the worker with the longest match in today's caches. That is no upper bound: another
-    /// routing would also fill the caches differently.
+    /// Hit rate if every request went to the worker with the longest match in the current caches.
+    /// This is not an upper bound: different routing would also fill the caches differently.
     pub longest_match: f64,
 }
 
 impl CurvePoint {
-    /// Returns the hit rate with today's routing. If no route was reported, routing by the longest match is assumed.
+    /// Returns the hit rate with the current routing. If no route was reported, routing by the
+    /// longest match is assumed.
     #[must_use]
     pub fn hit_rate(&self) -> f64 {
         self.routed.unwrap_or(self.longest_match)
@@ -146,8 +153,8 @@ impl CurveSums {
         self.best_gain += other.best_gain;
     }
 
-    /// Returns the curve; empty if caches were never full. `output` is the number of tokens that engines store besides
-    /// the missed ones, per queried token.
+    /// Returns the curve; empty if caches were never full. `output` is the number of tokens that
+    /// engines store besides the missed ones, per queried token.
     pub(super) fn points(&self, output: f64) -> Vec<CurvePoint> {
         if self.asked < 1.0 {
             return Vec::new();
@@ -168,7 +175,7 @@ impl CurveSums {
         self.changed(|_| 0.0)
     }
 
-    /// Returns the hit rates if the tokens that `change` selects are added to today's.
+    /// Returns the hit rates after adding the tokens that `change` selects to the current matches.
     fn changed(&self, change: impl Fn(&AgeHistogram) -> f64) -> HitRange {
         let rate = |matched: &MatchedTokens| (matched.today + change(&matched.by_age)) / self.asked;
         HitRange {
@@ -177,7 +184,7 @@ impl CurveSums {
         }
     }
 
-    /// Returns the hit rates for a cache of `size` times today's.
+    /// Returns the hit rates for a cache of `size` times the current size.
     fn range_at(&self, size: f64, output: f64) -> HitRange {
         if size >= 1.0 {
             let kept = |buckets| self.changed(|ages| ages.evicted[..buckets].iter().sum());
@@ -190,15 +197,17 @@ impl CurveSums {
                 |buckets| self.changed(|ages| -ages.cached[buckets..oldest].iter().sum::<f64>());
             self.grow(size, oldest, output, kept)
         };
-        // Blocks that seem too old for today's cache had uses that the history missed. They count as young.
+        // Blocks that seem too old for the current cache had uses that the history missed. Treat
+        // them as young.
         let oldest = (1..BUCKETS)
             .find(|oldest| grow(MAX_SIZE_TODAY, *oldest).is_some())
             .unwrap_or(BUCKETS);
         grow(size, oldest).unwrap_or_else(|| self.today())
     }
 
-    /// Keeps blocks longer until that takes `space` times today's size, and returns the hit rates then; `None` if all
-    /// `buckets` take less. `kept` returns the hit rates if blocks are kept for a number of buckets.
+    /// Extends the retention time until it needs `space` times the current cache size, and returns
+    /// the hit rates at that point; `None` if all `buckets` need less. `kept` returns the hit rates
+    /// if blocks are kept for a given number of buckets.
     fn grow(
         &self,
         mut space: f64,
@@ -211,7 +220,8 @@ impl CurveSums {
         for bucket in 0..buckets {
             let from = kept(bucket);
             let to = kept(bucket + 1);
-            // At today's miss rate, keeping blocks for one more turnover takes one more cache.
+            // At the current miss rate, each additional turnover of retention needs one more
+            // cache's worth of space.
             let needed =
                 (bucket_end(bucket) - age) * stored(from.towards(to, 0.5)) / stored(self.today());
             if needed >= space {
@@ -223,7 +233,8 @@ impl CurveSums {
         None
     }
 
-    /// Returns the hit rate of today's routing within `range`; that of the longest match if no route was reported.
+    /// Returns the hit rate of the current routing within `range`. Assumes routing by the longest
+    /// match if no route was reported.
     fn routed(&self, range: HitRange) -> f64 {
         let affinity = if self.best_gain >= 1.0 {
             (self.chosen_gain / self.best_gain).clamp(0.0, 1.0)
@@ -237,8 +248,9 @@ impl CurveSums {
             expected
         };
         let hit_rate = |affinity| (today + range.at(affinity) - expected).clamp(0.0, 1.0);
-        // Routers skip the longest match to balance the load. Assume that the odds of this grow with the miss rate. They
-        // fall with its square, because an engine is then busy less often, and for a shorter time.
+        // Routers skip the longest match to balance the load. Assume that the odds of this grow
+        // linearly as the miss rate rises. They fall quadratically as it drops, because an engine
+        // is then busy less often, and for a shorter time.
         let mut routed = hit_rate(affinity);
         for _ in 0..3 {
             let load = (1.0 - routed).max(MIN_MISS_RATE) / (1.0 - today).max(MIN_MISS_RATE);
@@ -255,7 +267,8 @@ mod tests {
     /// Prompts of one block each, drawn uniformly from four times as many as the cache holds.
     #[test]
     fn uniform_requests_hit_in_proportion_to_the_cache_size() {
-        // Times between uses are exponential. The cache stores 3/4 of the requests, so a turnover has 4/3 caches of them.
+        // Times between uses are exponentially distributed. The cache stores 3/4 of the requests,
+        // so the requests of one turnover number 4/3 of the cache size.
         let mean_age = 3.0;
         let eviction_age = 3.0 * (4.0_f64 / 3.0).ln();
         let mut matched = MatchedTokens {

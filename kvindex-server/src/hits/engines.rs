@@ -1,23 +1,24 @@
-//! What the engines of one model did since this node knows them. Their counters and their replayed events reach
-//! further back, and that part must not count.
+//! Tracks the activity of one model's engines since this node learned of them. Their counters and
+//! replayed events reach further back, and that earlier activity must not count.
 
 use foldhash::{HashMap, HashSet};
 use kvindex_core::WorkerId;
 use kvindex_engines::{PromptCounters, PullCounters};
 use kvindex_traffic::TokenSums;
 
-/// An increase counts for the minute in which it is read. After a longer pause, most of it belongs to other minutes.
+/// Maximum gap between two scrapes for the counter increase to count. An increase is attributed to
+/// the minute of its scrape, but after a longer gap most of it belongs to other minutes.
 const MAX_SCRAPE_GAP_MS: u64 = 300_000;
 
 /// The counters in a scrape of an engine's metrics.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EngineCounters {
     pub(crate) prompts: PromptCounters,
-    /// All 0 without a peer tier.
+    /// Pull counters; all 0 if the engine has no peer tier.
     pub(crate) pulls: PullCounters,
 }
 
-/// What an engine has counted between two scrapes.
+/// Increase of an engine's counters between two scrapes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CounterIncrease {
     pub(super) tokens: TokenSums,
@@ -27,13 +28,13 @@ pub(super) struct CounterIncrease {
 /// The last scrape of the counters at one address.
 #[derive(Debug)]
 struct CounterScrape {
-    /// One of the workers at the address. The pods of a multi-pod engine share one.
+    /// One of the workers at the address. The pods of a multi-pod engine share an address.
     worker: WorkerId,
     counters: EngineCounters,
     at_ms: u64,
 }
 
-/// Whether a worker's blocks are meant to reach the index.
+/// Whether a worker is expected to publish events to the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EventSupply {
     Expected,
@@ -51,7 +52,8 @@ pub(super) struct KnownEngines {
 }
 
 impl KnownEngines {
-    /// Adds a worker whose events count from `since_ms` on. A known worker keeps its time.
+    /// Adds a worker whose events count from `since_ms` on. A known worker keeps its original start
+    /// time.
     pub(super) fn add(&mut self, worker: &WorkerId, since_ms: u64, events: EventSupply) {
         self.since_ms.entry(worker.clone()).or_insert(since_ms);
         match events {
@@ -75,14 +77,15 @@ impl KnownEngines {
         self.scrapes.retain(|_, scrape| scrape.worker != *worker);
     }
 
-    /// Returns true if an event of this time is from before the worker was added.
+    /// Returns true if an event at `at_ms` predates the worker's addition.
     pub(super) fn is_history(&self, worker: &WorkerId, at_ms: u64) -> bool {
         self.since_ms
             .get(worker)
             .is_some_and(|since_ms| at_ms < *since_ms)
     }
 
-    /// Records a scrape. Returns the increase since the last one; `None` if there is no recent one.
+    /// Records a scrape. Returns the counter increase since the previous scrape; `None` if there is
+    /// no recent one.
     pub(super) fn read(
         &mut self,
         worker: &WorkerId,

@@ -1,13 +1,16 @@
-//! The history of a share of one model's blocks: which streams hold them, and when they were used or removed.
+//! The history of a sample of one model's blocks: which streams hold them, and when they were used
+//! or removed.
 //!
-//! A block is *tracked* if its sequence hash is below a threshold, which falls when the history is full. Source:
-//! fixed-size SHARDS (Waldspurger et al., FAST 2015).
+//! A block is *tracked* if its sequence hash is below a threshold, which falls when the history is
+//! full. Source: fixed-size SHARDS (Waldspurger et al., FAST 2015).
 //!
-//! Each stream has a *clock*: the number of blocks that it has stored. It gives the ages of blocks for `curve.rs`.
+//! Each stream has a *clock*: the number of blocks that it has stored. Block ages for `curve.rs`
+//! are measured on this clock.
 //!
-//! A long conversation repeats thousands of cached blocks in each turn, and neighbours among them have about the same
-//! age. So a cached prefix is handled in *spans*, of which only the last tracked block is looked up or marked as used.
-//! Spans grow with their position, and are the same for all prompts: a prefix of 6,000 blocks has 152.
+//! A long conversation repeats thousands of cached blocks in each turn, and neighbours among them
+//! have about the same age. So a cached prefix is handled in *spans*, of which only the last
+//! tracked block is looked up or marked as used. Spans grow with their position, and are the same
+//! for all prompts: a prefix of 6,000 blocks has 152.
 
 use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
@@ -23,14 +26,16 @@ use super::counts::ComputedTokens;
 use super::curve::{AgeHistogram, BlockAge};
 use super::{MAX_HISTORY, RETENTION_MS};
 
-/// Maximum number of copies visited for one command, query or report. Only input that repeats a block reaches it.
+/// Maximum number of copies visited for one command, query or report. Only input that repeats a
+/// block reaches it.
 const MAX_VISITS: usize = 4 * MAX_HISTORY;
-/// Length of the prefix that is searched for a tracked block, per stored block.
+/// Maximum number of prefix blocks to search for a tracked block, per stored block.
 const MAX_SEARCH_PER_BLOCK: usize = 32;
-/// Number of spans between a position and its double. A span is so at most a sixteenth of the prefix before it.
+/// Number of spans between a position and twice that position. A span is therefore at most a
+/// sixteenth of the prefix before it.
 const SPANS_PER_DOUBLING: usize = 16;
 
-/// Numbers of tiers. All named tiers share the number of the disk.
+/// Tier indices. All named tiers share the index of the disk tier.
 const DEVICE: usize = 0;
 const EXTERNAL: usize = 3;
 const TIERS: usize = 4;
@@ -83,12 +88,12 @@ fn tier_number(tier: &Tier) -> usize {
     }
 }
 
-/// A tracked block of a prompt that stands for itself and some before it.
+/// A tracked block of a prompt that represents itself and the earlier tracked blocks of its span.
 #[derive(Debug, Clone, Copy)]
 struct SampledBlock {
     hash: SequenceHash,
     position: usize,
-    /// Number of tracked blocks that it stands for.
+    /// Number of tracked blocks that this block represents.
     count: usize,
 }
 
@@ -123,7 +128,8 @@ enum BlockChange {
     Cleared(Option<usize>),
 }
 
-/// The changes of one command that the history needs. Collected while the index is locked, and applied afterwards.
+/// The changes of one command that the history needs. Collected while the index is locked, and
+/// applied afterwards.
 #[derive(Debug)]
 pub struct BlockChanges {
     pub(super) worker: Arc<WorkerSpec>,
@@ -230,8 +236,8 @@ impl BlockChanges {
         }
     }
 
-    /// Reads the size of the cache after an engine's events. An engine that removes blocks has a full cache.
-    /// `entries` returns the number of the stream's entries in the index.
+    /// Estimates the cache's capacity after an engine's events: an engine that removes blocks has a
+    /// full cache. `entries` returns the number of the stream's entries in the index.
     pub fn read_capacity(&mut self, entries: impl FnOnce() -> usize) {
         if self.dp_rank.is_some() && self.removed > 0 {
             self.capacity = Some(entries() + self.removed.saturating_sub(self.stored));
@@ -270,7 +276,7 @@ struct BlockCopy {
 }
 
 impl BlockCopy {
-    /// Returns the tiers that hold the block.
+    /// Returns a bit mask of the tiers that hold the block.
     fn held_tiers(&self, stream: &StreamHistory) -> u8 {
         (0..TIERS)
             .filter(|tier| stream.epochs[*tier] <= self.epoch)
@@ -278,7 +284,8 @@ impl BlockCopy {
             .sum()
     }
 
-    /// `stream` is `None` if the worker has left.
+    /// Returns true if any tier still holds the block. `stream` is `None` if the worker was
+    /// removed.
     fn is_held(&self, stream: Option<&StreamHistory>) -> bool {
         stream.is_some_and(|stream| self.held_tiers(stream) != 0)
     }
@@ -287,8 +294,9 @@ impl BlockCopy {
         self.seen_ms + RETENTION_MS < now_ms && !self.is_held(stream)
     }
 
-    /// Returns the age of the block at `position` of a prompt; `None` if the cache size makes no difference. `last_use`
-    /// is the stream's clock at the last use of the blocks after this one, and is updated.
+    /// Returns the age of the block at `position` of a prompt; `None` if the cache size makes no
+    /// difference. `last_use` is the stream's clock at the last use of the blocks after this one,
+    /// and is updated.
     fn age(
         &self,
         stream: &StreamHistory,
@@ -310,7 +318,7 @@ impl BlockCopy {
             return None;
         }
         *last_use = self.clock.max(*last_use);
-        // Engines evict a prompt from its end, and must also keep the space of running requests.
+        // Engines evict a prompt from its end, and must also reserve space for running requests.
         let ahead = (position + stream.reserved) as u64;
         Some(BlockAge::Cached(turnovers(
             stream.clock.saturating_sub(*last_use) + ahead,
@@ -318,20 +326,21 @@ impl BlockCopy {
     }
 }
 
-/// What the history knows about a prompt. Estimates in blocks, which are accurate only in the sum of many prompts.
+/// Result of looking up a prompt in the history. Values are estimates in blocks, accurate only when
+/// summed over many prompts.
 #[derive(Debug, Default)]
 pub(super) struct PromptHistory {
     pub(super) evicted: f64,
     pub(super) cleared: f64,
-    /// The blocks by the age of their youngest copy.
+    /// The prompt's blocks by the age of their youngest copy.
     pub(super) youngest: AgeHistogram,
-    /// All their copies.
+    /// All copies of the prompt's blocks, by age.
     pub(super) all: AgeHistogram,
     /// Number of copies that the lookup visited.
     pub(super) visits: usize,
 }
 
-/// Where an engine got a block that it stores on the device.
+/// Origin of a block that an engine stores on the device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BlockSource {
     Computed,
@@ -350,7 +359,8 @@ pub(super) struct BlockHistory {
     pub(super) hashing: Option<(u32, HashScheme)>,
     blocks: HashMap<BlockKey, SmallVec<[BlockCopy; 1]>>,
     pub(super) copies: usize,
-    /// Increases with each clear and each new stream, so that a clear need not visit blocks.
+    /// Counter that increases with each clear and each new stream, so that a clear need not visit
+    /// blocks.
     epoch: u32,
 }
 
@@ -367,7 +377,7 @@ impl BlockHistory {
         }
     }
 
-    /// Returns the number of blocks that a tracked one stands for.
+    /// Returns the number of blocks that each tracked block represents.
     pub(super) fn weight(&self) -> f64 {
         u64::MAX as f64 / self.threshold.max(1) as f64
     }
@@ -436,7 +446,8 @@ impl BlockHistory {
         });
         stream.clock += changes.stored as u64;
         stream.capacity = changes.capacity.or(stream.capacity);
-        // Limited, because engines also evict for partial blocks, which they never store.
+        // Cap the reserved blocks, because engines also evict for partial blocks, which they never
+        // store.
         let reserved =
             (stream.reserved + changes.removed_from_device).saturating_sub(changes.stored);
         stream.reserved = reserved.min(stream.capacity.unwrap_or(0) / 4);
@@ -449,7 +460,7 @@ impl BlockHistory {
         }
     }
 
-    /// Returns where a stream got a block that it is about to store on the device.
+    /// Returns the origin of a block that a stream is about to store on the device.
     fn source(&self, key: StreamKey, block: BlockKey) -> BlockSource {
         if self
             .streams
@@ -475,7 +486,8 @@ impl BlockHistory {
         source
     }
 
-    /// Changes the tiers on which a stream holds a block. Returns the number of the block's other copies.
+    /// Changes the tiers on which a stream holds a block. Returns the number of the block's other
+    /// copies.
     fn update_copy(
         &mut self,
         key: StreamKey,
@@ -526,7 +538,7 @@ impl BlockHistory {
         }
     }
 
-    /// Returns the number of the block's copies.
+    /// Marks a stream's copy of a block as used. Returns the number of the block's copies.
     fn mark_used(&mut self, key: StreamKey, block: BlockKey, now_ms: u64) -> usize {
         let Some((copies, stream)) = self.blocks.get_mut(&block).zip(self.streams.get(&key)) else {
             return 0;
@@ -550,7 +562,8 @@ impl BlockHistory {
         stream.cleared_ms = now_ms;
     }
 
-    /// Looks up a prompt. `matched` has the streams that could get it, each with its match in blocks.
+    /// Looks up a prompt. `matched` maps each stream that could serve the prompt to its match in
+    /// blocks.
     pub(super) fn look_up(
         &self,
         hashes: &[SequenceHash],
@@ -568,7 +581,7 @@ impl BlockHistory {
             position,
             count: 1,
         });
-        // From the end, because a request that used a block has also used all blocks before it.
+        // Iterate from the end, because a request that used a block also used all blocks before it.
         let mut last_uses = HashMap::<StreamKey, u64>::default();
         for block in missed.rev().chain(spans_backwards(cached, self.threshold)) {
             let weight = self.weight() * block.count as f64;

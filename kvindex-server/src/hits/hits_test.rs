@@ -1,4 +1,5 @@
-//! Transfers, retention and limits, with a simulated clock. The planted faults are in kvindex-cli's tests.
+//! Transfers, retention and limits, with a simulated clock. The planted faults are in kvindex-cli's
+//! tests.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::hash::HashScheme;
@@ -246,7 +247,8 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
 
 #[test]
 fn a_check_fails_only_if_the_prompt_is_still_missing_later() {
-    // The match at the first and at the second check, and the numbers of checks, mismatches and stale streams.
+    // The match at the first and at the second check, and the numbers of checks, mismatches and
+    // stale streams.
     let live = |tokens| Some((tokens, true));
     let suspect = |tokens| Some((tokens, false));
     for (first, second, expected) in [
@@ -368,7 +370,8 @@ fn all_counts(hits: &ModelHits) -> HitCounts {
 
 #[test]
 fn a_query_of_a_prefix_counts_the_whole_request_and_is_not_checked() {
-    // The report's prompt and cached tokens; then the tokens reused, never seen, not queried and unknown.
+    // The report's prompt and cached tokens; then the tokens reused, never seen, not queried and
+    // unknown.
     for (prompt_tokens, cached_tokens, expected) in [
         (None, None, [0, 10, 0, 90]),
         (Some(120), Some(4), [4, 6, 110, 0]),
@@ -413,7 +416,8 @@ fn a_query_of_a_prefix_counts_the_whole_request_and_is_not_checked() {
 
 #[test]
 fn a_match_of_a_prefix_stands_for_the_previous_turn_unless_the_engine_tells_its_hit() {
-    // The matches of the chosen worker and another, and the cached tokens; then the tokens in `bins`.
+    // The matches of the chosen worker and another, and the cached tokens; then the tokens in
+    // `bins`.
     for (lengths, cached_tokens, expected) in [
         ([1000, 0], None, [0, 0, 1800, 0]),
         ([500, 0], None, [0, 0, 500, 0]),

@@ -1,7 +1,9 @@
-//! Adds up the tokens that turns of conversations have lost, by cause, and puts them into words.
+//! Sums the cached tokens that conversation turns lost, by cause, and describes these losses in
+//! text.
 //!
-//! Pickers and routers find each loss and its cause, because only they see the requests. The sum of a cause is exact.
-//! Clients choose their names, so each cause keeps only its largest *sources*: combinations of part and client.
+//! Pickers and routers detect each loss and its cause, because only they see the requests. The
+//! total for each cause is exact. Clients choose their own names, so each cause keeps only its
+//! largest *sources*: combinations of request part and client.
 
 use kvindex_engines::{ClientName, PartPath};
 use kvindex_proto::v1::{self, LossCause, PartEdit};
@@ -13,15 +15,16 @@ use super::advice::{DETOUR_REMEDY, EVICTION_REMEDY, FAILED_PULL_REMEDY, HitFindi
 use super::counts::Bin;
 use super::rate::HitRate;
 
-/// Sources that a cause keeps in each period: about 1 KB. The further ones can still grow into the shown ones.
+/// Maximum number of sources per cause and period: about 1 KB. More are kept than shown, so that
+/// smaller sources can still move up.
 const MAX_SOURCES: usize = 8;
-/// Sources that an answer has for each cause.
+/// Maximum number of sources per cause in an answer.
 const SHOWN_SOURCES: usize = 5;
-/// Share of the prompt tokens from which changed requests are a finding. At a hit rate of 90 %, it is a fifth of the
-/// computed tokens.
+/// Minimum share of the prompt tokens that changed requests must lose to be reported as a finding.
+/// At a hit rate of 90 %, this is a fifth of the computed tokens.
 const MIN_FINDING_SHARE: f64 = 0.02;
 
-/// A valid report about one request.
+/// A validated report of one request's lost prefix.
 #[derive(Debug, Clone)]
 pub(crate) struct ReportedLoss {
     cause: LossCause,
@@ -38,9 +41,9 @@ pub(crate) struct InvalidLoss {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct SourceName {
-    /// Empty if the request has not changed.
+    /// Path of the request part that changed; empty if the request did not change.
     part: String,
-    /// The number of a [`PartEdit`].
+    /// Numeric value of a [`PartEdit`].
     edit: i32,
     client: String,
 }
@@ -57,7 +60,8 @@ struct LossSum {
 struct SourceSum {
     name: SourceName,
     sum: LossSum,
-    /// The tokens of the sources that this one has replaced. They count only for the choice of the next one to replace.
+    /// Tokens of the sources that this source replaced. Used only to choose the next source to
+    /// replace.
     inherited_tokens: u64,
 }
 
@@ -67,13 +71,13 @@ struct CauseSum {
     sources: Vec<SourceSum>,
 }
 
-/// The losses of a period, by the number of their [`LossCause`].
+/// The losses of a period, keyed by the numeric value of their [`LossCause`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Losses(BTreeMap<i32, CauseSum>);
 
-/// The words for a cause.
+/// User-facing text for a loss cause.
 struct CauseText {
-    /// What has happened; followed by "in 2 requests".
+    /// Description of the event, to which a count such as "in 2 requests" is appended.
     event: &'static str,
     remedy: &'static str,
 }
@@ -133,7 +137,7 @@ fn text_of(cause: LossCause) -> CauseText {
     }
 }
 
-/// Returns a number with commas, such as `36,000`.
+/// Formats a number with thousands separators, such as `36,000`.
 pub(super) fn with_commas(number: u64) -> String {
     match number / 1000 {
         0 => number.to_string(),
@@ -142,7 +146,7 @@ pub(super) fn with_commas(number: u64) -> String {
 }
 
 impl ReportedLoss {
-    /// Checks a report. A request counts with at most `max_tokens`.
+    /// Validates a report, and caps its lost tokens at `max_tokens`.
     pub(crate) fn new(report: &v1::LostPrefix, max_tokens: u64) -> Result<Self, InvalidLoss> {
         let invalid = |field, rule| InvalidLoss { field, rule };
         let cause = LossCause::checked(report.cause).map_err(|rule| invalid("cause", rule))?;
@@ -255,8 +259,8 @@ impl SourceSum {
 }
 
 impl CauseSum {
-    /// Counts a request of a source. A source with more than an eighth of the cause's tokens is always kept, whatever the
-    /// order. Source: Space-Saving (Metwally et al., ICDT 2005).
+    /// Counts a request of a source. A source with more than an eighth of the cause's tokens is
+    /// always kept, whatever the order. Source: Space-Saving (Metwally et al., ICDT 2005).
     fn add_to_source(&mut self, name: &SourceName, sum: LossSum) {
         if let Some(known) = self.sources.iter_mut().find(|known| known.name == *name) {
             known.sum.add(sum);
@@ -294,7 +298,7 @@ impl CauseSum {
     fn message(&self, cause: LossCause) -> v1::CacheLoss {
         let text = text_of(cause);
         let mut sources = Vec::from_iter(self.sources.iter().map(SourceSum::message));
-        // Such a source would only repeat the cause.
+        // A source with neither a part nor a client would only repeat the cause.
         sources.retain(|source| !source.part.is_empty() || !source.client.is_empty());
         sources.sort_by_key(|source| Reverse(source.tokens));
         sources.truncate(SHOWN_SOURCES);
@@ -329,7 +333,8 @@ impl Losses {
         }
     }
 
-    /// Returns the losses that may be shown beside `rate`. Estimates rest on matches, which the engines may contradict.
+    /// Returns the losses that may be shown beside `rate`. If the engines contradict the rate,
+    /// estimated losses are omitted, because they are based on matches.
     pub(crate) fn supported(&self, rate: HitRate) -> Self {
         let mut losses = self.clone();
         if rate.is_disputed {
@@ -350,7 +355,7 @@ impl Losses {
         cause.map_or(0, |cause| cause.sum.tokens)
     }
 
-    /// Returns the causes, largest first. Leaves out those that only a later version knows.
+    /// Returns the causes, largest first. Skips causes that only a later version knows.
     pub(crate) fn ranked(&self) -> Vec<v1::CacheLoss> {
         let mut ranked = Vec::new();
         for (number, sum) in &self.0 {
@@ -362,7 +367,8 @@ impl Losses {
         ranked
     }
 
-    /// Returns the names of the findings that would repeat one of these losses, with the same remedy.
+    /// Returns the names of the findings that would repeat one of these losses, with the same
+    /// remedy.
     pub(crate) fn repeated_findings(&self) -> Vec<&'static str> {
         let numbers = self.0.keys();
         let causes = numbers.filter_map(|number| LossCause::try_from(*number).ok());
@@ -375,7 +381,8 @@ impl Losses {
         causes.filter_map(finding).collect()
     }
 
-    /// Returns the changes of requests that have cost a notable share of `prompt_tokens`.
+    /// Returns a finding for each kind of request change that cost a significant share of
+    /// `prompt_tokens`.
     pub(super) fn findings(&self, prompt_tokens: u64) -> Vec<HitFinding> {
         let mut findings = Vec::new();
         for loss in self.ranked() {

@@ -7,8 +7,8 @@ use kvindex_scheduler::Role;
 
 use super::history::{StreamKey, stream_key};
 
-/// The match of every stream, also of those that the query's filter leaves out: the bins compare the chosen worker with
-/// all others.
+/// The match of every stream, including those that the query's filter excludes, because the bins
+/// compare the chosen worker with all others.
 #[derive(Debug, Default)]
 pub struct FleetMatches {
     pub(super) streams: Vec<FleetMatch>,
@@ -24,7 +24,8 @@ pub(super) struct FleetMatch {
 }
 
 impl FleetMatches {
-    /// Measures the matches. Describes no stream, because the sampled request waits. O(tokens + streams).
+    /// Measures the match lengths. Computes no further details, because the sampled request is
+    /// waiting. O(tokens + streams).
     ///
     /// # Errors
     /// Returns an error if the query is invalid.

@@ -1,16 +1,17 @@
-//! Explains the hit rate of each tenant's model: which prompt tokens were reused, and why the others were not.
+//! Explains the hit rate of each tenant's model: which prompt tokens were reused, and why the
+//! others were not.
 //!
-//! `history.rs` tracks a share of the blocks, selected by hash, through the engines' events. `sampler.rs` selects a few
-//! queries per second, the *samples*. `model.rs` compares each sample with the history and with the router's reports.
-//! `prefixes.rs` counts the most frequent prefixes of the samples.
-//! `requests.rs` groups the requests by how much of them was queried. `engines.rs` follows the engines' own counters.
-//! `losses.rs` sums what gateways report about turns that have lost their prefix.
-//! `counts.rs` adds up the results, `curve.rs` extends them to other cache sizes, and `rate.rs` decides which hit rate
-//! is shown. `advice.rs` puts all that into words.
+//! `history.rs` tracks a share of the blocks, selected by hash, through the engines' events.
+//! `sampler.rs` selects a few queries per second, the *samples*. `model.rs` compares each sample
+//! with the history and with the router's reports. `prefixes.rs` counts the most frequent prefixes
+//! of the samples. `requests.rs` groups the requests by how much of them was queried. `engines.rs`
+//! follows the engines' own counters. `losses.rs` sums what gateways report about turns that have
+//! lost their prefix. `counts.rs` adds up the results, `curve.rs` extends them to other cache
+//! sizes, and `rate.rs` decides which hit rate is shown. `advice.rs` puts all that into words.
 //!
-//! Every node sees all events, but only its own queries. So the bins of a cluster are the sum of its nodes' bins. This
-//! module reads no clock: `now_ms` is always the caller's Unix time in milliseconds. Method and limits:
-//! docs/reference/hits.md.
+//! Every node sees all events, but only its own queries. So the bins of a cluster are the sum of
+//! its nodes' bins. This module reads no clock: `now_ms` is always the caller's Unix time in
+//! milliseconds. Method and limits: docs/reference/hits.md.
 
 mod advice;
 mod counts;
@@ -49,11 +50,12 @@ pub(crate) use requests::{CountedEnds, QueryScope, UnmatchedRequest};
 /// How long removed blocks and counts are kept.
 pub const RETENTION_MS: u64 = 24 * 3_600_000;
 
-/// Maximum number of models over all tenants. Further ones are not counted.
+/// Maximum number of models across all tenants. Additional models are not tracked.
 const MAX_MODELS: usize = 256;
-/// Maximum number of block copies in the history of one model. A model's other limits follow from it.
+/// Maximum number of block copies in the history of one model. A model's other limits follow from
+/// it.
 const MAX_HISTORY: usize = 100_000;
-/// The same for all models together.
+/// Maximum number of block copies in the histories of all models together.
 const MAX_HISTORIES: usize = 4 * MAX_HISTORY;
 
 /// The statistics of all models.
@@ -66,7 +68,8 @@ type Tenants = HashMap<String, HashMap<String, TrackedModel>>;
 #[derive(Debug)]
 struct TrackedModel {
     hits: Arc<ModelHits>,
-    /// When its last worker left. The statistics stay, because they explain the misses after a rollout.
+    /// When the model's last worker left. Its statistics are kept, because they explain the misses
+    /// after a rollout.
     unused_since_ms: Option<u64>,
 }
 
@@ -99,7 +102,8 @@ impl HitTracker {
             .collect()
     }
 
-    /// Returns the most frequent prefixes of each tenant that `is_visible` accepts, for its models that have workers.
+    /// Returns the most frequent prefixes of each tenant that `is_visible` accepts, for its models
+    /// that have workers.
     pub(crate) fn hot_prefixes(
         &self,
         is_visible: impl Fn(&str) -> bool,
@@ -127,7 +131,7 @@ impl HitTracker {
             .collect()
     }
 
-    /// Starts to count for a model that has a worker. Do not call it with the index locked.
+    /// Starts tracking a model that has a worker. Must not be called while the index is locked.
     pub(crate) fn add(&self, tenant: &str, model: &str, now_ms: u64) {
         let mut tenants = self.0.write();
         if let Some(known) = tenants
@@ -163,7 +167,8 @@ impl HitTracker {
                 .or_default()
                 .insert(model.into(), tracked);
         }
-        // Tenants get equal shares, so that one with many models cannot take the history of the others.
+        // Divide the history budget equally among tenants, so that one with many models cannot
+        // crowd out the others.
         let mut limits = Vec::new();
         for models in tenants.values() {
             let copies = MAX_HISTORY.min(MAX_HISTORIES / tenants.len() / models.len());
@@ -173,7 +178,7 @@ impl HitTracker {
                     .map(|model| (Arc::clone(&model.hits), copies)),
             );
         }
-        // Queries must not wait while histories shrink or are freed.
+        // Release the lock first: queries must not wait while histories shrink or are freed.
         drop(tenants);
         drop(removed);
         for (hits, copies) in limits {

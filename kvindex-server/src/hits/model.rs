@@ -1,9 +1,10 @@
-//! Follows the sampled queries of one model: from the answer, through the router's reports, to the check that the
-//! chosen engine has stored the prompt.
+//! Follows the sampled queries of one model: from the answer, through the router's reports, to the
+//! check that the chosen engine has stored the prompt.
 //!
-//! The sample of a `Schedule` call counts only when its caller reports the request's end under the sample's id. If the
-//! answer came too late or got lost, the caller does not know that id, and reports the request as unmatched. So each
-//! request counts once, in whichever order the calls arrive.
+//! The sample of a `Schedule` call counts only when its caller reports the request's end under the
+//! sample's id. If the answer came too late or got lost, the caller does not know that id, and
+//! reports the request as unmatched. So each request counts once, in whichever order the calls
+//! arrive.
 
 use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
@@ -34,20 +35,21 @@ use super::sampler::{QuerySampler, SamplingWindow};
 
 /// How long a sample waits for its reports.
 const REPORT_TIMEOUT_MS: u64 = 300_000;
-/// The same for a scheduled request, which would not count at all after that. A model may reason for many minutes.
+/// How long the sample of a scheduled request waits for the request's end; after that, the request
+/// is not counted at all. A model may reason for many minutes.
 const END_TIMEOUT_MS: u64 = 1_800_000;
-/// Time that an engine's events get to arrive after its response.
+/// Time allowed for an engine's events to arrive after its response.
 const EVENT_DELAY_MS: u64 = 2_000;
 /// Time until a failed check is repeated, because events or this node may lag.
 const RECHECK_DELAY_MS: u64 = 8_000;
-/// Work for one stream's match, in the sampler's unit.
+/// Cost of one stream's match, in the sampler's unit of work: visits of a block copy.
 const WORK_PER_STREAM: usize = 16;
 /// Maximum of a [`Surplus`], in tracked blocks.
 const MAX_SURPLUS_BLOCKS: f64 = 16.0;
 /// Memory for open samples, per block copy that the history may hold.
 const OPEN_BYTES_PER_COPY: usize = 64;
 
-/// What a router says about the request behind a query.
+/// Information from a router about the request behind a query.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct QueryContext {
     /// The router will report the route if the query is sampled.
@@ -83,18 +85,18 @@ pub struct RouteReport {
     pub worker: WorkerId,
     /// The chosen rank.
     pub dp_rank: DpRank,
-    /// Before the end, the worker's match counts as a hit. A request that is cancelled or has failed does not count; its
-    /// retry has its own query.
+    /// State of the request. Until it ends, the worker's match counts as a hit. A cancelled or
+    /// failed request does not count; its retry has its own query.
     pub state: RequestState,
-    /// The request counts, but nothing shows that this stream has stored its prompt.
+    /// True if there is no evidence that this stream stored the prompt. The request still counts.
     pub is_unverified: bool,
     /// Prompt tokens that the engine reused, according to its response.
     pub cached_tokens: Option<u64>,
     /// Tokens of the whole request. Replaces the number in the query.
     pub prompt_tokens: Option<u64>,
-    /// Whether the response has told any count of tokens.
+    /// Whether the response reported any token count.
     pub has_usage: bool,
-    /// Tokens that the worker was told to pull from a peer; 0 without a pull.
+    /// Tokens that the worker was instructed to pull from a peer; 0 without a pull.
     pub pull_tokens: u64,
 }
 
@@ -105,7 +107,7 @@ impl RouteReport {
     }
 }
 
-/// How much of a served prompt the index has for the stream that served it.
+/// The index's match for a served prompt, at the stream that served it.
 #[derive(Debug, Clone, Copy)]
 pub struct StoredPrefix {
     /// Length of the match.
@@ -122,7 +124,7 @@ pub struct ModelHits {
     sampler: QuerySampler,
     /// The history's threshold, for reading without the lock.
     threshold: AtomicU64,
-    /// Never locked by a thread that has locked the index.
+    /// Block history, samples and counts. Never lock this while holding an index lock.
     pub(super) state: Mutex<ModelState>,
     prefixes: Mutex<Sketch>,
 }
@@ -137,26 +139,26 @@ pub(super) struct ModelState {
     open: BTreeMap<u64, QuerySample>,
     pub(super) open_bytes: usize,
     next_number: u64,
-    /// The time at which each open sample is closed at the latest, and its number.
+    /// Deadline and number of each open sample, ordered by deadline.
     deadlines: BTreeSet<(u64, u64)>,
     counted_ends: CountedEnds,
-    /// Time and sample of each pending check.
+    /// Due time and sample number of each pending check.
     checks: BTreeSet<(u64, u64)>,
     evicted_surplus: Surplus,
     cleared_surplus: Surplus,
-    /// Includes open samples, whose bins a report may still change.
+    /// Counts by period. Includes open samples, whose bins a report may still change.
     timeline: Timeline,
-    /// Without open samples, so that it never decreases.
+    /// Cumulative counts. Excludes open samples, so that the values never decrease.
     total: HitCounts,
 }
 
-/// Tokens of a bin that did not fit into their prompt, because one tracked block stands for many. They replace tokens
-/// of later prompts that would count as never seen.
+/// Carry-over of a bin's estimated tokens that did not fit into their prompt, because one tracked
+/// block represents many. They replace tokens of later prompts that would count as never seen.
 #[derive(Debug, Default)]
 struct Surplus(f64);
 
 impl Surplus {
-    /// Adds `tokens`, and takes up to `wanted` out again. Keeps at most `limit`.
+    /// Adds `tokens`, then withdraws and returns up to `wanted`. Caps the remainder at `limit`.
     fn exchange(&mut self, tokens: f64, wanted: f64, limit: f64) -> f64 {
         let available = self.0 + tokens;
         let taken = available.min(wanted);
@@ -169,23 +171,23 @@ impl Surplus {
 #[derive(Debug)]
 struct QuerySample {
     at_ms: u64,
-    /// Number of queries that it stands for.
+    /// Number of queries that this sample represents.
     queries: f64,
     scope: QueryScope,
     is_scheduled: bool,
-    /// Length of the request according to the query, and of the part that the query had.
+    /// Length of the whole request according to the query, and length of the queried part.
     tokens: f64,
     queried: f64,
     /// Length of the queried blocks that an engine can reuse.
     reusable: f64,
     repeated: RepeatedPart,
-    /// Longest and mean match.
+    /// Longest and mean match across the streams.
     best: f64,
     mean: f64,
     evicted: f64,
     cleared: f64,
     is_in_curve: bool,
-    /// The matches that are not empty.
+    /// Match length of each stream that has a match.
     matches: Vec<(StreamKey, f64)>,
     lora: Option<String>,
     hashing: Option<(u32, HashScheme)>,
@@ -194,17 +196,19 @@ struct QuerySample {
     route: Option<ChosenStream>,
 }
 
-/// What a match of a known prefix says about the rest of the previous turn, which was last used together with it.
+/// Extrapolates a match of a known prefix to the rest of the previous turn, which was last used
+/// together with that prefix.
 #[derive(Debug, Clone, Copy, Default)]
 struct RepeatedPart {
-    /// The least match that has the prefix.
+    /// Minimum match length at which the known prefix counts as cached.
     least_match: f64,
-    /// The length that such a match stands for; 0 if the query has no known prefix.
+    /// Length to which a match of the known prefix is extrapolated; 0 if the query has no known
+    /// prefix.
     tokens: f64,
 }
 
 impl RepeatedPart {
-    /// Returns the length that a match stands for.
+    /// Returns the extrapolated length of a match.
     fn extend(self, matched: f64) -> f64 {
         if matched > 0.0 && matched >= self.least_match {
             matched.max(self.tokens)
@@ -234,13 +238,14 @@ struct ChosenStream {
 }
 
 impl ChosenStream {
-    /// Returns true if a later report about `worker` replaces this one. Reports may arrive in any order.
+    /// Returns true if a later report about `worker` replaces this one. Reports may arrive in any
+    /// order.
     fn is_replaced_by(&self, worker: &WorkerSpec) -> bool {
         match (self.is_decoder, is_decoder(worker)) {
-            // Of a P/D pair, the prefill worker counts.
+            // In a P/D pair, the report about the prefill worker takes precedence.
             (true, false) => true,
             (false, true) => false,
-            // A router that retries chooses again.
+            // Until the request ends, a retry may choose another worker.
             _ => !self.report.state.is_end(),
         }
     }
@@ -257,7 +262,8 @@ impl ModelHits {
             repeats: RepeatDetector::default(),
             open: BTreeMap::new(),
             open_bytes: 0,
-            // So that reports from before a restart match no sample.
+            // Start numbering at the current time, so that reports from before a restart match no
+            // sample.
             next_number: now_ms,
             deadlines: BTreeSet::new(),
             counted_ends: CountedEnds::default(),
@@ -312,8 +318,8 @@ impl ModelHits {
         self.state.lock().engines.remove(worker);
     }
 
-    /// Records a scrape of an engine's counters, and returns the increase that counts. The scrapes of one address
-    /// must arrive in order.
+    /// Records a scrape of an engine's counters, and returns the increase that counts. The scrapes
+    /// of one address must arrive in order.
     pub(crate) fn read_counters(
         &self,
         worker: &WorkerSpec,
@@ -322,10 +328,11 @@ impl ModelHits {
         now_ms: u64,
     ) -> Option<kvindex_traffic::TokenSums> {
         let state = &mut *self.state.lock();
-        // Scrapes also arrive without requests, so the first requests after a busy time are all sampled again.
+        // Scrapes arrive even without requests, so check for idleness here. The first requests
+        // after a busy period are then all sampled again.
         self.sampler.reset_if_idle(&mut state.window, now_ms);
         let increase = state.engines.read(&worker.id, address, counters, now_ms)?;
-        // A decode worker counts each prompt a second time, and as cached.
+        // Skip decode workers, which would count each prompt a second time, and as cached.
         if is_decoder(worker) {
             return None;
         }
@@ -335,8 +342,8 @@ impl ModelHits {
         Some(increase.tokens)
     }
 
-    /// Counts a request that had no query. Routers report all of these, so it stands only for itself. A request with an
-    /// id counts once, also if its report is repeated.
+    /// Counts a request that had no query. Routers report all such requests, so each has weight 1.
+    /// A request with an id counts once, even if its report is repeated.
     pub(crate) fn record_unmatched(
         &self,
         request: &UnmatchedRequest,
@@ -351,7 +358,7 @@ impl ModelHits {
         state.total.add_unmatched(request, 1.0);
     }
 
-    /// Counts what a turn has lost of its previous turn.
+    /// Records the tokens of its previous turn that a conversation turn failed to reuse.
     pub(crate) fn record_loss(&self, loss: &ReportedLoss, now_ms: u64) {
         self.state.lock().timeline.at(now_ms).losses.add(loss);
     }
@@ -361,13 +368,15 @@ impl ModelHits {
         self.state.lock().history.remove_worker(worker);
     }
 
-    /// Counts a valid query without locking. If it is sampled, returns the weight for [`record`](Self::record).
+    /// Counts a valid query without locking. If it is sampled, returns the weight for
+    /// [`record`](Self::record).
     #[must_use]
     pub fn sample(&self, query: &Query<'_>, context: QueryContext) -> Option<u64> {
         self.sampler.sample(context.request_tokens(query))
     }
 
-    /// Counts a sampled query for the hot prefixes. `held` is the longest prefix of its prompt that a stream holds.
+    /// Counts a sampled query for the hot prefixes. `held` is the longest prefix of its prompt that
+    /// a stream holds.
     pub(crate) fn record_prefix(
         &self,
         weight: u64,
@@ -395,8 +404,8 @@ impl ModelHits {
             .list(&self.model, Duration::from_millis(now_ms))
     }
 
-    /// Records a sampled query with the matches of all its streams. Returns the sample's id if a report will
-    /// follow. O(tokens + streams).
+    /// Records a sampled query with the matches of all its streams. Returns the sample's id if a
+    /// report will follow. O(tokens + streams).
     pub fn record(
         &self,
         weight: u64,
@@ -440,11 +449,11 @@ impl ModelHits {
         Some(number as u32)
     }
 
-    /// Records a report about `worker`. A later choice replaces an earlier one, as after a retry. Ignores reports about
-    /// unknown samples.
+    /// Records a report about `worker`. A later choice replaces an earlier one, as after a retry.
+    /// Ignores reports about unknown samples.
     pub fn report(&self, report: RouteReport, worker: &WorkerSpec, now_ms: u64) {
         let state = &mut *self.state.lock();
-        // An id is the lower half of the sample's number.
+        // A sample id is the low 32 bits of the sample's number.
         let age = (state.next_number as u32).wrapping_sub(report.sample);
         let number = state.next_number.wrapping_sub(age.into());
         let is_memory_short = state.open_bytes > state.max_open_bytes() / 2;
@@ -506,7 +515,8 @@ impl ModelHits {
             has_failed_check: false,
         });
         sample.count(counts, 1.0);
-        // The other matches count only if the request moves. With them, a long response would outlast its sample.
+        // Drop the other streams' matches, which matter only if the request moves. Otherwise memory
+        // pressure would close the sample before a long response ends.
         if is_memory_short && sample.is_scheduled {
             state.open_bytes -= sample.bytes();
             sample.matches.retain(|(stream, _)| *stream == key);
@@ -515,8 +525,8 @@ impl ModelHits {
         }
     }
 
-    /// Checks whether the engines have stored the prompts that they served. `find` answers a query for one rank, or
-    /// returns `None` if the index may lack older blocks of that stream.
+    /// Checks whether the engines have stored the prompts that they served. `find` answers a query
+    /// for one rank, or returns `None` if the index may lack older blocks of that stream.
     pub fn run_checks(
         &self,
         now_ms: u64,
@@ -549,15 +559,16 @@ impl ModelHits {
         state.close_old(now_ms);
     }
 
-    /// Returns the counts of one check; `None` if a missing block would prove nothing.
+    /// Checks that the chosen stream stored a sample's prompt. Returns the counts of that check;
+    /// `None` if a missing block would prove nothing.
     fn check(
         &self,
         sample: &QuerySample,
         history: &BlockHistory,
         find: impl FnOnce(&Query<'_>, DpRank) -> Option<StoredPrefix>,
     ) -> Option<HitCounts> {
-        // An estimate may differ from the engine's prompt: a template can rewrite earlier turns, and it closes a
-        // message that was cut before an image.
+        // Check only whole prompts. An estimated prompt may differ from the engine's: a chat
+        // template can rewrite earlier turns, and it closes a message that was cut before an image.
         if sample.scope != QueryScope::Whole {
             return None;
         }
@@ -572,7 +583,8 @@ impl ModelHits {
             .filter(|(_, hashes)| !hashes.is_empty())?;
         let stream = history.streams.get(&route.key);
         if let Some(stream) = stream {
-            // Half of the cache, because evictions are only roughly in LRU order.
+            // Assume that evictions can start after half of the cache, because they are only
+            // roughly in LRU order.
             let stored_since = stream.clock.saturating_sub(route.clock) as usize;
             let may_have_evicted = stream
                 .capacity
@@ -627,8 +639,8 @@ impl ModelHits {
 }
 
 impl ModelState {
-    /// Compares a query with the history, and counts everything that does not depend on the route. Also returns the
-    /// number of visited copies.
+    /// Compares a query with the history, and counts everything that does not depend on the route.
+    /// Also returns the number of visited copies.
     fn analyse(
         &mut self,
         weight: u64,
@@ -671,7 +683,7 @@ impl ModelState {
             .look_up(&hashes, name_hash(query.lora), &candidates, now_ms);
 
         let queries = weight as f64 / tokens as f64;
-        // Tokens of all traffic that one block of this prompt stands for.
+        // Tokens of the total traffic that one block of this prompt represents.
         let scale = queries * size as f64;
         let missing = scale * (blocks - best) as f64;
         let limit = scale * MAX_SURPLUS_BLOCKS * self.history.weight();
@@ -744,7 +756,7 @@ impl ModelState {
         (sample, found.visits)
     }
 
-    /// Counts the position at which a prompt leaves all known prefixes.
+    /// Counts the position at which a prompt diverges from all known prefixes.
     fn count_break(&mut self, query: &Query<'_>, sample: &QuerySample, block_size: usize) {
         let counts = self.timeline.at(sample.at_ms);
         let start = sample.best as usize;
@@ -752,7 +764,7 @@ impl ModelState {
         let Prompt::Tokens { tokens, salt, .. } = query.prompt else {
             return;
         };
-        // The text differs somewhere in the first block, so the search begins after it.
+        // The text differs somewhere in the first new block, so the search begins after that block.
         let searched = start + block_size
             ..(start + block_size + SEARCHED_TOKENS).min(sample.hashes.len() * block_size);
         let text = tokens.slice(searched.start, searched.end).to_vec();
@@ -786,14 +798,14 @@ impl ModelState {
         Some(sample)
     }
 
-    /// Takes a sample's tokens out of the bins, and forgets the sample.
+    /// Removes an open sample, and subtracts its tokens from the bins.
     fn withdraw(&mut self, number: u64) {
         if let Some(sample) = self.take_open(number) {
             sample.count(self.timeline.at(sample.at_ms), -1.0);
         }
     }
 
-    /// Makes a sample's bins final.
+    /// Finalizes a sample's bins, or withdraws the sample if its request is still running.
     fn close(&mut self, number: u64) {
         if self.open.get(&number).is_some_and(QuerySample::is_running) {
             self.withdraw(number);
@@ -823,13 +835,13 @@ impl QuerySample {
         self.is_scheduled && !state.is_some_and(RequestState::is_end)
     }
 
-    /// Returns true if the engine has certainly got the queried prompt, at the stream that was reported.
+    /// Returns true if the reported stream certainly received the queried prompt.
     fn is_match_certain(&self) -> bool {
         let is_unverified = |route: &ChosenStream| route.report.is_unverified;
         self.scope == QueryScope::Whole && !self.route.as_ref().is_some_and(is_unverified)
     }
 
-    /// Adds the longest and the mean match, with the ages of their blocks.
+    /// Adds the longest and the mean match to `curve`, with the ages of their blocks.
     fn count_curve(
         &self,
         curve: &mut CurveSums,
@@ -838,7 +850,7 @@ impl QuerySample {
         streams: f64,
     ) {
         curve.asked += self.queries * self.tokens;
-        // The blocks that were not queried are taken to be as old as the others.
+        // Assume that the blocks that were not queried are as old as the queried ones.
         let block_size = block_size * (self.repeated.tokens / self.reusable.max(1.0)).max(1.0);
         curve.best.today += self.queries * self.repeated.extend(self.best);
         curve
@@ -852,7 +864,7 @@ impl QuerySample {
             .add_scaled(&found.all, self.queries * block_size / streams);
     }
 
-    /// Adds everything that depends on the route to `counts`. With a `sign` of -1, takes it back.
+    /// Adds everything that depends on the route to `counts`, or subtracts it if `sign` is -1.
     fn count(&self, counts: &mut HitCounts, sign: f64) {
         let weight = sign * self.queries;
         match &self.route {
@@ -899,7 +911,8 @@ impl QuerySample {
         let chosen = self.chosen_match();
         let pull = report.map_or(0.0, |report| report.pull_tokens as f64);
         let has_pull = pull > 0.0;
-        // If the engine had the prefix and has told its hit, nothing shows why it lacked a part of the rest.
+        // Do not extrapolate if the engine had the prefix and reported its cached tokens: there is
+        // no evidence of why it missed part of the rest.
         let available = if has_pull { reused } else { chosen };
         let has_prefix = available.is_some_and(|length| length >= self.repeated.least_match);
         let repeated = if has_prefix && reused.is_some() {
@@ -919,7 +932,8 @@ impl QuerySample {
                 } else {
                     extend_to(Bin::Reused, reused);
                 }
-                // The engine has disproved an estimate, so the matches say nothing about the rest of its prompt.
+                // The engine reused less than an estimated match, so the matches cannot explain the
+                // rest of the prompt.
                 if reused < chosen && !self.is_match_certain() {
                     extend_to(Bin::NotQueried, tokens);
                 }

@@ -1,6 +1,6 @@
-//! Finds the most frequent prompt prefixes of a model with a fixed number of counters (Space-Saving algorithm). Counts
-//! have a half-life of one minute. Stores lengths and sequence hashes, never tokens. Has no clock: callers pass the
-//! time.
+//! Finds the most frequent prompt prefixes of a model with a fixed number of counters (Space-Saving
+//! algorithm). Counts have a half-life of one minute. Stores lengths and sequence hashes, never
+//! tokens. Has no clock: callers pass the time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,10 +11,12 @@ use kvindex_core::internal::HeldPrefix;
 /// Number of counters per model. Every prefix with more than 1/256 of the queries has one.
 const COUNTERS: usize = 256;
 
-/// Maximum number of new prefixes per query. Chains branch in few places, and the end of a prompt is mostly unique.
+/// Maximum number of new prefixes per query. Chains branch in few places, and the end of a prompt
+/// is mostly unique.
 const MAX_NEW_PER_QUERY: usize = 4;
 
-/// Maximum number of block hashes that a model's counters keep, so that their prefixes can be explained: 256 KiB.
+/// Maximum number of block hashes that a model's counters keep, so that their prefixes can be
+/// explained: 256 KiB.
 const MAX_KEPT_HASHES: usize = 1 << 15;
 
 /// Time after which the weight of a query has halved.
@@ -26,7 +28,8 @@ const RESCALE_AFTER: f64 = 64.0;
 /// Prefixes with a lower current count are not listed.
 const MIN_LISTED_COUNT: f64 = 0.05;
 
-/// A prefix is not listed if at least this share of its queries continues with the same longer prefix.
+/// A prefix is not listed if at least this share of its queries continues with the same longer
+/// prefix.
 const CONTINUATION_SHARE: f64 = 0.9;
 
 /// A sampled query.
@@ -44,8 +47,8 @@ struct PrefixCounter {
     hash: SequenceHash,
     /// Weighted number of queries that begin with the prefix. Later queries weigh more.
     count: f64,
-    /// Maximum part of `count` that may belong to other prefixes: the one that previously used this counter, and those
-    /// that the first sample stood for.
+    /// Maximum overcount in `count`: the count of the prefix that previously used this counter,
+    /// plus the other queries that the first sample represented.
     error: f64,
     held_by: usize,
     /// Hash of the next shorter prefix that has a counter.
@@ -68,7 +71,8 @@ pub struct HotPrefix {
     pub hash: SequenceHash,
     /// Sequence hashes of all blocks; `None` if more frequent prefixes needed the memory.
     pub hashes: Option<Arc<[SequenceHash]>>,
-    /// Share of the tenant's queries in about the last minute that begin with the prefix; a lower bound.
+    /// Share of the tenant's queries in about the last minute that begin with the prefix; a lower
+    /// bound.
     pub share: f64,
     /// Number of these queries per second.
     pub per_s: f64,
@@ -127,8 +131,8 @@ impl Sketch {
         }
     }
 
-    /// Counts a sampled query that stands for `weight` queries. `query` is `None` if no worker holds a prefix of its
-    /// prompt.
+    /// Counts a sampled query that represents `weight` queries. `query` is `None` if no worker
+    /// holds a prefix of its prompt.
     pub(super) fn record(&mut self, now: Duration, weight: f64, query: Option<&SampledQuery<'_>>) {
         let one = self.half_lives(now).exp2();
         let weight = weight * one;
@@ -145,7 +149,8 @@ impl Sketch {
         new.truncate(MAX_NEW_PER_QUERY - 1);
         for blocks in new.into_iter().chain(last) {
             if let Some(hash) = query.held.hashes.get(blocks.wrapping_sub(1)) {
-                // A short prompt's sample can stand for thousands of queries, but shows only one with this prefix.
+                // A short prompt's sample can represent thousands of queries, but only one is known
+                // to have this prefix. The rest counts as error.
                 self.insert(query, blocks, *hash, weight, (weight - one).max(0.0));
                 known.push((blocks, *hash));
             }
@@ -154,9 +159,10 @@ impl Sketch {
         self.keep_hashes(query);
     }
 
-    /// Keeps the block hashes of the most frequent prefixes, as far as they fit into [`MAX_KEPT_HASHES`].
+    /// Keeps the block hashes of the most frequent prefixes, as far as they fit into
+    /// [`MAX_KEPT_HASHES`].
     fn keep_hashes(&mut self, query: &SampledQuery<'_>) {
-        // Fast, because the order changes little from one query to the next.
+        // This sort is fast, because the order changes little from one query to the next.
         self.counters
             .sort_by(|a, b| b.lower_bound().total_cmp(&a.lower_bound()));
         let mut free = MAX_KEPT_HASHES;
@@ -211,7 +217,8 @@ impl Sketch {
         (listed, per_s(self.total))
     }
 
-    /// Returns the number of half-lives since `origin`. Scales the weights down if there are too many.
+    /// Returns the number of half-lives since `origin`. Scales the weights down if there are too
+    /// many.
     fn half_lives(&mut self, now: Duration) -> f64 {
         let half_lives = now.saturating_sub(self.origin).as_secs_f64() / HALF_LIFE.as_secs_f64();
         if half_lives < RESCALE_AFTER {
@@ -227,7 +234,8 @@ impl Sketch {
         0.0
     }
 
-    /// Counts the query for every prefix that it begins with and that has a counter. Returns these prefixes.
+    /// Increments the counter of every tracked prefix that the query begins with. Returns these
+    /// prefixes.
     fn count_known(&mut self, query: &SampledQuery<'_>, weight: f64) -> Vec<(usize, SequenceHash)> {
         let mut known = Vec::new();
         for counter in &mut self.counters {
@@ -275,7 +283,7 @@ impl Sketch {
         }
     }
 
-    /// Stores in each of the query's counters which shorter prefix it continues.
+    /// Links each of the query's counters to the next shorter prefix.
     fn link(&mut self, query: &SampledQuery<'_>, known: &mut [(usize, SequenceHash)]) {
         known.sort_unstable();
         for pair in known.windows(2) {

@@ -1,5 +1,5 @@
-//! Tests the counters with queries to a real index: shared prefixes, their share of all queries, and that memory stays
-//! bounded over time and with many queries.
+//! Tests the counters with queries to a real index: shared prefixes, their share of all queries,
+//! and that memory stays bounded over time and with many queries.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -28,7 +28,8 @@ fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// Returns a prompt of eight blocks that all prompts share and `own` blocks that no other prompt has.
+/// Returns a prompt of eight blocks that all prompts share and `own` blocks that no other prompt
+/// has.
 fn prompt(number: u32, own: usize) -> Vec<u32> {
     let shared = 0..(8 * BLOCK) as u32;
     shared

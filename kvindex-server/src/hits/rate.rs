@@ -1,9 +1,10 @@
 //! Decides which hit rate a user is shown, and names its source.
 //!
-//! There are two figures. kvindex counts the requests that routers report; that count is measured where responses have
-//! `cached_tokens`, and estimated elsewhere. The engines count all their requests, but up to a second later, and only
-//! if they have metrics. Their figure is shown, because it needs no sampling and no estimate. The exception is when they
-//! have counted too little, and do not contradict kvindex; [`SourceComparison`] decides that, also for `Traffic`.
+//! There are two hit rates. kvindex counts the requests that routers report; its rate is measured
+//! where responses include `cached_tokens`, and estimated elsewhere. The engines count all their
+//! requests, but up to a second later, and only if they expose metrics. Their rate is shown,
+//! because it needs no sampling and no estimate, unless they counted too few tokens and do not
+//! contradict kvindex. [`SourceComparison`] makes that decision, also for `Traffic`.
 //!
 //! For example, kvindex has measured 80 % of 1,000 tokens:
 //!
@@ -17,7 +18,8 @@ use kvindex_traffic::{MIN_SHOWN_SHARE, SourceComparison};
 
 use super::counts::{Bin, HitCounts, ratio};
 
-/// Share of the tokens with an unknown outcome above which a lower bound would only mislead.
+/// Maximum share of tokens with an unknown outcome for which a lower bound is shown. Above it, the
+/// bound would be misleading.
 const MAX_UNKNOWN_SHARE: f64 = 0.5;
 
 /// Where a hit rate comes from.
@@ -27,25 +29,26 @@ pub(crate) enum RateSource {
     Responses,
     /// The engines' own counters.
     Engines,
-    /// In part, the matches in the index.
+    /// Partly estimated from the matches in the index.
     Estimate,
-    /// As above, and tokens with an unknown outcome count as computed.
+    /// Like `Estimate`, with tokens of unknown outcome counted as computed.
     LowerBound,
     Unknown,
 }
 
-/// The hit rate of `Hits`.
+/// The hit rate that the `Hits` call reports.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct HitRate {
-    /// From 0 to 1; `None` if the source has counted nothing.
+    /// Hit rate from 0 to 1; `None` if the source has counted nothing.
     pub(crate) share: Option<f64>,
     pub(crate) source: RateSource,
-    /// Whether the engines' counters contradict kvindex's figure. Its bins then explain nothing.
+    /// Whether the engines' counters contradict kvindex's own hit rate. The bins then do not
+    /// explain the rate.
     pub(crate) is_disputed: bool,
 }
 
 impl HitRate {
-    /// Returns the best hit rate that `counts` give.
+    /// Selects the most reliable hit rate from `counts`.
     pub(crate) fn of(counts: &HitCounts) -> Self {
         let (own, theirs) = match (counts.hit_rate(), counts.engines.hit_rate()) {
             (Some(own), Some(theirs)) => (own, theirs),
@@ -94,7 +97,7 @@ impl HitRate {
     }
 }
 
-/// Returns what kvindex's own figure rests on.
+/// Returns the source of kvindex's own hit rate.
 fn own_source(counts: &HitCounts) -> RateSource {
     if counts.routed_share(Bin::Unknown) > MAX_UNKNOWN_SHARE {
         RateSource::Unknown

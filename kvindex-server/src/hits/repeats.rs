@@ -1,19 +1,20 @@
-//! Finds text that repeats behind different prefixes. It separates a timestamp in a system prompt, which wastes the
-//! rest of that prompt, from the end of the system prompt, where requests differ anyway.
+//! Detects text that repeats after different prefixes. This distinguishes a timestamp in a system
+//! prompt, which prevents reuse of the rest of that prompt, from the end of the system prompt,
+//! where requests differ anyway.
 //!
-//! An *anchor* is the hash of 16 consecutive tokens. The hash itself selects one anchor in eight, so a text has the
-//! same anchors at any position.
+//! An *anchor* is the hash of 16 consecutive tokens. The hash itself selects one anchor in eight,
+//! so a text has the same anchors at any position.
 
 use kvindex_core::SequenceHash;
 
-/// Number of tokens behind a break that are searched.
+/// Number of tokens to search after the point where a prompt diverges.
 pub(super) const SEARCHED_TOKENS: usize = 512;
 const TABLE_SLOTS: usize = 4096;
-/// About 64 tokens.
+/// Minimum number of repeated anchors for a text to count as repeated: about 64 tokens.
 const MIN_REPEATED_ANCHORS: usize = 8;
 const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// What differed when a text was seen before.
+/// The difference between a repeated text's current and previous occurrence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RepeatCause {
     Prefix,
@@ -28,12 +29,13 @@ struct Anchor {
     salt: u32,
 }
 
-/// Recent anchors. A new one replaces the one in its slot.
+/// Fixed-size hash table of recent anchors. A new anchor overwrites the one in its slot.
 #[derive(Debug, Default)]
 pub(super) struct RepeatDetector(Vec<Anchor>);
 
 impl RepeatDetector {
-    /// Records tokens, each with the hash of its block. Returns a cause if most were last seen in other blocks.
+    /// Records tokens, each with the hash of its block. Returns a cause if most of the text was
+    /// last seen in other blocks.
     pub(super) fn record(
         &mut self,
         tokens: impl Iterator<Item = (u32, SequenceHash)>,

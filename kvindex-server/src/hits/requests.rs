@@ -3,13 +3,15 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Maximum number of groups with a reason of their own. Routers choose the reasons; the picker has about a dozen.
+/// Maximum number of groups before new reasons are merged into one. Routers define the reasons; the
+/// picker has about a dozen.
 const MAX_GROUPS: usize = 24;
-/// The reason of all further groups.
+/// Catch-all reason for groups beyond `MAX_GROUPS`.
 const OTHER: &str = "other";
-/// The reason of requests at an engine without KV events.
+/// Reason for requests sent to an engine without KV events.
 pub(super) const NO_EVENTS: &str = "no_events";
-/// Number of remembered ends of requests. A repeated report follows within a second.
+/// Number of ended requests remembered to deduplicate reports. A repeated report follows within a
+/// second.
 const REMEMBERED_ENDS: usize = 4096;
 
 /// How much of a request's prompt was queried.
@@ -21,12 +23,13 @@ pub(crate) enum QueryScope {
     KnownPrefix,
     /// A prefix, by tokens.
     PartialPrompt,
-    /// Nothing, for this reason.
+    /// No part of the prompt, for the given reason.
     Unmatched(String),
 }
 
 impl QueryScope {
-    /// Returns why less than the whole prompt was queried, as the API names it; empty for the whole prompt.
+    /// Returns why less than the whole prompt was queried, as the API names it; empty for the whole
+    /// prompt.
     pub(crate) fn reason(&self) -> &str {
         match self {
             Self::Whole => "",
@@ -43,16 +46,17 @@ pub(crate) struct UnmatchedRequest {
     pub(crate) reason: String,
     pub(crate) prompt_tokens: u64,
     pub(crate) cached_tokens: Option<u64>,
-    /// Whether the response has told any count of tokens.
+    /// Whether the response reported any token count.
     pub(crate) has_usage: bool,
 }
 
-/// The ids of requests whose end was counted lately. A new id replaces the one with the same remainder.
+/// Ids of requests whose end was counted recently. A new id overwrites the one in slot
+/// `id % SLOTS`.
 #[derive(Debug, Default)]
 pub(crate) struct CountedEnds<const SLOTS: usize = REMEMBERED_ENDS>(Vec<u64>);
 
 impl<const SLOTS: usize> CountedEnds<SLOTS> {
-    /// Remembers a request's id, which is not 0. Returns false if it was known.
+    /// Inserts a nonzero request id. Returns false if it was already present.
     pub(crate) fn insert(&mut self, request_id: u64) -> bool {
         self.0.resize(SLOTS, 0);
         let slot = &mut self.0[request_id as usize % SLOTS];
@@ -83,7 +87,7 @@ impl RequestGroups {
     }
 
     pub(super) fn merge(&mut self, other: &Self) {
-        // Largest first, so that only small groups lose their reason.
+        // Add the largest groups first, so that only small groups are merged into `OTHER`.
         let mut groups = Vec::from_iter(other.iter());
         groups.sort_by(|a, b| b.1.tokens.total_cmp(&a.1.tokens));
         for (scope, sum) in groups {

@@ -1,18 +1,18 @@
 //! Selects the queries to analyse, with a probability in proportion to their length.
 //!
-//! A counter holds the tokens until the next sample. The query that reaches it is sampled, and adds whole steps to the
-//! counter. The added tokens are the sample's *weight*. So the weights of all samples add up to the tokens of all
-//! queries, plus less than a step.
+//! A counter holds the tokens until the next sample. The query that reaches it is sampled, and adds
+//! whole steps to the counter. The added tokens are the sample's *weight*. So the weights of all
+//! samples add up to the tokens of all queries, plus less than a step.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Interval at which the step follows the load.
+/// Interval at which the sampling step adapts to the load.
 const WINDOW_MS: u64 = 8_000;
-/// Samples per window: 16 per second.
+/// Target number of samples per window if they are cheap: 16 per second.
 const MAX_SAMPLES: usize = 128;
-/// Samples per window if they are expensive.
+/// Target number of samples per window if they are expensive.
 const MIN_SAMPLES: usize = 8;
-/// Work for the samples of a window, in visits of a block's copy.
+/// Work budget for the samples of one window, in visits of a block copy.
 const MAX_WORK: usize = 512 << 10;
 
 #[derive(Debug, Default)]
@@ -43,13 +43,14 @@ impl SamplingWindow {
 }
 
 impl QuerySampler {
-    /// Counts a query. If it is sampled, returns the number of tokens that it stands for.
+    /// Counts a query. If it is sampled, returns the number of tokens that it represents.
     pub(super) fn sample(&self, tokens: u64) -> Option<u64> {
         let mut weight = 0;
         let count = |remaining: u64| {
             weight = tokens.saturating_sub(remaining);
             if weight > 0 {
-                // Random, so that periodic traffic does not always give the same sample.
+                // Randomize the step, so that periodic traffic does not always yield the same
+                // sample.
                 let step = self.step.load(Relaxed);
                 weight = weight.next_multiple_of(1 + step / 2 + fastrand::u64(..=step));
             }
@@ -64,12 +65,12 @@ impl QuerySampler {
         if now_ms.abs_diff(window.start_ms) >= 2 * WINDOW_MS {
             self.step.store(0, Relaxed);
             self.remaining.store(0, Relaxed);
-            // Otherwise the next sample would derive a step from the past load.
+            // Reset the window too, or the next sample would derive a step from the past load.
             *window = SamplingWindow::starting_at(now_ms);
         }
     }
 
-    /// Adapts the step after a sample of a prompt with `tokens`, which took `work`.
+    /// Adapts the step after sampling a prompt of `tokens` tokens at a cost of `work`.
     pub(super) fn adapt(
         &self,
         window: &mut SamplingWindow,
@@ -95,7 +96,7 @@ impl QuerySampler {
         window.samples += 1;
         window.tokens += weight;
         window.queries += (weight / tokens).max(1);
-        // A burst must not wait for the end of the window.
+        // In a burst, raise the step at once instead of at the end of the window.
         if window.samples > limit {
             self.step.fetch_max(window.tokens / limit * 2, Relaxed);
         }

@@ -1,7 +1,7 @@
 //! Applies commands to the index, and passes their changes on to watchers and statistics.
 //!
-//! A panic costs only the blocks of its command's worker. Otherwise it would end every replica, and again whenever one
-//! replays its log. See decision 0033.
+//! A panic drops only the blocks of its command's worker. It would otherwise crash every replica,
+//! and again on each replay of the log. See decision 0033.
 
 use std::sync::Arc;
 
@@ -14,20 +14,22 @@ use super::feed::FeedCollector;
 use super::{Node, in_place, unix_ms};
 use crate::hits::{BlockChanges, ModelHits};
 
-/// Commands after which their changes are passed on, at the latest. Bounds the memory of these changes.
+/// Maximum number of commands whose changes are buffered before delivery. Bounds the memory of
+/// these changes.
 const MAX_PENDING: usize = 256;
 
 /// The writer of one shard. Call [`finish`](Self::finish) after the last command.
 pub(super) struct NodeWriter<'a> {
     node: &'a Node,
     pub(super) shard: ShardWriter<'a>,
-    /// Changes that are passed on when the shard is unlocked: their receivers take locks of their own.
+    /// Changes buffered until the shard is unlocked, because their receivers take locks of their
+    /// own.
     watched: Vec<FeedCollector>,
     counted: Vec<(BlockChanges, Arc<ModelHits>)>,
 }
 
 impl<'a> NodeWriter<'a> {
-    /// Waits until the shard has no other writer.
+    /// Acquires the shard's writer, blocking until any other writer finishes.
     pub(super) fn new(node: &'a Node, index: &'a KvIndex, shard: u16) -> Self {
         let shard = index
             .internal()
@@ -87,12 +89,13 @@ impl<'a> NodeWriter<'a> {
         outcome
     }
 
-    /// Passes on the remaining changes, and lets the next writer in.
+    /// Delivers the remaining changes, and releases the shard to the next writer.
     pub(super) fn finish(mut self) {
         self.pass_on();
     }
 
-    /// Unlocks the shard and passes on the changes so far. No other writer can overtake them.
+    /// Unlocks the shard for readers, and delivers the buffered changes. Other writers still wait,
+    /// so changes stay in order.
     fn pass_on(&mut self) {
         self.shard.unlock();
         self.watched
@@ -110,14 +113,15 @@ impl<'a> NodeWriter<'a> {
         }
     }
 
-    /// Rebuilds the shard in which `failed` has panicked. O(shard).
+    /// Rebuilds the shard after the command `failed` panicked. O(shard).
     fn recover(&mut self, failed: &Command, version: Version, panic: &str) -> Outcome {
         let worker = failed.worker();
         self.node.metrics.record_panic();
         tracing::error!(%worker, panic, "applying a command panicked; dropping the worker's blocks; report this bug");
         let recovered = catch_panic(|| self.shard.recover(failed, version));
         let Recovery { lost, error, .. } = recovered.unwrap_or_else(|panic| {
-            // Without the streams' positions, this node could accept other batches than its peers.
+            // Abort: without the stream positions, this node could accept different batches than
+            // its peers.
             tracing::error!(%worker, panic, "recovery of workers and stream positions panicked; aborting the process");
             std::process::abort()
         });
@@ -136,7 +140,7 @@ impl<'a> NodeWriter<'a> {
         outcome
     }
 
-    /// Tells watchers and the hit statistics that a worker's blocks are gone.
+    /// Notifies watchers and the hit statistics that a worker's blocks were dropped.
     fn report_lost_blocks(&self, lost: &WorkerStreams) {
         let spec = &lost.worker;
         if let Some(hits) = self.node.hits.get(&spec.tenant, &spec.model) {

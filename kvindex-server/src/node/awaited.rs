@@ -1,4 +1,5 @@
-//! The configured workers that are not registered yet. Only this node knows them: they are in no log.
+//! The configured workers that are not registered yet. This state is local to the node, and is not
+//! replicated.
 
 use arc_swap::ArcSwap;
 use kvindex_core::WorkerSpec;
@@ -7,13 +8,13 @@ use std::sync::Arc;
 /// A configured worker that is not registered yet.
 #[derive(Debug, Clone)]
 pub(crate) struct AwaitedWorker {
-    /// Lacks the fields that are left to the engine.
+    /// The configured specification, without the fields that the engine must supply.
     pub(crate) spec: WorkerSpec,
-    /// Why the last attempt has failed.
+    /// Why the last registration attempt failed.
     pub(crate) reason: String,
 }
 
-/// The workers that were awaited after the last attempt to register them, sorted by id.
+/// The workers that were still pending after the last registration attempt, sorted by id.
 #[derive(Debug, Default)]
 pub(super) struct AwaitedWorkers(ArcSwap<Vec<AwaitedWorker>>);
 

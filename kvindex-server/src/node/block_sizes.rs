@@ -1,5 +1,5 @@
-//! Block sizes of the registered workers by tenant and model. Updated when workers change, because every query by
-//! hashes without a block size needs them.
+//! Block sizes of the registered workers by tenant and model. Updated when workers change, because
+//! every query by hashes without a block size needs them.
 
 use std::collections::BTreeMap;
 

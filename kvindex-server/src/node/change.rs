@@ -1,5 +1,6 @@
-//! Log entries other than index commands: registered and removed workers, and pushed batches. The outcome is decided
-//! when the entry is applied, from the state at that point, so that all nodes decide alike.
+//! Log entries other than index commands: registered and removed workers, and pushed batches. The
+//! outcome is decided when the entry is applied, from the state at that point, so that all nodes
+//! decide alike.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -47,7 +48,8 @@ pub enum WorkerChange {
         /// Milliseconds since the Unix epoch.
         at_ms: u64,
     },
-    /// Replaces a definition by one with its engine's new settings, unless the worker was changed or removed meanwhile.
+    /// Replaces a definition by one with its engine's new settings, unless the worker was changed
+    /// or removed meanwhile.
     Update {
         /// The registered definition.
         before: Box<WorkerDefinition>,
@@ -58,12 +60,13 @@ pub enum WorkerChange {
     Drain {
         /// The worker.
         worker: WorkerId,
-        /// False if they may.
+        /// True to stop new requests, false to allow them.
         drained: bool,
     },
 }
 
-/// What a registration does if its worker has another definition. The log stores it as the boolean `replace`.
+/// How a registration treats a worker that is already registered with a different definition. The
+/// log stores this as the boolean `replace`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "bool", into = "bool")]
 pub enum IfDifferent {
@@ -113,7 +116,8 @@ pub enum ChangeAnswer {
     },
     /// The worker is not registered.
     UnknownWorker,
-    /// The worker was registered again after the batch was pushed, or just before through another node.
+    /// The worker was registered again after the batch was pushed, or just before through another
+    /// node.
     OtherRegistration,
     /// Result of [`WorkerChange::Clear`]: the number of removed blocks.
     Cleared(u64),
@@ -205,7 +209,8 @@ impl AppliedEntry {
 }
 
 impl Node {
-    /// Applies a change by the rules of its entry's version. Nodes with equal state return equal results.
+    /// Applies a change by the rules of its entry's version. Nodes with equal state return equal
+    /// results.
     pub(crate) fn apply_change(&self, change: WorkerChange, at: AppliedEntry) -> ChangeAnswer {
         let version = at.version;
         match change {
@@ -230,7 +235,7 @@ impl Node {
                 None => ChangeAnswer::OtherRegistration,
             },
             WorkerChange::Drain { worker, drained } => {
-                // In the test of upgrades, a drained worker loses its blocks.
+                // Test-only rule for the upgrade test: a drained worker loses its blocks.
                 if drained && kvindex_core::internal::has_test_rules(version) {
                     self.apply_clear(&worker, 0, version);
                 }
@@ -347,7 +352,8 @@ impl Node {
                     duplicate: true,
                 };
             }
-            // A sender that has joined a running engine begins above 0. The index records that as a gap.
+            // Only later batches must be consecutive. A sender that attaches to a running engine
+            // starts above 0, which the index records as a gap.
             Some(_) if seq != expected => {
                 self.delays.record_push_gap(events.stream, &stamp);
                 return ChangeAnswer::PublishGap { expected };
@@ -370,7 +376,8 @@ impl Node {
             .published(&events)
     }
 
-    /// Replaces the workers in `before` by those of a piece, and their streams in the piece's range.
+    /// Imports a snapshot piece: replaces the workers in `before` with those of the piece, and
+    /// replaces their streams in the piece's range.
     pub(crate) fn import(
         &self,
         before: &[WorkerId],
@@ -414,7 +421,8 @@ impl Node {
         }
     }
 
-    /// Returns the source of a worker's registration if the worker is registered with exactly this definition.
+    /// Returns the source of a worker's registration if the worker is registered with exactly this
+    /// definition.
     fn origin_if_defined_as(&self, definition: &WorkerDefinition) -> Option<WorkerOrigin> {
         let registry = self.registry.read();
         registry
@@ -423,8 +431,8 @@ impl Node {
             .map(|known| known.origin)
     }
 
-    /// Registers a worker in the index with the entry's index as its number, or updates its definition if it is
-    /// registered. Returns its registration number.
+    /// Registers a worker in the index with the entry's index as its number, or updates its
+    /// definition if it is registered. Returns its registration number.
     fn register_in_index(&self, definition: &WorkerDefinition, at: AppliedEntry) -> Registration {
         let number = Registration(at.index);
         let register = Command::Register(Box::new(definition.indexed_spec()), number);
@@ -449,7 +457,7 @@ impl Node {
         known.is_some()
     }
 
-    /// Stores the entry of a worker.
+    /// Inserts or replaces a worker in the registry.
     fn store_worker(&self, worker: RegisteredWorker) {
         self.hits().add_worker(&worker);
         let before = self.registry.write().insert(worker);
@@ -459,8 +467,8 @@ impl Node {
             .for_each(|before| self.drop_unused_stats(before));
     }
 
-    /// Drops the statistics of a removed worker's tenant and model if it was their last worker. Call it after the
-    /// worker's blocks are removed from the index.
+    /// Drops the statistics of a removed worker's tenant and model if it was their last worker.
+    /// Call it after the worker's blocks are removed from the index.
     fn drop_unused_stats(&self, former: &RegisteredWorker) {
         self.hits().remove_worker(&former.definition.spec);
         let tenant = &former.definition.spec.tenant;

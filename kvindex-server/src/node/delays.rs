@@ -1,4 +1,5 @@
-//! Delayed events that a stream's own task cannot see. The cluster's tasks report them for the trust stamps.
+//! Event delays that a stream's own task cannot detect. The cluster's tasks report them, so that
+//! the trust stamps reflect them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,8 +14,8 @@ use kvindex_core::{BatchSeq, StreamId, WorkerId};
 use kvindex_ingest::internal::ClusterDelay;
 use parking_lot::RwLock;
 
-/// The last applied batch of a pushed stream at the time when a later one was refused, because batches between them
-/// were missing. The gap is open until the stream goes on.
+/// A gap in a pushed stream. Records the last applied batch at the time when a later batch was
+/// refused because batches in between were missing. The gap stays open until the stream advances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PushGap {
     generation: Generation,
@@ -34,7 +35,7 @@ impl PushGap {
     }
 }
 
-/// The latest reports of the cluster's tasks.
+/// The latest delays that the cluster's tasks reported.
 #[derive(Debug, Default)]
 pub(crate) struct Delays {
     stalled_shards: ArcSwap<BTreeSet<ShardId>>,
@@ -43,7 +44,8 @@ pub(crate) struct Delays {
 }
 
 impl Delays {
-    /// Sets the shards with a log entry that has not been applied for [`MAX_DELAY`](super::MAX_DELAY).
+    /// Sets the shards with a log entry that has not been applied for
+    /// [`MAX_DELAY`](super::MAX_DELAY).
     pub(crate) fn set_stalled_shards(&self, shards: BTreeSet<ShardId>) {
         self.stalled_shards.store(Arc::new(shards));
     }
@@ -56,7 +58,8 @@ impl Delays {
 
     /// Records that a pushed batch was refused because it does not follow `stamp`.
     pub(super) fn record_push_gap(&self, stream: StreamId, stamp: &StreamStamp) {
-        // A stream without a batch has no blocks, and may not count in any limit yet.
+        // Skip a stream without an applied batch: it has no blocks, and may not count against any
+        // limit yet.
         if stamp.applied.is_some() {
             self.push_gaps.write().insert(stream, PushGap::after(stamp));
         }
@@ -82,7 +85,8 @@ impl Delays {
         let stalled = self.stalled_shards.load();
         let missed = self.missed_streams.load();
         move |stream| {
-            // Every query comes here, and both sets are usually empty.
+            // This runs for every query, so skip the lookups in the usual case that the sets are
+            // empty.
             if !stalled.is_empty() && stalled.contains(&shard_of(stream.worker, shards)) {
                 return Some(ClusterDelay::Log);
             }

@@ -1,4 +1,5 @@
-//! The subscriptions that registered workers need, and when a node is cut off from a shard.
+//! Derives the subscriptions of registered workers, and decides when a node is cut off from a
+//! shard.
 
 use kvindex_core::replication::ShardLag;
 use kvindex_ingest::Subscription;
@@ -7,7 +8,8 @@ use std::time::Duration;
 
 use super::registry::RegisteredWorker;
 
-/// A node counts as cut off from a shard if its last confirmed state is older than this. Several elections fit in.
+/// A node counts as cut off from a shard if its last confirmed state is older than this. Long
+/// enough for several elections.
 pub(crate) const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 
 /// Returns true if the node does not receive the shard's log.
@@ -24,7 +26,7 @@ pub(super) fn subscriptions(known: &RegisteredWorker) -> impl Iterator<Item = Su
             .with_gap_policy(definition.gap_policy);
         subscription.replay_endpoint = source.replay_endpoint.clone();
         subscription.block_size = definition.labelled_block_size();
-        // Always valid here: checked when the worker was defined.
+        // Resolving cannot fail: the hash profile was validated when the worker was defined.
         let hash_profile = definition
             .hash_profile
             .as_ref()

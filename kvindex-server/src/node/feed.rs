@@ -1,5 +1,5 @@
-//! The change feed: sends index changes to watchers through bounded queues. A slow watcher loses events and gets their
-//! number; it never delays ingest.
+//! The change feed: sends index changes to watchers through bounded queues. A slow watcher loses
+//! events and receives a count of them; it never delays ingest.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use tokio_stream::{StreamExt, StreamMap};
 
 use super::unix_ms;
 
-/// Maximum number of blocks in one event. With `ApiLimits::watch_buffer`, it bounds the memory of a queue.
+/// Maximum number of blocks in one event. With `ApiLimits::watch_buffer`, it bounds the memory of a
+/// queue.
 const MAX_EVENT_BLOCKS: usize = 4096;
 
 /// Kind of a change.
@@ -78,7 +79,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Returns the next change, or the number of changes lost because this watcher was slow; `None` at the end.
+    /// Returns the next change, or the number of changes lost because this watcher was slow; `None`
+    /// at the end.
     pub async fn next(&mut self) -> Option<Result<Arc<FeedEvent>, u64>> {
         let (_, event) = self.events.next().await?;
         Some(event.map_err(|BroadcastStreamRecvError::Lagged(lost)| lost))
@@ -87,8 +89,9 @@ impl Watcher {
 
 type FeedSender = broadcast::Sender<Arc<FeedEvent>>;
 
-/// One queue for watchers of all tenants and one for each watched tenant: the number of events that a watcher of one
-/// tenant loses must not depend on other tenants.
+/// Broadcast queues of the change feed: one for watchers of all tenants, and one per watched
+/// tenant. They are separate so that the number of events that a tenant's watcher loses does not
+/// depend on other tenants.
 #[derive(Debug)]
 pub(super) struct Feed {
     all: FeedSender,
@@ -132,7 +135,7 @@ impl Feed {
         }
     }
 
-    /// Prepares the collection of the events of `command`. Call it before the command is applied.
+    /// Creates a collector for the events of `command`. Call it before the command is applied.
     #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn collector(&self, shard: &ShardWriter<'_>, command: &Command) -> FeedCollector {
         let (worker, generation, at_ms) = match command {
@@ -281,7 +284,8 @@ impl FeedCollector {
         self.events.push(event);
     }
 
-    /// Adds a removal. Removals arrive one block at a time; consecutive ones of a batch are merged into one event.
+    /// Adds a removal. Removals arrive one block at a time; consecutive ones of a batch are merged
+    /// into one event.
     fn record_removal(&mut self, event: FeedEvent) {
         match self.events.last_mut() {
             Some(last)

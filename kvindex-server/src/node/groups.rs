@@ -16,8 +16,9 @@ pub struct GroupBest {
     pub decode: Option<TrustedMatch>,
 }
 
-/// Returns the first worker of each role in each group; `workers` is sorted best first. A worker without a role, or
-/// with the role `aggregate`, serves both. Drained workers and workers without a group are ignored.
+/// Returns the first worker of each role in each group; `workers` is sorted best first. A worker
+/// without a role, or with the role `aggregate`, serves both. Drained workers and workers without a
+/// group are ignored.
 pub(super) fn best_of_groups(workers: &[TrustedMatch]) -> Vec<GroupBest> {
     let mut groups: BTreeMap<&str, GroupBest> = BTreeMap::new();
     for worker in workers.iter().filter(|worker| !worker.drained) {

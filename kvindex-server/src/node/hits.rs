@@ -22,12 +22,13 @@ pub(crate) struct NodeHits<'a> {
 }
 
 impl NodeHits<'_> {
-    /// Starts to count for a worker's model.
+    /// Starts collecting hit statistics for a worker and its model.
     pub(super) fn add_worker(self, worker: &RegisteredWorker) {
         let spec = &worker.definition.spec;
         let now_ms = self.node.unix_ms();
         self.node.hits.add(&spec.tenant, &spec.model, now_ms);
-        // Only this node's own log replays pushed events. New ones may reach another node before the worker is here.
+        // Count pushed events from the node's start: only its own log replays old ones, and new
+        // ones may reach another node before this node has registered the worker.
         let since_ms = if worker.definition.streams.is_empty() {
             self.node.started_ms
         } else {
@@ -43,7 +44,8 @@ impl NodeHits<'_> {
         }
     }
 
-    /// Stops counting for a worker that was removed or replaced, unless it still has the same model.
+    /// Stops counting for a worker that was removed or replaced, unless it still has the same
+    /// model.
     pub(super) fn remove_worker(self, former: &WorkerSpec) {
         let has_same_model = |known: &RegisteredWorker| {
             known.definition.spec.tenant == former.tenant
@@ -99,14 +101,16 @@ impl NodeHits<'_> {
         }
     }
 
-    /// Records a gateway's report about a turn that has lost its prefix. Ignores a model without statistics.
+    /// Records a gateway's report about a turn that has lost its prefix. Ignores a model without
+    /// statistics.
     pub(crate) fn report_loss(self, tenant: &str, model: &str, loss: &ReportedLoss) {
         if let Some(hits) = self.node.hits.get(tenant, model) {
             hits.record_loss(loss, self.node.unix_ms());
         }
     }
 
-    /// Counts an answered query. Returns the id of its sample if it is sampled and a report will follow.
+    /// Counts an answered query. Returns the id of its sample if it is sampled and a report will
+    /// follow.
     pub(super) fn count_query(
         self,
         query: &Query<'_>,
@@ -127,7 +131,8 @@ impl NodeHits<'_> {
         )
     }
 
-    /// Returns the prefixes that this node's queries contain most often, for each tenant that `is_visible` accepts.
+    /// Returns the prefixes that this node's queries contain most often, for each tenant that
+    /// `is_visible` accepts.
     pub(crate) fn hot_prefixes(self, is_visible: impl Fn(&str) -> bool) -> Vec<HotTenant> {
         self.node.hits.hot_prefixes(is_visible, self.node.unix_ms())
     }
@@ -150,7 +155,7 @@ impl NodeHits<'_> {
             .collect()
     }
 
-    /// Returns this node's counts for some tenants' models.
+    /// Returns this node's hit counts for the given (tenant, model) pairs.
     pub(crate) fn timelines(
         self,
         models: &[(String, String)],
@@ -171,7 +176,8 @@ impl NodeHits<'_> {
             .collect()
     }
 
-    /// Returns the number of blocks in each cache of a model. Leaves out drained workers and decode workers.
+    /// Returns the number of blocks in each cache of a model. Leaves out drained workers and decode
+    /// workers.
     pub(crate) fn cached_blocks(self, tenant: &str, model: &str) -> Vec<usize> {
         let index = self.node.index();
         let mut blocks = Vec::new();
@@ -273,7 +279,7 @@ impl NodeHits<'_> {
             let health = self.node.health_lookup()(StreamRef::from(&found));
             let state = health.trust(&found.stream).state;
             (state != TrustState::Rebuilding).then_some(StoredPrefix {
-                // Without the store, which may have other engines' blocks.
+                // Exclude the shared store, which may hold blocks of other engines.
                 tokens: found.local_tokens(),
                 is_live: state == TrustState::Live,
             })

@@ -10,7 +10,8 @@ use kvindex_proto::v1;
 use super::TrustState;
 use super::trust::{StreamHealth, api_trust_state};
 
-/// Returns the lengths, longest first, and the trust state of each stream. O(streams × log entries).
+/// Groups streams with equal matches. Returns the groups, longest first, and the trust state of
+/// each stream. O(streams × log groups).
 pub(super) fn group_lengths<'a>(
     streams: impl Iterator<Item = StampedLength<'a>>,
     health: impl Fn(StreamRef<'_>) -> StreamHealth,

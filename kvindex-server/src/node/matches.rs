@@ -1,4 +1,5 @@
-//! What scheduling needs of the index: a hashed prompt, and the condition of a model's streams.
+//! Index queries for the scheduler: hashing a prompt, and reading the condition of a model's
+//! streams.
 
 use kvindex_core::ids::Generation;
 use kvindex_core::internal::{PreparedQuery, PromptKeys, StreamRef};
@@ -16,12 +17,12 @@ pub(crate) struct HashedPrompt {
     pub(crate) keys: PromptKeys,
     /// False if the index has no block that a prompt of this adapter and block size could match.
     pub(crate) is_indexed: bool,
-    /// The query's `top_k` rows.
+    /// The query's `top_k` best matches.
     pub(crate) best: Vec<WorkerMatch>,
     pub(crate) sample: Option<u32>,
 }
 
-/// The state of one stream, whatever the prompt is.
+/// The state of one stream, independent of any prompt.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StreamCondition {
     pub(crate) state: TrustState,
@@ -33,7 +34,8 @@ pub(crate) struct StreamCondition {
 }
 
 impl Node {
-    /// Does the part of a query that needs the prompt's tokens. Before any event, a block has `usual_block_size` tokens.
+    /// Hashes a prompt, and runs the other parts of a query that need its tokens.
+    /// `usual_block_size` supplies the block size until the first event arrives.
     pub(crate) fn hash_prompt(
         &self,
         query: &Query<'_>,
@@ -64,7 +66,8 @@ impl Node {
         })
     }
 
-    /// Returns the condition of some `streams` of a model, in their order, which `position_of` knows. O(streams).
+    /// Returns the condition of each of a model's `streams`, in the same order. `position_of` maps
+    /// a stream to its position in `streams`. O(streams).
     pub(crate) fn stream_conditions<'a>(
         &self,
         tenant: &str,
@@ -115,7 +118,8 @@ impl Node {
         conditions
     }
 
-    /// Returns how current the index is, over all shards. Must be called before the index is queried.
+    /// Returns how current the index is, over all shards. Must be called before the index is
+    /// queried.
     pub(crate) fn index_freshness(&self) -> v1::Freshness {
         let lags = self.lags.load();
         let mut entries_behind = 0;

@@ -1,5 +1,5 @@
-//! A node: the sharded index, the registered workers and the change feed. It applies the entries of the
-//! shards' logs (`change.rs`, `apply.rs`) and answers queries (`query.rs`).
+//! A node: the sharded index, the registered workers and the change feed. It applies the entries of
+//! the shards' logs (`change.rs`, `apply.rs`) and answers queries (`query.rs`).
 
 mod apply;
 mod awaited;
@@ -89,14 +89,15 @@ use traffic::{NodeTraffic, TrafficTable};
 /// A node. Shared by reference between the API, ingest and timers.
 #[derive(Debug)]
 pub struct Node {
-    /// Replaced only before the first entry, to get the number of shards of the cluster.
+    /// The sharded index. Replaced only before the first entry is applied, to match the cluster's
+    /// shard count.
     index: ArcSwap<KvIndex>,
     index_limits: IndexLimits,
     registry: RwLock<Registry>,
     /// Notified after a change of the registry.
     registry_changed: Notify,
     awaited: AwaitedWorkers,
-    /// The workers of the configuration, each with its label of the weights.
+    /// Maps each worker in the configuration to its weights label.
     configured_labels: RwLock<BTreeMap<WorkerId, Option<String>>>,
     reports: EngineReports,
     scrapes: Scrapes,
@@ -106,7 +107,8 @@ pub struct Node {
     prefix_recovery: Arc<PrefixRecovery>,
     hits: HitTracker,
     traffic: TrafficTable,
-    /// Returns milliseconds since the Unix epoch, for hit statistics and for the log entries that record a time.
+    /// Returns milliseconds since the Unix epoch, for hit statistics and for the log entries that
+    /// record a time.
     clock: fn() -> u64,
     /// When this node was created, in milliseconds since the Unix epoch.
     started_ms: u64,
@@ -114,7 +116,7 @@ pub struct Node {
     stream_budget: StreamBudget,
     /// Memory cap of the index in bytes; 0 for none.
     index_cap: usize,
-    /// Empty until the shards have started.
+    /// Replication lag of each shard; empty until the shards have started.
     lags: ArcSwap<ShardLags>,
     delays: Delays,
 }
@@ -161,8 +163,8 @@ impl Node {
         (self.clock)()
     }
 
-    /// Applies the commands of a log entry by the rules of its version, those of each shard in order. Queries of a
-    /// shard run after every thousand blocks or so.
+    /// Applies a log entry's commands by the rules of its version, preserving their order within
+    /// each shard. Yields a shard to queries after every thousand blocks or so.
     pub(crate) fn apply(&self, commands: &[Command], version: Version) -> Outcome {
         let index = self.index.load();
         let mut total = Outcome::default();
@@ -192,7 +194,8 @@ impl Node {
         self.index.load_full()
     }
 
-    /// Gives the index one shard for each log of the cluster. Call it while no command is applied.
+    /// Reshards the index to one shard per log of the cluster. Must not be called while commands
+    /// are being applied.
     pub(crate) fn set_shard_count(&self, shards: u16) {
         let before = self.index.load();
         if before.shard_count() != shards {
@@ -242,8 +245,8 @@ impl Node {
         in_place(|| self.index.load().internal().digest())
     }
 
-    /// Returns a digest of one shard's index and registered workers. Equal on nodes that applied the same entries
-    /// there. O(its streams + all workers).
+    /// Returns a digest of one shard's index and registered workers. Equal on nodes that applied
+    /// the same entries there. O(its streams + all workers).
     #[must_use]
     pub fn shard_digest(&self, shard: u16) -> u64 {
         in_place(|| {
@@ -291,12 +294,12 @@ impl Node {
         NodeHits { node: self }
     }
 
-    /// Returns the last minutes of each model's requests.
+    /// Returns the recent traffic statistics of each model.
     pub(crate) fn traffic(&self) -> NodeTraffic<'_> {
         NodeTraffic { node: self }
     }
 
-    /// Returns what the engines have told this node.
+    /// Returns the information that the engines reported to this node.
     #[must_use]
     pub fn reports(&self) -> &EngineReports {
         &self.reports
@@ -310,8 +313,8 @@ impl Node {
         }
     }
 
-    /// Returns the model whose engines also serve `name`. Returns `None` if `name` is a worker's model itself, or a
-    /// alias of several models.
+    /// Resolves an alias to the model whose engines serve it. Returns `None` if `name` is itself a
+    /// worker's model, or an alias of several models.
     pub(crate) fn model_of_alias(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
         self.reports
             .model_that_serves(tenant, name)
@@ -324,12 +327,12 @@ impl Node {
         &self.streams
     }
 
-    /// Returns the delays that the cluster must report, for the trust stamps.
+    /// Returns the table to which the cluster reports event delays, for the trust stamps.
     pub(crate) fn delays(&self) -> &Delays {
         &self.delays
     }
 
-    /// Lets the trust stamps follow the lags of the node's shards, once these have started.
+    /// Connects the shards' replication lags to the trust stamps, once the shards have started.
     pub(crate) fn set_lags(&self, lags: ShardLags) {
         self.lags.store(Arc::new(lags));
     }
@@ -347,7 +350,7 @@ impl Node {
             .collect()
     }
 
-    /// Returns the node's descriptors for event streams.
+    /// Returns the node's file descriptor budget for event streams.
     pub(crate) fn stream_budget(&self) -> &StreamBudget {
         &self.stream_budget
     }
@@ -357,10 +360,10 @@ impl Node {
         !claim.adds_nothing(&self.registry.read())
     }
 
-    /// Checks that a claim is within its limits, while the changes of `pending` are being made.
+    /// Checks that a claim is within its limits, counting the `pending` claims too.
     ///
     /// # Errors
-    /// Returns the limit that it exceeds.
+    /// Returns an error with the limit that the claim exceeds.
     pub(crate) fn check_stream_limits<'a>(
         &self,
         claim: &'a StreamClaim,
@@ -399,7 +402,7 @@ impl Node {
         self.registry.read().all().cloned().collect()
     }
 
-    /// Returns the workers of a model, by id. O(workers).
+    /// Returns the workers of a model, sorted by id. O(workers).
     pub(crate) fn workers_of_model(&self, tenant: &str, model: &str) -> Vec<RegisteredWorker> {
         let has_model = |it: &&RegisteredWorker| {
             it.definition.spec.model == model && it.definition.spec.tenant == tenant
@@ -455,7 +458,8 @@ impl Node {
             .count()
     }
 
-    /// Calls `visit` for every registered worker, without copying. `visit` must not access the locked registry.
+    /// Calls `visit` for every registered worker, without copying. `visit` must not access the
+    /// locked registry.
     pub(crate) fn for_each_worker(&self, mut visit: impl FnMut(&WorkerDefinition)) {
         self.registry
             .read()
@@ -463,13 +467,14 @@ impl Node {
             .for_each(|known| visit(&known.definition));
     }
 
-    /// Returns the distinct block sizes with which a tenant's workers of a model were registered; `None` for workers
-    /// without one. Empty if there is no worker.
+    /// Returns the distinct block sizes with which a tenant's workers of a model were registered;
+    /// `None` for workers without one. Empty if there is no worker.
     pub(crate) fn block_sizes(&self, tenant: &str, model: &str) -> Vec<Option<u32>> {
         self.registry.read().block_sizes.of(tenant, model)
     }
 
-    /// Checks the limit of workers for a registration while `pending` other workers are being registered.
+    /// Checks the limit of workers for a registration while `pending` other workers are being
+    /// registered.
     ///
     /// # Errors
     /// Returns an error if the limit is reached.
@@ -487,7 +492,8 @@ impl Node {
         Ok(())
     }
 
-    /// Resolves when a worker has been registered, changed or removed since the last call. Only for one caller.
+    /// Resolves when a worker has been registered, changed or removed since the last call. Supports
+    /// only one caller.
     pub(crate) async fn workers_changed(&self) {
         self.registry_changed.notified().await;
     }
@@ -501,7 +507,8 @@ pub(crate) fn unix_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Runs `work` on this thread. A multi-threaded runtime first moves the thread's other tasks to another thread.
+/// Runs `work` on this thread. A multi-threaded runtime first moves the thread's other tasks to
+/// another thread.
 pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
     let is_multi_thread =
         Handle::try_current().is_ok_and(|h| h.runtime_flavor() == RuntimeFlavor::MultiThread);

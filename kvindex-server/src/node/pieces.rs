@@ -1,7 +1,8 @@
 //! Imports the pieces of a snapshot into the index.
 //!
-//! A piece with a right checksum that cannot be imported shows a bug. It costs only the blocks of its workers, because
-//! all replicas may have the same piece, and none of them could start otherwise. See decision 0043.
+//! A piece with a valid checksum that cannot be imported indicates a bug. Only the blocks of its
+//! workers are dropped, because all replicas may have the same piece, and otherwise none of them
+//! could start. See decision 0043.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +31,8 @@ impl ImportedPiece<'_> {
     /// Replaces the piece's streams in the index, if necessary without their blocks.
     ///
     /// # Errors
-    /// Returns an error if the export has a wrong checksum or another format, or if the index cannot keep its workers.
+    /// Returns an error if the export has a wrong checksum or another format, or if the index
+    /// cannot keep its workers.
     pub(super) fn import_streams(&self, node: &Node) -> Result<(), String> {
         if self.export.is_empty() {
             return Ok(());
@@ -72,8 +74,8 @@ impl ImportedPiece<'_> {
     }
 }
 
-/// Registers a worker in the index whose stream positions are unknown. Each known rank starts after a gap, so that it
-/// is incomplete.
+/// Registers a worker whose stream positions are unknown in the index. Each known rank starts with
+/// a gap, which marks it as incomplete.
 fn register_without_positions(node: &Node, worker: &RegisteredWorker) {
     let spec = &worker.definition.spec;
     let sources = &worker.definition.streams;
@@ -108,11 +110,11 @@ fn register_without_positions(node: &Node, worker: &RegisteredWorker) {
     node.apply(&commands, Version::NEWEST);
 }
 
-/// Drops the blocks of the ranks after `last` of its worker, which later pieces will replace. Call it before entries are
-/// replayed for the streams up to `last`.
+/// Drops the blocks of the higher ranks of `last`'s worker, which later pieces will replace. Call
+/// it before replaying entries for the streams up to `last`.
 ///
-/// All ranks share the worker's limit of namespaces. Outdated blocks could fill it, and this node would then refuse
-/// blocks that the snapshot's node has stored.
+/// All ranks share the worker's namespace limit. Outdated blocks could exhaust it, and this node
+/// would then refuse blocks that the snapshot's source node stored.
 pub(crate) fn clear_later_ranks(node: &Node, last: &StreamId) {
     let Some(known) = node.index().worker_streams(&last.worker) else {
         return;

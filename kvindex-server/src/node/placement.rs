@@ -1,12 +1,13 @@
-//! Finds the streams whose blocks mostly have no position in a prompt. Such a stream matches almost nothing, although
-//! its events arrive.
+//! Finds the streams whose blocks mostly have no position in a prompt. Such a stream matches almost
+//! nothing, although its events arrive.
 
 use kvindex_core::internal::TierPlacement;
 use kvindex_core::{EngineKind, StreamId, Tier, WorkerSpec};
 
 use super::{EngineProblem, Node};
 
-/// Number of blocks on a tier below which their share means little, as in the first moments after a late join.
+/// Minimum number of blocks on a tier for the unplaced share to be meaningful. A tier has fewer
+/// just after a late join, for example.
 const MIN_BLOCKS: usize = 64;
 
 const MISSED_EVENTS: &str = "the index has missed earlier events, so most blocks on the device have an unknown \
@@ -28,8 +29,8 @@ fn is_mostly_unplaced(placement: &TierPlacement) -> bool {
 }
 
 impl Node {
-    /// Returns a problem for each tier of a stream on which most blocks have no position. That of the device is an
-    /// alarm. O(the stream's tiers and groups).
+    /// Returns a problem for each tier of a stream on which most blocks have no known position. On
+    /// the device tier, the problem is an alarm. O(the stream's tiers and groups).
     pub(super) fn placement_problems(
         &self,
         worker: &WorkerSpec,
@@ -61,7 +62,8 @@ impl Node {
         tiers.filter(is_mostly_unplaced).map(problem).collect()
     }
 
-    /// Returns the streams of a model whose blocks on the device mostly have no position, each with its problem.
+    /// Returns the streams of a model whose blocks on the device mostly have no position, each with
+    /// its problem.
     pub(crate) fn unplaced_streams(
         &self,
         tenant: &str,

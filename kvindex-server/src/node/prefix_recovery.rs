@@ -1,4 +1,4 @@
-//! Connects prefix recovery to the node's index, and to what the node knows about the engines' hashes.
+//! Connects prefix recovery to the node's index and to the engines' hash settings.
 
 use std::sync::Arc;
 
@@ -7,7 +7,8 @@ use kvindex_ingest::internal::{HashSettings, PrefixRecovery, SampledChains};
 
 use super::{Node, in_place};
 
-/// A sample up to this length is hashed in about a millisecond, which need not move other tasks to another thread.
+/// Maximum length of a sample that is hashed inline. That takes about a millisecond, so other tasks
+/// need not move to another thread.
 const MAX_INLINE_TOKENS: usize = 8192;
 
 impl Node {
@@ -17,7 +18,8 @@ impl Node {
         &self.prefix_recovery
     }
 
-    /// Waits for a sampled query and hashes it. Returns its chains for the other nodes. Only for one caller.
+    /// Waits for a sampled query and hashes it. Returns its hash chains, to be sent to the other
+    /// nodes. Supports only one caller.
     pub(crate) async fn hash_next_sample(&self) -> Option<SampledChains> {
         let sample = self.prefix_recovery.next_sample().await;
         let settings = |worker: &WorkerSpec| self.hash_settings(worker, sample.adapter());

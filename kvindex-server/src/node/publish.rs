@@ -1,5 +1,6 @@
-//! Pushed events, for engines without a ZeroMQ publisher. The caller numbers its batches, so each one is applied
-//! exactly once, as with subscribed streams. A gap is returned as an error instead of being replayed.
+//! Pushed events, for engines without a ZeroMQ publisher. The caller numbers its batches, so each
+//! one is applied exactly once, as with subscribed streams. A gap is returned as an error instead
+//! of being replayed.
 
 use bytes::Bytes;
 use kvindex_core::command::{Batch, StreamEvents};
@@ -16,7 +17,8 @@ pub struct PushedBatch {
     pub stream: StreamId,
     /// Generation of the engine's cache.
     pub generation: Generation,
-    /// Number of the batch in its generation. A first batch above 0 means that earlier events were missed.
+    /// Number of the batch in its generation. A first batch above 0 means that earlier events were
+    /// missed.
     pub seq: BatchSeq,
     /// Events of the batch.
     pub content: PushedContent,
@@ -25,9 +27,9 @@ pub struct PushedBatch {
 /// Events of a pushed batch.
 #[derive(Debug, Clone, PartialEq)]
 pub enum PushedContent {
-    /// In the engine's encoding.
+    /// Raw payload in the engine's encoding.
     Payload(Bytes),
-    /// Decoded.
+    /// Decoded events.
     Events(EventBatch),
 }
 
@@ -88,8 +90,8 @@ impl PushedBatch {
     /// Converts the batch to the events that the node's index applies.
     ///
     /// # Errors
-    /// Returns an error if the worker is not registered, kvindex subscribes to the stream, or the payload cannot be
-    /// decoded.
+    /// Returns an error if the worker is not registered, kvindex subscribes to the stream, or the
+    /// payload cannot be decoded.
     pub fn hash(self, node: &Node) -> Result<StreamEvents, PublishError> {
         let Self {
             stream,

@@ -1,5 +1,6 @@
-//! Limits the streams that a tenant creates by pushing events. They need no descriptors, but memory that no eviction
-//! frees. The node that receives a call checks it, because `apply` must not depend on one node's limits.
+//! Limits the streams that a tenant creates by pushing events. These streams need no file
+//! descriptors, but use memory that eviction cannot free. The node that receives the call checks
+//! the limit, because `apply` must not depend on one node's limits.
 
 use kvindex_core::StreamId;
 
@@ -7,13 +8,14 @@ use super::{Node, StreamLimitError};
 
 /// Memory of a stream without blocks, if it has used all tiers and groups.
 const MAX_EMPTY_STREAM_BYTES: usize = 64 << 10;
-/// Streams that a tenant without a limit may have under any memory cap.
+/// Minimum default stream limit of a tenant without an explicit limit, regardless of the memory
+/// cap.
 const MIN_DEFAULT_STREAMS: usize = 4096;
 
 /// Checks that events may be pushed to a stream. O(streams) if the stream is new.
 ///
 /// # Errors
-/// Returns an error if the stream is new, and its tenant may have no more.
+/// Returns an error if the stream is new and its tenant is at its stream limit.
 pub(crate) fn check_pushed_stream(node: &Node, stream: &StreamId) -> Result<(), StreamLimitError> {
     let index = node.index();
     if index.stream(stream).is_some() {

@@ -55,10 +55,10 @@ pub struct ExplainedWorker {
 /// Options of [`Node::find`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FindOptions {
-    /// Also return the best workers of each P/D group. These are selected before `top_k` and `min_blocks`
-    /// are applied, because a good decode worker may hold nothing.
+    /// Also return the best workers of each P/D group. These are selected before `top_k` and
+    /// `min_blocks` are applied, because a good decode worker may hold nothing.
     pub group_rollup: bool,
-    /// Set if the query counts for the hit statistics and the hot prefixes.
+    /// The query's context, if it counts towards the hit statistics and the hot prefixes.
     pub counted: Option<QueryContext>,
     /// Also return [`FindResult::prefix_hash`].
     pub with_prefix_hash: bool,
@@ -75,11 +75,11 @@ pub struct FindResult {
     pub lengths: Vec<v1::MatchLength>,
     /// The best workers of each P/D group, if requested.
     pub groups: Vec<GroupBest>,
-    /// Set if the hit statistics wait for a report about this query.
+    /// The query's sample id, if the hit statistics expect a report about it.
     pub sample: Option<u32>,
     /// Sequence hash of the last block of the best match, if requested.
     pub prefix_hash: Option<SequenceHash>,
-    /// Set if the query cannot match.
+    /// The reason why the query cannot match, if any.
     pub no_match: Option<NoMatch>,
     /// Microseconds spent hashing the prompt.
     pub hash_us: u64,
@@ -108,7 +108,7 @@ pub struct ExplainResult {
     pub prompt_tokens: usize,
     /// Explanations, best match first.
     pub workers: Vec<ExplainedWorker>,
-    /// Set if the query cannot match.
+    /// The reason why the query cannot match, if any.
     pub no_match: Option<NoMatch>,
     /// Microseconds spent hashing the prompt.
     pub hash_us: u64,
@@ -121,7 +121,7 @@ pub struct ExplainResult {
 pub struct ListedWorker {
     /// Definition of the worker.
     pub definition: WorkerDefinition,
-    /// What has registered the worker.
+    /// Source of the registration.
     pub origin: WorkerOrigin,
     /// Shard that holds the worker.
     pub shard: ShardId,
@@ -129,7 +129,7 @@ pub struct ListedWorker {
     pub streams: Vec<ListedStream>,
     /// Whether routers must send no new requests to the worker.
     pub drained: bool,
-    /// What its engine has told this node.
+    /// What the worker's engine reported to this node.
     pub report: Option<Arc<EngineReport>>,
     /// The key under which its engine pulls from others, or why it has none.
     pub pull_key: Result<PullKey, NoPulls>,
@@ -148,8 +148,8 @@ pub struct ListedStream {
     pub blocks: usize,
     /// Whether the engine's block hashes match the worker's hash profile.
     pub hash_check: HashCheck,
-    /// A problem for each tier on which most blocks have no position in a prompt: an alarm for the device, otherwise a
-    /// warning.
+    /// A problem for each tier on which most blocks have no position in a prompt: an alarm for the
+    /// device, otherwise a warning.
     pub placement_problems: Vec<EngineProblem>,
 }
 
@@ -219,7 +219,8 @@ impl Node {
             .map(|worker| worker.matched.matched_tokens)
             .max()
             .unwrap_or(0);
-        // The lengths include the streams that have rows.
+        // With `stamp_lengths`, `states` already includes the streams in `workers`. Do not count
+        // them twice.
         let of_rows = workers
             .iter()
             .filter(|_| !query.stamp_lengths)
@@ -298,8 +299,8 @@ impl Node {
         Ok(prepare(&index, query)?.cost(&index))
     }
 
-    /// Returns a function that looks up the state of a stream in ingest. A stream without a source is pushed. A stream
-    /// with a source that ingest does not follow counts as not connected.
+    /// Returns a function that looks up a stream's health. A stream without a source is pushed. A
+    /// stream that has a source but no subscription counts as disconnected.
     pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
         let late = Some(self.lags.load()).filter(|lags| lags.iter().any(is_cut_off));
         let differing = Some(self.lags.load()).filter(|lags| !lags.all_agree());
@@ -361,7 +362,8 @@ impl Node {
         })
     }
 
-    /// Returns the report of a worker's engine, with the problems that this node has with the worker.
+    /// Returns the report of a worker's engine, plus the problems that this node found with the
+    /// worker.
     fn listed_report(
         &self,
         worker: &WorkerDefinition,
@@ -424,7 +426,8 @@ impl Node {
                         .internal()
                         .shard_of(&known.definition.spec.id),
                 );
-                // A new lookup for each worker, so that queries do not wait for the whole list.
+                // Create a new lookup for each worker, so that queries are not blocked while the
+                // whole list is built.
                 let mut listed = listed_worker(
                     known,
                     shard,
@@ -443,7 +446,7 @@ impl Node {
             .collect()
     }
 
-    /// Returns the index's namespaces without their adapters, each once.
+    /// Returns the distinct namespaces of the index, ignoring adapters.
     pub(crate) fn base_namespaces(&self) -> BTreeSet<Namespace> {
         let without_adapter = |namespace| Namespace {
             lora: None,
@@ -487,7 +490,8 @@ impl Node {
     }
 }
 
-/// Returns the query that the index gets for a rollup, which selects the best workers of each group from all streams.
+/// Removes `top_k` and `min_blocks` from a query, because a rollup selects each group's best
+/// workers from all streams.
 pub(crate) fn query_for_rollup(mut query: Query<'_>) -> Query<'_> {
     query.top_k = None;
     query.with_min_blocks(0)
@@ -500,7 +504,8 @@ fn hash(prepared: &mut PreparedQuery<'_>) -> u64 {
     micros_since(started)
 }
 
-/// Returns the sequence hash of the block that ends after `tokens` tokens of a prompt that a worker holds.
+/// Returns the sequence hash of the block that ends after `tokens` tokens of a prompt that a worker
+/// holds.
 fn prefix_hash(
     prepared: &mut PreparedQuery<'_>,
     index: &KvIndex,

@@ -16,9 +16,9 @@ use kvindex_engines::workers::WorkerDefinition;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WorkerOrigin {
-    /// The configuration file. The worker is removed when it is removed from the file. A node without a peer port also
-    /// removes it if the file changed while the node was down. Others do not, because the files of their peers may list
-    /// different workers.
+    /// The configuration file. The worker is removed when it is removed from the file. A node
+    /// without a peer port also removes it if the file changed while the node was down. Others do
+    /// not, because the files of their peers may list different workers.
     Static,
     /// A call of the API.
     Registered,
@@ -36,8 +36,8 @@ pub struct RegisteredWorker {
     /// Log entry of the last change after which the worker's streams had to be resubscribed.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub since: u64,
-    /// Number of the change that registered the worker, as in the index. Events of another registration of the worker
-    /// are ignored.
+    /// Number of the change that registered the worker, as in the index. Events of another
+    /// registration of the worker are ignored.
     #[serde(default)]
     pub registration: Registration,
     /// Whether routers must send no new requests to the worker. A changed definition keeps this.
@@ -46,14 +46,15 @@ pub struct RegisteredWorker {
 }
 
 impl RegisteredWorker {
-    /// Returns a digest of `before` and of this worker as a snapshot stores it.
+    /// Hashes this worker's snapshot encoding into the digest `before`, and returns the new digest.
     pub(super) fn add_to_digest(&self, before: u64) -> u64 {
         // Writing into memory does not fail.
         let stored = serde_json::to_vec(self).unwrap_or_default();
         xxhash_rust::xxh3::xxh3_64_with_seed(&stored, before)
     }
 
-    /// Returns true if the streams can continue with the new definition, because only descriptive fields differ.
+    /// Returns true if the streams can continue with the new definition, because only descriptive
+    /// fields differ.
     pub(super) fn can_keep_streams(&self, definition: &WorkerDefinition) -> bool {
         let known = &self.definition;
         known.keeps_blocks_of(definition)
@@ -106,13 +107,15 @@ pub enum RegisterError {
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     workers: BTreeMap<WorkerId, RegisteredWorker>,
-    /// Streams that have a source. A query looks up every stream of its answer.
+    /// Streams that have a source. Kept as a hash set, because a query looks up every stream in its
+    /// result.
     with_source: hashbrown::HashSet<StreamId>,
-    /// The workers that answers show as drained, for the same reason. A terminating pod's worker is among them.
+    /// Workers reported as drained, including those of terminating pods. A query looks up every
+    /// worker in its result.
     drained: hashbrown::HashSet<WorkerId>,
     pub(super) block_sizes: BlockSizes,
     pub(super) stream_totals: StreamTotals,
-    /// Number of changes.
+    /// Counter that is incremented on every change.
     pub(super) version: u64,
 }
 
@@ -121,7 +124,7 @@ impl Registry {
         self.workers.get(worker)
     }
 
-    /// Returns the worker's previous entry.
+    /// Inserts a worker, and returns its previous entry.
     pub(super) fn insert(&mut self, worker: RegisteredWorker) -> Option<RegisteredWorker> {
         let before = self.remove(&worker.definition.spec.id);
         self.block_sizes.add(&worker.definition);
@@ -135,7 +138,7 @@ impl Registry {
         before
     }
 
-    /// Returns the removed entry.
+    /// Removes a worker, and returns its entry.
     pub(super) fn remove(&mut self, worker: &WorkerId) -> Option<RegisteredWorker> {
         self.version += 1;
         let known = self.workers.remove(worker)?;

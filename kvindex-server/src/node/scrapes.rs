@@ -1,5 +1,6 @@
-//! The last scrape of each engine's metrics. The node that schedules a model takes the scrapes of its engines, and
-//! the other nodes fetch them from it (`engines/scrapes.rs`). None of this is in the log.
+//! The last scrape of each engine's metrics. The node that schedules a model scrapes its engines,
+//! and the other nodes fetch the results from that node (`engines/scrapes.rs`). Scrapes are not
+//! written to the log.
 
 use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_engines::EngineMetrics;
@@ -11,10 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Age at which a scrape is forgotten. The engines of a very large tenant are read only every few seconds.
+/// Age at which a scrape expires. The engines of a very large tenant are scraped only every few
+/// seconds.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
-/// The metrics endpoint that the workers of a model have at one address.
+/// A metrics endpoint, shared by all workers of a model at one address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ScrapeTarget {
     pub(crate) tenant: String,
@@ -32,18 +34,18 @@ impl ScrapeTarget {
     }
 }
 
-/// How an attempt to read a target has ended.
+/// The outcome of a scrape.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum ScrapeOutcome {
-    /// An engine without metrics has an empty response.
+    /// The scrape succeeded. The value is empty if the engine exposes no metrics.
     Read(EngineMetrics),
-    /// The engine is down, or the node does not reach it.
+    /// The engine is down or unreachable.
     NoResponse,
-    /// The engine responds with an error status.
+    /// The engine responded with this error status.
     Refused(u16),
-    /// The response is too large, as the text says.
+    /// The response was too large. Contains the error message.
     OverLimit(String),
-    /// The response has not arrived in time, as the text says. The engine may be frozen.
+    /// The scrape timed out, so the engine may be frozen. Contains the error message.
     TimedOut(String),
 }
 
@@ -53,10 +55,10 @@ impl ScrapeOutcome {
     }
 }
 
-/// An attempt to read a target.
+/// One scrape of a target, successful or not.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TargetScrape {
-    /// The scrapes of one process have consecutive ids, from a random one on.
+    /// Id of the scrape. Each process assigns consecutive ids, starting at a random value.
     pub(crate) id: u64,
     pub(crate) target: ScrapeTarget,
     /// One of the workers at the address.
@@ -73,7 +75,8 @@ impl TargetScrape {
     }
 }
 
-/// A scrape on its way to another node or a gateway, whose clocks differ from this node's.
+/// A scrape as sent to another node or a gateway. It carries an age instead of a timestamp, because
+/// clocks differ.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct AgedScrape {
     pub(crate) scrape: TargetScrape,
@@ -122,7 +125,7 @@ impl Scrapes {
         Some(Arc::clone(&table.targets.get(target)?.scrape))
     }
 
-    /// Returns the addresses of a model's engines whose targets show that they sleep.
+    /// Returns the addresses of a model's engines that were asleep at their last scrape.
     pub(crate) fn sleeping_addresses(&self, tenant: &str, model: &str) -> HashSet<String> {
         let first = ScrapeTarget {
             tenant: tenant.into(),
@@ -169,8 +172,8 @@ impl Scrapes {
         scrape
     }
 
-    /// Stores another node's scrape, and returns it if it is new. Its age counts from `asked_at`, so that a delayed
-    /// reply cannot replace a newer scrape.
+    /// Stores another node's scrape, and returns it if it is new. Its age counts from `asked_at`,
+    /// so that a delayed reply cannot replace a newer scrape.
     pub(crate) fn store_fetched(
         &self,
         fetched: AgedScrape,
@@ -193,7 +196,8 @@ impl Scrapes {
         Some(scrape)
     }
 
-    /// Returns the scrapes that this process has taken after the one with this id; all if that one is not its own.
+    /// Returns this process's scrapes after `last_id`, or all of them if this process did not
+    /// assign that id.
     pub(crate) fn own_after(&self, last_id: Option<u64>) -> Vec<AgedScrape> {
         let table = self.0.read();
         let mut ids = table.own_ids.clone();
@@ -215,7 +219,8 @@ impl Scrapes {
         listed.map(StoredScrape::aged).collect()
     }
 
-    /// Forgets the scrapes that are too old, or whose targets no worker has. Returns these targets.
+    /// Removes the scrapes that are too old or whose target has no worker, and returns their
+    /// targets.
     pub(crate) fn expire(&self, has_worker: impl Fn(&ScrapeTarget) -> bool) -> Vec<ScrapeTarget> {
         let mut expired = Vec::new();
         self.0.write().targets.retain(|target, stored| {

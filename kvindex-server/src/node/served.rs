@@ -1,5 +1,5 @@
-//! What the engines have told this node, and the aliases of models that follow from it. Each node asks the engines
-//! itself, so none of this is replicated or saved.
+//! What the engines reported to this node, and the model aliases derived from it. Each node polls
+//! the engines itself, so none of this is replicated or saved.
 
 use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_engines::{EngineDescription, ServedModels};
@@ -10,20 +10,23 @@ use std::sync::Arc;
 use super::ConfirmedTransfer;
 use kvindex_engines::workers::WorkerDefinition;
 
-/// The last account of one worker's engine.
+/// The latest information reported by a worker's engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EngineReport {
-    /// `None` until the engine has listed its names.
+    /// The model names that the engine serves; `None` until it has listed them.
     pub models: Option<ServedModels>,
     /// The last full description.
     pub description: Option<Arc<EngineDescription>>,
-    /// Whether the last attempt at a full description has succeeded, and the engine has answered since.
+    /// Whether the last request for a full description succeeded, and the engine has kept
+    /// responding since.
     pub is_described: bool,
-    /// Missing engine flags, differences to the definition, or why the engine cannot be asked.
+    /// Missing engine flags, differences from the definition, or why the engine cannot be polled.
     pub problems: Vec<EngineProblem>,
-    /// Why the engine's metrics endpoint is not read, if it is refused, too large or too slow.
+    /// Why scraping the engine fails, if the request is refused or the response is too large or too
+    /// slow.
     pub metrics_problem: Option<EngineProblem>,
-    /// `None` if the engine has no part in transfers, or has failed to answer since it has described them.
+    /// The engine's KV transfer settings. `None` if it does not use transfers, or has failed to
+    /// respond since it reported them.
     pub transfer: Option<ConfirmedTransfer>,
 }
 
@@ -41,9 +44,9 @@ pub struct EngineProblem {
     pub message: String,
     /// What to do about it.
     pub remedy: String,
-    /// True if the worker's matches are missing or wrong because of it, or if its pairs cannot work.
+    /// Whether the problem makes the worker's matches missing or wrong, or breaks its P/D pairs.
     pub alarm: bool,
-    /// The name of the engine flag that corrects it.
+    /// The name of the engine flag that fixes the problem.
     pub flag: Option<&'static str>,
 }
 
@@ -70,14 +73,14 @@ struct StoredReport {
     tenant: String,
     model: Arc<str>,
     report: Arc<EngineReport>,
-    /// Why the worker does not have the definition that discovery or the configuration file wants. It ends with the
-    /// report, because the engine may have changed back.
+    /// Why the worker's new definition from discovery or the configuration file was rejected.
+    /// Cleared when the report changes, because the engine may have changed back.
     refusal: Option<String>,
 }
 
 impl StoredReport {
     fn aliases(&self) -> impl Iterator<Item = &String> {
-        // A candidate has no model yet.
+        // An unregistered candidate has no model yet, and therefore no aliases.
         self.report
             .models
             .iter()
@@ -93,10 +96,10 @@ type Aliases = HashMap<String, BTreeMap<Arc<str>, usize>>;
 #[derive(Debug, Default)]
 struct ReportTable {
     workers: HashMap<WorkerId, StoredReport>,
-    /// By tenant.
+    /// Model aliases, keyed by tenant.
     aliases: HashMap<String, Aliases>,
     candidates: Arc<BTreeMap<WorkerId, WorkerDefinition>>,
-    /// Workers whose engine has told a version that the index does not support.
+    /// Workers whose engine reported a version that the index does not support.
     unsupported: Arc<HashSet<WorkerId>>,
 }
 
@@ -150,7 +153,7 @@ impl ReportTable {
 pub struct EngineReports(RwLock<ReportTable>);
 
 impl EngineReports {
-    /// Returns what a worker's engine has told this node; `None` before the first attempt to ask it has ended.
+    /// Returns the last report of a worker's engine; `None` until the first poll has finished.
     #[must_use]
     pub fn get(&self, worker: &WorkerId) -> Option<Arc<EngineReport>> {
         self.0
@@ -160,13 +163,14 @@ impl EngineReports {
             .map(|stored| Arc::clone(&stored.report))
     }
 
-    /// Returns the workers whose engines are asked even if they are not registered. Discovery may need an engine's
-    /// answer to register it.
+    /// Returns the workers whose engines are polled even if they are not registered. Discovery may
+    /// need an engine's response to register it.
     pub(crate) fn candidates(&self) -> Arc<BTreeMap<WorkerId, WorkerDefinition>> {
         Arc::clone(&self.0.read().candidates)
     }
 
-    /// Returns the workers whose engine is too old for the index; `None` in the usual case that there is none.
+    /// Returns the workers whose engine is too old for the index; `None` in the usual case that
+    /// there is none.
     pub(super) fn unsupported(&self) -> Option<Arc<HashSet<WorkerId>>> {
         let table = self.0.read();
         if table.unsupported.is_empty() {
@@ -179,7 +183,7 @@ impl EngineReports {
         self.0.write().candidates = Arc::new(candidates);
     }
 
-    /// Stores a report. Queries wait only if it has changed.
+    /// Stores a report. Takes the write lock, which blocks queries, only if the report changed.
     pub fn store(&self, worker: &WorkerSpec, report: &EngineReport) {
         let is_same =
             |stored: &StoredReport| *stored.report == *report && *stored.model == worker.model;
@@ -197,7 +201,8 @@ impl EngineReports {
         self.0.write().insert(worker.id.clone(), stored);
     }
 
-    /// Sets why a worker's new definition was not registered; `None` before another attempt.
+    /// Records why a worker's new definition was rejected. Pass `None` to clear the reason before a
+    /// retry.
     pub(crate) fn set_refusal(&self, worker: &WorkerId, reason: Option<String>) {
         if let Some(stored) = self.0.write().workers.get_mut(worker) {
             stored.refusal = reason;

@@ -1,11 +1,13 @@
-//! Keeps event streams within the node's descriptors, at two points.
+//! Keeps event streams within the node's file descriptor budget. The budget is enforced at two
+//! points.
 //!
-//! **A change that adds streams is checked before it is proposed.** Applying it checks nothing, because nodes have
-//! different limits and must decide alike.
+//! **A change that adds streams is checked before it is proposed.** It is not checked when applied,
+//! because nodes have different limits and must all apply it identically.
 //!
-//! **A node follows only the streams that fit.** The log may hold more, for example after a restart with a lower limit.
-//! The tenant that has got the fewest descriptors so far gets its next stream, oldest registration first. With
-//! descriptors for 10 streams, and tenants that have 2, 20 and 100, the node follows 2, 4 and 4.
+//! **A node follows only the streams that fit.** The log may hold more, for example after a restart
+//! with a lower limit. Streams are picked one at a time from the tenant with the fewest descriptors
+//! so far, oldest registration first. With descriptors for 10 streams, and tenants that have 2, 20
+//! and 100, the node follows 2, 4 and 4.
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
@@ -29,11 +31,12 @@ pub(crate) const RAISE_OPEN_FILES: &str =
 
 /// The limits that an operator has set for tenants.
 pub(crate) trait TenantStreamLimits: Debug + Send + Sync {
-    /// Returns the most event streams that a tenant's workers may have together; `None` if it is not set.
+    /// Returns the limit on a tenant's total number of event streams, if one is set.
     fn max_event_streams(&self, tenant: &str) -> Option<usize>;
 }
 
-/// The streams that a worker is about to have, with the limits of the node that makes the change.
+/// The stream cost of a worker's new definition, with the limits of the node that requests the
+/// change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StreamClaim {
     pub(crate) worker: WorkerId,
@@ -43,7 +46,8 @@ pub(crate) struct StreamClaim {
     max_tenant_streams: Option<usize>,
 }
 
-/// The limit that a change of a worker would exceed. The texts tell nothing about other tenants.
+/// The limit that a change to a worker would exceed. The messages reveal nothing about other
+/// tenants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum StreamLimitError {
     /// The tenant's own limit.
@@ -54,12 +58,12 @@ pub enum StreamLimitError {
     Tenant {
         /// The worker's tenant.
         tenant: String,
-        /// Its streams after the change.
+        /// The tenant's number of streams after the change.
         streams: usize,
-        /// Its `max_event_streams`.
+        /// The tenant's `max_event_streams`.
         limit: usize,
     },
-    /// The node's descriptors for streams, or the part of them that one tenant may have.
+    /// The node's descriptor budget for streams, or one tenant's share of it.
     #[error(
         "the worker's {streams} event streams need {descriptors} file descriptors, but too few of the node's {limit} \
          for streams are free for its tenant; unregister workers, or {RAISE_OPEN_FILES}"
@@ -67,7 +71,7 @@ pub enum StreamLimitError {
     Descriptors {
         /// The worker's streams.
         streams: usize,
-        /// Their descriptors.
+        /// The descriptors that the worker's streams need.
         descriptors: usize,
         /// The node's descriptors for all streams.
         limit: usize,
@@ -75,7 +79,7 @@ pub enum StreamLimitError {
 }
 
 impl StreamClaim {
-    /// Returns what the claim adds to the streams of all tenants, and to those of its own.
+    /// Returns how much the claim increases the total stream cost, and its tenant's stream cost.
     fn growth(&self, registry: &Registry) -> StreamGrowth {
         let known = registry.get(&self.worker).map(|known| &known.definition);
         let of_tenant = known.filter(|known| known.spec.tenant == self.tenant);
@@ -93,7 +97,7 @@ impl StreamClaim {
         self.growth(registry).tenant == StreamCost::default()
     }
 
-    /// Checks the claim as if the changes of `pending` were made too.
+    /// Checks the claim against its limits, assuming that the `pending` claims are applied too.
     pub(super) fn check<'a>(
         &'a self,
         registry: &Registry,
@@ -102,7 +106,7 @@ impl StreamClaim {
         if self.adds_nothing(registry) {
             return Ok(());
         }
-        // Of several changes of one worker, only one lasts.
+        // Changes to the same worker overwrite each other, so count only one claim per worker.
         let mut largest = BTreeMap::from([(&self.worker, self)]);
         for claim in pending.filter(|claim| claim.worker != self.worker) {
             let kept = largest.entry(&claim.worker).or_insert(claim);
@@ -150,7 +154,7 @@ struct StreamGrowth {
 /// The registered streams that a node has no descriptors for.
 pub(super) type UnfollowedStreams = hashbrown::HashSet<StreamId>;
 
-/// A node's descriptors for event streams.
+/// A node's file descriptor budget for event streams.
 #[derive(Debug)]
 pub(crate) struct StreamBudget {
     descriptors: usize,
@@ -202,7 +206,7 @@ impl StreamBudget {
         self.tenant_limits.get()?.max_event_streams(tenant)
     }
 
-    /// Returns the claim of a worker that is about to get this definition.
+    /// Returns the stream claim for a worker's new definition.
     pub(crate) fn claim_for(&self, worker: &WorkerDefinition) -> StreamClaim {
         let tenant = &worker.spec.tenant;
         StreamClaim {
@@ -214,7 +218,8 @@ impl StreamBudget {
         }
     }
 
-    /// Returns the streams that do not fit; `None` in the usual case that all do. O(streams) after a change of workers.
+    /// Returns the streams that do not fit; `None` in the usual case that all do. O(streams) after
+    /// a change of workers.
     pub(super) fn unfollowed(&self, registry: &Registry) -> Option<Arc<UnfollowedStreams>> {
         if registry.stream_totals.all.descriptors <= self.descriptors {
             return None;
@@ -257,7 +262,7 @@ fn gauge_value(count: usize) -> i64 {
 fn streams_beyond(descriptors: usize, registry: &Registry) -> UnfollowedStreams {
     let mut workers: Vec<&RegisteredWorker> = registry.all().collect();
     workers.sort_by_key(|worker| Reverse(worker.registration.0));
-    // The last stream of a tenant's list is its next one.
+    // Each tenant's list is in reverse order, so that `pop` returns its next stream.
     let mut waiting: BTreeMap<&str, Vec<_>> = BTreeMap::new();
     for worker in workers {
         let WorkerDefinition { spec, streams, .. } = &worker.definition;

@@ -1,4 +1,4 @@
-//! What the event streams of registered workers cost a node in file descriptors.
+//! The file descriptor cost of registered workers' event streams.
 
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -10,7 +10,7 @@ use kvindex_net::Endpoint;
 /// Descriptors of a stream with a replay endpoint.
 pub(crate) const USUAL_STREAM_DESCRIPTORS: usize = 2 * DESCRIPTORS_PER_SOCKET;
 
-/// Some event streams, and the most descriptors that they have open.
+/// A number of event streams, and the maximum number of file descriptors that they use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StreamCost {
     pub(crate) streams: usize,
@@ -44,7 +44,7 @@ impl StreamCost {
         }
     }
 
-    /// Returns by how much each number exceeds that of `other`.
+    /// Subtracts `other` field by field, saturating at zero.
     pub(super) fn beyond(self, other: Self) -> Self {
         Self {
             streams: self.streams.saturating_sub(other.streams),
@@ -57,9 +57,9 @@ impl StreamCost {
 #[derive(Debug, Default)]
 pub(super) struct StreamTotals {
     pub(super) all: StreamCost,
-    /// Only tenants with a stream.
+    /// Stream cost per tenant. Tenants without streams have no entry.
     by_tenant: HashMap<String, StreamCost>,
-    /// The ranks with or without a stream. Only tenants with a rank.
+    /// Number of ranks per tenant, with or without a stream. Tenants without ranks have no entry.
     ranks_by_tenant: HashMap<String, usize>,
 }
 

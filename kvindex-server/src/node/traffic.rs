@@ -1,6 +1,7 @@
-//! The last minutes of each model's requests and queries, as far as they have reached this node. None of this is in the log.
+//! Per-model statistics of the requests and queries that this node saw in the last few minutes.
+//! They are not written to the log.
 //!
-//! Only registered names get counts of their own, so callers cannot choose the size of the table.
+//! Only registered names are counted separately, so callers cannot grow the table at will.
 
 use kvindex_core::{Query, WorkerId, WorkerSpec};
 use kvindex_proto::v1;
@@ -16,16 +17,17 @@ use std::time::{Duration, SystemTime};
 use super::Node;
 use crate::hits::CountedEnds;
 
-/// Models that keep their counts after their last worker has left, so that an outage does not erase its own errors.
+/// Maximum number of models that keep their counts after their last worker leaves. The counts are
+/// kept so that an outage does not erase its own errors.
 const MAX_FORMER_MODELS: usize = 256;
-/// The ends of all models' requests that are remembered, in 512 KiB.
+/// Number of finished request ids kept for deduplication, across all models (512 KiB).
 const REMEMBERED_ENDS: usize = 65_536;
 
 /// A tenant's model, or the tenant's requests for unknown models.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct TrafficKey {
     pub(crate) tenant: String,
-    /// `None` for unknown models.
+    /// The model name; `None` for unknown models.
     pub(crate) model: Option<String>,
 }
 
@@ -38,12 +40,12 @@ impl TrafficKey {
     }
 }
 
-/// The part of a node's counts that a caller asks for, and may see.
+/// Selects the traffic counts that a caller requested and is allowed to see.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TrafficSelection {
-    /// `None` means all.
+    /// The tenants to include; `None` means all.
     pub(crate) tenants: Option<Vec<String>>,
-    /// `None` means all, with the requests for unknown models.
+    /// The model to include; `None` means all, including unknown models.
     pub(crate) model: Option<String>,
     pub(crate) window: Window,
 }
@@ -60,7 +62,7 @@ impl TrafficSelection {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TrafficCounts {
     pub(crate) log: TrafficLog,
-    /// By worker id.
+    /// Per-engine sums, keyed by worker id.
     pub(crate) engines: BTreeMap<String, EngineSums>,
 }
 
@@ -77,29 +79,33 @@ impl TrafficCounts {
 #[derive(Debug, Default)]
 struct ModelLogs {
     log: TrafficLog,
-    /// By worker id.
+    /// Per-engine logs, keyed by worker id.
     engines: BTreeMap<String, EngineLog>,
 }
 
-/// The counts of all models. Each has its own lock, so that a screen delays no reports about another model.
+/// Traffic counts of all models. Each model has its own lock, so that reading its counts does not
+/// delay reports about another model.
 ///
-/// A model's lock is taken before that of the registry, and never together with that of the table.
+/// Lock order: a model's lock is taken before the registry lock, and is never held together with
+/// the table lock.
 #[derive(Debug, Default)]
 pub(super) struct TrafficTable {
     models: RwLock<BTreeMap<TrafficKey, SharedLogs>>,
-    /// For all models together, because a starting node may learn of a model between a report and its repetition.
+    /// Ids of the requests already counted. Shared by all models, because a starting node may learn
+    /// of a model between a report and its duplicate.
     counted_ends: Mutex<CountedEnds<REMEMBERED_ENDS>>,
 }
 
 type SharedLogs = Arc<Mutex<ModelLogs>>;
 
 impl TrafficTable {
-    /// Remembers a request's id. Returns false if it was known. Requests with the id 0 cannot be told apart.
+    /// Records a request's id, and returns false if it is a duplicate. Requests with id 0 cannot be
+    /// distinguished, and always count as new.
     fn is_new_end(&self, request_id: u64) -> bool {
         request_id == 0 || self.counted_ends.lock().insert(request_id)
     }
 
-    /// Returns a model's counts, which it creates if needed.
+    /// Returns a model's counts, creating them if needed.
     fn logs(&self, key: &TrafficKey) -> SharedLogs {
         let known = self.models.read().get(key).cloned();
         known.unwrap_or_else(|| Arc::clone(self.models.write().entry(key.clone()).or_default()))
@@ -126,7 +132,8 @@ pub(crate) struct NodeTraffic<'a> {
 }
 
 impl Node {
-    /// Returns the number of requests whose end this node has counted in the last minutes, for all models.
+    /// Returns the number of finished requests that this node counted in the last few minutes,
+    /// across all models.
     #[must_use]
     pub fn counted_requests(&self) -> u64 {
         let window = Window::ending_with(TimeStep::at(SystemTime::now()), MAX_MINUTES);
@@ -139,8 +146,8 @@ impl Node {
 }
 
 impl NodeTraffic<'_> {
-    /// Counts the result in a report. Returns false if it was counted before. The caller has checked that `key` is not
-    /// invented.
+    /// Counts the result in a report. Returns false if it was already counted. The caller must
+    /// check that `key` names no made-up tenant or model.
     pub(crate) fn add_request(self, key: &TrafficKey, report: &v1::RequestReport) -> bool {
         let request = report.request.as_ref();
         let id = request.map_or(0, |request| request.request_id);
@@ -162,7 +169,8 @@ impl NodeTraffic<'_> {
         true
     }
 
-    /// Returns `None` unless the worker is one of the model's.
+    /// Returns a worker's traffic log, creating it if needed; `None` if the worker does not belong
+    /// to the model.
     fn engine_log<'a>(
         self,
         key: &TrafficKey,
@@ -175,7 +183,8 @@ impl NodeTraffic<'_> {
         logs.engines.get_mut(worker)
     }
 
-    /// Counts a query for a model that has workers. `tokens` are those of its prompt and of its best match.
+    /// Counts a query for a model that has workers. `tokens` holds the lengths of its prompt and of
+    /// its best match.
     pub(super) fn add_query(self, query: &Query<'_>, tokens: TokenSums, time: Duration) {
         let key = TrafficKey::of_model(query.tenant, query.model);
         let step = TimeStep::at(SystemTime::now());
@@ -197,8 +206,8 @@ impl NodeTraffic<'_> {
         engine.add_tokens(step, increase);
     }
 
-    /// Records how many requests wait now, for all models for which that is known. Drops the counts that no screen
-    /// shows any longer. O(workers).
+    /// Records the number of waiting requests of each model in `waiting`, and drops counts that are
+    /// no longer displayed. O(workers).
     pub(crate) fn record_waiting(self, waiting: &BTreeMap<TrafficKey, u64>) {
         let step = TimeStep::at(SystemTime::now());
         let window = Window::ending_with(step, MAX_MINUTES);
@@ -228,7 +237,8 @@ impl NodeTraffic<'_> {
         }
     }
 
-    /// Asks the registry without the model's lock, for which reports would wait.
+    /// Drops the logs of workers that left the model. Checks the registry without holding the
+    /// model's lock, so that reports are not blocked.
     fn drop_former_engines(self, key: &TrafficKey, logs: &Mutex<ModelLogs>) {
         let workers = Vec::from_iter(logs.lock().engines.keys().cloned());
         for worker in workers {

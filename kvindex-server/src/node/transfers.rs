@@ -1,9 +1,10 @@
-//! What a node adds to a definition's facts about transfers: whether they still describe the engine that runs, and
-//! whether the worker fits its partners in a pair.
+//! Checks a worker's KV transfer settings: whether they still describe the running engine, and
+//! whether the worker is compatible with its P/D partners.
 //!
-//! An engine may restart with other weights at the same address. Its definition follows some seconds later, and a pull
-//! in between would change a completion. But a restart closes the engine's event sockets. So an engine's account counts
-//! only if the node asked for it while the present connections of all ranks were open.
+//! An engine may restart with different weights at the same address. Its definition is updated a
+//! few seconds later, and a pull in between would change a completion. A restart closes the
+//! engine's event sockets, so reported settings are trusted only if the node requested them while
+//! the current connections of all ranks were open.
 
 use kvindex_core::{StreamId, WorkerId};
 use kvindex_engines::workers::{
@@ -15,10 +16,10 @@ use tokio::time::Instant;
 
 use super::{EngineProblem, Node, WorkerOrigin};
 
-/// An engine's last complete account of its transfers.
+/// The last complete KV transfer settings that an engine reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfirmedTransfer {
-    /// When the node began to ask for it.
+    /// When the node started to request the settings.
     pub(crate) asked_at: Instant,
     pub(crate) settings: Arc<TransferSettings>,
 }
@@ -30,8 +31,8 @@ impl From<&PairFault> for EngineProblem {
 }
 
 impl Node {
-    /// Returns true if the worker's definition is known to describe the weights of the engine that runs now. Only then
-    /// may the engine pull, or be a source. O(ranks).
+    /// Returns true if the worker's definition is known to describe the weights of the engine that
+    /// runs now. Only then may the engine pull, or be a source. O(ranks).
     pub(crate) fn is_identity_confirmed(&self, worker: &WorkerId) -> bool {
         let report = self.reports.get(worker);
         let Some(confirmed) = report.as_ref().and_then(|report| report.transfer.as_ref()) else {
@@ -48,7 +49,8 @@ impl Node {
             streams_of(&known.definition)
         };
         let is_unbroken = |stream: &StreamId| {
-            // The connection's age is read first, so that a stall cannot make it seem older than the account.
+            // Read the connection's age first, so that a stall between the two reads cannot make it
+            // seem older than the report.
             let reception = self.streams.reception(stream);
             reception
                 .is_some_and(|reception| reception.connected_for >= confirmed.asked_at.elapsed())
@@ -56,7 +58,8 @@ impl Node {
         !streams.is_empty() && streams.iter().all(is_unbroken)
     }
 
-    /// Returns true if one of the worker's event sockets has connected after `time`, as it does after a restart.
+    /// Returns true if one of the worker's event sockets has connected after `time`, as it does
+    /// after a restart.
     pub(crate) fn has_connected_since(&self, worker: &WorkerDefinition, time: Instant) -> bool {
         streams_of(worker).iter().any(|stream| {
             let reception = self.streams.reception(stream);
@@ -64,7 +67,7 @@ impl Node {
         })
     }
 
-    /// Records the labels of the workers in the configuration.
+    /// Records the weights label of each worker in the configuration.
     pub(crate) fn set_configured_labels(&self, workers: &[WorkerDefinition]) {
         let labels = workers
             .iter()
@@ -72,8 +75,9 @@ impl Node {
         *self.configured_labels.write() = labels.collect();
     }
 
-    /// Returns true if the configuration or a pod gives the worker another label of its weights. That label would come
-    /// back after a restart, and engines with different weights could then pull from each other.
+    /// Returns true if the configuration or a pod specifies a different weights label for the
+    /// worker. A restart would restore that label, and engines with different weights could then
+    /// pull from each other.
     pub(crate) fn would_restore_other_label(&self, worker: &WorkerDefinition) -> bool {
         let id = &worker.spec.id;
         let configured = self.configured_labels.read().get(id).cloned();
@@ -86,8 +90,8 @@ impl Node {
             .is_some_and(|label| label != label_of(worker))
     }
 
-    /// Returns the workers that have the peer address of another worker of their tenant. Only one engine can listen
-    /// there, and its weights may be those of either. O(ranks of all workers).
+    /// Returns the workers that share a peer address with another worker of their tenant. Only one
+    /// engine can listen there, and it may have either worker's weights. O(ranks of all workers).
     pub(crate) fn workers_with_shared_peer_address(&self) -> BTreeSet<WorkerId> {
         let registry = self.registry.read();
         let mut owners = BTreeMap::new();
@@ -105,8 +109,8 @@ impl Node {
         shared
     }
 
-    /// Returns the worker's key for pulls, or why it has none on this node. `shared` is the result of
-    /// [`Self::workers_with_shared_peer_address`].
+    /// Returns the worker's key for pulls, or why it has none on this node. `shared` is the result
+    /// of [`Self::workers_with_shared_peer_address`].
     pub(super) fn confirmed_pull_key(
         &self,
         worker: &WorkerDefinition,

@@ -1,5 +1,5 @@
-//! What a node adds to the trust of a stream: the state of its cluster, pushed streams, file descriptors and drains.
-//! The rules are in `kvindex-ingest`, so an embedder's matches get the same states.
+//! The node's inputs to a stream's trust state: cluster state, pushed streams, file descriptors and
+//! drains. The rules are in `kvindex-ingest`, so they also apply to embedders.
 
 use kvindex_core::state::StreamStamp;
 use kvindex_ingest::internal::{
@@ -10,7 +10,7 @@ use kvindex_proto::v1;
 
 use super::delays::PushGap;
 
-/// The number of streams in each [`TrustState`], by its position.
+/// The number of streams in each [`TrustState`], indexed by discriminant.
 pub(crate) type TrustCounts = [u64; TrustState::ALL.len()];
 
 /// Counts the streams in each state.
@@ -22,7 +22,7 @@ pub(super) fn count_states(states: impl Iterator<Item = TrustState>) -> TrustCou
     counts
 }
 
-/// Returns a state as the API has it.
+/// Converts a trust state to its API representation.
 pub(crate) fn api_trust_state(state: TrustState) -> v1::TrustState {
     match state {
         TrustState::Live => v1::TrustState::Live,
@@ -37,19 +37,20 @@ pub(crate) fn lag_ms(trust: &Trust) -> u64 {
     u64::try_from(trust.lag.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What a node knows about a stream, besides the index's stamp.
+/// The node's state for a stream, which complements the index's stamp.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StreamHealth {
     pub(super) source: EventSource,
     pub(super) conditions: NodeConditions,
-    /// The last gap in the batches of a pushed stream. Only the stamp shows whether it is still open.
+    /// The last gap in the batches of a pushed stream. Only the stamp shows whether it is still
+    /// open.
     pub(super) push_gap: Option<PushGap>,
     /// The stream's worker is drained. This does not affect its events.
     pub(super) drained: bool,
 }
 
 impl StreamHealth {
-    /// Returns the trust of the stream, which the index holds as `stamp` says.
+    /// Evaluates the stream's trust, given its `stamp` from the index.
     #[inline]
     pub(super) fn trust(&self, stamp: &StreamStamp) -> Trust {
         let conditions = NodeConditions {

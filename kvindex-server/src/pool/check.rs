@@ -1,7 +1,8 @@
-//! Compares a pool's settings with the keys that the master really has for a prompt.
+//! Compares a pool's settings with the keys that the master actually stores for a prompt.
 //!
-//! The first block is hashed with all common settings, and the master's keys are searched for these hashes. The hash
-//! that occurs shows algorithm, seed and block size. The text around it shows the key form.
+//! The first block is hashed with all common settings, and the master's keys are searched for these
+//! hashes. The matching hash identifies the algorithm, seed and block size. The text around it
+//! identifies the key form.
 
 use futures_util::future::BoxFuture;
 use kvindex_core::Query;
@@ -28,8 +29,8 @@ pub struct PoolCheck {
     pub key_count: u64,
     /// Whether all keys were searched. Otherwise only `expected` was looked up.
     pub searched: bool,
-    /// Keys of the prompt's first block according to the settings. If these allow several variants, and the pool has
-    /// none of them, it is the first.
+    /// Keys of the prompt's first block according to the settings. If the settings allow several
+    /// variants and the pool contains none, the first variant is used.
     pub expected: Vec<String>,
     /// Keys of the prompt's first block in the pool.
     pub found: Vec<String>,
@@ -58,8 +59,8 @@ pub async fn check_master(pool: &PoolConfig, discovery: &DiscoveryConfig) -> Res
         .map(drop)
 }
 
-/// Finds the keys of a prompt that an engine has stored. Searches all keys if there are at most `max_keys`, which costs
-/// the master 0.8 kB of memory per key.
+/// Finds the keys of a prompt that an engine has stored. Searches all keys if there are at most
+/// `max_keys`, which costs the master 0.8 kB of memory per key.
 ///
 /// # Errors
 /// Returns an error if the prompt is shorter than a block, or if no master answers.
@@ -118,8 +119,9 @@ fn first_digest(profile: &HashProfile, block_size: usize, tokens: &[u32]) -> Opt
     first.map(|hash| hash.digest)
 }
 
-/// Returns the keys of the first block, with the settings that differ. If several models have stored the prompt, the
-/// one with the configured name is preferred, then the one with the fewest differences.
+/// Returns the keys of the first block, with the settings that differ. If several models have
+/// stored the prompt, the one with the configured name is preferred, then the one with the fewest
+/// differences.
 fn search(
     pool: &PoolConfig,
     tokens: &[u32],
@@ -186,7 +188,8 @@ fn candidate_hashes(pool: &PoolConfig, tokens: &[u32]) -> HashMap<String, (RawHa
     });
     let mut hashes = HashMap::new();
     for settings in [pool.hash_settings.clone()].into_iter().chain(others) {
-        // Without salt, adapter and images, all releases hash alike.
+        // All engine releases produce the same hashes for prompts without a salt, an adapter or
+        // images.
         let Ok(profile) = settings.for_release(None) else {
             continue;
         };
@@ -217,7 +220,7 @@ fn produces(keys: &PoolKeys, templates: &BTreeSet<String>) -> bool {
     variants.any(|variant| BTreeSet::from_iter(variant) == *templates)
 }
 
-/// Returns the setting that produces these templates: a known form if there is one.
+/// Returns the key settings that produce these templates, preferring a known key form.
 fn describe(model: &str, templates: &BTreeSet<String>) -> PoolKeys {
     let forms = [
         PoolKeyForm::Vllm,

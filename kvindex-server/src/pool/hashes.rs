@@ -1,5 +1,5 @@
-//! The engine's hashes of a prompt, computed only as far as a lookup asks for them. Most prompts miss in their first
-//! blocks, and hashing a long prompt costs more than its lookup.
+//! Lazily computes the engine's block hashes of a prompt. Most prompts miss in their first blocks,
+//! and hashing a long prompt costs more than its lookup.
 
 use kvindex_core::internal::mirror::{
     Digest, HashProfile, MirrorHash, MirrorItem, MirrorLora, MirrorPrompt,
@@ -7,7 +7,8 @@ use kvindex_core::internal::mirror::{
 use kvindex_core::{Prompt, Query};
 use std::ops::Range;
 
-/// Tokens after which other tasks may run, and the lookup's time limit is checked. Hashing them takes under 1 ms.
+/// Number of tokens to hash before yielding, so that other tasks run and the lookup's timeout is
+/// checked. Hashing them takes under 1 ms.
 const TOKENS_PER_TURN: usize = 16_384;
 
 /// A prompt, and the hashes of its first blocks.
@@ -18,7 +19,7 @@ pub(super) struct PromptHashes {
     tokens: Vec<u64>,
     lora: Option<String>,
     salt: Option<String>,
-    /// Sorted by offset.
+    /// The prompt's multimodal items, sorted by offset.
     items: Vec<OwnedItem>,
     hashes: Vec<MirrorHash>,
 }
@@ -103,7 +104,8 @@ impl PromptHashes {
         Ok(&self.hashes[..blocks.min(self.hashes.len())])
     }
 
-    /// Returns the digests that the engine puts into the keys of `blocks`; fewer if the prompt ends before.
+    /// Returns the digests that the engine uses in the keys of `blocks`; fewer if the prompt ends
+    /// earlier.
     pub(super) async fn digests(&mut self, blocks: Range<usize>) -> Result<Vec<Digest>, String> {
         let blocks_per_turn = TOKENS_PER_TURN.div_ceil(self.block_size);
         loop {

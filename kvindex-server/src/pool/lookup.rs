@@ -1,4 +1,4 @@
-//! Finds the part of a prompt that a pool holds, and what each worker can reach with it.
+//! Finds the part of a prompt that a pool holds, and how far it extends each worker's match.
 
 use kvindex_core::internal::mirror::{Digest, HashProfile};
 use kvindex_core::{Query, WorkerMatch};
@@ -15,20 +15,21 @@ use super::master::{Master, SegmentHosts};
 use super::{Pool, PoolState, PoolStateKind};
 use crate::config::{HASH_PLACEHOLDER, KeyTemplates};
 
-/// Time for which the master's answer about a block is reused.
+/// How long the master's response for a block is cached.
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// Keys in the first step of a lookup, in which most prompts miss. Each further step has four times as many.
+/// Number of keys in the first step of a lookup, where most prompts miss. Each further step
+/// requests four times as many.
 const FIRST_STEP_KEYS: usize = 64;
 const MAX_STEP_KEYS: usize = 1024;
 
-/// Recent answers by block.
+/// Cache of the master's recent responses, keyed by block digest.
 pub(super) type BlockCache = quick_cache::sync::Cache<Digest, PoolBlock>;
 
 /// The master's answer about a block.
 #[derive(Debug, Clone)]
 pub(super) struct PoolBlock {
     asked_at: Instant,
-    /// Hosts with at least one of its keys; `None` if a key is missing.
+    /// Hosts that store at least one of the block's keys; `None` if any key is missing.
     hosts: Option<Arc<SegmentHosts>>,
 }
 
@@ -37,7 +38,7 @@ pub(super) struct PoolBlock {
 pub(crate) struct PoolLookup {
     pool: Arc<Pool>,
     began: Instant,
-    /// The master and the prompt, or why there is no lookup.
+    /// The master and the prompt, or why the lookup cannot run.
     input: Result<(Arc<Master>, PromptHashes), String>,
 }
 
@@ -46,14 +47,14 @@ pub(crate) struct PoolLookup {
 pub(crate) struct PoolAnswer {
     pool: Arc<Pool>,
     pub(crate) state: PoolState,
-    /// `None` if the state is unknown.
+    /// The part of the prompt that the pool holds; `None` if the state is unknown.
     pub(crate) content: Option<PoolContent>,
 }
 
 /// The part of a prompt that a pool holds.
 #[derive(Debug, Default)]
 pub(crate) struct PoolContent {
-    /// Consecutive tokens in the pool. The first range starts at 0 and may be empty.
+    /// Token ranges that the pool holds. The first range starts at 0 and may be empty.
     ranges: Vec<Range<usize>>,
     /// Length of the prefix in each host's memory, in tokens.
     pub(crate) hosts: BTreeMap<Arc<str>, usize>,
@@ -62,7 +63,8 @@ pub(crate) struct PoolContent {
 }
 
 impl PoolContent {
-    /// Returns the end of the tokens that the pool holds from token `start` on.
+    /// Returns the end of the stored token range that contains `start`, or `start` if there is
+    /// none.
     pub(crate) fn end_from(&self, start: usize) -> usize {
         end_from(&self.ranges, start)
     }
@@ -73,14 +75,16 @@ impl PoolAnswer {
         &self.pool.config.id
     }
 
-    /// Returns the tokens that a worker need not compute; `None` if that is unknown or it does not use the pool.
+    /// Returns the tokens that a worker need not compute; `None` if that is unknown or it does not
+    /// use the pool.
     pub(crate) fn reachable_tokens(&self, worker: &WorkerMatch) -> Option<usize> {
         let local_tokens = worker.local_tokens();
         let start = self.pool.start_of(role_of(worker), local_tokens)?;
         Some(self.content.as_ref()?.end_from(start).max(local_tokens))
     }
 
-    /// Returns what a scheduler needs of the answer; `None` if the pool's content is unknown.
+    /// Converts the answer into the form that a scheduler uses; `None` if the pool's content is
+    /// unknown.
     pub(crate) fn into_reach(self) -> Option<PoolReach> {
         let mut roles = vec![Role::Aggregate, Role::Prefill, Role::Decode];
         roles.retain(|role| self.pool.is_used_by(role.name()));
@@ -92,18 +96,20 @@ impl PoolAnswer {
     }
 }
 
-/// The part of a prompt that engines can load from a pool. It may travel to the node that schedules the model.
+/// The part of a prompt that engines can load from a pool. May be sent to the model's scheduling
+/// node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PoolReach {
     /// The roles that use the pool.
     pub(crate) roles: Vec<Role>,
     start: LookupStart,
-    /// As in [`PoolContent`].
+    /// Token ranges that the pool holds, as in [`PoolContent`].
     ranges: Vec<Range<usize>>,
 }
 
 impl PoolReach {
-    /// Returns the tokens that an engine need not compute if it uses the pool, and has `local_tokens` itself.
+    /// Returns the number of tokens that an engine need not compute, given the pool and its own
+    /// match of `local_tokens`.
     pub(crate) fn tokens_with(&self, local_tokens: usize) -> usize {
         end_from(&self.ranges, self.start.token(local_tokens)).max(local_tokens)
     }
@@ -158,7 +164,7 @@ impl PoolLookup {
         wait_limit: Option<Duration>,
     ) -> PoolAnswer {
         let Self { pool, began, input } = self;
-        // Leaves time for the timer's delay, the index and the response.
+        // Leave 30% of the timeout for timer delay, the index query and the response.
         let timeout = (pool.config.timeout * 7 / 10).min(wait_limit.unwrap_or(Duration::MAX));
         let starts = workers
             .into_iter()
@@ -190,7 +196,8 @@ impl PoolLookup {
 }
 
 impl Pool {
-    /// Returns the token at which a worker's engine starts its own lookup; `None` if it does not use the pool.
+    /// Returns the token at which a worker's engine starts its own lookup; `None` if it does not
+    /// use the pool.
     fn start_of(&self, role: &str, local_tokens: usize) -> Option<usize> {
         self.is_used_by(role)
             .then(|| self.lookup_start().token(local_tokens))
@@ -208,7 +215,8 @@ impl Pool {
         }
     }
 
-    /// Returns the keys of a block. If they have several variants, the first prompt that the pool has decides.
+    /// Returns the key templates that the engines use. If several variants are possible, the first
+    /// prompt found in the pool selects one.
     async fn templates(
         &self,
         master: &Master,
@@ -226,7 +234,7 @@ impl Pool {
         Ok(self.templates.get())
     }
 
-    /// Finds the consecutive blocks at each of the tokens `starts`.
+    /// Finds the pool's consecutive blocks from each token position in `starts`.
     async fn content(
         &self,
         master: &Master,
@@ -275,7 +283,7 @@ impl Pool {
     }
 }
 
-/// The requests of one lookup.
+/// State shared by the requests of one lookup.
 struct PoolScan<'a> {
     pool: &'a Pool,
     templates: &'a [String],
@@ -371,7 +379,7 @@ mod tests {
     use crate::config::Config;
     use kvindex_net::{ConnectionBudget, HostPort};
 
-    /// The master's answers are in the cache, so it is not called.
+    /// The master's responses are cached, so the master is never called.
     #[tokio::test]
     async fn lookup_hashes_only_as_far_as_it_gets() {
         let file = "[[pools]]\nid = 'a'\nmodel = 'm'\nmasters = ['http://h']\nblock_size = 16\n\
@@ -390,7 +398,7 @@ mod tests {
             let digests = prompt().digests(0..stored + 1).await.unwrap();
             for (block, digest) in digests.into_iter().enumerate() {
                 let answer = PoolBlock {
-                    // So that no stall of the machine makes it expire.
+                    // A future timestamp, so that the entry cannot expire on a stalled machine.
                     asked_at: Instant::now() + Duration::from_secs(3_600),
                     hosts: (block < stored).then(Arc::default),
                 };

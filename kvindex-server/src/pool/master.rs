@@ -19,10 +19,12 @@ use crate::config::{HASH_PLACEHOLDER, KeyTemplates, MASTER_PORT, PoolConfig};
 
 /// Time in which a master must answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bytes of keys after which another request starts. The master answers several requests in parallel.
+/// Size in bytes at which a list of keys is split into another request. The master serves requests
+/// in parallel.
 const REQUEST_BYTES: usize = 20_000;
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
-/// Bytes that the list of all keys may have for each key. The engines' keys have about 150.
+/// Size limit per key, in bytes, for the response that lists all keys. The engines' keys are about
+/// 150 bytes long.
 const MAX_BYTES_PER_KEY: usize = 1024;
 /// Time limit of any call. Lookups and probes have shorter ones.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -36,7 +38,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
 /// The hosts that have an object in memory; empty if it is only on disk.
 pub(super) type SegmentHosts = Vec<Arc<str>>;
 
-/// One master. Errors are sentences that start with its address.
+/// A client for one Mooncake master. Its error messages start with the master's address.
 #[derive(Debug)]
 pub(super) struct Master {
     address: HostPort,
@@ -88,7 +90,7 @@ impl Master {
         Self::leader(&addresses, budget).await
     }
 
-    /// Returns the one of `variants` under which the master has a block. Looks up one key of each.
+    /// Returns the key variant under which the master stores a block. Looks up one key per variant.
     pub(super) async fn find_variant<'a>(
         &self,
         variants: &'a [KeyTemplates],
@@ -97,7 +99,7 @@ impl Master {
         let hash = block.to_string();
         let last_keys = variants.iter().filter_map(|templates| templates.last());
         let keys = Vec::from_iter(last_keys.map(|key| key.replace(HASH_PLACEHOLDER, &hash)));
-        // The last ones are those of the newest release.
+        // Prefer the last match, because the last variants belong to the newest release.
         let found = self.locate(&keys).await?.iter().rposition(Option::is_some);
         Ok(found.map(|at| &variants[at]))
     }
@@ -140,7 +142,8 @@ impl Master {
         }
     }
 
-    /// Returns where each key is stored, or `None` for a key that cannot be read. Costs the master 4 µs per key.
+    /// Returns where each key is stored, or `None` for a key that cannot be read. Costs the master
+    /// 4 µs per key.
     pub(super) async fn locate(
         &self,
         keys: &[String],
@@ -202,8 +205,8 @@ impl Master {
             .ok_or_else(|| self.error("no metric master_key_count"))
     }
 
-    /// Returns all keys, one per line, if there are about `key_count`. Costs the master 2 s and 0.8 GB per million
-    /// keys.
+    /// Returns all keys, one per line. The expected `key_count` limits the response size. Costs the
+    /// master 2 s and 0.8 GB per million keys.
     pub(super) async fn all_keys(&self, key_count: u64) -> Result<Bytes, String> {
         let keys = usize::try_from(key_count).unwrap_or(usize::MAX);
         self.get(
@@ -239,7 +242,8 @@ mod tests {
     use super::*;
     use kvindex_testkit::wait;
 
-    /// `testing/e2e/test_pool.py` runs a real leader. These are the responses of servers that it does not run.
+    /// Covers the responses that `testing/e2e/test_pool.py`, which runs a real leader, does not
+    /// see.
     #[tokio::test]
     async fn only_a_current_leader_is_used() {
         for (status, body, expected) in [

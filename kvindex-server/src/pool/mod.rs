@@ -1,6 +1,6 @@
-//! Pools: Mooncake stores that the engines of a model share. A pool is not part of the index, because its master does
-//! not announce evictions. A query computes the keys of its prompt and looks them up at the master
-//! (docs/decisions/0030-pools.md).
+//! Pools: Mooncake stores that the engines of a model share. A pool is not part of the index,
+//! because its master does not announce evictions. A query computes the keys of its prompt and
+//! looks them up at the master (docs/decisions/0030-pools.md).
 //!
 //! This file tracks the state of each pool. `lookup.rs` answers queries.
 
@@ -31,12 +31,12 @@ use strum::VariantArray;
 
 /// Pause between two probes of the master.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of concurrent lookups at one master. Its engines need it too.
+/// Maximum number of concurrent lookups at one master, which also has to serve the engines.
 const MAX_OPEN_LOOKUPS: usize = 16;
-/// Blocks in the cache of a pool, about 150 bytes each.
+/// Capacity of a pool's block cache. Each entry takes about 150 bytes.
 const CACHED_BLOCKS: usize = 65_536;
 
-/// How far the result of a lookup can be relied on.
+/// How reliable the result of a lookup is.
 #[derive(Debug, Clone, PartialEq, Eq, strum::EnumDiscriminants)]
 #[strum_discriminants(
     name(PoolStateKind),
@@ -48,7 +48,7 @@ pub(crate) enum PoolState {
     Live,
     /// The master answers, but no block was ever found. Wrong settings look like an empty pool.
     Unproven,
-    /// There is no result, for this reason.
+    /// No result is available. Contains the reason.
     Unknown(String),
 }
 
@@ -144,7 +144,7 @@ impl Pools {
 #[derive(Debug)]
 struct Pool {
     config: PoolConfig,
-    /// The ways in which the keys of a block may be written.
+    /// The possible formats of a block's keys.
     variants: Vec<KeyTemplates>,
     /// The variant that the engines use, once it is known.
     templates: OnceLock<KeyTemplates>,

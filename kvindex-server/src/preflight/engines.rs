@@ -1,4 +1,5 @@
-//! Checks that the engines of static workers tell what the configuration omits, and speak ZeroMQ at their endpoints.
+//! Checks that the engines of static workers report the settings that the configuration omits, and
+//! speak ZeroMQ at their endpoints.
 
 use kvindex_core::EngineKind;
 use kvindex_engines::workers::WorkerDefinition;
@@ -19,9 +20,9 @@ const REFUSED_HINT: &str =
     "start the engine with --kv-events-config; a running node keeps retrying";
 /// Next step if the connection times out or fails otherwise.
 const UNREACHABLE_HINT: &str = "allow the connection (NetworkPolicy, firewall), or correct the address; a running node keeps retrying";
-/// First of the ten bytes with which a ZeroMQ peer begins (ZMTP 3.1, greeting).
+/// First byte of the ten-byte signature that starts a ZeroMQ greeting (ZMTP 3.1).
 const SIGNATURE_START: u8 = 0xff;
-/// Last of these ten bytes.
+/// Last byte of the ZeroMQ signature.
 const SIGNATURE_END: u8 = 0x7f;
 
 pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
@@ -133,7 +134,8 @@ async fn check_endpoint(field: &str, endpoint: &str, subject: &str) -> Finding {
     Finding::failed("engines", format!("{subject}: {reason}"), next)
 }
 
-/// Returns true if the peer sends a ZeroMQ greeting. An HTTP server sends nothing before it gets a request.
+/// Returns true if the peer sends a ZeroMQ greeting. An HTTP server sends nothing before it gets a
+/// request.
 async fn speaks_zeromq(mut stream: TcpStream) -> bool {
     let mut signature = [0; 10];
     let read = tokio::time::timeout(TIMEOUT, stream.read_exact(&mut signature)).await;

@@ -1,4 +1,5 @@
-//! Checks Kubernetes discovery: the API server, its version, the permissions, and the pods that the selectors match.
+//! Checks Kubernetes discovery: the API server, its version, the permissions, and the pods that the
+//! selectors match.
 
 use kvindex_kubernetes::{DiscoveryConfig, NO_ENGINES_NOTE, Survey, Verdict, survey};
 
@@ -53,7 +54,8 @@ fn check_selection(survey: &Survey, findings: &mut Vec<Finding>) {
         selection.pods, survey.namespace, selection.selected, selection.engines, selection.starting
     );
     let next = "`kvindex discover --explain` shows what each pod lacks";
-    // A selector such as the chart's default only excludes pods, so it also matches other applications.
+    // A selector such as the chart's default only excludes pods, so it also matches other
+    // applications.
     let is_broad = selection
         .pod_selector
         .as_deref()

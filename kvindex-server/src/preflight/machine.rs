@@ -11,15 +11,16 @@ use super::finding::Finding;
 use crate::config::{Config, DescriptorBudget, MemoryLimit};
 use crate::node::{RAISE_OPEN_FILES, StreamCost, USUAL_STREAM_DESCRIPTORS};
 
-/// Minimum free disk space in bytes. With less, the log fills the disk within minutes at full ingest.
+/// Minimum free disk space in bytes. With less, the log fills the disk within minutes at full
+/// ingest.
 const MIN_FREE_BYTES: u64 = 1 << 30;
-/// Percentage of free disk space below which there is a warning.
+/// Percentage of free disk space below which the check warns.
 const LOW_FREE_PERCENT: u64 = 10;
-/// Duration of a flush above which there is a warning. Writes are acknowledged after a flush.
+/// Flush latency above which the check warns. Writes are acknowledged after a flush.
 const SLOW_FLUSH: Duration = Duration::from_millis(20);
-/// Number of flushes to time, of which the median counts.
+/// Number of flushes to time. The check uses their median.
 const FLUSHES: usize = 9;
-/// Time for all these flushes after which the disk counts as hanging.
+/// Timeout for all flushes together, after which the disk is reported as hung.
 const DISK_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
@@ -34,7 +35,7 @@ pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
     };
     let name = folder.display().to_string();
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    // Not a thread of the runtime, which would wait for it at its end.
+    // Use a plain thread, because the runtime would wait for a hung blocking task at shutdown.
     std::thread::spawn(move || sender.send(disk(&folder)));
     match tokio::time::timeout(DISK_TIMEOUT, receiver).await {
         Ok(probed) => findings.extend(probed.unwrap_or_default()),
@@ -57,7 +58,7 @@ fn files(config: &Config, findings: &mut Vec<Finding>) {
         }
     };
     let listed: usize = config.workers.iter().map(of_worker).sum();
-    // A tenant gets less than nine tenths.
+    // One tenant may use just under 90% of the stream descriptors.
     let of_tenant = budget.streams.saturating_mul(9).saturating_sub(1) / 10;
     let what = format!(
         "the limit is {limit}, enough for {} connections and {} event streams with replay",

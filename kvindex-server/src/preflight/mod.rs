@@ -1,4 +1,5 @@
-//! Checks everything that a node depends on, without starting one. `kvindex doctor` prints the results.
+//! Checks everything that a node depends on, without starting one. `kvindex doctor` prints the
+//! results.
 
 mod engines;
 mod files;
@@ -14,8 +15,8 @@ use crate::config::{Config, ConfigError, Flags};
 use crate::pool::check_master;
 pub use finding::{CheckStatus, Finding};
 
-/// Checks the configuration that `file`, the environment and `flags` give, then the machine and the services that it
-/// names. Leaves nothing changed. Takes seconds if a service does not respond.
+/// Checks the configuration from `file`, the environment and `flags`, then the machine and the
+/// configured services. Leaves nothing changed. Takes seconds if a service does not respond.
 pub fn check<'a>(file: Option<&'a Path>, flags: &'a Flags) -> BoxFuture<'a, Vec<Finding>> {
     Box::pin(async move {
         let mut findings = Vec::new();

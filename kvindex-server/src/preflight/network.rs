@@ -13,10 +13,11 @@ use crate::config::{ClusterConfig, Config};
 /// Time limit for a DNS lookup or a connection, the same as between nodes.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Texts in a node's response to `/readyz`: by default, with InferNex's dialect, and with TLS.
+/// Substrings that identify a node's `/readyz` response: by default, with InferNex's dialect, and
+/// with TLS.
 const NODE_ANSWERS: [&str; 3] = ["ready", r#"{"status":"ok"}"#, "this port requires TLS"];
 
-/// A longer response to `/readyz` is not from a node.
+/// Size limit of a `/readyz` response. A longer response is not from a node.
 const MAX_ANSWER_BYTES: usize = 4096;
 
 /// Whether a node answers at the configured public address.
@@ -60,8 +61,8 @@ fn check_address_families(findings: &mut Vec<Finding>) {
     });
 }
 
-/// Checks that a listen address is free, or that the node already runs. The peer port does not support HTTP/1, so only
-/// the public port can tell that.
+/// Checks that a listen address is free, or that the node is already running. A running node can
+/// only be detected on the public port, because the peer port does not support HTTP/1.
 async fn listen_address(key: &'static str, address: SocketAddr, node: LocalNode) -> Finding {
     match TcpListener::bind(address).await {
         Ok(_) => Finding::ok(key, format!("{address} is free")),
@@ -212,7 +213,7 @@ fn check_overlaps(findings: &mut Vec<Finding>) {
 /// Returns true if two networks have an address in common.
 fn overlap(a: IpAddr, a_prefix: u8, b: IpAddr, b_prefix: u8) -> bool {
     let bits = |ip: IpAddr| match ip {
-        // Shifted to the upper bits, so that prefixes count from the same end.
+        // Left-align IPv4 addresses, so that the same prefix mask works for both families.
         IpAddr::V4(ip) => u128::from(ip.to_bits()) << 96,
         IpAddr::V6(ip) => ip.to_bits(),
     };

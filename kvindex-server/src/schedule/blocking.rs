@@ -1,7 +1,8 @@
-//! The blocking form of `Schedule`, for callers that do not poll. This node polls in their place: it is the client of a
-//! wait list like any router, with one poll for all its blocked calls of a model.
+//! The blocking form of `Schedule`, for callers that do not poll. This node polls a wait list on
+//! their behalf, as a router would, with one poll for all blocked calls of a model.
 //!
-//! A poll for each call would use up the streams to the scheduling node, which the log needs too.
+//! One poll per call would exhaust the streams to the scheduling node, which log replication also
+//! needs.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -21,24 +22,27 @@ use super::messages::{
 };
 use super::requests::progress::{HashCharge, HashUse};
 
-/// The part of a caller's timeout that is kept for the last choice and its response, within the bounds below.
+/// Divides a caller's timeout to give the margin reserved for the final engine choice and the
+/// response. The margin is clamped to the bounds below.
 const DEADLINE_MARGIN_DIVISOR: u32 = 10;
 const MIN_DEADLINE_MARGIN: Duration = Duration::from_millis(200);
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_secs(1);
-/// The time that a scheduler has to end a wait by itself, before the call does it: two of its ticks.
+/// Grace period for the scheduler to end a wait before the blocked call does: two scheduler ticks.
 const DISPATCH_TIME: Duration = Duration::from_millis(100);
 /// The protocol's longest queue timeout, which also bounds the wait of a held request.
 const MAX_WAIT: Duration = Duration::from_millis(u32::MAX as u64);
-/// A request that nodes have lost this often waits no longer.
+/// Number of times that scheduling nodes may lose a request before it stops waiting.
 const MAX_LOSSES: u32 = 3;
-/// A wait of this length resets that count, so that a request outlasts a rolling restart.
+/// A wait this long resets a request's loss count, so that the request survives a rolling restart.
 const STABLE_WAIT: Duration = Duration::from_secs(10);
-/// A model's node that has not answered for this long counts as gone. That is enough for two elections.
+/// Time without a reply after which the scheduling node is considered down. Long enough for two
+/// elections.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
-/// Number of lost requests that are submitted at the same time. A whole queue at once would overload the next node.
+/// Maximum number of lost requests that are resubmitted concurrently. A whole queue at once would
+/// overload the next node.
 const CONCURRENT_RESUBMISSIONS: usize = 32;
 
-/// The calls that block at this node.
+/// The blocking `Schedule` calls in progress on this node.
 #[derive(Debug)]
 pub(super) struct BlockedCalls {
     pub(super) client: ClientKey,
@@ -47,14 +51,15 @@ pub(super) struct BlockedCalls {
     has_new_lists: Notify,
 }
 
-/// A request's decision. A call that gets `None` must submit its request again.
+/// Sends a request's decision to a blocked call. `None` means that the call must resubmit the
+/// request.
 type DecisionSender = oneshot::Sender<Option<Box<v1::ScheduleResponse>>>;
 
 #[derive(Debug, Default)]
 struct CallTable {
-    /// A request has several calls if its caller has repeated the call.
+    /// The blocked calls of each request. There are several if the caller repeated the call.
     calls: BTreeMap<(ModelKey, RequestId), Vec<DecisionSender>>,
-    /// The wait lists that are polled, by their id.
+    /// The wait lists being polled, keyed by id.
     lists: BTreeMap<u64, PolledList>,
     /// The lists whose poller has not started.
     new_lists: Vec<(ModelKey, u64)>,
@@ -64,11 +69,13 @@ struct CallTable {
 struct PolledList {
     model: ModelKey,
     waiting: BTreeSet<RequestId>,
-    /// The requests whose callers have left, until a poll has told the scheduler.
+    /// Requests abandoned by their callers. They stay here until a poll has reported them to the
+    /// scheduler.
     left: BTreeSet<RequestId>,
 }
 
-/// One call's claim to a decision. Dropping it before the decision takes the request out of the queue.
+/// Handle of a call that waits for a decision. Dropping it before the decision removes the request
+/// from the queue.
 #[derive(Debug)]
 struct BlockedCall<'a> {
     calls: &'a BlockedCalls,
@@ -77,8 +84,8 @@ struct BlockedCall<'a> {
 }
 
 impl Schedulers {
-    /// Submits a request, and returns the scheduler's last reply about it. The wait ends shortly before the caller's
-    /// `deadline`. Calls `on_wait` if the request has to wait.
+    /// Submits a request, and returns the scheduler's last reply about it. The wait ends shortly
+    /// before the caller's `deadline`. Calls `on_wait` if the request has to wait.
     pub(crate) async fn decide(
         &self,
         model: &ModelKey,
@@ -135,7 +142,8 @@ impl Schedulers {
         reply
     }
 
-    /// Prepares a submission for a node that has lost the request. Beyond the budget, that node gets no hashes.
+    /// Charges the prompt's hashes to the budget, to keep them for a resubmission. Drops the prompt
+    /// if the budget is exhausted.
     fn keep_hashes(&self, submission: &mut SubmittedRequest) -> Option<HashCharge> {
         let prompt = submission.prompt.as_mut()?;
         let charge = self
@@ -162,7 +170,7 @@ impl Schedulers {
         }
     }
 
-    /// Returns when the list is empty or lost.
+    /// Polls a wait list and delivers its decisions, until the list is empty or lost.
     async fn poll_list(&self, model: ModelKey, list_id: u64) {
         let table = &self.blocked.table;
         let mut acknowledged = 0;
@@ -181,7 +189,8 @@ impl Schedulers {
                 (SchedulerReply::Lost, _) => break,
                 _ => {
                     sleep_until(began + POLL_INTERVAL).await;
-                    // Bound the added time, so that a pause of this node does not count as silence of the model's node.
+                    // Cap the increment, so that a stall of this node is not mistaken for an
+                    // unresponsive scheduling node.
                     silence += began.elapsed().min(2 * POLL_INTERVAL);
                     continue;
                 }
@@ -189,7 +198,8 @@ impl Schedulers {
             silence = Duration::ZERO;
             let mut table = table.lock();
             table.confirm_left(&model, list_id, &left);
-            // After decisions, one more poll acknowledges them.
+            // Close the list only after an empty poll, because decisions are acknowledged by the
+            // next poll.
             if decisions.is_empty() && table.close_if_idle(list_id) {
                 return;
             }
@@ -203,7 +213,7 @@ impl Schedulers {
     }
 }
 
-/// Returns the time within which a scheduler decides about a request.
+/// Returns the longest time that the scheduler may take to decide on a request.
 fn longest_wait(terms: &RequestTerms) -> Duration {
     if terms.needs_admission && terms.at_deadline == DeadlineAction::Send {
         return MAX_WAIT;
@@ -230,13 +240,14 @@ impl BlockedCalls {
         }
     }
 
-    /// Call it before the submission, because a poll may return the decision before the submission has its reply.
+    /// Registers a blocked call. Call this before submitting, because a poll may deliver the
+    /// decision before the submission returns.
     fn begin(&self, model: &ModelKey, id: RequestId) -> BlockedCall<'_> {
         let (sender, decision) = oneshot::channel();
         let request = (model.clone(), id);
         let mut table = self.table.lock();
         table.calls.entry(request.clone()).or_default().push(sender);
-        // A caller that repeats a call which it has given up wants the request after all.
+        // If the caller is retrying a call that it abandoned, the request must stay in the queue.
         for list in table.lists_of(model) {
             list.left.remove(&id);
         }
@@ -249,8 +260,8 @@ impl BlockedCalls {
 }
 
 impl BlockedCall<'_> {
-    /// Has a wait list polled, and returns the decision. Returns `None` if the request is lost, or all its engines have
-    /// gone.
+    /// Joins a wait list, and waits for the decision. Returns `None` if the request is lost, or all
+    /// its engines are gone.
     async fn wait_in(&mut self, list_id: u64) -> Option<Box<v1::ScheduleResponse>> {
         self.calls.table.lock().join(&self.request, list_id);
         self.calls.has_new_lists.notify_one();
@@ -295,7 +306,7 @@ impl CallTable {
         decision: Option<&v1::ScheduleResponse>,
     ) {
         for call in self.calls.remove(request).unwrap_or_default() {
-            // An error means that the caller has left in this moment.
+            // Sending fails only if the caller has just left.
             let _ = call.send(decision.cloned().map(Box::new));
         }
         let (model, id) = request;
@@ -304,7 +315,8 @@ impl CallTable {
         }
     }
 
-    /// Lets a request leave the queue if its last call has ended without a decision.
+    /// Removes a request's closed calls. If none remains, marks the request for removal from the
+    /// queue.
     fn forget_closed_calls(&mut self, request: &(ModelKey, RequestId)) {
         let Some(calls) = self.calls.get_mut(request) else {
             return;
@@ -314,7 +326,8 @@ impl CallTable {
             return;
         }
         self.calls.remove(request);
-        // Mark the request in every list of its model, because the reply that names its list may not have arrived.
+        // Mark the request in every list of its model, because the reply that names its list may
+        // not have arrived.
         let (model, id) = request;
         for list in self.lists_of(model) {
             list.waiting.remove(id);
@@ -322,7 +335,7 @@ impl CallTable {
         }
     }
 
-    /// Returns the requests that the next poll of a list gives up.
+    /// Returns the abandoned requests to report in a list's next poll.
     fn left(&self, list_id: u64) -> Vec<RequestId> {
         let list = self.lists.get(&list_id);
         list.into_iter()
@@ -331,7 +344,8 @@ impl CallTable {
             .collect()
     }
 
-    /// Records that the scheduler has dropped these requests. A caller that has come back meanwhile submits again.
+    /// Records that the scheduler dropped these requests. A call that was retried in the meantime
+    /// resubmits its request.
     fn confirm_left(&mut self, model: &ModelKey, list_id: u64, left: &[RequestId]) {
         for id in left {
             self.end_wait(&(model.clone(), *id), None);
@@ -341,7 +355,7 @@ impl CallTable {
         }
     }
 
-    /// Forgets a list if there is nothing to fetch or to tell. Returns true if it did.
+    /// Removes a list that has no waiting or abandoned requests. Returns true if the list is gone.
     fn close_if_idle(&mut self, list_id: u64) -> bool {
         let is_idle = |list: &PolledList| list.waiting.is_empty() && list.left.is_empty();
         let is_closed = self.lists.get(&list_id).is_none_or(is_idle);
@@ -351,7 +365,7 @@ impl CallTable {
         is_closed
     }
 
-    /// Forgets a list that is lost. Its calls submit their requests again.
+    /// Removes a lost list, and wakes its calls so that they resubmit their requests.
     fn close(&mut self, list_id: u64) {
         if let Some(list) = self.lists.remove(&list_id) {
             for id in list.waiting {

@@ -1,6 +1,8 @@
-//! Takes a call to the node that schedules its model: the leader of the shard that the model's name hashes to.
+//! Forwards a call to its model's scheduling node: the leader of the shard that the model's name
+//! hashes to.
 //!
-//! Nothing but speed depends on there being one such node. So a node that does not reach it schedules by itself.
+//! A single scheduling node matters only for performance, so a node that cannot reach it schedules
+//! locally.
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
@@ -13,12 +15,13 @@ use super::Schedulers;
 use super::messages::{ForwardedCall, ModelKey, SchedulerCall, SchedulerReply};
 use crate::cluster::{CarryError, Leader, PeerHandler};
 
-/// Time limit of a forwarded call, besides its wait. With the longest wait, it is below a client's 500 ms.
+/// Timeout of a forwarded call, excluding the wait of a long poll. Together they stay below a
+/// client's 500 ms.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(200);
-/// Time limit of a report to all nodes, of which one is probably gone.
+/// Timeout for broadcasting a report to all nodes, one of which is probably down.
 const BROADCAST_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// Why another node's scheduler has not replied.
+/// Why a forwarded call failed.
 #[derive(Debug, thiserror::Error)]
 enum ForwardError {
     #[error(transparent)]
@@ -46,8 +49,8 @@ impl Schedulers {
         }
     }
 
-    /// Returns the reply of the model's scheduler, and its node unless that is this one. Another node gets at most
-    /// `wait_limit`, so that this one can still answer in time.
+    /// Calls the model's scheduler. Returns its reply, and the node that replied unless it is this
+    /// one. Forwarding is limited by `wait_limit`, so that this node can still answer in time.
     pub(crate) async fn call(
         &self,
         key: &ModelKey,
@@ -74,26 +77,28 @@ impl Schedulers {
         (Box::pin(self.stand_in(forwarded)).await, None)
     }
 
-    /// Handles a call in place of the model's node. Other nodes do the same meanwhile, and one of them will take over.
+    /// Handles a call locally while the scheduling node is unreachable. Other nodes do the same
+    /// until one of them takes over.
     async fn stand_in(&self, mut forwarded: ForwardedCall) -> SchedulerReply {
         let key = &forwarded.model;
         match &mut forwarded.call {
             SchedulerCall::Submit(submission) => {
-                // A stand-in has no queue, and knows too few contexts to refuse a conversation.
+                // A stand-in node does not queue requests, and tracks too few contexts to decide on
+                // admission.
                 submission.terms.queue_timeout = Duration::ZERO;
                 submission.terms.needs_admission = false;
                 if let Some(model) = self.of(key) {
                     model.count_unforwarded();
                 }
             }
-            // Any node may have made the reservation. If that node missed the end, it would let requests wait until
-            // the lease ends.
+            // Broadcast the report, because any node may hold the reservation. A node that missed
+            // the request's end would delay other requests until the lease expires.
             SchedulerCall::Report { .. } => {
                 let others = self.cluster.other_nodes().into_iter();
                 let tell = |node| self.forward(node, &forwarded, Some(BROADCAST_TIMEOUT));
                 join_all(others.map(tell)).await;
             }
-            // This node has the wait list only if it was the model's node until a moment ago.
+            // This node has the wait list only if it was the scheduling node until a moment ago.
             SchedulerCall::Poll(_) => {
                 return match self.call_here(key, forwarded.call).await {
                     SchedulerReply::Lost => SchedulerReply::Unreached,

@@ -1,7 +1,9 @@
-//! Calls to a model's scheduler. They may travel between nodes, so they name engines and never have their numbers.
+//! Calls to a model's scheduler. They may be sent between nodes, so they identify engines by name,
+//! never by `EngineId`.
 //!
-//! Their fields travel by name, and the public API's messages as protobuf. So nodes of two releases understand each other
-//! if a new field has `#[serde(default)]`. `formats_test.rs` checks that.
+//! Fields are serialized by name, and public API messages as protobuf. Nodes of different releases
+//! therefore stay compatible if each new field has `#[serde(default)]`. `formats_test.rs` checks
+//! this.
 
 use bytes::Bytes;
 use kvindex_core::internal::PromptKeys;
@@ -17,17 +19,18 @@ use super::protobuf;
 use crate::access::Claimant;
 use crate::pool::PoolReach;
 
-/// A poll for decisions returns after this time at the latest, so that its client can tell that the node is alive.
+/// Maximum duration of a poll for decisions. The regular replies show the client that the node is
+/// alive.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A model of a tenant, by its name and not an alias.
+/// Identifies a tenant's model by its model name, never by an alias.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ModelKey {
     pub(crate) tenant: String,
     pub(crate) model: String,
 }
 
-/// A call on its way to another node.
+/// A call that is forwarded to another node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct ForwardedCall {
     pub(super) model: ModelKey,
@@ -70,27 +73,28 @@ impl SchedulerCall {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum SchedulerReply {
-    /// The request has its engines, or is refused.
+    /// The request was assigned to engines, or refused.
     Decided(#[serde(with = "protobuf")] Box<v1::ScheduleResponse>),
     /// The request is in the wait list that the response names.
     Waiting(#[serde(with = "protobuf")] Box<v1::ScheduleResponse>),
     BadCandidates(CandidateError),
     NoEngine,
-    /// The request's caller has reported that it is placed, or has ended.
+    /// The caller already reported that the request was placed on an engine, or ended.
     Settled,
     Decisions(PolledDecisions),
-    /// The scheduler does not have the wait list. The scheduler is new, or the list's client was silent for too long.
+    /// The scheduler does not have the wait list. The scheduler is new, or the list's client was
+    /// silent for too long.
     Lost,
-    /// The model's node has not answered, and may still have the wait list.
+    /// The scheduling node did not reply, and may still have the wait list.
     Unreached,
     /// The reports were recorded, or the model has no status because it had no recent request.
     Done,
-    /// This many reports have exceeded their caller's rate limit. The others were recorded.
+    /// This many reports exceeded the caller's rate limit. The others were recorded.
     TooManyReports(usize),
     Status(#[serde(with = "protobuf")] Box<v1::ModelSchedule>),
 }
 
-/// Identifies a client that polls. Another token with the same `client_id` is another client.
+/// Identifies a polling client. The same `client_id` with a different token is a different client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ClientKey {
     token_hash: u64,
@@ -106,7 +110,8 @@ impl ClientKey {
         }
     }
 
-    /// Draws a key for a node. No caller can use it, because no token's name is known to have this hash.
+    /// Creates a random key for a node. Callers cannot impersonate it, because no token name is
+    /// known to have this hash.
     pub(super) fn of_node() -> Self {
         Self {
             token_hash: u64::MAX,
@@ -120,9 +125,10 @@ impl ClientKey {
 pub(crate) struct DecisionPoll {
     pub(crate) client: ClientKey,
     pub(crate) list_id: u64,
-    /// The highest number of a decision that the client has received.
+    /// The highest decision number that the client has received.
     pub(crate) acknowledged: u64,
-    /// Requests of the list whose blocking calls have ended. Unlike a cancelled request, each may be submitted again.
+    /// Requests of the list whose blocking calls have ended. Unlike a cancelled request, each may
+    /// be submitted again.
     pub(crate) left: Vec<RequestId>,
 }
 
@@ -131,22 +137,22 @@ pub(crate) struct DecisionPoll {
 pub(crate) struct PolledDecisions {
     #[serde(with = "protobuf::list")]
     pub(crate) decisions: Vec<v1::WaitDecision>,
-    /// Whether an earlier poll has returned some of them.
+    /// Whether an earlier poll already returned some of the decisions.
     pub(crate) has_repeats: bool,
 }
 
 /// Why a call's candidates cannot be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CandidateError {
-    /// The node keeps no list with the call's id.
+    /// The node has no cached candidate list with the call's id.
     UnknownList,
-    /// An exclusion is beyond the list, which has this many `names`.
+    /// An excluded `position` is out of range for a list of `names` entries.
     NoSuchPosition { position: u32, names: usize },
-    /// The caller uses `limit` names that are no workers, and may add no more.
+    /// The caller already uses `limit` unregistered engines, and may add no more.
     TooManyOthers { limit: usize },
 }
 
-/// A checked `Schedule` call, with its prompt as hashes.
+/// A validated `Schedule` call, with its prompt already hashed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SubmittedRequest {
     pub(crate) id: RequestId,
@@ -155,11 +161,11 @@ pub(crate) struct SubmittedRequest {
     pub(crate) claimant: Claimant,
     pub(crate) terms: RequestTerms,
     pub(crate) candidates: CandidateSource,
-    /// Positions among the names of the candidates.
+    /// The excluded candidates, as positions in the list of names.
     pub(crate) excluded: Vec<u32>,
-    /// `None` if the caller has no tokens.
+    /// The hashed prompt; `None` if the caller sent no tokens.
     pub(crate) prompt: Option<SubmittedPrompt>,
-    /// For the response, without engines.
+    /// The reservation to return in the response. Its engines are not filled in yet.
     #[serde(with = "protobuf")]
     pub(crate) reservation: v1::RoutedRequest,
     pub(crate) lease: Duration,
@@ -197,7 +203,7 @@ pub(crate) struct RequestTerms {
     pub(crate) accepts_pulls: bool,
 }
 
-/// Where the caller has sent the first `tokens` of a prompt before.
+/// The engine to which the caller previously sent the first `tokens` of a prompt.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PreviousPlacement {
     pub(crate) engine: EngineName,
@@ -208,11 +214,11 @@ pub(crate) struct PreviousPlacement {
 /// How a call names its candidates.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum CandidateSource {
-    /// It names none, and gets the model's workers.
+    /// The call lists no candidates, so the model's workers are used.
     Workers,
-    /// For this call only.
+    /// A list for this call only.
     Listed(CandidateList),
-    /// For this call, and for later ones with the id.
+    /// A list for this call, cached so that later calls can refer to it by `id`.
     ToKeep {
         id: ListId,
         list: Arc<CandidateList>,
@@ -220,34 +226,35 @@ pub(crate) enum CandidateSource {
     Kept(ListId),
 }
 
-/// What the receiving node has found out about a prompt.
+/// A prompt's hashes, and the lookup results of the node that received the call.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SubmittedPrompt {
     pub(crate) keys: PromptKeys,
     /// False if the index has no block that a prompt of this adapter and block size could match.
     pub(crate) is_indexed: bool,
-    /// `None` if the model has no pool, or the pool has not answered.
+    /// The part of the prompt that the pool holds; `None` if the model has no pool, or the pool did
+    /// not respond.
     pub(crate) pool: Option<PoolReach>,
 }
 
 /// One data-parallel rank of an engine, as a caller names it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct EngineName {
-    /// A worker's id or address, or the name of a candidate that is no worker.
+    /// A worker's id or address, or the name of an unregistered candidate.
     pub(crate) name: String,
     pub(crate) dp_rank: u32,
 }
 
-/// Where a caller says that a request is.
+/// A request's placement as reported by its caller, with engines identified by name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NamedPlacement {
-    /// The receiving node has checked that they are a plan.
+    /// The request's steps. The receiving node has checked that they form a valid plan.
     #[serde(with = "protobuf::list")]
     pub(crate) steps: Vec<v1::ReservedStep>,
     pub(crate) cached_tokens: u32,
 }
 
-/// A prompt in the form in which its progress is looked up.
+/// A prompt's block hashes, used to look up its prefill progress in the index.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PromptBlocks {
     pub(crate) hashes: Vec<u64>,
@@ -255,21 +262,21 @@ pub(crate) struct PromptBlocks {
     pub(crate) lora: Option<String>,
 }
 
-/// What a caller says about a request.
+/// A caller's report on the state of a request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) id: RequestId,
     pub(crate) state: v1::RequestState,
-    /// `None` for a waiting request.
+    /// The request's engines; `None` while it waits.
     pub(crate) placement: Option<NamedPlacement>,
     pub(crate) tokens: u32,
     pub(crate) sequences: u32,
-    /// 0 if unknown.
+    /// Number of output tokens; 0 if unknown.
     pub(crate) output_tokens: u32,
     pub(crate) conversation: Option<u64>,
     pub(crate) lease: Duration,
     pub(crate) ttft: Option<Duration>,
     pub(crate) per_token: Option<Duration>,
-    /// The count in the engine's response, with the tokens of a pull.
+    /// Number of cached tokens in the engine's response, including pulled tokens.
     pub(crate) cached_tokens: Option<u32>,
 }

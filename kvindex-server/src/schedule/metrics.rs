@@ -1,4 +1,5 @@
-//! The schedulers' metrics. Only the node that schedules a model exports its gauges, so sums over nodes are correct.
+//! The schedulers' metrics. Only the node that schedules a model exports its gauges, so sums over
+//! nodes are correct.
 
 use kvindex_proto::v1;
 use kvindex_scheduler::{PullOutcome, Reason};
@@ -153,7 +154,8 @@ const HISTOGRAMS: [Metric<ScheduleStatistics, Histogram>; 3] = [
     },
 ];
 
-/// Returns the counters of `all` models, and the gauges and pulls of those that are `scheduled_here`.
+/// Returns the counters of `all` models, and the gauges and pulls of those that are
+/// `scheduled_here`.
 pub(crate) fn registry(
     all: &[Arc<ModelScheduler>],
     scheduled_here: &[Arc<ModelScheduler>],
@@ -169,7 +171,8 @@ pub(crate) fn registry(
     add_counters(&mut registry, all);
     add_claim_faults(&mut registry, all);
     for Metric { name, help, read } in HISTOGRAMS {
-        // A family creates its histograms itself, so its constructor hands out the existing ones in order.
+        // A family creates its histograms itself, so its constructor hands out the existing ones in
+        // order.
         let existing = Vec::from_iter(all.iter().map(|model| read(&model.lock().0.statistics)));
         let next = parking_lot::Mutex::new(existing.into_iter());
         let family = Family::<Labels, Histogram, _>::new_with_constructor(move || {
@@ -218,7 +221,7 @@ fn add_gauges(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
     }
 }
 
-/// A model without peer tiers gets no series.
+/// Registers the pull metrics. Models without peer tiers export no series.
 fn add_pulls(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
     let pulling = || {
         models

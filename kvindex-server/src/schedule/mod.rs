@@ -1,7 +1,7 @@
-//! Scheduling on a node. Its state is in memory and outside the log: callers report their open requests every second, so
-//! the next node to schedule a model soon knows them all.
+//! Scheduling on a node. Its state is in memory and outside the log: callers report their open
+//! requests every second, so the next node to schedule a model soon knows them all.
 //!
-//! `api/` checks a call and hashes its prompt. Everything after that is here:
+//! `api/` validates a call and hashes its prompt. This module does the rest:
 //!
 //! | path | content |
 //! |---|---|
@@ -49,14 +49,14 @@ pub(crate) use plans::reserved_plan;
 pub(crate) use pulls::connections::{ConnectionOrder, ConnectionResult};
 use requests::progress::HashBudget;
 
-/// Time between two checks of deadlines and of the prefills' progress.
+/// Interval between checks of deadlines and prefill progress.
 const TICK: Duration = Duration::from_millis(50);
 
-/// A scheduler for each model that has recently had a call at this node.
+/// The schedulers of the models that were recently called on this node.
 #[derive(Debug)]
 pub(crate) struct Schedulers {
     node: Arc<Node>,
-    /// Says which node schedules a model, and carries calls there.
+    /// Determines each model's scheduling node, and forwards calls to it.
     cluster: Arc<Cluster>,
     hash_budget: HashBudget,
     models: RwLock<BTreeMap<ModelKey, Arc<ModelScheduler>>>,
@@ -74,7 +74,8 @@ impl Schedulers {
         }
     }
 
-    /// Returns the background tasks with their names. The caller must run them. None of them returns.
+    /// Returns the background tasks with their names. The caller must run them. None of them
+    /// returns.
     pub(crate) fn tasks(self: &Arc<Self>) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
         vec![
             ("schedulers", Arc::clone(self).tick_forever().boxed()),
@@ -97,7 +98,7 @@ impl Schedulers {
         metrics::registry(&all, &scheduled_here)
     }
 
-    /// Returns a model's scheduler; `None` if the model has no worker.
+    /// Returns a model's scheduler, creating it if needed; `None` if the model has no worker.
     pub(crate) fn of(&self, key: &ModelKey) -> Option<Arc<ModelScheduler>> {
         if let Some(known) = self.existing(key) {
             return Some(known);
@@ -119,7 +120,7 @@ impl Schedulers {
         })
     }
 
-    /// Returns a model's scheduler; `None` if the model has had no call.
+    /// Returns a model's scheduler if a call has already created it.
     pub(crate) fn existing(&self, key: &ModelKey) -> Option<Arc<ModelScheduler>> {
         self.models.read().get(key).cloned()
     }
@@ -137,7 +138,8 @@ impl Schedulers {
         self.models.read().values().cloned().collect()
     }
 
-    /// Keeps what this node needs of a call that goes to another node, in case it has to stand in for that one.
+    /// Caches the candidate list of a forwarded call, in case this node has to stand in for the
+    /// scheduling node.
     fn note_forwarded(&self, key: &ModelKey, call: &SchedulerCall) {
         if let SchedulerCall::Submit(submission) = call
             && let Some(model) = self.of(key)
@@ -148,7 +150,7 @@ impl Schedulers {
 
     /// Handles a call on this node.
     async fn call_here(&self, key: &ModelKey, call: SchedulerCall) -> SchedulerReply {
-        // A look at the status must not create a scheduler.
+        // A status call must not create a scheduler.
         let model = if call == SchedulerCall::Status {
             self.existing(key)
         } else {
@@ -171,7 +173,8 @@ impl Schedulers {
         }
     }
 
-    /// Lets time pass for all models, and drops those without workers. Never returns.
+    /// Ticks every model's scheduler, and drops the schedulers of models without workers. Never
+    /// returns.
     async fn tick_forever(self: Arc<Self>) {
         loop {
             tokio::time::sleep(TICK).await;

@@ -1,4 +1,5 @@
-//! The scheduler of one model: its lock and its clock. The lock is never held during a query of the index.
+//! The scheduler of one model: its lock and its clock. The lock is never held during a query of the
+//! index.
 
 use kvindex_engines::{EngineMetrics, ScheduledRank};
 use kvindex_proto::v1;
@@ -19,12 +20,13 @@ use super::requests::{InterimReply, OpenRequests, Submitter};
 use crate::access::Claimant;
 use crate::node::Node;
 
-/// For this long after a call, a model is shown. Its peers are connected for as long after a call that accepts pulls.
+/// How long a model stays active, and appears in the status, after a call. Its peers are connected
+/// for equally long after a call that accepts pulls.
 const ACTIVE_TIME: Duration = Duration::from_secs(300);
 /// Number of prefills whose progress is looked up in one tick.
 const CHECKS_PER_TICK: usize = 256;
 
-/// What one scheduler holds, for the invariants of simulations.
+/// A summary of one scheduler's state, for checking invariants in simulations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SchedulerState {
     /// The ids of the requests that have a record.
@@ -33,7 +35,8 @@ pub struct SchedulerState {
     pub ledger_requests: usize,
     /// The prompt tokens in the ledger that are not computed yet.
     pub backlog_tokens: u64,
-    /// The `Schedule` calls so far that this node has decided because it did not reach the model's node.
+    /// Number of `Schedule` calls that this node decided locally because the scheduling node was
+    /// unreachable.
     pub unforwarded: u64,
 }
 
@@ -72,7 +75,8 @@ impl ModelScheduler {
         self.engines.fleet(self)
     }
 
-    /// Returns the state and the time. The time is read under the lock, so that it never goes back.
+    /// Locks the state, and returns it with the current time. The clock is read under the lock, so
+    /// that time never goes backwards.
     pub(super) fn lock(&self) -> (MutexGuard<'_, OpenRequests>, Duration) {
         (self.reservations.lock(), self.started.elapsed())
     }
@@ -92,7 +96,7 @@ impl ModelScheduler {
         *self.last_call.lock() = Some(Instant::now());
     }
 
-    /// Decides about a request, or puts it into the queue. A request that is known already is not matched again.
+    /// Schedules or queues a request. A repeated submission is not matched again.
     pub(super) fn submit(&self, submission: SubmittedRequest) -> SchedulerReply {
         self.record_call();
         if submission.terms.accepts_pulls {
@@ -117,14 +121,16 @@ impl ModelScheduler {
         }
     }
 
-    /// Returns the decisions of a wait list as soon as there is one, or none after [`POLL_INTERVAL`].
+    /// Returns the decisions of a wait list as soon as there is one, or none after
+    /// [`POLL_INTERVAL`].
     pub(super) async fn poll(&self, poll: &DecisionPoll) -> SchedulerReply {
         self.record_call();
         let InterimReply { reply, change } = self.with_lock(|all, now| all.poll(now, poll));
         let Some(mut change) = change else {
             return reply;
         };
-        // However the wait ends, the state tells what has happened.
+        // Ignore the result: whether the wait was woken or timed out, the second poll reads the
+        // current state.
         let _ = timeout(POLL_INTERVAL, change.changed()).await;
         self.with_lock(|all, now| all.poll(now, poll)).reply
     }
@@ -154,10 +160,11 @@ impl ModelScheduler {
         }
     }
 
-    /// Records a scrape of the metrics at an address; `None` if it cannot be read, which excludes no engine.
+    /// Records a scrape of the engines at `address`. `metrics` is `None` if the scrape failed,
+    /// which does not mark them unavailable.
     pub(crate) fn record_scrape(&self, address: &str, metrics: Option<&EngineMetrics>) {
         let fleet = self.fleet();
-        // A name may also be the id of a worker at another address.
+        // `named` also matches worker ids, so filter out workers at other addresses.
         let named = fleet.named(address, None);
         let at_address =
             Vec::from_iter(named.filter(|engine| engine.address.as_deref() == Some(address)));
@@ -186,7 +193,8 @@ impl ModelScheduler {
                     .record_computed_tokens(now, &engines, computed);
             }
             metrics.load.for_each_scrape(ranks, |engines, mut scrape| {
-                // The counter is the sum of all ranks, so it tells nothing about one of them.
+                // The counter of pulled tokens is summed over all ranks, so it cannot be attributed
+                // to a single rank.
                 if engines.len() == at_address.len() && !is_decode {
                     scrape = scrape.with_pulled_tokens(metrics.pulls.map(|pulls| pulls.tokens));
                 }
@@ -217,8 +225,8 @@ impl ModelScheduler {
                 all.statistics.keep_engines_of(&fleet);
             });
         } else if !self.engines.current.load().peers.is_empty() {
-            // Refresh a fleet with peers even without calls. An idle engine that restarts sends no event, so its lost
-            // connections would go unnoticed.
+            // Refresh a fleet with peers even without calls. An idle engine that restarts sends no
+            // event, so its lost connections would go unnoticed.
             self.engines.tick(self);
         }
         self.with_lock(OpenRequests::tick);
@@ -239,7 +247,7 @@ impl ModelScheduler {
         }
     }
 
-    /// O(engines + open requests).
+    /// Returns a summary of the scheduler's state. O(engines + open requests).
     pub(crate) fn state(&self) -> SchedulerState {
         let fleet = self.engines.current.load();
         let (all, _) = self.lock();
@@ -257,7 +265,7 @@ impl ModelScheduler {
         state
     }
 
-    /// Leaves the node's id 0.
+    /// Returns the model's scheduling status, with the node id left at 0.
     pub(super) fn status(&self) -> v1::ModelSchedule {
         let fleet = self.fleet();
         let has_pulling_callers = self.has_pulling_callers();
@@ -273,9 +281,9 @@ impl ModelScheduler {
     }
 }
 
-/// Connections between peers.
 impl ModelScheduler {
-    /// Returns true if a caller has recently accepted pulls. Otherwise no engine needs a connection.
+    /// Returns true if a caller has recently accepted pulls. Otherwise no engine needs a
+    /// connection.
     pub(crate) fn has_pulling_callers(&self) -> bool {
         self.last_pulling_call
             .lock()

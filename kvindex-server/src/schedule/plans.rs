@@ -3,7 +3,7 @@
 use kvindex_proto::v1;
 use kvindex_scheduler::{Plan, Pull, Step};
 
-/// Returns the plan that a reservation lists; `None` if the steps are no plan.
+/// Converts a reservation's steps to a plan; `None` if they do not form a valid plan.
 pub(crate) fn reserved_plan(steps: &[v1::ReservedStep]) -> Option<Plan<&v1::ReservedStep>> {
     let steps: Option<Vec<_>> = steps.iter().map(reserved_step).collect();
     Plan::from_steps(steps?).ok()
@@ -22,7 +22,7 @@ fn reserved_step(step: &v1::ReservedStep) -> Option<Step<&v1::ReservedStep>> {
     }
 }
 
-/// Returns the protocol's name for what a step does.
+/// Returns the protocol's `StepKind` for a step.
 pub(super) fn step_kind<E>(step: &Step<E>) -> v1::StepKind {
     match step {
         Step::Pull(_) => v1::StepKind::Pull,

@@ -1,5 +1,5 @@
-//! Carries the public API's messages between nodes as protobuf, for `#[serde(with = ..)]`. Their fields have numbers, so
-//! a node skips those that it does not know.
+//! Serializes public API messages as protobuf between nodes, for `#[serde(with = ..)]`. Protobuf
+//! fields are numbered, so a node can skip unknown ones.
 
 use bytes::Bytes;
 use prost::Message;
@@ -19,7 +19,7 @@ pub(super) fn deserialize<'de, M: Message + Default, D: Deserializer<'de>>(
     M::decode(Bytes::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
-/// The same for a list of messages.
+/// Serializes a list of messages as protobuf.
 pub(super) mod list {
     use super::{Bytes, Deserialize, Deserializer, Error, Message, Serializer};
 

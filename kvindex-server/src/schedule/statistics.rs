@@ -1,4 +1,4 @@
-//! What a model's scheduler has decided, and the times that callers have reported.
+//! Statistics of a model's scheduling decisions, and of the latencies that callers report.
 
 use hashbrown::HashMap;
 use kvindex_proto::v1;
@@ -15,36 +15,37 @@ use super::plans::step_kind;
 use super::pulls::statistics::PullStatistics;
 
 const LAST_DECISIONS: usize = 20;
-/// Weight of a request in its engine's mean time to first token.
+/// Weight of each request in its engine's moving average (EWMA) of TTFT.
 const MEAN_WEIGHT: f64 = 0.05;
-/// The autoscaling signal is at most this many tokens for each busy engine. That is about ten seconds of prefill, and
-/// already makes an autoscaler add engines as fast as it can.
+/// The autoscaling signal is at most this many tokens for each busy engine. That is about ten
+/// seconds of prefill, and already makes an autoscaler add engines as fast as it can.
 const MAX_DEMAND_PER_ENGINE: u64 = 131_072;
-/// An engine counts as idle for this long after its metrics have said so. They are read about once a second.
+/// How long an engine counts as idle after a scrape that showed no requests. Engines are scraped
+/// about once a second.
 const IDLE_SCRAPE_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Histograms are in seconds.
+/// Scheduling statistics of one model. Histograms are in seconds.
 #[derive(Debug)]
 pub(super) struct ScheduleStatistics {
     pub(super) ttft: Histogram,
     pub(super) per_token: Histogram,
     pub(super) waited: Histogram,
     pub(super) by_reason: [u64; Reason::ALL.len()],
-    /// Reservations whose lease has ended.
+    /// Reservations whose lease expired.
     pub(super) expired: u64,
-    /// Calls that this node has handled because it did not reach the model's node.
+    /// Calls that this node handled locally because the scheduling node was unreachable.
     pub(super) unforwarded: u64,
     /// Sheddable requests that were refused.
     pub(super) shed: u64,
-    /// Requests that were not allowed to wait, because the responses of the waiting ones had used up their memory.
+    /// Requests that could not be queued because the memory for response drafts was exhausted.
     pub(super) overflows: u64,
     /// Requests whose hashes did not fit into the node's budget.
     pub(super) unfollowed: u64,
     pulls: PullStatistics,
     ttft_ms: HashMap<EngineId, f64>,
-    /// The time of each engine's last scrape, if that showed no request.
+    /// The time of each engine's last scrape, if it showed the engine idle.
     read_idle_at: HashMap<EngineId, Duration>,
-    /// Newest first.
+    /// The most recent decisions, newest first.
     decisions: VecDeque<PastDecision>,
 }
 
@@ -104,7 +105,7 @@ impl ScheduleStatistics {
         self.pulls.record(report);
     }
 
-    /// Records the metrics of an engine with these ranks.
+    /// Records whether a scrape shows these ranks as idle.
     pub(super) fn record_scrape(
         &mut self,
         now: Duration,
@@ -128,7 +129,8 @@ impl ScheduleStatistics {
             .retain(|engine, _| fleet.get(*engine).is_some());
     }
 
-    /// Describes a model's scheduler. Leaves the node's id 0, and lists no problems. O(engines).
+    /// Returns the status of a model's scheduler, leaving `node_id` at 0 and `pull_problems` empty.
+    /// O(engines).
     pub(super) fn status(
         &self,
         now: Duration,
@@ -173,8 +175,8 @@ impl ScheduleStatistics {
         }
     }
 
-    /// Returns the autoscaling signal: the tokens of the queue and of the engines' backlogs. Both are claims of callers,
-    /// so they count only as far as the engines' metrics make them plausible.
+    /// Returns the autoscaling signal: the tokens in the queue and in the engines' backlogs. Both
+    /// come from callers, so they are capped at what the engines' metrics make plausible.
     fn demand_tokens(
         &self,
         now: Duration,

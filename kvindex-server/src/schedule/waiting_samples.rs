@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::Schedulers;
 use crate::node::TrafficKey;
 
-/// Time between two samples. The engines' metrics are not read more often.
+/// Interval between samples. Engines are not scraped more often than this.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Never returns.
+/// Records a sample every `SAMPLE_INTERVAL`. Never returns.
 pub(super) async fn run(schedulers: Arc<Schedulers>) {
     loop {
         let waiting = waiting_requests(&schedulers);
@@ -19,7 +19,8 @@ pub(super) async fn run(schedulers: Arc<Schedulers>) {
     }
 }
 
-/// Returns the requests in this node's queues and at the engines. Omits a model if neither is known.
+/// Returns each model's number of requests waiting in this node's queue and at the engines. Omits a
+/// model if neither is known.
 fn waiting_requests(schedulers: &Schedulers) -> BTreeMap<TrafficKey, u64> {
     let mut waiting = BTreeMap::new();
     for model in schedulers.all() {

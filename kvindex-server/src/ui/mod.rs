@@ -1,5 +1,5 @@
-//! The status page at `/ui`. Its files are built into the binary and served without a token. They contain no data; the
-//! page calls the API with the token that the user enters.
+//! The status page at `/ui`. Its files are built into the binary and served without a token. They
+//! contain no data; the page calls the API with the token that the user enters.
 
 use axum::Router;
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
@@ -10,13 +10,14 @@ use sha2::{Digest, Sha256};
 use std::fmt::Write;
 use std::sync::LazyLock;
 
-/// Permits no external or inline content and no requests to other hosts, and prevents text such as worker ids from
-/// being interpreted as markup.
+/// The Content Security Policy. It forbids external or inline content and requests to other hosts,
+/// and prevents text such as worker ids from being interpreted as markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
                       require-trusted-types-for 'script'; trusted-types 'none'";
 
-/// Headers of every file. Browsers revalidate the files each time, so that the page matches the node's release.
+/// Headers of every file. Browsers revalidate the files each time, so that the page matches the
+/// node's release.
 const HEADERS: [(HeaderName, &str); 6] = [
     (header::CONTENT_SECURITY_POLICY, POLICY),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -97,7 +98,7 @@ fn file(
     (HEADERS, head, content).into_response()
 }
 
-/// Compares entity tags. Proxies that compress responses make them weak.
+/// Compares entity tags, ignoring the weak prefix `W/` that compressing proxies add.
 fn is_same(known: &str, tag: &str) -> bool {
     known == "*" || known.strip_prefix("W/").unwrap_or(known) == tag
 }

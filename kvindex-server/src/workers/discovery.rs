@@ -1,7 +1,7 @@
-//! Keeps the registered workers equal to the engines that run in Kubernetes.
+//! Keeps the registered workers in sync with the engines that run in Kubernetes.
 //!
-//! Only the leader of shard 0 runs discovery. It starts with a complete list that the API server reads
-//! from its quorum, so it never acts on older data than the previous leader did.
+//! Only the leader of shard 0 runs discovery. It starts with a complete list that the API server
+//! reads from its quorum, so it never acts on older data than the previous leader did.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,19 +36,20 @@ const MAX_LOGGED: usize = 3;
 pub(crate) struct Discovery {
     config: DiscoveryConfig,
     gap_policy: GapPolicy,
-    /// Configuration in effect, with later changes.
+    /// The current configuration, updated on reload.
     live: watch::Receiver<Config>,
     reconciler: Reconciler,
     gauges: DiscoveryMetrics,
     conditions: Conditions,
     states: EngineStates,
     dp_ranks: DpRanks,
-    /// Workers from other sources that have the id of a discovered engine, as far as they have been logged.
+    /// Workers from other sources whose id conflicts with a discovered engine. Kept so that each
+    /// conflict is logged only once.
     foreign: BTreeSet<WorkerId>,
-    /// Last settings that found engines on this node. Other settings do not unregister all workers at once if they find
-    /// none, because a selector may be mistyped.
+    /// The last settings that found engines on this node. If different settings find none, workers
+    /// are not unregistered immediately, because a selector may be mistyped.
     last_good_config: Option<DiscoveryConfig>,
-    /// Since when the watches have been complete with the current settings.
+    /// When the watches first synced under the current settings.
     synced_since: Option<Instant>,
 }
 
@@ -86,7 +87,8 @@ pub(crate) fn start(
 }
 
 impl Discovery {
-    /// Returns when the channel of configuration changes closes, that is when the node stops.
+    /// Runs discovery whenever it is enabled and this node leads shard 0. Returns when the
+    /// configuration channel closes at shutdown.
     async fn run(&mut self) {
         if self
             .live
@@ -152,7 +154,8 @@ impl Discovery {
         self.gauges.clear();
     }
 
-    /// Updates the workers on every change until another node takes over, or the settings or the API server change.
+    /// Updates the workers on every change until another node takes over, or the settings or the
+    /// API server change.
     async fn follow(&mut self, connection: &KubeClient) {
         self.conditions.end(Condition::NotConfigured);
         let server = &connection.server;
@@ -173,8 +176,8 @@ impl Discovery {
         }
     }
 
-    /// Returns true if the kubeconfig now points to another API server or namespace. Workers found at the old one stay
-    /// registered until engines are found at the new one.
+    /// Returns true if the kubeconfig now points to another API server or namespace. Workers found
+    /// at the old one stay registered until engines are found at the new one.
     async fn kubeconfig_changed(&mut self, connection: &KubeClient) -> bool {
         let now = kubernetes::connect(&self.config).await;
         let moved = now.is_ok_and(|now| !now.has_same_objects(connection));
@@ -225,7 +228,8 @@ impl Discovery {
                 })
                 .await;
             self.log_changes(&result);
-            // This may send another request to the API server, which must not delay the changes above.
+            // Log the selection after applying the changes, because it may send another request to
+            // the API server.
             if current.pods && current.selection {
                 self.log_selection(&found, kept, connection).await;
             }
@@ -290,7 +294,8 @@ impl Discovery {
         self.conditions.begin(DiscoveryFailure::new(condition, why));
     }
 
-    /// Settings are untried while they have found no engine yet and have been in use for less than a resync interval.
+    /// Returns `Untried` if the current settings have found no engine yet, and have been in use for
+    /// less than a resync interval.
     fn settings_state(&self, now: Instant) -> SettingsState {
         let is_recent = self
             .synced_since
@@ -370,7 +375,8 @@ impl Discovery {
     }
 }
 
-/// Returns the answers of the engines of all discovered workers among `known`, and of the node's candidates.
+/// Returns the facts reported by the engines of the discovered workers in `known`, and of the
+/// node's candidates.
 fn known_facts(node: &Node, known: &[KnownWorker]) -> KnownFacts {
     let told = |worker: &WorkerDefinition| {
         let report = node.reports().get(&worker.spec.id)?;

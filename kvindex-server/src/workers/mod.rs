@@ -1,5 +1,5 @@
-//! Keeps the registered workers equal to those of the configuration file (`static_workers`) and of Kubernetes
-//! (`discovery`). Both propose their changes through `reconciler`.
+//! Keeps the registered workers in sync with the configuration file (`static_workers`) and
+//! Kubernetes (`discovery`). Both propose their changes through `reconciler`.
 
 pub(crate) mod discovery;
 mod gauges;

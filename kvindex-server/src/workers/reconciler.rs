@@ -1,5 +1,5 @@
-//! Applies worker changes from discovery and from the configuration file. A worker that cannot be changed does not
-//! block the others.
+//! Applies worker changes from discovery and from the configuration file. A worker that cannot be
+//! changed does not block the others.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ const MAX_CONCURRENT_CHANGES: usize = 64;
 pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader of this shard runs discovery.
 const DISCOVERY_SHARD: ShardId = ShardId(0);
-/// Reason if another worker still uses the endpoint.
+/// Failure reason when another worker still uses the endpoint.
 const ENDPOINT_IN_USE: &str = "deferred: the previous worker at this address is still registered";
-/// Reason if another change in the same shard has just failed.
+/// Failure reason when another change in the same shard has just failed.
 const SHARD_UNAVAILABLE: &str = "deferred: the worker's shard does not accept changes";
 
-/// Applies changes of workers.
+/// Registers and unregisters workers through the cluster.
 #[derive(Debug, Clone)]
 pub(crate) struct Reconciler {
     node: Arc<Node>,
@@ -114,8 +114,9 @@ impl Reconciler {
         self.node.registered_workers()
     }
 
-    /// Applies the changes: removals first, then registrations. A worker is not registered while a worker that could
-    /// not be removed uses its endpoint: both would receive the events of one engine.
+    /// Applies the changes: removals first, then registrations. A worker is not registered while a
+    /// worker that could not be removed uses its endpoint: both would receive the events of one
+    /// engine.
     pub(crate) async fn apply(&self, changeset: Changeset) -> ChangesetResult {
         let node = &*self.node;
         let cluster = &*self.cluster;
@@ -150,7 +151,8 @@ impl Reconciler {
                 .streams
                 .iter()
                 .all(|stream| !used_endpoints.contains(&stream.endpoint));
-            // Concurrent registrations would all find the last free slot.
+            // Check the worker limit here, one by one. Concurrent registrations would all see the
+            // last slot as free.
             let refused = node
                 .check_worker_limit(worker, new_workers)
                 .err()
@@ -192,7 +194,8 @@ impl Reconciler {
     }
 }
 
-/// Returns the reason if an engine has raised its own ranks too far. A new pod or a new address is a new registration.
+/// Returns an error message if a registered engine raised its reported number of ranks too far. A
+/// new pod or address counts as a new registration, and is not checked.
 fn refused_ranks(node: &Node, found: &WorkerDefinition) -> Option<String> {
     let known = node.registered_worker(&found.spec.id)?.definition;
     let tells_ranks =
@@ -212,7 +215,8 @@ fn refused_ranks(node: &Node, found: &WorkerDefinition) -> Option<String> {
         .map(|error| error.to_string())
 }
 
-/// Shards in which a change has failed for lack of a quorum. Each further change there would time out too.
+/// Shards in which a change has failed for lack of a quorum. Each further change there would time
+/// out too.
 struct FailedShards<'a> {
     cluster: &'a Cluster,
     shards: parking_lot::Mutex<BTreeSet<Option<ShardId>>>,
@@ -227,7 +231,8 @@ impl FailedShards<'_> {
         self.shards.lock().contains(&self.shard_of(worker))
     }
 
-    /// Marks the worker's shard as failed, unless the change was refused: this does not affect other workers.
+    /// Marks the worker's shard as failed, unless the error is a refusal, which affects only this
+    /// worker.
     fn record_error(&self, worker: &WorkerId, error: &ClusterError) {
         if !matches!(error, ClusterError::Refused(_)) {
             self.shards.lock().insert(self.shard_of(worker));
@@ -245,8 +250,9 @@ async fn unregister(
     }
     match cluster.unregister(removal.worker.clone()).await {
         Ok(was_known) => {
-            // The limit of workers is checked against this node's list. If the removal reached it between two checks,
-            // a later worker would take the place of an earlier one. After a timeout, a refused worker is retried.
+            // Wait until this node has applied the removal, because the worker limit is checked
+            // locally. If the removal arrived between two checks, a later worker would take an
+            // earlier one's slot. On timeout, a rejected worker is retried later.
             let _ = cluster.barrier_of(&removal.worker, BARRIER_TIMEOUT).await;
             Ok(was_known)
         }

@@ -1,6 +1,6 @@
-//! Workers listed in the configuration file. One task registers and removes them, at start and whenever the list
-//! changes, so that two lists are never applied at the same time. A failed change does not block the others, and is
-//! retried until it succeeds or the file changes.
+//! Workers listed in the configuration file. One task registers and removes them, at start and
+//! whenever the list changes, so that two lists are never applied at the same time. A failed change
+//! does not block the others, and is retried until it succeeds or the file changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,13 +24,14 @@ use kvindex_engines::workers::WorkerDefinition;
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest delay before failed changes are retried.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
-/// Delay before an engine that has not answered is asked again. It idles for up to this long after it has loaded.
+/// Retry interval for an engine that did not respond. An engine may sit idle for this long after it
+/// finishes loading.
 const ENGINE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Number of engines that are asked for their settings at the same time.
+/// Maximum number of engines that are queried for their settings concurrently.
 const MAX_CONCURRENT_QUESTIONS: usize = 32;
 /// Maximum number of workers named in one log line.
 const MAX_LOGGED: usize = 3;
-/// The reason of an awaited worker until the first attempt has ended.
+/// The reason shown for a pending worker until the first request to its engine finishes.
 const NOT_ASKED_YET: &str = "the node is asking the engine for the first time";
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -38,16 +39,16 @@ struct WaitLabels {
     change: &'static str,
 }
 
-/// Why a worker that leaves fields to its engine is not registered.
+/// Why a worker whose definition needs fields from its engine cannot be registered.
 #[derive(Debug)]
 enum Obstacle {
-    /// The engine has not described itself, for this reason.
+    /// The engine did not return a description. Contains the reason.
     SilentEngine(String),
-    /// The engine has answered, but the worker cannot be registered, for this reason.
+    /// The engine responded, but the worker was rejected. Contains the reason.
     Refused(String),
 }
 
-/// Keeps the registered workers equal to the list in the configuration file.
+/// Keeps the registered workers in sync with the configuration file.
 #[derive(Debug)]
 pub(crate) struct StaticWorkers {
     node: Arc<Node>,
@@ -60,12 +61,12 @@ pub(crate) struct StaticWorkers {
     to_register: Vec<WorkerDefinition>,
     /// Workers that are no longer listed and not removed yet.
     to_unregister: BTreeMap<WorkerId, WorkerRemoval>,
-    /// Registered workers whose engines cannot be followed.
+    /// Registered workers whose event subscriptions failed.
     unfollowed: Vec<FailedChange>,
     /// Listed workers whose engines have not answered, with the last reason.
     silent: BTreeMap<WorkerId, String>,
     backoff: Duration,
-    /// Workers with failed changes at the last log line.
+    /// The workers with failed changes as of the last log line, to avoid repeating it.
     last_logged: BTreeSet<WorkerId>,
     waiting: Family<WaitLabels, Gauge>,
 }
@@ -99,7 +100,7 @@ impl StaticWorkers {
         }
     }
 
-    /// Reads the current list and tries to apply it once. No engine is asked yet.
+    /// Reads the current list and tries to apply it once, without contacting any engine.
     pub(crate) async fn apply_once(&mut self) {
         self.reload_list();
         let failed = self.apply_written().await;
@@ -119,8 +120,8 @@ impl StaticWorkers {
         }
     }
 
-    /// Plans the changes for a new list. All listed workers are registered again: this has no effect on registered
-    /// ones, and restores those that were unregistered by hand.
+    /// Plans the changes for a new list. All listed workers are registered again: this has no
+    /// effect on registered ones, and restores those that were unregistered by hand.
     fn reload_list(&mut self) {
         let workers = self.config.borrow_and_update().workers.clone();
         if self.listed.as_ref() == Some(&workers) {
@@ -130,7 +131,8 @@ impl StaticWorkers {
         let before = self.listed.replace(workers.clone()).unwrap_or_default();
         self.to_unregister.extend(before.iter().map(removal_entry));
         if self.reconciler.cluster().settings().is_alone() {
-            // This includes workers of an earlier run. If there can be other nodes, their files may list them.
+            // Also remove static workers left from an earlier run. This is safe only on a
+            // standalone node, because other nodes' files may list them.
             let known = self.reconciler.known_workers();
             let from_config = known
                 .iter()
@@ -145,9 +147,10 @@ impl StaticWorkers {
         self.backoff = FIRST_BACKOFF;
     }
 
-    /// Tries the pending changes that need no engine, and returns those that have failed.
+    /// Applies the pending changes that need no information from an engine, and returns the
+    /// failures.
     async fn apply_written(&mut self) -> Vec<FailedChange> {
-        // Workers that were registered by another source since then no longer belong to the file.
+        // Do not remove workers that another source has registered in the meantime.
         let others = self
             .reconciler
             .known_workers()
@@ -180,7 +183,7 @@ impl StaticWorkers {
         result.failed
     }
 
-    /// Returns the definition with what its engine tells.
+    /// Completes a definition with the settings that its engine reports.
     async fn complete(&self, worker: &WorkerDefinition) -> Result<WorkerDefinition, Obstacle> {
         let registered = self.reconciler.known_worker(&worker.spec.id);
         let completed = self
@@ -192,7 +195,8 @@ impl StaticWorkers {
             CompletionError::Unusable(error) => Obstacle::Refused(error.to_string()),
         })?;
         if worker.check_told_ranks(&completed).is_err() {
-            // So many ranks are compared with the registered ones, which a node that has just started may not know.
+            // Catch up with the log first. A rank count this high is checked against the registered
+            // one, which a node that just started may not know yet.
             let cluster = self.reconciler.cluster();
             let caught_up = cluster.barrier_of(&worker.spec.id, BARRIER_TIMEOUT).await;
             caught_up.map_err(|error| Obstacle::Refused(error.to_string()))?;
@@ -200,7 +204,7 @@ impl StaticWorkers {
         Ok(completed)
     }
 
-    /// Asks the engines of the pending workers that leave fields to them.
+    /// Queries the engines of all pending workers whose definitions need fields from them.
     async fn ask_engines(&self) -> Vec<(WorkerId, Result<WorkerDefinition, Obstacle>)> {
         let ask = |worker: WorkerDefinition| async move {
             let completed = self.complete(&worker).await;
@@ -215,7 +219,8 @@ impl StaticWorkers {
             .await
     }
 
-    /// Registers the pending workers whose engines answer. Returns the changes that have failed in spite of an answer.
+    /// Registers the pending workers whose engines respond. Returns the changes that failed
+    /// although the engine responded.
     async fn apply_asked(&mut self) -> Vec<FailedChange> {
         let mut register = Vec::new();
         let mut silent = BTreeMap::new();
@@ -273,7 +278,7 @@ impl StaticWorkers {
         self.log_failures(&failed);
     }
 
-    /// Tells the node which workers are not registered yet and why, for its list of workers.
+    /// Publishes which workers are not registered yet and why, for the node's worker list.
     fn publish_awaited(&self, failed: &[FailedChange]) {
         let failures = failed.iter().map(|change| (&change.worker, &change.reason));
         let reasons: BTreeMap<&WorkerId, &String> = failures.chain(&self.silent).collect();
@@ -287,8 +292,9 @@ impl StaticWorkers {
         self.node.set_awaited_workers(awaited.collect());
     }
 
-    /// Logs the engines whose reason for not answering has changed, with one line for each reason. For example, an
-    /// engine first refuses connections while it loads, and then refuses the API key.
+    /// Logs the engines whose reason for not answering has changed, with one line for each reason.
+    /// For example, an engine first refuses connections while it loads, and then refuses the API
+    /// key.
     fn log_new_reasons(&self, silent: &BTreeMap<WorkerId, String>) {
         let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (worker, reason) in silent {

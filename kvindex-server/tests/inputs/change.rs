@@ -1,4 +1,5 @@
-//! Random mutations of valid inputs. Most results are almost valid, which is where parsers have bugs.
+//! Random mutations of valid inputs. Most results are almost valid, which is where parsers have
+//! bugs.
 
 /// Seeded random numbers (SplitMix64).
 pub(crate) struct Random(u64);

@@ -7,7 +7,8 @@ mod seeds;
 use change::Random;
 use kvindex_server::fuzz;
 
-/// Feeds mutated inputs to a target. A panic prints its input, so that it can become a regression test.
+/// Feeds mutated inputs to a target. A panic prints its input, so that it can become a regression
+/// test.
 fn test_target(target: &str, seeds: &[Vec<u8>], accepts: fn(&[u8]) -> bool) {
     let valid_seeds = seeds.iter().filter(|seed| accepts(seed)).count();
     assert_eq!(valid_seeds, seeds.len(), "every seed of {target} is valid");

@@ -1,4 +1,5 @@
-//! Draining a worker: the state is in lists and answers, keeps the blocks, and lasts until it is undone.
+//! Draining a worker: the state is in lists and answers, keeps the blocks, and lasts until it is
+//! undone.
 
 use kvindex_proto::v1;
 use kvindex_testkit_node::messages::{blocks, prompt, stored, tokens, worker};

@@ -178,8 +178,8 @@ async fn unreachable_engine_is_pending_and_others_stay_live() {
     );
 }
 
-/// Regression test: a stream whose new generation had no batch yet resumed at generation 0, and all its events were
-/// rejected as stale.
+/// Regression test: a stream whose new generation had no batch yet resumed at generation 0, and all
+/// its events were rejected as stale.
 #[tokio::test(flavor = "multi_thread")]
 async fn resubscribing_keeps_a_generation_without_batches() {
     let mut server = TestNode::start().await;

@@ -1,5 +1,5 @@
-//! Verification of hash profiles against events of a recorded engine. A wrong profile is reported by every related
-//! call.
+//! Verification of hash profiles against events of a recorded engine. A wrong profile is reported
+//! by every related call.
 
 use kvindex_emulator::recording::{Publisher, PublisherOptions, cases_dir};
 use kvindex_proto::v1;
@@ -103,7 +103,8 @@ async fn hash_profiles_are_checked_against_engine_events() {
             .contains("hash_profile")
     );
 
-    // After the correction the stream is followed again, and the replay is checked with the new profile.
+    // After the correction the stream is followed again, and the replay is checked with the new
+    // profile.
     let mended = v1::RegisterRequest {
         replace: true,
         ..definition("b-wrong", profile("sha256", None))

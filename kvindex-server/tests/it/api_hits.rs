@@ -121,7 +121,8 @@ async fn replayed_blocks_from_before_the_registration_are_matched_but_not_counte
     replay.send(&request, 0, &old_batch.encode());
     replay.send(&request, 1, &new_batch.encode());
     replay.finish(&request);
-    // Counts of the old block would come first, so the index must have both blocks before they are read.
+    // Counts of the old block would come first, so the index must have both blocks before they are
+    // read.
     wait::until("the new block matches", async || {
         let answer = server.find(prompt(new_tokens.clone())).await;
         answer.workers[0].matched_blocks > 0
@@ -172,7 +173,8 @@ async fn scheduled_request_counts_once_if_its_call_was_late_or_repeated() {
     server.register_as(worker("a")).await;
     server.push("a", 0, vec![stored(2)]).await;
     let prompt = json!({"model": "llama", "token_ids": tokens(40)});
-    // The caller has got no answer to the calls 1 and 2. It has repeated the calls 2 and 3, of which 3 was lost.
+    // The caller has got no answer to the calls 1 and 2. It has repeated the calls 2 and 3, of
+    // which 3 was lost.
     let mut reservations = Vec::new();
     for (request_id, is_answered) in [(1, false), (2, false), (2, true), (3, true)] {
         let call = json!({"prompt": prompt, "request_id": request_id, "queue_timeout_ms": 0});

@@ -127,7 +127,8 @@ async fn hashes_of(server: &TestNode) -> Vec<u64> {
         .publish(batch("watched", 1, 0, vec![stored(9)]))
         .await
         .unwrap();
-    // A store is reported in several events if another worker of its shard holds a part of the blocks.
+    // A store is reported in several events if another worker of its shard holds a part of the
+    // blocks.
     let mut hashes = Vec::new();
     while hashes.len() < 9 {
         let event = events.message().await.unwrap().unwrap();

@@ -1,4 +1,5 @@
-//! Every limit: requests at the limit work, requests over it fail with an error that names the limit.
+//! Every limit: requests at the limit work, requests over it fail with an error that names the
+//! limit.
 
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
@@ -102,7 +103,8 @@ async fn batch_size_is_limited() {
     );
 }
 
-/// Counted before decoding: an empty message takes two bytes on the wire and some hundred in memory.
+/// Counted before decoding: an empty message takes two bytes on the wire and some hundred in
+/// memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn empty_messages_are_limited() {
     let mut server = with(|config| {

@@ -1,5 +1,5 @@
-//! Files of the status page: response headers, and access without a token, unlike the API that the page calls.
-//! `testing/e2e/test_status_page.py` tests the page in a browser.
+//! Files of the status page: response headers, and access without a token, unlike the API that the
+//! page calls. `testing/e2e/test_status_page.py` tests the page in a browser.
 
 use kvindex_testkit::http::Response;
 use kvindex_testkit_node::{TestNode, config};

@@ -1,4 +1,5 @@
-//! `Tokenize`: what reaches the engine, and the prompt that comes back. Real engines are in testing/e2e.
+//! `Tokenize`: what reaches the engine, and the prompt that comes back. Real engines are in
+//! testing/e2e.
 
 use kvindex_proto::v1;
 use kvindex_testkit::engine::{OTHER_PATHS, Request, ScriptedEngine, StatusCode};
@@ -7,8 +8,8 @@ use kvindex_testkit_node::messages::worker;
 use kvindex_testkit_node::{TestNode, config};
 use serde_json::{Value, json};
 
-/// Starts a vLLM with `--enable-scale-out`, an alias and an adapter. It renders everything as the token ids 1 and
-/// 2.
+/// Starts a vLLM with `--enable-scale-out`, an alias and an adapter. It renders everything as the
+/// token ids 1 and 2.
 fn start_engine() -> ScriptedEngine {
     let engine = ScriptedEngine::without_routes();
     let models =

@@ -1,4 +1,5 @@
-//! Change feed: complete for fast readers, with reported losses for slow ones, and without blocking writes.
+//! Change feed: complete for fast readers, with reported losses for slow ones, and without blocking
+//! writes.
 
 use kvindex_proto::v1;
 use kvindex_testkit::http::Lines;

@@ -1,5 +1,5 @@
-//! ARCHITECTURE.md names files that exist, types have distinct names, and the modules of each crate depend on each other
-//! in one direction.
+//! ARCHITECTURE.md names files that exist, types have distinct names, and the modules of each crate
+//! depend on each other in one direction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -81,7 +81,8 @@ fn every_file_in_architecture_md_exists() {
     );
 }
 
-/// Adds the structs, enums and traits at the top level of all source files in `folder`. Ignores tests.
+/// Adds the structs, enums and traits at the top level of all source files in `folder`. Ignores
+/// tests.
 fn read_types(folder: &Path, types: &mut BTreeMap<String, Vec<PathBuf>>) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
@@ -142,8 +143,8 @@ fn types_on_the_request_path_share_a_name_only_if_they_mean_the_same() {
 /// Top-level modules, each with those that it imports.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
-/// Adds the imports of every source file in `folder`, which is `depth` levels below the module with the path `parent`.
-/// Ignores tests, and the parent's own file.
+/// Adds the imports of every source file in `folder`, which is `depth` levels below the module with
+/// the path `parent`. Ignores tests, and the parent's own file.
 fn read_imports(
     folder: &Path,
     parent: &str,

@@ -1,5 +1,5 @@
-//! Workers that are defined by an address: what the node learns from the engine, and how it follows restarts. The
-//! engine is scripted; the end-to-end tests use real ones.
+//! Workers that are defined by an address: what the node learns from the engine, and how it follows
+//! restarts. The engine is scripted; the end-to-end tests use real ones.
 
 use kvindex_core::WorkerId;
 use kvindex_core::command::GapPolicy;

@@ -133,7 +133,8 @@ async fn slow_scrape_is_a_problem_of_its_worker() {
 async fn simultaneous_registrations_at_all_nodes_stay_within_the_limit() {
     let mut rig = TestCluster::with_slots(3);
     rig.base.limits.open_files = 1_024;
-    // A node that finds no leader checks the limit by itself, so a stall must not cause an election.
+    // A node that finds no leader checks the limit by itself, so a stall must not cause an
+    // election.
     rig.base.cluster.heartbeat = std::time::Duration::from_millis(500);
     rig.start_all().await;
     rig.wait_ready().await;

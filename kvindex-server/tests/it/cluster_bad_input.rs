@@ -1,5 +1,5 @@
-//! Errors with cause and remedy: data of another cluster, program or node; nodes with conflicting settings; invalid
-//! messages and configurations.
+//! Errors with cause and remedy: data of another cluster, program or node; nodes with conflicting
+//! settings; invalid messages and configurations.
 
 use bytes::Bytes;
 use kvindex_core::internal::replication::log_store::BackendKind;

@@ -1,5 +1,5 @@
-//! Memory caps in a cluster: every node stays below its own cap, all nodes hold the same blocks, and the largest
-//! tenants are evicted first.
+//! Memory caps in a cluster: every node stays below its own cap, all nodes hold the same blocks,
+//! and the largest tenants are evicted first.
 
 use kvindex_proto::v1;
 use kvindex_testkit::wait;
@@ -40,9 +40,9 @@ async fn wait_below(rig: &TestCluster, caps: &[u64]) {
     .await;
 }
 
-/// Returns metrics in which each of `stored` blocks is held, or evicted from the large tenant. An eviction can
-/// continue in another shard after the node is below its cap, and a scrape during it reads the entries before
-/// the counters.
+/// Returns metrics in which each of `stored` blocks is held, or evicted from the large tenant. An
+/// eviction can continue in another shard after the node is below its cap, and a scrape during it
+/// reads the entries before the counters.
 async fn settled_metrics(rig: &TestCluster, slot: usize, stored: u64) -> MetricsPage {
     wait::until(
         "each block is held, or evicted from the large tenant",
@@ -142,7 +142,8 @@ async fn joining_node_with_less_memory_causes_eviction() {
     assert!(metrics.count(ENTRIES) > 5_000, "{metrics:?}");
 }
 
-/// All nodes exceed the same cap at the same time, and each of them leads some of the shards that must evict.
+/// All nodes exceed the same cap at the same time, and each of them leads some of the shards that
+/// must evict.
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_of_uneven_shards_evict_no_more_than_needed_in_sum() {
     const CAP: u64 = 700_000;
@@ -205,7 +206,8 @@ async fn nightly_prefix_that_was_announced_once_outlives_the_prompts_below_it() 
     .await;
     rig.wait_ready().await;
     rig.node(0).register("w0").await;
-    // A system prompt, two documents, and questions about the second one. Each chain ends at a multiple of `BLOCKS`.
+    // A system prompt, two documents, and questions about the second one. Each chain ends at a
+    // multiple of `BLOCKS`.
     let parents = [None, Some(BLOCKS), Some(BLOCKS)]
         .into_iter()
         .chain([Some(3 * BLOCKS); 57]);

@@ -1,4 +1,5 @@
-//! A node gives up damaged data only if a running cluster can replace it. A node whose data directory has gone says so.
+//! A node gives up damaged data only if a running cluster can replace it. A node whose data
+//! directory has gone says so.
 
 use futures_util::future::join_all;
 use std::collections::BTreeSet;
@@ -157,7 +158,8 @@ async fn only_voter_reports_damage_or_has_lost_nothing() {
     check_single_node(|config| config.cluster.peers.clear()).await;
 }
 
-/// Starts the nodes of `slots` together. Each must refuse to start, and leave its directory as it is.
+/// Starts the nodes of `slots` together. Each must refuse to start, and leave its directory as it
+/// is.
 async fn assert_refused_with_files_kept(rig: &TestCluster, slots: &[usize]) {
     let refusals = slots.iter().map(async |&slot| {
         let data = rig.data_dir(slot);

@@ -22,7 +22,8 @@ async fn wait_for_answer(rig: &mut TestCluster, slot: usize, blocks: u64, state:
     .await;
 }
 
-/// Returns the log position that the node's list of workers claims. Routers ignore a list without one.
+/// Returns the log position that the node's list of workers claims. Routers ignore a list without
+/// one.
 async fn listed_position(rig: &mut TestCluster, slot: usize) -> Option<u64> {
     let request = ListWorkersRequest::default();
     let list = rig.node(slot).query.list_workers(request).await.unwrap();
@@ -40,7 +41,8 @@ fn drop_blocks(rig: &TestCluster, slot: usize) {
     assert_eq!(outcome.dropped, 3);
 }
 
-/// Stores a snapshot of everything that the node has applied. A restart then begins without a checkpoint.
+/// Stores a snapshot of everything that the node has applied. A restart then begins without a
+/// checkpoint.
 async fn store_snapshot(rig: &TestCluster, slot: usize) {
     let replica = rig.running(slot).cluster().replica().unwrap();
     let applied = rig.shards(slot)[0].lag.applied;

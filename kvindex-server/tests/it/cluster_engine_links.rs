@@ -1,4 +1,5 @@
-//! Only some nodes receive an engine's events. The shard moves to them, and matches are suspect until then.
+//! Only some nodes receive an engine's events. The shard moves to them, and matches are suspect
+//! until then.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -123,8 +124,8 @@ impl RelayedEngine {
         .await;
     }
 
-    /// Closes the connection of `slot` and refuses new ones. The relay cannot tell the nodes apart, so it tries each
-    /// connection.
+    /// Closes the connection of `slot` and refuses new ones. The relay cannot tell the nodes apart,
+    /// so it tries each connection.
     async fn cut_off(&self, rig: &TestCluster, slot: usize) {
         loop {
             self.refuses.store(true, SeqCst);
@@ -170,7 +171,8 @@ impl RelayedEngine {
     }
 }
 
-/// Starts three nodes with one shard. Returns them with the slot of the shard's preferred leader, which leads.
+/// Starts three nodes with one shard. Returns them with the slot of the shard's preferred leader,
+/// which leads.
 async fn start() -> (TestCluster, usize) {
     let mut rig = TestCluster::with_slots(3);
     rig.base.cluster.shards = Some(1);
@@ -204,7 +206,8 @@ async fn follower_that_misses_the_same_batches_as_its_leader_is_suspect_too() {
     check_missed_batches(1).await;
 }
 
-/// The leader and `silent_followers` followers stop receiving engine A, and all followers stop receiving engine B.
+/// The leader and `silent_followers` followers stop receiving engine A, and all followers stop
+/// receiving engine B.
 async fn check_missed_batches(silent_followers: usize) {
     let (mut rig, old) = start().await;
     let engines = [
@@ -223,8 +226,8 @@ async fn check_missed_batches(silent_followers: usize) {
     };
     rig.wait("all nodes follow both engines", all_are_followed)
         .await;
-    // A batch that is still on its way could reach a silent follower but not the leader. That follower would then report
-    // a waiting batch, and never a missed one.
+    // A batch that is still on its way could reach a silent follower but not the leader. That
+    // follower would then report a waiting batch, and never a missed one.
     rig.wait("no batch is on its way", |rig| {
         engines
             .iter()

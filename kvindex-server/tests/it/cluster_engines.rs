@@ -1,5 +1,5 @@
-//! A node stops while engines publish, and another one continues at the same position. No batch is lost, although the
-//! engines have no replay socket.
+//! A node stops while engines publish, and another one continues at the same position. No batch is
+//! lost, although the engines have no replay socket.
 
 use kvindex_emulator::recording::{EngineEndpoints, Pace, Publisher, PublisherOptions};
 use kvindex_proto::v1;
@@ -183,8 +183,8 @@ async fn all_live(rig: &TestCluster, publisher: &Publisher, when: &str) {
     .await;
 }
 
-/// An idle engine is verified by a request to it: the leader of its stream requests a replay, and every other node
-/// sends a probe, whichever node leads and whenever it connected.
+/// An idle engine is verified by a request to it: the leader of its stream requests a replay, and
+/// every other node sends a probe, whichever node leads and whenever it connected.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_engine_is_live_at_every_node() {
     let mut rig = TestCluster::start_three().await;
@@ -210,7 +210,8 @@ async fn an_idle_engine_is_live_at_every_node() {
         rig.stop(slot).await;
         rig.start(slot).await;
         rig.wait_ready().await;
-        // In the node's first seconds: if other nodes were connected for longer, it passes leadership on.
+        // In the node's first seconds: if other nodes were connected for longer, it passes
+        // leadership on.
         let (shard, _) = views(&rig, &publisher);
         rig.hand_over(slot, shard, slot).await;
         all_live(

@@ -53,7 +53,8 @@ async fn remove(rig: &TestCluster, through: usize, node_id: u64) -> Result<(), S
         .map(drop)
 }
 
-/// Repeats a removal that is refused because a node has missed a probe, as it may on a busy machine.
+/// Repeats a removal that is refused because a node has missed a probe, as it may on a busy
+/// machine.
 async fn remove_safely(rig: &TestCluster, through: usize, node_id: u64) {
     wait::until("the removal is accepted", async || {
         remove(rig, through, node_id).await
@@ -61,7 +62,8 @@ async fn remove_safely(rig: &TestCluster, through: usize, node_id: u64) {
     .await;
 }
 
-/// Registers a worker in every shard, which needs a quorum of each. Works once through each node id.
+/// Registers a worker in every shard, which needs a quorum of each. Works once through each node
+/// id.
 async fn assert_writable(rig: &mut TestCluster, through: usize) {
     let replica = rig.running(through).cluster().replica().unwrap();
     let mut by_shard = BTreeMap::new();
@@ -75,7 +77,8 @@ async fn assert_writable(rig: &mut TestCluster, through: usize) {
     }
 }
 
-/// Waits for the first moment at which a node is ready, and checks that the cluster then counts on this node only.
+/// Waits for the first moment at which a node is ready, and checks that the cluster then counts on
+/// this node only.
 async fn assert_votes_once_ready(rig: &TestCluster, slot: usize, replaced: u64) {
     let cluster = rig.running(slot).cluster();
     wait::within_timeout("the node is ready", cluster.until_started()).await;
@@ -272,7 +275,8 @@ async fn needed_voter_cannot_be_removed_or_demoted() {
         (0..3).all(|shard| rig.leader(shard).is_some())
     })
     .await;
-    // Must fail through every node, whichever shards it leads, because one of the two remaining voters would be down.
+    // Must fail through every node, whichever shards it leads, because one of the two remaining
+    // voters would be down.
     for through in rig.running_slots() {
         wait::until("the node notices the stopped voter", async || {
             let refused = remove(&rig, through, 2).await.unwrap_err();
@@ -426,8 +430,8 @@ async fn removal_without_a_quorum_names_the_way_back() {
     assert_eq!(rig.node(last).http("GET", "/readyz", "").await.0, 200);
 }
 
-/// Returns the metrics of three nodes once they agree on the leaders and none is behind. Leadership can move between two
-/// scrapes, and each node learns of it at another time.
+/// Returns the metrics of three nodes once they agree on the leaders and none is behind. Leadership
+/// can move between two scrapes, and each node learns of it at another time.
 async fn settled_metrics(rig: &TestCluster) -> Vec<MetricsPage> {
     let shards = rig.shards(0).len();
     wait::until("the nodes agree on the leaders", async || {

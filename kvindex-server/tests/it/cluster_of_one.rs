@@ -1,4 +1,5 @@
-//! A node without a peer port is a cluster of one: in memory, or durable with a data directory. It can grow.
+//! A node without a peer port is a cluster of one: in memory, or durable with a data directory. It
+//! can grow.
 
 use kvindex_core::command::GapPolicy;
 use kvindex_engines::workers::RawWorker;

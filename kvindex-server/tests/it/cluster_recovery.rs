@@ -1,4 +1,5 @@
-//! A cluster that has lost its majority is recovered from one data directory. Its former members cannot harm it.
+//! A cluster that has lost its majority is recovered from one data directory. Its former members
+//! cannot harm it.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -24,7 +25,8 @@ async fn fill(rig: &mut TestCluster, slot: usize, prefix: &str) {
     }
 }
 
-/// Waits until no task of this process holds the log any more. A process would release it when it exits.
+/// Waits until no task of this process holds the log any more. A process would release it when it
+/// exits.
 async fn wait_unlocked(data: &Path) {
     let lock = File::open(data.join("log/lock")).unwrap();
     wait::until("the log is unlocked", || {
@@ -50,7 +52,8 @@ fn digest(rig: &TestCluster, slot: usize) -> u64 {
     rig.running(slot).node().digest()
 }
 
-/// Starts a recovered node, and checks that it is the only member and accepts changes in all shards.
+/// Starts a recovered node, and checks that it is the only member and accepts changes in all
+/// shards.
 async fn check_runs_alone(rig: &mut TestCluster, slot: usize, expected_digest: u64) {
     rig.start(slot).await;
     rig.wait_ready().await;
@@ -151,7 +154,8 @@ async fn stored_shard(data: &Path) -> StoredShard {
     log.shard(ShardId(0)).await.unwrap()
 }
 
-/// Ends the log of shard 0 at entry `last`, and makes the node forget which entries were committed after `earlier`.
+/// Ends the log of shard 0 at entry `last`, and makes the node forget which entries were committed
+/// after `earlier`.
 async fn cut_log(data: &Path, last: u64, earlier: &StoredShard) {
     let shard = ShardId(0);
     let log = SegmentBackend::open(&data.join("log")).unwrap();
@@ -255,7 +259,8 @@ async fn former_members_stop_and_all_other_nodes_ignore_them() {
         assert!(is_clear(&reason), "{reason}");
     }
 
-    // A node in the test's process keeps answering after its failure, so the new node sees both clusters.
+    // A node in the test's process keeps answering after its failure, so the new node sees both
+    // clusters.
     rig.add_slots(1);
     rig.start(3).await;
     wait::within_timeout(
@@ -296,7 +301,8 @@ async fn former_majority_stops_without_a_greeting_at_its_start() {
     rig.stop_all().await;
 }
 
-/// Polls a recovery's writes `polls` times and then abandons them. Returns true if they were complete by then.
+/// Polls a recovery's writes `polls` times and then abandons them. Returns true if they were
+/// complete by then.
 async fn recover_until_poll(data: &Path, polls: usize) -> bool {
     let mut finish = pin!(Recovery::prepare(data).await.unwrap().finish());
     let mut remaining = polls;

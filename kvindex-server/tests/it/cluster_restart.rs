@@ -1,5 +1,5 @@
-//! All nodes stop and restart with their data. Answers stay the same, with either log store, with and without
-//! snapshots. A node without data gets the index from the others.
+//! All nodes stop and restart with their data. Answers stay the same, with either log store, with
+//! and without snapshots. A node without data gets the index from the others.
 
 use kvindex_core::internal::replication::log_store::BackendKind;
 use kvindex_core::replication::ShardId;

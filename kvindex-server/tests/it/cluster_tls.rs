@@ -55,7 +55,8 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
     rig.wait_ready().await;
     check_replication(&mut rig, "w-1").await;
 
-    // Without TLS and with a certificate of another CA, the node gets no reply and the cluster does not change.
+    // Without TLS and with a certificate of another CA, the node gets no reply and the cluster does
+    // not change.
     let address = rig.peer_address(0);
     let ask = GrpcTransport::default();
     let error = ask

@@ -1,5 +1,6 @@
-//! API of Dynamo's standalone indexer over HTTP, based on its server's source (crate dynamo-kv-router 1.6.1), with
-//! blocks from ZeroMQ events. Also the routes that Dynamo and Mooncake share, and their authorization.
+//! API of Dynamo's standalone indexer over HTTP, based on its server's source (crate
+//! dynamo-kv-router 1.6.1), with blocks from ZeroMQ events. Also the routes that Dynamo and
+//! Mooncake share, and their authorization.
 
 use kvindex_core::hash::BlockHasher;
 use kvindex_testkit::engine::{Event, EventSocket};
@@ -27,8 +28,8 @@ fn query(tokens: &[u32]) -> Value {
     json!({"token_ids": tokens, "model_name": "m"})
 }
 
-/// As in the indexer's own test: instance 7 has two blocks on the device and one on the host, instance 8 has two on the
-/// device.
+/// As in the indexer's own test: instance 7 has two blocks on the device and one on the host,
+/// instance 8 has two on the device.
 async fn two_instances() -> (TestNode, Vec<EventSocket>, Vec<u32>) {
     let server = server(Dialects::Dynamo).await;
     let engines = vec![EventSocket::start(), EventSocket::start()];
@@ -232,7 +233,8 @@ fn by_hash(tokens: &[u32], size: usize) -> Value {
     json!({"block_hashes": locals, "model_name": "m"})
 }
 
-/// A query by hashes does not name its block size. Each engine's own size is used, whatever it was registered with.
+/// A query by hashes does not name its block size. Each engine's own size is used, whatever it was
+/// registered with.
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_by_local_hashes_use_each_engines_block_size() {
     let mut server = server(Dialects::Dynamo).await;
@@ -257,7 +259,8 @@ async fn queries_by_local_hashes_use_each_engines_block_size() {
             json!({"scores": {&name: {"0": 48}}, "frequencies": [], "instances": {&name: held}});
         wait_for_answer(&server, "/query_by_hash", &by_hash(&tokens, size), &found).await;
     }
-    // A worker registered through the native API, without a block size, is listed under its own name.
+    // A worker registered through the native API, without a block size, is listed under its own
+    // name.
     server
         .register_as(kvindex_proto::v1::RegisterRequest {
             model: "m".into(),
@@ -305,7 +308,8 @@ async fn trust_covers_only_the_instances_in_the_answer() {
         response.header("x-kvindex-trust").to_owned()
     };
     assert_eq!(trust(query(&tokens)).await, "live");
-    // An instance without a connection lowers only the trust of answers without a match, which rest on all instances.
+    // An instance without a connection lowers only the trust of answers without a match, which rest
+    // on all instances.
     let silent = json!({"instance_id": 9, "endpoint": "tcp://127.0.0.1:1", "model_name": "m", "block_size": 4});
     assert_eq!(server.post("/register", &silent).await.0, 201);
     assert_eq!(trust(query(&tokens)).await, "live");
@@ -407,7 +411,8 @@ async fn dialect_calls_require_rights_and_a_permitted_tenant() {
     assert_eq!(post("", "/query", dynamos.clone()).await.0, 401);
     assert_eq!(post("reader", "/register", register("a")).await.0, 403);
     assert_eq!(post("admin", "/register", register("b")).await.0, 403);
-    // Without a tenant in the request, the caller's only tenant is used; other tenants are rejected.
+    // Without a tenant in the request, the caller's only tenant is used; other tenants are
+    // rejected.
     assert_eq!(
         post("reader", "/query", mooncakes.clone()).await,
         (200, json!({"instances": {}}))

@@ -1,5 +1,5 @@
-//! The contract of InferNex's cache-indexer. `testing/e2e/test_pool.py` tests it with discovery and a real pool.
-//! `cargo test --test it -- compat_infernex`
+//! The contract of InferNex's cache-indexer. `testing/e2e/test_pool.py` tests it with discovery and
+//! a real pool. `cargo test --test it -- compat_infernex`
 
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
@@ -222,7 +222,8 @@ async fn announced_pool_blocks_are_uncertain_and_not_l1() {
     }
 }
 
-/// Adds an engine to the model `llama`. It renders a request as 520 tokens, or rejects it if it contains `invalid`.
+/// Adds an engine to the model `llama`. It renders a request as 520 tokens, or rejects it if it
+/// contains `invalid`.
 async fn add_tokenizing_engine(server: &mut TestNode) -> ScriptedEngine {
     let engine = ScriptedEngine::without_routes();
     engine.answer(

@@ -1,4 +1,5 @@
-//! API of kv-conductor. The bodies are those that MindIE Motor's `conductor_api_client.py` writes at commit 0427b1f7.
+//! API of kv-conductor. The bodies are those that MindIE Motor's `conductor_api_client.py` writes
+//! at commit 0427b1f7.
 
 use kvindex_core::hash::BlockHasher;
 use kvindex_testkit::engine::{Event, EventSocket};

@@ -1,4 +1,5 @@
-//! API of Mooncake's conductor in JSON and MessagePack, based on its source, with blocks from ZeroMQ events.
+//! API of Mooncake's conductor in JSON and MessagePack, based on its source, with blocks from
+//! ZeroMQ events.
 
 use kvindex_core::SequenceHash;
 use kvindex_core::hash::BlockHasher;
@@ -41,8 +42,8 @@ fn conducted(engine: &EventSocket, instance: &str, rank: u32, block_size: u32) -
     body
 }
 
-/// Starts a server with blocks of 16 tokens, as in the conductor's own test: two on the GPU, one on the CPU, one on
-/// disk.
+/// Starts a server with blocks of 16 tokens, as in the conductor's own test: two on the GPU, one on
+/// the CPU, one on disk.
 async fn conducted_server() -> (TestNode, Vec<EventSocket>, Vec<u32>) {
     let server = server(Dialects::Mooncake).await;
     let engines = vec![EventSocket::start(), EventSocket::start().with_rank(1)];
@@ -89,8 +90,8 @@ async fn conductor_counts_cumulatively_in_json_and_msgpack() {
         &conducted_json_answer(),
     )
     .await;
-    // The same query in MessagePack, with tokens as a list of numbers and as little-endian bytes, which `Value` cannot
-    // express.
+    // The same query in MessagePack, with tokens as a list of numbers and as little-endian bytes,
+    // which `Value` cannot express.
     let list = rmp_serde::to_vec_named(&query(&tokens, 16)).unwrap();
     let mut packed = Vec::new();
     rmp::encode::write_map_len(&mut packed, 4).unwrap();

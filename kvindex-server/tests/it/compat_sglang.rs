@@ -1,5 +1,6 @@
-//! API of SGLang's KV indexer as used by its router: names, bytes and codes of its published specification
-//! (sgl-project/sglang, experimental/sgl-router/sgl-kv-indexer). `cargo test --test it -- compat_sglang`
+//! API of SGLang's KV indexer as used by its router: names, bytes and codes of its published
+//! specification (sgl-project/sglang, experimental/sgl-router/sgl-kv-indexer).
+//! `cargo test --test it -- compat_sglang`
 
 use axum::body::Body;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -28,8 +29,8 @@ async fn client(server: &TestNode) -> KvIndexerClient<Channel> {
         .unwrap()
 }
 
-/// Starts a server where worker `three` holds three blocks, the last two of them in host memory, and a fourth in a
-/// pool; `one` holds one; `nowhere` has no address.
+/// Starts a server where worker `three` holds three blocks, the last two of them in host memory,
+/// and a fourth in a pool; `one` holds one; `nowhere` has no address.
 async fn filled() -> TestNode {
     let mut server = TestNode::with(config(enable)).await;
     register_at(&mut server, "one", "10.0.0.1:30000").await;
@@ -216,8 +217,8 @@ async fn unsupported_calls_return_unimplemented() {
             "{status}"
         );
     }
-    // Messages of these calls have the same size limit as other calls without a prompt. Field 15 is a string of that
-    // size.
+    // Messages of these calls have the same size limit as other calls without a prompt. Field 15 is
+    // a string of that size.
     let path = "/kv_indexer.v1.KVIndexer/ApplyExternalKvBatch";
     for (bytes, length, code) in [
         (1 << 14, [0x80, 0x80, 0x01], "12"),

@@ -1,4 +1,5 @@
-//! Helpers for tests of several APIs: workers with addresses, blocks on tiers, and callers with tokens.
+//! Helpers for tests of several APIs: workers with addresses, blocks on tiers, and callers with
+//! tokens.
 
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
@@ -19,8 +20,8 @@ pub(crate) async fn register_at(server: &mut TestNode, worker_id: &str, address:
         .await;
 }
 
-/// Returns an event that stores `count` of a prompt's blocks from `first` on, with engine block hashes 100, 101 and so
-/// on.
+/// Returns an event that stores `count` of a prompt's blocks from `first` on, with engine block
+/// hashes 100, 101 and so on.
 pub(crate) fn blocks_of(tokens: &[u32], first: u32, count: u32, medium: &str) -> v1::PublishEvent {
     let range = (first * BLOCK) as usize..((first + count) * BLOCK) as usize;
     v1::PublishEvent {

@@ -1,5 +1,5 @@
-//! Discovery in a cluster: one node watches the API server and all nodes learn the workers. Another node takes over
-//! when it stops.
+//! Discovery in a cluster: one node watches the API server and all nodes learn the workers. Another
+//! node takes over when it stops.
 
 use kvindex_kubernetes::DiscoveryConfig;
 use kvindex_testkit_node::TestCluster;

@@ -1,4 +1,5 @@
-//! Discovery by what engines say and by their command lines: addresses and headers of ranks, roles, HTTPS.
+//! Discovery by what engines say and by their command lines: addresses and headers of ranks, roles,
+//! HTTPS.
 
 use std::collections::BTreeMap;
 
@@ -251,7 +252,8 @@ async fn roles_of_platforms_and_https_are_recognized() {
     server.stop().await;
 }
 
-/// Starts a vLLM that names ranks 2 and 3, with their events on `events` and the next port, and a rank on another host.
+/// Starts a vLLM that names ranks 2 and 3, with their events on `events` and the next port, and a
+/// rank on another host.
 fn described_engine(events: u16) -> ScriptedEngine {
     let source = |host: &str, port: u16| json!({"publisher": "zmq", "endpoint": format!("tcp://{host}:{port}")});
     let sources = json!({"2": source("*", events), "3": source("127.0.0.1", events + 1), "4": source("elsewhere", 1)});

@@ -1,5 +1,5 @@
-//! Faults of the API server: rejected, failing, slow and broken requests. Known workers stay, the reason is reported as
-//! a condition, and no worker is removed because of an incomplete list.
+//! Faults of the API server: rejected, failing, slow and broken requests. Known workers stay, the
+//! reason is reported as a condition, and no worker is removed because of an incomplete list.
 
 use kubefake::{Access, Resource};
 use kvindex_testkit::wait;
@@ -14,8 +14,8 @@ async fn server(kube: &Kube) -> TestNode {
     TestNode::with(config(|config| config.discovery = kube.settings())).await
 }
 
-/// Waits until a node whose watches fail has compared its workers with the pods again. Only a comparison updates the
-/// metric that is read here.
+/// Waits until a node whose watches fail has compared its workers with the pods again. Only a
+/// comparison updates the metric that is read here.
 async fn wait_for_comparison_while_failing(server: &TestNode) {
     let failing_seconds = async || {
         server

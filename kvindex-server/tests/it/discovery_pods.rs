@@ -1,4 +1,5 @@
-//! Pods are registered and unregistered as workers, over real HTTP and with engines on real sockets.
+//! Pods are registered and unregistered as workers, over real HTTP and with engines on real
+//! sockets.
 
 use kvindex_proto::v1;
 use kvindex_server::RunningApp;
@@ -17,7 +18,8 @@ async fn server(kube: &Kube) -> TestNode {
     TestNode::with(config(|config| config.discovery = kube.settings())).await
 }
 
-/// Starts an engine's publisher. Also reserves the next ports, where discovery may search for ranks.
+/// Starts an engine's publisher. Also reserves the next ports, where discovery may search for
+/// ranks.
 fn start_engine() -> (EventSocket, ReservedPort) {
     let ports = ReservedPort::consecutive(4).unwrap();
     (EventSocket::bind(ports.address()), ports)
@@ -85,7 +87,8 @@ async fn pod_is_followed_until_it_has_ended() {
     })
     .await;
     assert!(!server.find(prompt(tokens(16))).await.workers[0].drained);
-    // The pod keeps running and stays ready. It must get no new requests, but others may pull its blocks.
+    // The pod keeps running and stays ready. It must get no new requests, but others may pull its
+    // blocks.
     kube.delete("vllm-0", 3600);
     wait::until("the pod terminates", async || {
         definition(&server).pod_terminating

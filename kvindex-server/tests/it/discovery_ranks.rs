@@ -111,7 +111,8 @@ async fn ranks_are_found_in_every_distribution_over_pods() {
     }
 }
 
-/// With host networking, the ports where a starting engine's ranks could be may belong to other engines.
+/// With host networking, the ports where a starting engine's ranks could be may belong to other
+/// engines.
 #[tokio::test(flavor = "multi_thread")]
 async fn ports_of_other_processes_are_not_followed() {
     let kube = Kube::start().await;
@@ -122,7 +123,8 @@ async fn ports_of_other_processes_are_not_followed() {
     for number in 0..4 {
         kube.run(&pod(number, port, 1));
     }
-    // Other users of neighboring ports: another pod's engine, a replay socket, and a server without ZeroMQ.
+    // Other users of neighboring ports: another pod's engine, a replay socket, and a server without
+    // ZeroMQ.
     let mut neighbour = pod(1, port + 1, 1);
     neighbour.name = "neighbour".into();
     kube.run(&neighbour);
@@ -134,7 +136,8 @@ async fn ports_of_other_processes_are_not_followed() {
         wait::equal(streams(&server.running).len(), 5)
     })
     .await;
-    // Each search ends at the silent server, so a second connection shows that the first search is complete.
+    // Each search ends at the silent server, so a second connection shows that the first search is
+    // complete.
     other.set_nonblocking(true).unwrap();
     let mut probes = Vec::new();
     wait::until("two searches", async || {

@@ -70,8 +70,8 @@ impl Kube {
         .await;
     }
 
-    /// Waits until a node has compared its workers with the pods, before a check that nothing has changed. A pod that
-    /// comes and goes shows these comparisons.
+    /// Waits until a node has compared its workers with the pods, before a check that nothing has
+    /// changed. A pod that comes and goes shows these comparisons.
     pub(crate) async fn wait_for_comparisons(&self, running: &RunningApp) {
         let mut marker = EnginePod::new("marker", 1);
         marker.address = Ipv4Addr::new(127, 0, 2, 1);

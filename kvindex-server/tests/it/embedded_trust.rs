@@ -1,4 +1,5 @@
-//! A node and a `FleetIndex` follow the same engine, and report the same match and trust throughout its life.
+//! A node and a `FleetIndex` follow the same engine, and report the same match and trust throughout
+//! its life.
 
 use kvindex_core::Query;
 use kvindex_ingest::{Engine, FleetIndex, TrustReason, TrustState};
@@ -16,7 +17,8 @@ struct Subscribers {
 }
 
 impl Subscribers {
-    /// Waits until both have this answer for a prompt of 32 tokens, and agree in the rest of its trust.
+    /// Waits until both have this answer for a prompt of 32 tokens, and agree in the rest of its
+    /// trust.
     async fn until_both(
         &self,
         matched_tokens: usize,

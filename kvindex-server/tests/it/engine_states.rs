@@ -1,4 +1,5 @@
-//! The node that schedules a model reads its engines' metrics, for its own scheduler and for all other nodes.
+//! The node that schedules a model reads its engines' metrics, for its own scheduler and for all
+//! other nodes.
 
 use kvindex_proto::v1;
 use kvindex_testkit::engine::{ScriptedEngine, StatusCode};
@@ -173,7 +174,8 @@ async fn load_reaches_the_scheduler() {
     .await;
 }
 
-/// Waits until all nodes have the same scrape. Nodes that read for themselves would have different ids.
+/// Waits until all nodes have the same scrape. Nodes that read for themselves would have different
+/// ids.
 async fn wait_for_one_scrape(cluster: &TestCluster, engine: &ScriptedEngine) {
     wait::until("all nodes have the same scrape", async || {
         let mut ids = BTreeSet::new();

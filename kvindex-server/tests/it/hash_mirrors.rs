@@ -1,5 +1,5 @@
-//! Compares computed engine hashes with those of recorded vLLM engines for every prompt: adapters, salts, images,
-//! lookahead, four algorithms, three releases, blocks of 16 to 64 tokens.
+//! Compares computed engine hashes with those of recorded vLLM engines for every prompt: adapters,
+//! salts, images, lookahead, four algorithms, three releases, blocks of 16 to 64 tokens.
 
 use kvindex_core::engine::Release;
 use kvindex_core::internal::mirror::{

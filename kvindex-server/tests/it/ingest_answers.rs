@@ -1,5 +1,6 @@
-//! Long-lived streams from end to end. After a failed replay, a restart, a wrong rank or a lost tail, the node's
-//! answers equal the engines' own, or carry a stamp with the reason for the difference.
+//! Long-lived streams from end to end. After a failed replay, a restart, a wrong rank or a lost
+//! tail, the node's answers equal the engines' own, or carry a stamp with the reason for the
+//! difference.
 
 use std::time::Duration;
 
@@ -67,7 +68,8 @@ fn replay_makes_answers_exact_in_both_framings() {
     }
 }
 
-/// The engine no longer buffers some of the missing batches, so its replay starts later than requested.
+/// The engine no longer buffers some of the missing batches, so its replay starts later than
+/// requested.
 #[test]
 fn incomplete_replay_gives_low_answers_with_a_warning() {
     let options = PublisherOptions {
@@ -95,7 +97,8 @@ fn incomplete_replay_gives_low_answers_with_a_warning() {
 
 #[test]
 fn a_replay_without_end_marker_makes_answers_exact() {
-    // Only the last batch reveals the gap. Batches after that one would wait for the end of the replay.
+    // Only the last batch reveals the gap. Batches after that one would wait for the end of the
+    // replay.
     let publisher = Publisher::start(recording("dup"), with(dropped(10..=37))).unwrap();
     let ingest_node = IngestNode::with(&publisher.recording().header, |config| {
         config.ingest.idle_poll = NEVER;
@@ -127,8 +130,8 @@ fn a_lost_tail_is_found_while_the_engine_is_idle() {
     assert_eq!(publisher.stats().dropped, 9);
 }
 
-/// Returns `restart` with the engine's second run (6 batches) placed before its first (8), so that the later run
-/// reaches higher numbers than the earlier one.
+/// Returns `restart` with the engine's second run (6 batches) placed before its first (8), so that
+/// the later run reaches higher numbers than the earlier one.
 fn longer_second_run() -> Recording {
     let mut recording = recording("restart");
     let mut records = recording.records[12..18].to_vec();
@@ -137,8 +140,8 @@ fn longer_second_run() -> Recording {
     recording
 }
 
-/// The engine restarts and publishes more batches than before while the node is disconnected. By numbers alone, this
-/// looks like a gap without a restart.
+/// The engine restarts and publishes more batches than before while the node is disconnected. By
+/// numbers alone, this looks like a gap without a restart.
 #[test]
 fn restart_with_higher_batch_numbers_is_detected_by_digest() {
     let options = PublisherOptions {
@@ -217,8 +220,8 @@ pub(crate) fn register_ranks(ingest_node: &mut IngestNode, endpoint: String, rep
     }
 }
 
-/// Each stream follows the port of the next rank. The answers are consistent with that rank, so only the rank in the
-/// batches reveals the mistake.
+/// Each stream follows the port of the next rank. The answers are consistent with that rank, so
+/// only the rank in the batches reveals the mistake.
 #[test]
 fn port_of_another_rank_is_reported() {
     let publisher = Publisher::start(recording("dp"), with(Faults::default())).unwrap();

@@ -1,4 +1,5 @@
-//! Malformed messages and endpoints are counted or rejected. Valid messages around them are processed.
+//! Malformed messages and endpoints are counted or rejected. Valid messages around them are
+//! processed.
 
 use kvindex_core::EngineBlockHash;
 use kvindex_core::command::{Change, GapPolicy};

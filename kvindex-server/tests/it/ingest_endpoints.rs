@@ -1,4 +1,5 @@
-//! Endpoints that kvindex binds and engines connect to. They work like any other, and each wiring mistake is detected.
+//! Endpoints that kvindex binds and engines connect to. They work like any other, and each wiring
+//! mistake is detected.
 
 use std::io::Write;
 use std::net::TcpStream;

@@ -1,5 +1,5 @@
-//! Lost batches and faulty replay sockets: batches that cannot be recovered are declared lost, and nothing else is
-//! affected.
+//! Lost batches and faulty replay sockets: batches that cannot be recovered are declared lost, and
+//! nothing else is affected.
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
@@ -22,8 +22,8 @@ fn with(faults: Faults) -> PublisherOptions {
     }
 }
 
-/// Plays `basic`, where batches 5 to 7 of engine 0 are not published and its replay socket is faulty. Returns the
-/// batches declared lost. Engine 1 must not be affected.
+/// Plays `basic`, where batches 5 to 7 of engine 0 are not published and its replay socket is
+/// faulty. Returns the batches declared lost. Engine 1 must not be affected.
 fn lost_with(faults: Faults) -> (Vec<u64>, Rig) {
     let config = if faults.replay.is_empty() {
         quick()
@@ -194,7 +194,8 @@ fn a_restored_stream_is_rebuilt_from_the_replay() {
     assert_eq!(later.view(0).batches, expected);
 }
 
-/// Starts a service with `view` as the index state of engine 0, and the digest of that engine's last batch.
+/// Starts a service with `view` as the index state of engine 0, and the digest of that engine's
+/// last batch.
 fn restored(view: View, publisher: &Publisher, replay: Replay) -> Rig {
     let last = publisher
         .recording()
@@ -264,8 +265,8 @@ fn restored_stream_continues_without_replay_at_the_next_number() {
         SyncPhase::Unverified,
         "nothing received yet"
     );
-    // Its subscription must have reached the publisher, because earlier batches are lost without a replay socket.
-    // The publisher waits for two subscribers of every engine.
+    // Its subscription must have reached the publisher, because earlier batches are lost without a
+    // replay socket. The publisher waits for two subscribers of every engine.
     for engine in &publisher.endpoints()[1..] {
         later
             .ingest

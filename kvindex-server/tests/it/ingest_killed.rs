@@ -49,19 +49,21 @@ impl Drop for Engine {
     }
 }
 
-/// Returns `dup` as published by this run of the engine. Every run does the same work at another time, so the
-/// timestamps of its batches differ.
+/// Returns `dup` as published by this run of the engine. Every run does the same work at another
+/// time, so the timestamps of its batches differ.
 fn recording_of_run(run: u8) -> Recording {
     let mut recording = recording("dup");
     for record in &mut recording.records {
-        // `[ts, …]`: an array's header, a float's, then the float; its last byte is below a microsecond.
+        // `[ts, …]`: an array's header, a float's, then the float; its last byte is below a
+        // microsecond.
         assert_eq!(record.payload[1], 0xcb);
         record.payload[9] ^= run;
     }
     recording
 }
 
-/// Not a test, but the child process: plays a case. In the first run, batches are lost and the replay hangs.
+/// Not a test, but the child process: plays a case. In the first run, batches are lost and the
+/// replay hangs.
 #[test]
 #[ignore = "the process that the test below starts and kills"]
 fn engine_process() {
@@ -103,7 +105,8 @@ fn engine_killed_during_a_replay_is_suspect_until_restarted() {
         .register(worker("dup", &endpoint, &replay_endpoint))
         .unwrap();
     let first = Engine::start(publish, replay, 1);
-    // Batches 0 to 9 are received live. The replay starts with 9, which verifies the generation, and hangs after 16.
+    // Batches 0 to 9 are received live. The replay starts with 9, which verifies the generation,
+    // and hangs after 16.
     let reached =
         |seq: u64| move |f: &IngestNode| f.trust(0).applied.is_some_and(|applied| applied.0 >= seq);
     ingest_node.wait("the replay's first part", reached(9 + REPLAYED as u64 - 1));

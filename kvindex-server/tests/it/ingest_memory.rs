@@ -1,5 +1,5 @@
-//! The byte budget includes what libzmq holds: a peer that exceeds it is disconnected, whatever it sends and whatever
-//! the ingest thread does meanwhile, and valid batches are still applied.
+//! The byte budget includes what libzmq holds: a peer that exceeds it is disconnected, whatever it
+//! sends and whatever the ingest thread does meanwhile, and valid batches are still applied.
 #![cfg(target_os = "linux")]
 
 use std::fs::File;
@@ -20,7 +20,8 @@ const MIB: usize = 1 << 20;
 /// More than libzmq may hold with a small budget (65 MiB), and less than twice that.
 const TOO_MANY_MIB: usize = 96;
 
-/// These tests use much memory, so they run one after another. A file lock also holds between test processes.
+/// These tests use much memory, so they run one after another. A file lock also holds between test
+/// processes.
 fn exclusive() -> File {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("ingest_memory.lock");
     let file = File::create(path).unwrap();
@@ -219,7 +220,8 @@ fn closed_replay_is_requested_again() {
         .subscribe(subscription(0, &endpoint, Some(&replay_endpoint)), LED)
         .unwrap();
     let _engine = Peer::accept(&events, "PUB");
-    // Skips connections without a request: the check of the endpoint, and reconnects of a closed replay.
+    // Skips connections without a request: the check of the endpoint, and reconnects of a closed
+    // replay.
     let request = || loop {
         let mut peer = Peer::accept(&replays, "ROUTER");
         let rest_of_ready = 41;
@@ -247,7 +249,8 @@ fn connect_streams(ingest: &Handle, count: u32) -> Vec<Peer> {
     (1..=count).map(connect).collect()
 }
 
-/// A service whose thread is blocked in the sink, as while it decodes a large batch or waits for the index.
+/// A service whose thread is blocked in the sink, as while it decodes a large batch or waits for
+/// the index.
 struct Blocked {
     ingest: Handle,
     listener: TcpListener,
@@ -322,14 +325,16 @@ fn queue_of_a_blocked_thread_is_limited_across_reconnects() {
     const BATCHES: usize = 24;
     let _exclusive = exclusive();
     let (blocked, mut peer) = Blocked::start(0);
-    // Five of these exceed twice the limit. With smaller ones the queue may be full before, and libzmq stops reading.
+    // Five of these exceed twice the limit. With smaller ones the queue may be full before, and
+    // libzmq stops reading.
     let large = batch(1, &padded(30 * MIB));
     let counters = blocked.ingest.counters();
     let held = || counters.zeromq_bytes.get() as usize;
     for _ in 0..BATCHES / 2 {
         let before = held();
         peer.send(&large, 2);
-        // A connection that ends between two checks is counted only by its page faults, and reused memory has none.
+        // A connection that ends between two checks is counted only by its page faults, and reused
+        // memory has none.
         wait::until_blocking("the batches are counted", || {
             held() >= before + 59 * MIB || peer.0.peer_addr().is_err()
         });

@@ -1,4 +1,5 @@
-//! Engines with a host name as endpoint: they are found, followed across restarts, and used for replays.
+//! Engines with a host name as endpoint: they are found, followed across restarts, and used for
+//! replays.
 
 use std::time::Duration;
 

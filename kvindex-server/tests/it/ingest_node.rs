@@ -1,4 +1,5 @@
-//! A node that follows recorded engines over real sockets. Its answers are compared with the engines' own.
+//! A node that follows recorded engines over real sockets. Its answers are compared with the
+//! engines' own.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +27,8 @@ pub(crate) enum By {
     Hashes,
 }
 
-/// One answer for an engine: matched tokens by kvindex (`ours`) and by the engine itself (`theirs`).
+/// One answer for an engine: matched tokens by kvindex (`ours`) and by the engine itself
+/// (`theirs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Answered {
     pub(crate) engine: usize,
@@ -45,8 +47,8 @@ pub(crate) struct IngestNode {
 }
 
 impl IngestNode {
-    /// Starts a node with short timers and without workers. Every engine of the case will be a worker with the engine's
-    /// name.
+    /// Starts a node with short timers and without workers. Every engine of the case will be a
+    /// worker with the engine's name.
     pub(crate) fn start(header: &Header) -> Self {
         Self::with(header, |_| ())
     }
@@ -103,7 +105,8 @@ impl IngestNode {
             .map(drop)
     }
 
-    /// Registers each engine as a worker with the engine's name and replay socket, after applying `change`.
+    /// Registers each engine as a worker with the engine's name and replay socket, after applying
+    /// `change`.
     pub(crate) fn follow(&self, engines: &[EngineEndpoints], change: impl Fn(&mut RawWorker)) {
         for engine in engines {
             let mut worker = worker(&engine.name, &engine.publish, &engine.replay);
@@ -216,7 +219,8 @@ impl IngestNode {
             .unwrap_or(0)
     }
 
-    /// Waits until every engine is live at the checkpoint, and compares every answer with the engines' own.
+    /// Waits until every engine is live at the checkpoint, and compares every answer with the
+    /// engines' own.
     pub(crate) fn assert_exact(&self, checkpoint: &Checkpoint) {
         for engine in (0..self.streams.len()).filter(|engine| checkpoint.next_seq[*engine] > 0) {
             self.wait_applied(checkpoint, engine, TrustState::Live);

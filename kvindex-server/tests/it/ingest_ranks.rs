@@ -1,5 +1,5 @@
-//! Several data-parallel ranks on one port, each with its own batch numbers. They are distinguished by the rank in
-//! their batches.
+//! Several data-parallel ranks on one port, each with its own batch numbers. They are distinguished
+//! by the rank in their batches.
 
 use kvindex_core::{DpRank, Query, StreamId};
 use kvindex_engines::workers::{RawStream, RawWorker};
@@ -18,8 +18,8 @@ fn prompt(rank: u32) -> Vec<u32> {
         .collect()
 }
 
-/// Returns a publisher, and a node that follows it for the `listed` ranks, each as a stream of worker `dup`. The
-/// `publishing` ranks have published their batches alternately.
+/// Returns a publisher, and a node that follows it for the `listed` ranks, each as a stream of
+/// worker `dup`. The `publishing` ranks have published their batches alternately.
 fn follow(listed: &[u32], publishing: &[u32]) -> (EventSocket, IngestNode) {
     let engine = EventSocket::start();
     let mut ingest_node = IngestNode::start(&recording("dup").header);
@@ -118,8 +118,8 @@ fn unregistered_ranks_on_a_port_are_ignored_and_reported() {
             .find(|rank| *rank != followed)
             .unwrap();
         assert!(holders(&ingest_node, other).is_empty(), "{publishing:?}");
-        // The mixed numbers of two ranks do not count as restarts. At most one generation starts, if another rank was
-        // received first.
+        // The mixed numbers of two ranks do not count as restarts. At most one generation starts,
+        // if another rank was received first.
         assert!(trust.generation.0 <= 1, "{publishing:?}: {trust:?}");
     }
 }

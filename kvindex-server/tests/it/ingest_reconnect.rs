@@ -1,5 +1,5 @@
-//! At first, a server that is not an engine listens at the engine's address. The engine is followed as soon as it is
-//! available.
+//! At first, a server that is not an engine listens at the engine's address. The engine is followed
+//! as soon as it is available.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -42,8 +42,8 @@ fn endpoint(port: &ReservedPort) -> String {
     format!("tcp://{}", port.address())
 }
 
-/// Follows an engine at the address of a server for each behavior, and stops the servers after each has handled a
-/// connection. Engines that start there afterwards must be followed.
+/// Follows an engine at the address of a server for each behavior, and stops the servers after each
+/// has handled a connection. Engines that start there afterwards must be followed.
 fn assert_followed_after(behaviors: &[Behavior]) {
     let rig = Rig::start(quick());
     let mut ports = Vec::new();

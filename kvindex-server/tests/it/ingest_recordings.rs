@@ -1,5 +1,5 @@
-//! Recordings of real engines, played over real sockets: every batch arrives once, in order, with the content of the
-//! file.
+//! Recordings of real engines, played over real sockets: every batch arrives once, in order, with
+//! the content of the file.
 
 use kvindex_emulator::recording::{Faults, PublisherOptions, ReplayFrames, SeqRange};
 
@@ -120,7 +120,8 @@ fn restarted_engine_is_followed_with_and_without_replay() {
         assert_exact(&publisher, &rig);
         publisher.restart(0).unwrap();
         publisher.play_all().unwrap();
-        // The second run repeats the first byte for byte, unlike a real engine, so its batches may count as duplicates.
+        // The second run repeats the first byte for byte, unlike a real engine, so its batches may
+        // count as duplicates.
         assert_exact(&publisher, &rig);
         assert_eq!(
             rig.view(1).generation,

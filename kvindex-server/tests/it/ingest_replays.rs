@@ -1,5 +1,6 @@
-//! Replays that do not end properly, over real sockets. Their batches are used, and the stream continues without the
-//! missing ones. The time limits of a replay are tested with a paused clock, in `kvindex-ingest`.
+//! Replays that do not end properly, over real sockets. Their batches are used, and the stream
+//! continues without the missing ones. The time limits of a replay are tested with a paused clock,
+//! in `kvindex-ingest`.
 
 use kvindex_ingest::IngestConfig;
 use kvindex_ingest::SyncPhase;
@@ -65,7 +66,8 @@ fn batches_of_an_interrupted_replay_are_applied() {
     }
     rig.wait_live(0, 5);
     events.send(8, &removed(8));
-    // Each replay breaks off after batch 5. It starts with the last applied batch, which verifies the generation.
+    // Each replay breaks off after batch 5. It starts with the last applied batch, which verifies
+    // the generation.
     rig.wait("batch 8 is applied", |rig| {
         if let Some(request) = replay.take_request() {
             for seq in request.first..=5 {

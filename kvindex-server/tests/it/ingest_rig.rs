@@ -1,5 +1,5 @@
-//! Test rig for ingest: recorded engines on real sockets, the real service, and a model of the index that receives its
-//! commands.
+//! Test rig for ingest: recorded engines on real sockets, the real service, and a model of the
+//! index that receives its commands.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -94,8 +94,8 @@ pub(crate) fn subscription(number: u32, endpoint: &str, replay: Option<&str>) ->
     with_registration(source, REGISTRATION)
 }
 
-/// Index state of one stream: each number of the current generation is either applied with its changes or declared
-/// lost.
+/// Index state of one stream: each number of the current generation is either applied with its
+/// changes or declared lost.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub(crate) struct View {
     pub(crate) generation: u64,
@@ -321,7 +321,8 @@ pub(crate) fn recording(case: &str) -> Recording {
     Recording::open(&cases_dir().join(case)).unwrap()
 }
 
-/// Starts recorded engines and follows them, with or without their replay sockets. Returns when all are connected.
+/// Starts recorded engines and follows them, with or without their replay sockets. Returns when all
+/// are connected.
 pub(crate) fn follow(case: &str, options: PublisherOptions, replay: Replay) -> (Publisher, Rig) {
     follow_with(quick(), case, options, replay)
 }
@@ -347,10 +348,11 @@ pub(crate) fn follow_with(
     (publisher, rig)
 }
 
-/// Plays up to position `end`. An engine restarts only after the services have received all messages.
+/// Plays up to position `end`. An engine restarts only after the services have received all
+/// messages.
 ///
-/// A test that counts gaps or generations needs this: a message that is read after the disconnect may start a
-/// generation of its own (docs/reference/consistency.md).
+/// A test that counts gaps or generations needs this: a message that is read after the disconnect
+/// may start a generation of its own (docs/reference/consistency.md).
 pub(crate) fn play_without_unread_messages(publisher: &Publisher, end: usize, services: &[Handle]) {
     for start in
         (publisher.position()..end).filter(|at| publisher.recording().records[*at].seq == 0)

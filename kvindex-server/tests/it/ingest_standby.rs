@@ -1,5 +1,5 @@
-//! Several services follow the same engines and share one index. One leads, the others are on standby. When the leader
-//! changes, no received batch is lost, with or without replay sockets.
+//! Several services follow the same engines and share one index. One leads, the others are on
+//! standby. When the leader changes, no received batch is lost, with or without replay sockets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -209,7 +209,8 @@ impl Fleet {
         play_without_unread_messages(&self.publisher, end, &self.services);
     }
 
-    /// Leads streams that moved to standby again, and waits until the index has all batches of the engines' last runs.
+    /// Leads streams that moved to standby again, and waits until the index has all batches of the
+    /// engines' last runs.
     fn assert_exact(&self, leader: usize) {
         for number in self.engines() {
             let truth = truth(
@@ -220,7 +221,8 @@ impl Fleet {
             self.wait(&format!("engine {number} at {}", truth.len()), |fleet| {
                 fleet.lead_again(leader);
                 let status = fleet.status(leader, number);
-                // The stream may need another message to verify the generation, but then it has nothing to catch up.
+                // The stream may need another message to verify the generation, but then it has
+                // nothing to catch up.
                 let still = status.phase != SyncPhase::CatchingUp && status.behind.is_none();
                 status.led && still && status.next.0 == truth.len() as u64
             });
@@ -254,7 +256,8 @@ impl Fleet {
         }
     }
 
-    /// Asserts that new generations started only after engine restarts. A run without applied batches needs none.
+    /// Asserts that new generations started only after engine restarts. A run without applied
+    /// batches needs none.
     fn assert_generations_follow_restarts(&self) {
         let generations = self
             .engines()
@@ -267,7 +270,8 @@ impl Fleet {
     }
 }
 
-/// Returns the recording for [`Fleet::play`], which injects as many faults into a short recording as into a long one.
+/// Returns the recording for [`Fleet::play`], which injects as many faults into a short recording
+/// as into a long one.
 fn case_in_parts() -> &'static str {
     kvindex_testkit::count("synth-a", "conv-a")
 }
@@ -314,7 +318,8 @@ fn commands_rejected_by_the_sink_are_sent_again() {
     for replay in Replay::BOTH {
         let fleet = Fleet::start(case_in_parts(), slowly(), 1, replay);
         fleet.lead_all(0);
-        // The refusals add up, so all of them happen before the next part's commands are taken, also after a stall.
+        // The refusals add up, so all of them happen before the next part's commands are taken,
+        // also after a stall.
         fleet.play(|part| {
             fleet.lead_again(0);
             fleet.shared.refusals.fetch_add(part % 3, Ordering::Relaxed);
@@ -397,7 +402,8 @@ fn standby_reports_how_far_the_index_is_behind() {
     fleet.wait("both report the position", |fleet| {
         (0..2).all(|n| fleet.status(n, 0).next.0 == next)
     });
-    // The index's position is unavailable for a while: nothing is dropped, and nothing is applied twice.
+    // The index's position is unavailable for a while: nothing is dropped, and nothing is applied
+    // twice.
     fleet.shared.hides_position.store(true, Ordering::Relaxed);
     fleet.publisher.play_all().unwrap();
     let end = truth(fleet.publisher.recording(), 0, fleet.publisher.position()).len() as u64;

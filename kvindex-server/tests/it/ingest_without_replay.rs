@@ -1,5 +1,5 @@
-//! Engines without a replay socket. After a reconnect, their earlier blocks are `live` again only if the engine cannot
-//! have restarted meanwhile.
+//! Engines without a replay socket. After a reconnect, their earlier blocks are `live` again only
+//! if the engine cannot have restarted meanwhile.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -52,8 +52,8 @@ fn wait_for(ingest_node: &IngestNode, applied: u64, state: TrustState) {
     });
 }
 
-/// The first batches after the restart are not received. Whatever the first received number is, and whether or not both
-/// runs served the same prompts, no block from before the restart remains.
+/// The first batches after the restart are not received. Whatever the first received number is, and
+/// whether or not both runs served the same prompts, no block from before the restart remains.
 #[test]
 fn restarted_engine_is_suspect_and_its_old_blocks_are_removed() {
     let old: Vec<u32> = (100..116).collect();
@@ -146,7 +146,8 @@ fn reconnected_engine_is_live_again_with_its_next_batch() {
     let ingest_node = follow(&proxy.endpoint);
     engine.wait_for_subscriber_blocking();
     engine.publish(&[stored(&prompt, 4)]);
-    // A restarted engine could not have sent that many batches by the time the next one is received.
+    // A restarted engine could not have sent that many batches by the time the next one is
+    // received.
     (1..BATCHES).for_each(|_| engine.publish(&[]));
     wait_for(&ingest_node, BATCHES - 1, TrustState::Live);
     proxy.cut();

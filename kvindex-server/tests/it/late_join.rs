@@ -1,5 +1,5 @@
-//! An index joins an engine that has cached a system prompt before. Queries recover it, or the node says why they
-//! cannot. Real engines are in `testing/e2e/test_late_join.py`.
+//! An index joins an engine that has cached a system prompt before. Queries recover it, or the node
+//! says why they cannot. Real engines are in `testing/e2e/test_late_join.py`.
 
 use kvindex_core::internal::mirror::{HashProfile, MirrorPrompt};
 use kvindex_core::{Query, WorkerId};
@@ -135,7 +135,8 @@ async fn fleet_index_recovers_the_prefix() {
     }
 }
 
-/// Returns whether the worker's problems, `Hits` and the metrics each raise the alarm about unplaced blocks.
+/// Returns whether the worker's problems, `Hits` and the metrics each raise the alarm about
+/// unplaced blocks.
 async fn alarms(server: &mut TestNode) -> [bool; 3] {
     let (_, workers) = server.http("GET", "/v1/workers", "").await;
     let workers: Value = serde_json::from_str(&workers).unwrap();

@@ -1,4 +1,5 @@
-//! Listeners of a node: separate metrics port, limited connections, and IPv4 and IPv6 on one socket.
+//! Listeners of a node: separate metrics port, limited connections, and IPv4 and IPv6 on one
+//! socket.
 
 use std::net::SocketAddr;
 

@@ -1,7 +1,8 @@
 //! Which engines a node lets pull from each other, and how it connects them.
 //!
-//! In each test, the source has [`PROMPT_TOKENS`] on its host tier, and the caller allows only another engine. A pull is
-//! then the best plan, so a plan without one shows that a rule has forbidden it.
+//! In each test, the source has [`PROMPT_TOKENS`] on its host tier, and the caller allows only
+//! another engine. A pull is then the best plan, so a plan without one shows that a rule has
+//! forbidden it.
 
 use kvindex_proto::v1;
 use kvindex_testkit::engine::{Event, ScriptedEngine, StatusCode};
@@ -27,7 +28,8 @@ struct Peer {
 }
 
 impl Peer {
-    /// Starts an engine of the default tenant with the weights `v1`. Nothing listens on `peer_port`.
+    /// Starts an engine of the default tenant with the weights `v1`. Nothing listens on
+    /// `peer_port`.
     fn new(id: &str, peer_port: u16) -> Self {
         let engine = ScriptedEngine::start();
         engine.answer("/metrics", IDLE_PAGE);
@@ -119,7 +121,8 @@ fn in_words(response: &Value) -> String {
     Vec::from_iter(steps.map(words)).join(", ")
 }
 
-/// Returns the response to a request, which is cancelled at once, so that the scheduler learns nothing from it.
+/// Returns the response to a request, which is cancelled at once, so that the scheduler learns
+/// nothing from it.
 async fn try_request(node: &TestNode, request: &Value) -> Value {
     let response = schedule(node, request).await;
     let reservation = &response["reservation"];

@@ -1,5 +1,5 @@
-//! Workers of the configuration file, on a single node and in a cluster. A worker that cannot be registered blocks
-//! neither the others nor later changes of the file, and is retried.
+//! Workers of the configuration file, on a single node and in a cluster. A worker that cannot be
+//! registered blocks neither the others nor later changes of the file, and is retried.
 
 use kvindex_core::WorkerId;
 use kvindex_core::command::GapPolicy;
@@ -87,7 +87,8 @@ async fn failed_worker_changes_are_retried_after_a_reload() {
     server.stop().await;
 }
 
-/// Regression test: a worker replaced through the API was removed together with its entry in the file.
+/// Regression test: a worker replaced through the API was removed together with its entry in the
+/// file.
 #[tokio::test(flavor = "multi_thread")]
 async fn file_removal_keeps_workers_replaced_through_the_api() {
     let server = TestNode::with(config(|config| config.workers = workers(&["gone", "kept"]))).await;

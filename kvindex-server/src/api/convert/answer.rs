@@ -32,7 +32,7 @@ pub(crate) struct MatchAnswer {
     pub(crate) freshness: v1::Freshness,
     /// Microseconds from the request's arrival until it was decoded.
     pub(crate) decode_us: u64,
-    /// 0 unless a report is expected.
+    /// Id of the hit sample; 0 unless the caller is expected to send a report.
     pub(crate) sample_id: u64,
 }
 
@@ -57,8 +57,8 @@ impl MatchAnswer {
         }
     }
 
-    /// Returns the encoded message. Takes half as long as encoding [`Self::message`], because the workers' descriptions
-    /// are cached.
+    /// Returns the encoded message. Takes half as long as encoding [`Self::message`], because the
+    /// workers' descriptions are cached.
     pub(crate) fn encode(mut self, descriptions: &DescriptionCache) -> Encoded {
         if self.pool.is_some() || self.sample_id != 0 {
             return Encoded(self.message().encode_to_vec().into());
@@ -70,7 +70,7 @@ impl MatchAnswer {
         let mut response = FieldWriter(&mut bytes);
         let mut describe = descriptions.writer();
         for worker in workers {
-            // Fields may have any order, and concatenated messages are merged into one.
+            // Protobuf allows fields in any order, and merges concatenated messages into one.
             response.message(1, |fields| {
                 describe(&worker.matched.worker, fields.0);
                 write_match_fields(fields, worker, tokens);
@@ -109,7 +109,7 @@ impl MatchAnswer {
     }
 }
 
-/// Converts the answer to an explain.
+/// Converts the result of an `Explain` call.
 pub(crate) fn explain_response(
     explained: ExplainResult,
     pool: Option<&PoolAnswer>,
@@ -221,9 +221,9 @@ pub(crate) fn hot_response(
                 .is_none_or(|hash| hash == prefix.hash.0)
     });
     let mut hottest: Vec<(&str, &HotPrefix)> = matching.collect();
-    // Stable: equally frequent prefixes keep their order.
+    // The sort is stable, so equally frequent prefixes keep their order.
     hottest.sort_by(|(_, a), (_, b)| b.per_s.total_cmp(&a.per_s));
-    // Truncated before copying, because many prefixes may be counted.
+    // Truncate before copying, because many prefixes may be tracked.
     hottest.truncate(limit);
     let encoded = hottest.into_iter().map(|(tenant, prefix)| v1::HotPrefix {
         tenant: tenant.to_owned(),
@@ -267,7 +267,7 @@ fn end_reason(reason: &Reason) -> v1::EndReason {
     }
 }
 
-/// When a reason occurred, and the batch and tier involved.
+/// The time, batch and tier of the event that explains where a match ends.
 #[derive(Debug, Default)]
 struct ReasonDetails {
     at_ms: Option<u64>,
@@ -364,8 +364,8 @@ pub(super) fn description(worker: &WorkerSpec) -> v1::WorkerMatch {
     }
 }
 
-/// Writes the fields of a `WorkerMatch` that are not part of the worker's [`description`]. A test compares them with
-/// [`worker_match`].
+/// Writes the fields of a `WorkerMatch` that are not part of the worker's [`description`]. A test
+/// compares them with [`worker_match`].
 fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt_tokens: usize) {
     let WorkerMatch {
         dp_rank,
@@ -488,7 +488,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         .iter()
         .flat_map(|stream| &stream.placement_problems);
     for problem in unplaced.map(engine_problem) {
-        // The ranks of a worker mostly have the same problem.
+        // Skip duplicates, because a worker's ranks usually share the same problem.
         if !problems.contains(&problem) {
             problems.push(problem);
         }
@@ -590,7 +590,6 @@ fn served(report: &EngineReport) -> Option<v1::Served> {
     })
 }
 
-/// Converts a problem of an engine.
 pub(crate) fn engine_problem(problem: &EngineProblem) -> v1::EngineProblem {
     let EngineProblem {
         message,

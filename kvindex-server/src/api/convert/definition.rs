@@ -11,7 +11,8 @@ use kvindex_engines::workers::{
     RankRouting, RawGroup, RawGroupKind, RawHashProfile, WrittenChoice,
 };
 
-/// Checks the fields of a register request as a node does, without asking the engine, and returns the definition.
+/// Checks the fields of a register request as a node does, without asking the engine, and returns
+/// the definition.
 ///
 /// # Errors
 /// Returns an error for the first field that is missing, malformed or contradicts another.
@@ -108,7 +109,7 @@ fn engine_kind(number: i32) -> WrittenChoice<EngineKind> {
 }
 
 fn connector(number: i32) -> WrittenChoice<Connector> {
-    // Both enums have the same words.
+    // Convert by name, because both enums use the same names.
     WrittenChoice::from(v1::KvConnector::word(number).as_str())
 }
 

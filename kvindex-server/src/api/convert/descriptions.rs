@@ -1,5 +1,5 @@
-//! Cache of encoded worker descriptions. An answer contains every worker of its model, and most of its bytes are the
-//! same in the next answer.
+//! Cache of encoded worker descriptions. An answer contains every worker of its model, and most of
+//! its bytes are the same in the next answer.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,20 +10,21 @@ use prost::Message;
 
 use super::answer::description;
 
-/// Encoded descriptions by the address of the worker's definition. The definition is kept too, so that its address is
-/// not reused.
+/// Encoded descriptions, keyed by the memory address of the `WorkerSpec`. Each entry keeps its spec
+/// alive, so that the address is not reused.
 #[derive(Debug, Default)]
 pub(crate) struct DescriptionCache(RwLock<CachedDescriptions>);
 
 #[derive(Debug, Default)]
 struct CachedDescriptions {
     workers: HashMap<usize, (Arc<WorkerSpec>, Vec<u8>), foldhash::fast::FixedState>,
-    /// Number of entries at which those of removed workers are dropped.
+    /// Cache size at which the entries of removed workers are pruned.
     limit: usize,
 }
 
 impl DescriptionCache {
-    /// Returns a function that appends a worker's description: an encoded `WorkerMatch` with only these fields set.
+    /// Returns a function that appends a worker's description: an encoded `WorkerMatch` with only
+    /// these fields set.
     pub(super) fn writer(&self) -> impl FnMut(&Arc<WorkerSpec>, &mut Vec<u8>) {
         let mut cache = self.0.read();
         move |worker, out| {

@@ -1,14 +1,14 @@
-//! Writes protobuf fields into memory. Generated code takes five times as long, and an answer has some twenty fields for
-//! each worker.
+//! Encodes protobuf fields directly into a buffer. Generated code takes five times as long, and an
+//! answer contains about twenty fields per worker.
 
-/// The fields of one message.
+/// Appends the fields of one message to a buffer.
 pub(super) struct FieldWriter<'a>(pub(super) &'a mut Vec<u8>);
 
 const VARINT: u32 = 0;
 const LENGTH_DELIMITED: u32 = 2;
 
 impl FieldWriter<'_> {
-    /// Writes a number. 0 is the default, which is not written.
+    /// Writes an integer field, unless it has the default value 0.
     #[inline]
     pub(super) fn number(&mut self, field: u32, value: u64) {
         if value != 0 {
@@ -16,7 +16,7 @@ impl FieldWriter<'_> {
         }
     }
 
-    /// Writes a number of an `optional` field.
+    /// Writes an `optional` integer field, if it is set.
     #[inline]
     pub(super) fn optional(&mut self, field: u32, value: Option<u64>) {
         if let Some(value) = value {
@@ -25,7 +25,7 @@ impl FieldWriter<'_> {
         }
     }
 
-    /// Writes a text, unless it is empty.
+    /// Writes a string field, unless it is empty.
     #[inline]
     pub(super) fn text(&mut self, field: u32, text: &str) {
         if !text.is_empty() {
@@ -33,7 +33,7 @@ impl FieldWriter<'_> {
         }
     }
 
-    /// Writes a message, or the next one of a `repeated` field.
+    /// Writes a nested message, or one element of a `repeated` message field.
     #[inline]
     pub(super) fn message(&mut self, field: u32, write: impl FnOnce(&mut FieldWriter<'_>)) {
         self.varint((field << 3 | LENGTH_DELIMITED).into());

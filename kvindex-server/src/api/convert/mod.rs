@@ -1,4 +1,5 @@
-//! Converts between protocol messages and the node's types. All limits and fields of requests are checked here.
+//! Converts between protocol messages and the node's types. All limits and fields of requests are
+//! checked here.
 
 mod answer;
 mod definition;

@@ -1,4 +1,5 @@
-//! Validated queries. They borrow from the protocol message, so that token ids are hashed without copying.
+//! Validated queries. They borrow from the protocol message, so that token ids are hashed without
+//! copying.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +14,12 @@ use crate::api::error::{ApiError, ApiErrorKind};
 use crate::config::ApiLimits;
 use crate::node::Node;
 
-/// Maximum number of multimodal items in a prompt. Real prompts contain some hundred images at most.
+/// Maximum number of multimodal items in a prompt. Real prompts contain a few hundred images at
+/// most.
 pub(crate) const MAX_ITEMS: usize = 4096;
 
-/// Maximum total length of the items, as a multiple of the prompt's length. Items do not normally overlap, so 1 is the
-/// usual maximum.
+/// Maximum total length of the items, as a multiple of the prompt's length. Items do not normally
+/// overlap, so 1 is the usual maximum.
 const MAX_ITEM_COVERAGE: u64 = 4;
 
 /// A validated query.
@@ -26,7 +28,7 @@ pub(crate) struct ValidatedQuery<'a> {
     prompt: &'a v1::Prompt,
     /// Tenant whose workers are matched.
     pub(crate) tenant: &'a str,
-    /// The model, if the prompt has an alias of it.
+    /// The resolved model name, if the prompt uses an alias.
     model_name: Option<Arc<str>>,
     form: PromptForm<'a>,
     items: Vec<PromptItem<'a>>,
@@ -99,7 +101,7 @@ impl<'a> ValidatedQuery<'a> {
         Ok(validated)
     }
 
-    /// Returns the query of a `Schedule` call, which is about all workers.
+    /// Validates the prompt of a `Schedule` call, and returns a query without worker filters.
     pub(crate) fn from_prompt(
         prompt: &'a v1::Prompt,
         limits: &ApiLimits,
@@ -166,7 +168,7 @@ impl<'a> ValidatedQuery<'a> {
         })
     }
 
-    /// Makes a query with an alias of a model match that model's workers.
+    /// Resolves a model alias, so that the query matches that model's workers.
     pub(crate) fn with_model_name(self, node: &Node) -> Self {
         Self {
             model_name: node.model_of_alias(self.tenant, &self.prompt.model),
@@ -344,7 +346,8 @@ fn items_of<'a>(
     Ok(prompt.items.iter().map(item).collect())
 }
 
-/// Limits the total length of the items, because each block is hashed with every item that overlaps it.
+/// Limits the total length of the items, because each block is hashed with every item that overlaps
+/// it.
 fn check_item_coverage(prompt: &v1::Prompt, form: &PromptForm<'_>) -> Result<(), ApiError> {
     let tokens = match form {
         PromptForm::Ids(ids) => ids.len() as u64,

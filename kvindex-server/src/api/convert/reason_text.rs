@@ -1,11 +1,12 @@
-//! Words the reason for which a match ends. The index has times since the Unix epoch, and a reader needs ages.
+//! Formats the reason why a match ends. Converts the index's Unix timestamps to ages, which are
+//! easier to read.
 
 use kvindex_core::query::Reason;
 use std::time::Duration;
 
 /// Returns the reason as a sentence. `now_ms` is the time in milliseconds since the Unix epoch.
 pub(super) fn reason_text(reason: &Reason, now_ms: u64) -> String {
-    // Another node's clock may be ahead.
+    // Saturate, because another node's clock may be ahead.
     let age = |at_ms: &u64| short_duration(Duration::from_millis(now_ms.saturating_sub(*at_ms)));
     match reason {
         Reason::Removed { tier, at_ms, batch } => {

@@ -20,14 +20,14 @@ pub(crate) const MAX_REPORTS: usize = 1024;
 /// Maximum number of steps in a plan: pull, prefill and decode.
 pub(crate) const MAX_PLAN_STEPS: usize = 3;
 const MAX_FALLBACKS: u32 = 16;
-/// vLLM's default limit of the choices of one request.
+/// Maximum number of sequences per request. Equals vLLM's default limit on a request's choices.
 const MAX_SEQUENCES: u32 = 16_384;
 const DEFAULT_LEASE_MS: u32 = 60_000;
 const MAX_LEASE_MS: u32 = 600_000;
-/// JavaScript reads a number of JSON exactly up to this one.
+/// The largest integer that JavaScript can safely read from JSON.
 const MAX_EXACT: u64 = (1 << 53) - 1;
 
-/// A validated call, without its prompt.
+/// A `Schedule` request that is validated except for its prompt.
 pub(crate) struct ValidatedSchedule<'a> {
     message: &'a v1::ScheduleRequest,
     prompt: &'a v1::Prompt,
@@ -123,7 +123,7 @@ fn candidates_id(text: &str) -> Result<Option<ListId>, ApiError> {
     Ok(Some(id))
 }
 
-/// Returns `None` for a name that no engine can have.
+/// Creates an `EngineName`, or returns `None` if `name` is empty or too long.
 fn engine_name(name: &str, dp_rank: u32) -> Option<EngineName> {
     (1..=MAX_NAME_BYTES)
         .contains(&name.len())
@@ -169,7 +169,8 @@ impl<'a> ValidatedSchedule<'a> {
         })
     }
 
-    /// Returns the call for the model's scheduler. `sample_id` is for `Hits`; 0 if the prompt is not sampled.
+    /// Builds the request to submit to the model's scheduler. `sample_id` identifies the prompt's
+    /// sample in the hit statistics; 0 if it is not sampled.
     pub(crate) fn submission(
         &self,
         key: &ModelKey,
@@ -265,7 +266,7 @@ impl<'a> ValidatedSchedule<'a> {
         }
     }
 
-    /// O(names in the call).
+    /// Returns the source of the request's candidate engines. O(names in the call).
     fn candidates(&self) -> CandidateSource {
         if let Some(id) = self.candidates_id {
             return CandidateSource::Kept(id);
@@ -285,7 +286,8 @@ impl<'a> ValidatedSchedule<'a> {
     }
 }
 
-/// Returns `None` for a request that waits.
+/// Validates a request's plan and converts it to a placement. Returns `None` if the request is
+/// still waiting for a plan.
 fn placement(request: &v1::RoutedRequest) -> Result<Option<NamedPlacement>, ApiError> {
     if request.plan.is_empty() {
         return Ok(None);

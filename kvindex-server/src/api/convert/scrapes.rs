@@ -5,7 +5,7 @@ use kvindex_proto::v1;
 
 use crate::node::AgedScrape;
 
-/// Converts a scrape.
+/// Converts a scrape to an `EngineState` message.
 pub(crate) fn engine_state(aged: &AgedScrape) -> v1::EngineState {
     let target = aged.scrape.target.clone();
     let unreadable = v1::EngineState {

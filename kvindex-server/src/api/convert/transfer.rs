@@ -1,4 +1,4 @@
-//! Converts what a worker's definition knows about transfers.
+//! Converts a worker's KV transfer settings to protocol messages.
 
 use kvindex_core::DpRank;
 use kvindex_engines::workers::{Connector, KvProperty, NoPulls, WorkerDefinition};
@@ -6,7 +6,8 @@ use kvindex_proto::v1;
 
 use crate::node::ListedWorker;
 
-/// Returns `None` for an engine that has no part in transfers.
+/// Returns a worker's KV transfer settings, or `None` if its engine does not take part in
+/// transfers.
 pub(super) fn worker_transfer(listed: &ListedWorker) -> Option<v1::WorkerTransfer> {
     let worker = &listed.definition;
     let facts = &worker.transfer;
@@ -50,7 +51,7 @@ pub(super) fn worker_transfer(listed: &ListedWorker) -> Option<v1::WorkerTransfe
     Some(transfer)
 }
 
-/// Returns the settings that a registration or a pod's labels have stated.
+/// Returns the transfer settings that were set explicitly, by a registration or a pod's labels.
 pub(super) fn stated_transfer(worker: &WorkerDefinition) -> Option<v1::WorkerTransfer> {
     let stated = worker.transfer.stated.as_deref()?;
     let mut transfer = v1::WorkerTransfer {

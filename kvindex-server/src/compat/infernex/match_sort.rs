@@ -1,4 +1,5 @@
-//! `POST /match_sort`, the call of InferNex's first cache-indexer. It takes messages, which an engine tokenizes here.
+//! `POST /match_sort`, the call of InferNex's first cache-indexer. It takes chat messages, which
+//! the node sends to an engine for tokenization.
 //!
 //! Source: `KVCacheAware` in the hermes-router of that time, and openFuyao's proposal oFEP-0053.
 
@@ -32,7 +33,7 @@ pub(super) async fn handle(context: RequestContext, request: Request) -> Respons
     respond(scores(&context, request).await)
 }
 
-/// Returns the pods with the highest hit rate first.
+/// Returns the hit rate of each pod, highest first.
 async fn scores(context: &RequestContext, request: Request) -> Result<Vec<PodScore>, Refusal> {
     let api = &context.api;
     let default_model = named::model(request.headers(), api.dialects())?;
@@ -60,7 +61,7 @@ async fn scores(context: &RequestContext, request: Request) -> Result<Vec<PodSco
     Ok(scores.into_iter().map(|score| [score].into()).collect())
 }
 
-/// Returns the share of the prompt's whole blocks that a pod has on its device.
+/// Returns the fraction of the prompt's full blocks that a pod caches on its device.
 #[allow(clippy::cast_precision_loss)] // no prompt has as many tokens
 fn hit_rate(found: PodMatch, prompt_tokens: u64) -> f64 {
     if found.device == 0 {
@@ -70,7 +71,8 @@ fn hit_rate(found: PodMatch, prompt_tokens: u64) -> f64 {
     found.device as f64 / in_whole_blocks as f64
 }
 
-/// The messages are kept as text, because parsing them could reorder their keys, and so change the prompt.
+/// Parses a `/match_sort` request. The messages are kept as text, because parsing them could
+/// reorder their keys, and so change the prompt.
 fn parse(bytes: &Bytes, limits: &ApiLimits) -> Result<MatchSortQuery, Refusal> {
     let outer =
         RequestBody::parse(bytes).map_err(|error| invalid(&format!("invalid JSON: {error}")))?;

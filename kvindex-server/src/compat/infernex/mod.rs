@@ -1,5 +1,6 @@
-//! API of InferNex's cache-indexer: the share of a prompt that each pod has on its device (L1) and in the pool (L3).
-//! docs/dialects.md has the contract. `match_sort.rs` has the call of its first version.
+//! API of InferNex's cache-indexer: the fraction of a prompt that each pod caches on its device
+//! (L1) and in the pool (L3). See docs/dialects.md for the contract. `match_sort.rs` implements the
+//! first version of the API.
 
 mod match_sort;
 
@@ -47,7 +48,8 @@ pub(super) const ROUTES: [DialectCall; 2] = [
 
 /// Maximum size of a request, as in InferNex.
 const MAX_BYTES: usize = 4 << 20;
-/// Models that are queried at the same time. Each query has its own copy of the prompt.
+/// Maximum number of models that are queried concurrently. Each query has its own copy of the
+/// prompt.
 const CONCURRENT_MODELS: usize = 4;
 
 pub(super) fn router(api: &Arc<Api>) -> Router {
@@ -61,7 +63,8 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
         .with_state(Arc::clone(api))
 }
 
-/// All fields are optional, because Go writes empty lists as `null` and reads `null` as a missing field.
+/// Body of a hit-rate request. All fields are optional, because Go writes empty lists as `null` and
+/// reads `null` as a missing field.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct HitRateRequest {
@@ -104,12 +107,12 @@ struct ServerScore {
 #[derive(Clone, Copy, Default)]
 struct PodMatch {
     device: u64,
-    /// Tokens per block of the worker with that match on the device.
+    /// Block size in tokens of the worker with the longest device match.
     block_size: u32,
     pool: u64,
 }
 
-/// Whether a query also asks the pool.
+/// The cache levels that a query covers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Levels {
     Device,
@@ -183,7 +186,7 @@ async fn scores(context: &RequestContext, request: Request) -> Result<Vec<Server
     Ok(addresses.into_iter().zip(matches).map(score).collect())
 }
 
-/// A checked request.
+/// A validated hit-rate request.
 struct HitRateQuery {
     /// Addresses of the pods.
     addresses: Vec<String>,
@@ -242,7 +245,8 @@ fn check_addresses(
     Ok(addresses)
 }
 
-/// Returns the match of each address. If the prompt has no model, each pod is matched with the model that it serves.
+/// Returns the match of each address. If the prompt has no model, each pod is matched with the
+/// model that it serves.
 async fn match_pods(
     context: &RequestContext,
     prompt: v1::Prompt,

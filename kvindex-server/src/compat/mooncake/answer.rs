@@ -1,7 +1,8 @@
 //! Answers of Mooncake's conductor, in JSON or MessagePack: cumulative token counts for each rank.
 //!
-//! The earlier conductor, written in Go, listed the instances under their tenant and with other keys. MindIE Motor 3.0
-//! reads that form. Its queries look like any other in JSON, so an answer in JSON has both forms.
+//! The earlier conductor, written in Go, listed the instances under their tenant and with other
+//! keys. MindIE Motor 3.0 reads that form. Its queries look like any other in JSON, so an answer in
+//! JSON has both forms.
 
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -14,18 +15,20 @@ use crate::compat::wire::WireFormat;
 #[derive(Debug, Serialize)]
 pub(in crate::compat) struct ConductorAnswer {
     instances: BTreeMap<String, ConductorInstanceMatch>,
-    /// The earlier form: at most one tenant, with its instances by name.
+    /// The Go conductor's form of the answer: at most one tenant, with its instances by name.
     #[serde(flatten)]
     by_tenant: BTreeMap<String, BTreeMap<String, TenantInstanceMatch>>,
 }
 
-/// Cached tokens of one instance in the earlier form. Each value is the maximum of its ranks.
+/// Cached tokens of one instance, in the Go conductor's form. Each value is the maximum over its
+/// ranks.
 #[derive(Debug, Serialize)]
 struct TenantInstanceMatch {
     longest_matched: u64,
     #[serde(rename = "GPU")]
     gpu: u64,
-    /// Only the ranks with a match, because Motor balances the load if there is none.
+    /// Cached tokens by rank. Ranks without a match are omitted, because Motor falls back to load
+    /// balancing if none is listed.
     #[serde(rename = "DP")]
     dp: BTreeMap<String, u64>,
 }

@@ -16,7 +16,7 @@ pub(in crate::compat) struct ServicesAnswer {
     services: Vec<ServiceEntry>,
 }
 
-/// One rank of an instance. The field names are those of the first program with this call.
+/// One rank of an instance. The field names follow the first implementation of this call.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ServiceEntry {

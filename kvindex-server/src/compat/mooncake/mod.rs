@@ -1,4 +1,5 @@
-//! API of Mooncake's conductor, in JSON and MessagePack. Sources and deliberate differences: docs/dialects.md.
+//! API of Mooncake's conductor, in JSON and MessagePack. Sources and deliberate differences:
+//! docs/dialects.md.
 
 pub(super) mod answer;
 pub(super) mod listing;
@@ -15,7 +16,7 @@ use super::wire::QueryBy;
 use crate::api::{CallKind, CallSpec, DialectCall, RequestContext};
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 
-/// Routes.
+/// Routes of Mooncake's API.
 pub(super) const ROUTES: [DialectCall; 6] = [
     DialectCall::new(
         "POST",
@@ -65,7 +66,7 @@ struct MooncakeQueryBody {
 }
 
 impl MooncakeQueryBody {
-    /// Refuses the fields that only the other call has.
+    /// Rejects hash fields in a query by tokens, and token fields in a query by hashes.
     fn check_fields(&self, by: QueryBy) -> Result<(), Refusal> {
         let by_hashes = by == QueryBy::Hashes;
         let foreign = [
@@ -81,7 +82,7 @@ impl MooncakeQueryBody {
     }
 }
 
-/// A query.
+/// A request to `/query` or `/query_by_hash`.
 #[derive(Debug)]
 pub(super) struct MooncakeQuery {
     pub(super) prompt: v1::Prompt,
@@ -135,7 +136,8 @@ impl MooncakeQuery {
         let block_size = self.prompt.block_size;
         let instance_filter = self.instance;
         let mut found = ctx.query(self.prompt).await?;
-        // All workers of the model were queried, so those with another block size are listed without a match.
+        // The result lists all workers of the model. Drop those with another block size or of
+        // another instance.
         found.workers.retain(|worker| {
             !has_other_block_size(worker, block_size)
                 && instance_filter

@@ -93,7 +93,8 @@ pub(in crate::compat) async fn register(
     };
     check_endpoint_unused(ctx, &rank)?;
     let instance_id = rank.instance.to_owned();
-    // Registering the same rank again is no error. Another definition is one.
+    // Repeating a registration succeeds. Registering the same rank with a different definition is
+    // an error.
     ctx.register(rank).await.map_err(|refusal| {
         if refusal.is_conflict() {
             Refusal {
@@ -151,7 +152,8 @@ fn check_endpoint_unused(ctx: &RequestContext, rank: &RankRegistration<'_>) -> R
     }
 }
 
-/// Reads the engine's hash profile. It is only checked, because queries by tokens do not need it.
+/// Validates the engine's hash profile, and converts it to the native form. Queries by tokens do
+/// not need it.
 fn hash_profile(body: HashProfileBody) -> Result<v1::HashProfile, Refusal> {
     for (name, value, supported) in [
         ("strategy", body.strategy, "vllm_v1"),

@@ -1,5 +1,5 @@
-//! Metrics of receiving events. The `ingest` module counts in plain numbers, which are converted into metrics at each
-//! scrape.
+//! Metrics of receiving events. The `ingest` module counts in plain numbers, which are converted
+//! into metrics at each scrape.
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -36,7 +36,7 @@ impl EncodeMetric for HistogramSnapshot {
             sum,
             count,
         } = &self.0;
-        // The library writes its largest number as "+Inf".
+        // `prometheus_client` writes `f64::MAX` as "+Inf".
         let buckets: Vec<_> = buckets
             .iter()
             .map(|(end, count)| (end.min(f64::MAX), *count))

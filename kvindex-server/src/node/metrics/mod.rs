@@ -1,5 +1,6 @@
-//! Metrics of calls, the index, its streams and ingest, with their names and help texts. Label values are bounded:
-//! methods, codes and registered workers, but never prompts, hashes or names that clients can choose freely.
+//! Metrics of calls, the index, its streams and ingest, with their names and help texts. Label
+//! values are bounded: methods, codes and registered workers, but never prompts, hashes or names
+//! that clients can choose freely.
 
 mod ingest;
 pub(crate) mod process;
@@ -74,7 +75,7 @@ pub(crate) struct StreamGauges {
     pub(crate) dp_rank: u32,
     pub(crate) trust: Trust,
     pub(crate) hash_check: HashCheck,
-    /// Whether most of its blocks on the device have no position in a prompt.
+    /// Whether most of the stream's blocks on the device have no known position in a prompt.
     pub(crate) is_unplaced: bool,
 }
 
@@ -131,7 +132,8 @@ impl Default for Metrics {
     }
 }
 
-/// Escapes a name that callers choose. `prometheus_client` does not, and one quote would make the whole page invalid.
+/// Escapes a label value that callers choose. `prometheus_client` does not escape it, and one quote
+/// would make the whole scrape invalid.
 pub(crate) fn escape_label(name: &str) -> String {
     name.replace('\\', r"\\").replace('"', r#"\""#)
 }
@@ -219,7 +221,8 @@ impl Metrics {
             .set(i64::try_from(keys).unwrap_or(i64::MAX));
     }
 
-    /// Counts an answer: the tokens of its prompt, the tokens of its best match, and the trust state of each worker.
+    /// Counts an answer: the tokens of its prompt, the tokens of its best match, and the trust
+    /// state of each worker.
     pub(crate) fn record_answer(
         &self,
         prompt_tokens: u64,
@@ -288,7 +291,8 @@ impl Metrics {
         self.inner.failed_pieces.inc();
     }
 
-    /// Counts a tenant's evicted entries. The first tenants have their own series, all others share one.
+    /// Counts a tenant's evicted entries. The first `MAX_TENANTS` tenants have their own series;
+    /// all others share one.
     pub(crate) fn record_eviction(&self, tenant: &str, entries: u64) {
         let mut named = self.inner.eviction_tenants.lock();
         if !named.contains(tenant) && named.len() < MAX_TENANTS {
@@ -323,8 +327,8 @@ impl Metrics {
         self.inner.cap.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
-    /// Returns all metrics in the Prometheus text format, with the current sizes and streams of the index. Calls must
-    /// not overlap, because each one refills the gauges.
+    /// Returns all metrics in the Prometheus text format, with the current sizes and streams of the
+    /// index. Calls must not overlap, because each one refills the gauges.
     pub(crate) fn render(
         &self,
         stats: &IndexStats,
@@ -363,8 +367,8 @@ impl Metrics {
 }
 
 impl MetricsInner {
-    /// Sets the sizes of the largest tenants by name, and of all others together, because clients can create any number
-    /// of tenants.
+    /// Sets the per-tenant memory gauges. The largest tenants have their own series and all others
+    /// share one, because clients can create any number of tenants.
     fn fill_tenants(&self, tenants: &[TenantUsage]) {
         self.tenant_bytes.clear();
         let mut tenants: Vec<&TenantUsage> = tenants.iter().collect();
@@ -385,7 +389,7 @@ impl MetricsInner {
     }
 
     fn fill_streams(&self, streams: &[StreamGauges]) {
-        // Cleared first, so that unregistered workers have no series.
+        // Clear the families first, so that unregistered workers have no series.
         self.stream_lag.clear();
         self.stream_generation.clear();
         self.stream_state.clear();

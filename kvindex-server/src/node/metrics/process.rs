@@ -16,7 +16,7 @@ struct VersionLabels {
     version: &'static str,
 }
 
-/// Returns the current usage of resources.
+/// Returns a registry with the process's current resource usage.
 pub(crate) fn registry() -> Registry {
     let mut registry = Registry::default();
     let build = Family::<VersionLabels, Gauge>::default();

@@ -1,5 +1,5 @@
-//! Metrics of queries: queried and matched tokens, which give the hit ratio, and the trust states of the workers in
-//! answers.
+//! Metrics of queries: queried and matched tokens, which give the hit ratio, and the trust states
+//! of the workers in answers.
 
 use kvindex_core::query::NoMatch;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -24,13 +24,12 @@ struct NoMatchLabels {
     reason: &'static str,
 }
 
-/// Metrics of queries.
 #[derive(Debug)]
 pub(super) struct QueryMetrics {
     tokens: Family<KindLabels, Counter>,
     answers: Family<TrustLabels, Counter>,
     no_match: Family<NoMatchLabels, Counter>,
-    /// Members of the families, stored here so that a query needs no lock to find them.
+    /// Counters from the families above, cached so that a query needs no lock to find them.
     queried: Counter,
     matched: Counter,
     by_state: [Counter; TrustState::ALL.len()],

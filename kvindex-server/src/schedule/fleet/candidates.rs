@@ -1,4 +1,5 @@
-//! The engines that a caller names: as they travel between nodes, and as the scheduler's numbers.
+//! A caller's candidate engines: as names, which are sent between nodes, and resolved to the
+//! scheduler's engine ids.
 
 use kvindex_proto::v1;
 use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineSet, Role};
@@ -11,14 +12,15 @@ use super::other_engines::OtherEngine;
 use super::roster::Roster;
 use crate::schedule::messages::{CandidateError, EngineName};
 
-/// Identifies a [`CandidateList`]. It is a cryptographic hash of the content, so no caller can replace another's list.
+/// Identifies a [`CandidateList`]. It is a cryptographic hash of the content, so no caller can
+/// replace another's list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct ListId([u8; ListId::BYTES]);
 
 impl ListId {
     const BYTES: usize = 16;
 
-    /// Reads the form that `Display` writes.
+    /// Parses an id from its `Display` form.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         if text.len() != 2 * Self::BYTES {
             return None;
@@ -40,9 +42,9 @@ pub(crate) struct CandidateList(Vec<ListedSet>);
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct ListedSet {
-    /// All names, one after the other, so that copying them takes two allocations.
+    /// All names concatenated, so that cloning them takes only two allocations.
     text: String,
-    /// The bytes of each name.
+    /// The length of each name in bytes.
     lengths: Vec<usize>,
     dp_rank: Option<u32>,
     role: Option<Role>,
@@ -87,8 +89,8 @@ impl CandidateList {
         self.0.iter().map(bytes).sum()
     }
 
-    /// Finds the engines. `number_others` gets the names that are no workers, if there are any, and returns an engine
-    /// for each. O(names).
+    /// Resolves the names to engines. If some names match no worker, `number_others` is called with
+    /// them and returns an engine for each. O(names).
     pub(crate) fn resolve(
         &self,
         roster: &Roster,
@@ -144,7 +146,7 @@ impl CandidateList {
     }
 }
 
-/// The engines that one name stands for.
+/// The engines that one name resolves to.
 #[derive(Debug)]
 enum NamedRanks {
     One(EngineId),
@@ -152,7 +154,7 @@ enum NamedRanks {
 }
 
 impl NamedRanks {
-    /// Returns `None` if the name is no worker, or the worker lacks the rank.
+    /// Resolves a name. Returns `None` if it matches no worker, or the worker lacks the rank.
     fn find(roster: &Roster, name: &str, dp_rank: Option<u32>) -> Option<Self> {
         if dp_rank.is_none() {
             return Some(match roster.all_ranks(name)? {
@@ -160,7 +162,7 @@ impl NamedRanks {
                 ranks => Self::Several(Arc::clone(ranks)),
             });
         }
-        // Several workers may have one address.
+        // Several workers may share an address.
         let mut engines = roster.named(name, dp_rank).map(|engine| engine.id);
         let first = engines.next()?;
         Some(match engines.next() {
@@ -177,20 +179,22 @@ impl NamedRanks {
     }
 }
 
-/// The engines of a [`CandidateList`], for one edition of the roster.
+/// The engines of a [`CandidateList`], resolved against one `edition` of the `Roster`.
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedSet {
     pub(crate) edition: u64,
     pub(crate) candidates: Arc<Candidates>,
-    /// The engines that are no workers. Their numbers stay theirs for as long as they are referred to.
+    /// The candidates that are not registered workers. Holding these references prevents reuse of
+    /// their ids.
     pub(crate) others: Arc<[Arc<OtherEngine>]>,
     decode: EngineSet,
-    /// For each name of the list.
+    /// The engines of each name, in list order.
     positions: Vec<NamedRanks>,
 }
 
 impl ResolvedSet {
-    /// Creates a set that has no names to exclude. No engine may be listed twice.
+    /// Creates a set without names, so nothing can be excluded by position. `candidates` must not
+    /// contain duplicates.
     pub(crate) fn of(candidates: Vec<Candidate>) -> Self {
         let decoding = candidates
             .iter()

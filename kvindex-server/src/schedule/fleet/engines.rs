@@ -1,6 +1,6 @@
-//! Translates between the names of a model's engines and the numbers of its scheduler, and keeps both in step.
+//! Maps the names of a model's engines to the scheduler's engine ids, and keeps the two in sync.
 //!
-//! Locks are taken in this order: `refreshing`, the scheduler's, `others`. No other lock is taken while `lists` is held.
+//! Lock order: `refreshing`, the scheduler, `others`. No other lock is taken while `lists` is held.
 
 use arc_swap::ArcSwap;
 use kvindex_proto::v1;
@@ -22,21 +22,23 @@ use crate::schedule::messages::{
 };
 use crate::schedule::plans::reserved_plan;
 
-/// Time between two searches for unused lists and names, which are kept for minutes.
+/// Interval between sweeps for unused candidate lists and engine names, which expire after minutes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Gives access to a model's scheduler. The caller of a method that takes one must not have locked the scheduler.
+/// Locks a model's scheduler on demand. Do not pass it to a method while holding the scheduler's
+/// lock.
 pub(crate) trait SchedulerLock {
-    /// Calls `change` with the locked scheduler and its time.
+    /// Calls `change` with the locked scheduler and the current time.
     fn with_scheduler<T>(&self, change: impl FnOnce(&mut Scheduler, Duration) -> T) -> T;
 }
 
-/// The engines of one model: its workers' ranks, the other engines that callers have named, and callers' lists of both.
+/// The engines of one model: its workers' ranks, unregistered engines named by callers, and the
+/// callers' candidate lists.
 #[derive(Debug)]
 pub(crate) struct SchedulerEngines {
     pub(crate) node: Arc<Node>,
     pub(crate) key: ModelKey,
-    /// It has every worker that the scheduler may choose.
+    /// The latest fleet snapshot, which contains every worker that the scheduler may choose.
     pub(crate) current: Arc<ArcSwap<ModelFleet>>,
     refreshing: Mutex<()>,
     others: Mutex<OtherEngines>,
@@ -57,7 +59,8 @@ impl SchedulerEngines {
         }
     }
 
-    /// Returns the workers' engines, after telling the scheduler about their changes.
+    /// Returns the current fleet snapshot. A stale snapshot is refreshed first, and its changes are
+    /// applied to the scheduler.
     pub(crate) fn fleet(&self, lock: &impl SchedulerLock) -> Arc<ModelFleet> {
         let known = self.current.load_full();
         if known.is_current(&self.node) {
@@ -86,7 +89,8 @@ impl SchedulerEngines {
         fleet
     }
 
-    /// Tells the scheduler which engines sleep. An engine may have been read before the scheduler knew it.
+    /// Marks sleeping engines as unavailable in the scheduler. An engine may have been scraped
+    /// before it was added there.
     fn mark_sleeping(&self, lock: &impl SchedulerLock, fleet: &ModelFleet) {
         let scrapes = self.node.scrapes();
         let sleeping = scrapes.sleeping_addresses(&self.key.tenant, &self.key.model);
@@ -99,7 +103,8 @@ impl SchedulerEngines {
         });
     }
 
-    /// Reads the fleet if that is due, so that calls rarely have to. Forgets unused lists and names.
+    /// Refreshes a stale fleet snapshot, so that calls rarely have to, and removes unused lists and
+    /// names.
     pub(crate) fn tick(&self, lock: &impl SchedulerLock) {
         self.fleet(lock);
         if self.swept_at.lock().elapsed() < SWEEP_INTERVAL {
@@ -110,7 +115,7 @@ impl SchedulerEngines {
         lock.with_scheduler(|scheduler, now| self.others.lock().forget_unused(scheduler, now));
     }
 
-    /// Returns the engine with a worker's id or address, or with a name that a call has listed as a candidate.
+    /// Looks up an engine by worker id, by address, or by a name that a call listed as a candidate.
     pub(crate) fn engine_named(&self, name: &EngineName) -> Option<EngineId> {
         let fleet = self.current.load();
         let worker = fleet.named(&name.name, Some(name.dp_rank)).next();
@@ -120,7 +125,8 @@ impl SchedulerEngines {
         }
     }
 
-    /// Returns where a report says that a request is; `None` if the engine for its prompt is unknown.
+    /// Resolves a reported placement to engine ids; `None` if the engine that computes the prompt
+    /// is unknown.
     pub(crate) fn resolve(&self, named: &NamedPlacement) -> Option<Placement> {
         let engine_of = |step: &v1::ReservedStep| {
             self.engine_named(&EngineName {
@@ -155,7 +161,8 @@ impl SchedulerEngines {
         Ok(offer::prepare(self, &fleet, chosen, submission))
     }
 
-    /// Keeps the list of a call that goes to another node, because this node may have to stand in for that one.
+    /// Caches the candidate list of a forwarded call, because this node may have to stand in for
+    /// the scheduling node.
     pub(crate) fn keep_names(&self, lock: &impl SchedulerLock, submission: &SubmittedRequest) {
         let CandidateSource::ToKeep { id, list: names } = &submission.candidates else {
             return;
@@ -211,7 +218,8 @@ impl SchedulerEngines {
         })
     }
 
-    /// Returns a list's engines in this fleet, and its id if it is kept.
+    /// Returns a list's engines, resolving them again if the fleet changed, and the list's id if it
+    /// is cached.
     fn refresh_list(
         &self,
         lock: &impl SchedulerLock,

@@ -1,4 +1,5 @@
-//! The lists of candidates that callers refer to by id. Losing one costs its caller a repeated call, and nothing else.
+//! Cache of the candidate lists that callers refer to by id. An eviction only costs the caller one
+//! repeated call.
 
 use hashbrown::HashMap;
 use std::sync::Arc;
@@ -8,15 +9,16 @@ use tokio::time::Instant;
 use super::candidates::{CandidateList, ListId, ResolvedSet};
 use crate::access::Claimant;
 
-/// The memory for a model's lists: a base, plus enough for about 50 lists of all its engines.
+/// Memory budget for a model's lists: this base, plus enough for about 50 lists of all its engines.
 const BASE_BYTES: usize = 1 << 20;
 const BYTES_PER_ENGINE: usize = 4 << 10;
-/// Each list counts as at least this part of the budget, which keeps the search for one to drop short.
+/// Maximum number of lists, which keeps the eviction scan short. Each list is charged at least
+/// `1 / MAX_LISTS` of the budget.
 const MAX_LISTS: usize = 256;
-/// A list that no call has used for this long is dropped. Its caller has probably gone, or has another one.
+/// Idle time after which a list is dropped. Its caller is probably gone, or uses another list.
 const UNUSED_TIME: Duration = Duration::from_secs(300);
 
-/// A list, and its engines if they were looked up.
+/// A candidate list, and its engines once they are resolved.
 #[derive(Debug, Clone)]
 pub(crate) struct KnownList {
     pub(crate) names: Arc<CandidateList>,
@@ -43,9 +45,11 @@ impl KeptLists {
         Some(kept.list.clone())
     }
 
-    /// Adds or replaces a list of a model with this many `engines`. Returns false if there is no space for it.
+    /// Adds or replaces a list. The budget grows with the model's number of `engines`. Returns
+    /// false if the list does not fit.
     ///
-    /// Over the budget, the caller whose lists take most loses its least recently used one.
+    /// While over budget, evicts the least recently used list of the caller that uses the most
+    /// memory.
     pub(crate) fn keep(
         &mut self,
         id: ListId,
@@ -93,7 +97,8 @@ impl KeptLists {
         Some(*id)
     }
 
-    /// Keeps only the names of a caller's lists, so that they no longer refer to engines that are no workers.
+    /// Drops the resolved form of a caller's lists that refer to unregistered engines, so that
+    /// those engine ids can be reused.
     pub(crate) fn release_others(&mut self, claimant: &Claimant) {
         for kept in self
             .by_id

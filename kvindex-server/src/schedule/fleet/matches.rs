@@ -1,4 +1,4 @@
-//! The matches of one prompt, as sets of engines with equal lengths.
+//! The matches of one prompt, as sets of engines with equal match lengths.
 
 use hashbrown::HashMap;
 use kvindex_core::internal::{TierLengths, grouped_lengths};
@@ -9,17 +9,17 @@ use super::ModelFleet;
 use super::candidates::ResolvedSet;
 use crate::pool::PoolReach;
 
-/// What the index and the pool show of a prompt.
+/// A prompt's matches in the index and the pool.
 #[derive(Debug)]
 pub(crate) struct PromptMatches {
-    /// The engines that have a match in the index.
+    /// The engines that have a match in the index, grouped by match length.
     groups: Vec<(TierLengths, EngineSet)>,
-    /// The engines whose match may be too long. Half of it counts.
+    /// The engines whose match may be too long. Their matches are halved.
     suspect: EngineSet,
     pool: Option<PoolReach>,
     /// The candidates that read from the pool.
     pool_users: EngineSet,
-    /// The memory of one of these sets, at most.
+    /// Upper bound on the heap size of one `EngineSet`, in bytes.
     set_bytes: usize,
 }
 
@@ -44,7 +44,7 @@ impl PromptMatches {
         }
     }
 
-    /// Returns the tokens of the longest match in the index.
+    /// Returns the length of the longest match in the index, in tokens.
     pub(crate) fn longest(&self) -> u32 {
         let lengths = self.groups.iter().map(|(lengths, _)| lengths.all);
         lengths.max().unwrap_or(0)
@@ -57,7 +57,7 @@ impl PromptMatches {
             .any(|(_, members)| members.intersects(engines))
     }
 
-    /// Returns what the index shows for an engine. O(groups).
+    /// Returns an engine's unadjusted match lengths from the index. O(groups).
     pub(crate) fn in_index(&self, engine: EngineId) -> TierLengths {
         let group = self
             .groups
@@ -66,12 +66,13 @@ impl PromptMatches {
         group.map_or_else(TierLengths::default, |(lengths, _)| *lengths)
     }
 
-    /// Returns the match that counts for an engine. O(groups).
+    /// Returns an engine's effective match, adjusted for trust and the pool. O(groups).
     pub(crate) fn cached(&self, engine: EngineId) -> Cached {
         self.counted(self.in_index(engine), engine)
     }
 
-    /// The pool's answer replaces the blocks that an engine has announced on tier `external`.
+    /// Computes an engine's effective match. A suspect match is halved, and the pool's answer
+    /// replaces the blocks that the engine announced on tier `external`.
     fn counted(&self, lengths: TierLengths, engine: EngineId) -> Cached {
         let mut local = lengths.disk;
         let mut cached = Cached::on_device(lengths.device)
@@ -89,7 +90,7 @@ impl PromptMatches {
         cached
     }
 
-    /// Returns the matches that count, for the scheduler.
+    /// Returns the effective matches of all engines in the scheduler's form.
     pub(crate) fn for_scheduler(&self) -> Matches {
         let mut matches = Matches::default();
         let mut only_in_pool = self.pool_users.clone();
@@ -120,7 +121,8 @@ impl PromptMatches {
     }
 }
 
-/// Returns the prefixes that the fleet's sources offer. `lengths` must count only the host tier.
+/// Returns the prefixes that can be pulled from the fleet's sources. `lengths` must cover only the
+/// host tier.
 pub(crate) fn host_prefixes(fleet: &ModelFleet, lengths: &Lengths) -> HostPrefixes {
     let mut prefixes = HostPrefixes::default();
     for (lengths, engines) in group_engines(fleet, lengths) {
@@ -132,7 +134,8 @@ pub(crate) fn host_prefixes(fleet: &ModelFleet, lengths: &Lengths) -> HostPrefix
     prefixes
 }
 
-/// Groups the engines that have a match by its lengths. Takes an array lookup and a bit for each.
+/// Groups the matching engines by match length. Costs one array lookup and one bit operation per
+/// engine.
 fn group_engines(fleet: &ModelFleet, lengths: &Lengths) -> Vec<(TierLengths, EngineSet)> {
     let mut groups = Vec::<(TierLengths, EngineSet)>::new();
     let mut positions = HashMap::<TierLengths, usize>::new();

@@ -1,4 +1,5 @@
-//! The engines of one model and their condition, prepared so that a call needs only operations on sets of bits.
+//! A snapshot of one model's engines and their state, precomputed so that a call needs only bitset
+//! operations.
 
 pub(super) mod candidates;
 pub(super) mod engines;
@@ -24,29 +25,32 @@ use crate::schedule::requests::plausible::LengthLimit;
 pub(crate) use roster::FleetEngine;
 use roster::Roster;
 
-/// Reading the condition of this many engines costs a small part of one call, so each call does it.
+/// Fleets of up to this many engines are refreshed on every call, which adds little to the cost of
+/// the call.
 const ALWAYS_READ_ENGINES: usize = 16;
-/// The condition of a larger fleet is kept this long for each engine, which is several hundred times its cost.
+/// How long the snapshot of a larger fleet stays valid, per additional engine. This is several
+/// hundred times the cost of refreshing an engine.
 const AGE_PER_ENGINE: Duration = Duration::from_micros(250);
 const MAX_AGE: Duration = Duration::from_secs(1);
-/// Tokens per block if no worker tells: vLLM's default.
+/// Tokens per block if no worker reports a block size: vLLM's default.
 const DEFAULT_BLOCK_SIZE: u32 = 16;
 
-/// The engines of a model at one time.
+/// A snapshot of a model's engines.
 #[derive(Debug, Default)]
 pub(crate) struct ModelFleet {
     pub(crate) roster: Arc<Roster>,
-    /// In the order of the roster.
+    /// The state of each engine's stream, in the order of `roster.engines`.
     streams: Vec<StreamCondition>,
     reports: Vec<Option<Arc<EngineReport>>>,
     adapters: Arc<LoadedAdapters>,
     /// The engines that are drained, or whose pod is not ready.
     pub(crate) withdrawn: EngineSet,
-    /// The engines that a caller gets only by naming them.
+    /// The engines that are excluded unless a caller lists them as candidates.
     pub(crate) unusable: EngineSet,
     /// The engines that have sent events.
     pub(crate) indexed: EngineSet,
-    /// The indexed engines without missed events. The caches of all other engines are unseen.
+    /// The indexed engines without missed events. The index may not see all that the other engines
+    /// have cached.
     pub(crate) seen: EngineSet,
     pub(crate) suspect: EngineSet,
     pub(crate) peers: FleetPeers,
@@ -54,19 +58,19 @@ pub(crate) struct ModelFleet {
     /// Tokens per block, for a prompt that the index has no blocks for yet.
     pub(crate) block_size: u32,
     pub(crate) length_limit: LengthLimit,
-    /// `None` before the workers are first read.
+    /// When the snapshot was taken; `None` before the first refresh.
     read_at: Option<Instant>,
 }
 
 /// The LoRA adapters that engines have listed.
 #[derive(Debug, Default)]
 struct LoadedAdapters {
-    /// The engines whose list is known.
+    /// The engines whose adapter list is known.
     listing: EngineSet,
     by_name: HashMap<String, Vec<EngineId>>,
 }
 
-/// What a scheduler must learn about an engine.
+/// A change to an engine that must be applied to the scheduler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EngineChange {
     Removed(EngineId),
@@ -86,14 +90,13 @@ impl EngineChange {
     }
 }
 
-/// Lookups.
 impl ModelFleet {
-    /// Returns the engines, by worker id and rank.
+    /// Returns the engines, sorted by worker id and rank.
     pub(crate) fn engines(&self) -> &[FleetEngine] {
         &self.roster.engines
     }
 
-    /// Returns an engine, unless it is no worker. O(1).
+    /// Returns an engine; `None` if it does not belong to a registered worker. O(1).
     pub(crate) fn get(&self, engine: EngineId) -> Option<&FleetEngine> {
         self.roster.get(engine)
     }
@@ -111,7 +114,7 @@ impl ModelFleet {
         Some(self.streams[self.roster.position(engine)?])
     }
 
-    /// Returns the engines that have listed their adapters, and not this one.
+    /// Returns the engines whose adapter list is known and does not contain `name`.
     pub(crate) fn lacking_adapter(&self, name: &str) -> EngineSet {
         let mut lacking = self.adapters.listing.clone();
         for engine in self.adapters.by_name.get(name).into_iter().flatten() {
@@ -121,16 +124,16 @@ impl ModelFleet {
     }
 }
 
-/// Reading.
 impl ModelFleet {
-    /// A change of a worker counts at once. A change of a stream's or an engine's condition may take up to [`MAX_AGE`].
+    /// Returns true if the snapshot needs no refresh. A change to a worker invalidates it
+    /// immediately. The state of streams and engines may be stale for up to [`MAX_AGE`].
     pub(crate) fn is_current(&self, node: &Node) -> bool {
         let engines = self.engines().len().saturating_sub(ALWAYS_READ_ENGINES);
         let max_age = MAX_AGE.min(AGE_PER_ENGINE * engines as u32);
         self.read_at.is_some_and(|at| at.elapsed() < max_age) && self.roster.is_current(node)
     }
 
-    /// Returns the fleet as it is now. `add_engine` numbers the new engines. O(engines).
+    /// Takes a new snapshot of the fleet. `add_engine` assigns ids to new engines. O(engines).
     pub(crate) fn read_next(
         &self,
         node: &Node,
@@ -191,9 +194,9 @@ impl ModelFleet {
         self.unusable = self.withdrawn.union(&self.probably_down(node));
     }
 
-    /// Returns the engines of workers with a disconnected stream, or whose metrics do not answer. Such an engine is
-    /// probably down or frozen, and would look idle. But if that holds for most engines of its role, the fault is
-    /// probably on this node's side.
+    /// Returns the engines of workers with a disconnected stream or an unresponsive metrics
+    /// endpoint. Such an engine is probably down or frozen, and would look idle. A role is skipped
+    /// if most of its engines are affected, because the fault is then probably on this node's side.
     fn probably_down(&self, node: &Node) -> EngineSet {
         let mut disconnected = EngineSet::default();
         for (engine, stream) in self.engines().iter().zip(&self.streams) {
@@ -252,7 +255,7 @@ impl ModelFleet {
             .cache_tokens
     }
 
-    /// Returns the number of ranks whose engine has told the size of no cache.
+    /// Returns the number of ranks whose engine reported neither a device nor a host cache size.
     pub(crate) fn ranks_without_capacity(&self) -> usize {
         let ranks = self.engines().iter().enumerate();
         let lacking = ranks.filter(|(position, engine)| {
@@ -263,7 +266,7 @@ impl ModelFleet {
         lacking.count()
     }
 
-    /// Returns what a scheduler that knows the fleet `before` has yet to learn.
+    /// Returns the changes that bring a scheduler from the snapshot `before` up to this one.
     pub(crate) fn changes_since(&self, before: &Self) -> Vec<EngineChange> {
         let gone = before
             .engines()

@@ -20,7 +20,7 @@ use crate::schedule::requests::response::ResponseDraft;
 pub(crate) struct ChosenSet {
     pub(crate) set: Arc<ResolvedSet>,
     pub(crate) excluded: EngineSet,
-    /// The id to tell the caller.
+    /// The id under which the candidate list is cached, to return to the caller.
     pub(crate) kept_as: Option<ListId>,
 }
 
@@ -34,10 +34,10 @@ pub(crate) struct PreparedRequest {
     pub(crate) claimant: Claimant,
 }
 
-/// What the index has answered for a prompt.
+/// The result of looking up a prompt in the index.
 #[derive(Debug, Default)]
 struct PromptAnswer {
-    /// `None` if the caller has no tokens.
+    /// The prompt's matches; `None` if the caller sent no tokens.
     matches: Option<PromptMatches>,
     blind: Option<v1::BlindReason>,
     known_tokens: u32,
@@ -68,7 +68,8 @@ pub(crate) fn prepare(
         Some(prompt) => look_up_sources(engines, fleet, &terms, prompt),
         None => HostPrefixes::default(),
     };
-    // The events of some engines do not name adapters, so the index may never learn of an adapter's blocks.
+    // The events of some engines do not name adapters, so the index may never learn of an adapter's
+    // blocks.
     let is_indexed = submission
         .prompt
         .as_ref()
@@ -124,14 +125,16 @@ fn avoid(candidates: &Candidates, excluded: &mut EngineSet, unwanted: &EngineSet
     }
 }
 
-/// Returns what each source has of a prompt on its host tier. The index is asked only if the request may pull.
+/// Returns the prefix of the prompt that each pull source holds on its host tier. Queries the index
+/// only if the request may pull.
 fn look_up_sources(
     engines: &SchedulerEngines,
     fleet: &ModelFleet,
     terms: &RequestTerms,
     prompt: &SubmittedPrompt,
 ) -> HostPrefixes {
-    // Nothing tells whether two engines' adapters of one name are equal.
+    // Requests with an adapter never pull, because same-named adapters on two engines cannot be
+    // verified to be equal.
     if !terms.accepts_pulls || terms.adapter.is_some() || fleet.peers.sources.is_empty() {
         return HostPrefixes::default();
     }
@@ -152,7 +155,7 @@ fn look_up(
     pullable: &HostPrefixes,
 ) -> PromptAnswer {
     let SchedulerEngines { node, key, .. } = engines;
-    // The node that has hashed the prompt has also checked it.
+    // The node that hashed the prompt already validated it.
     let lengths = node
         .index()
         .internal()
@@ -168,7 +171,8 @@ fn look_up(
     node.metrics()
         .record_answer(tokens as u64, longest, fleet.trust_counts);
 
-    // A match counts as an event, even if the fleet was read before the engine's first one.
+    // A match proves that an engine has sent events, even if the fleet snapshot predates its first
+    // one.
     let has_events =
         |engines: &EngineSet| engines.intersects(&fleet.indexed) || matches.has_any(engines);
     let allowed = chosen.set.candidates.engines().difference(&chosen.excluded);

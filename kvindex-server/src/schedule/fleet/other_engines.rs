@@ -1,4 +1,5 @@
-//! Engines that callers name and that are no workers. Their caches are unknown, but their load counts.
+//! Engines that callers name but that are not registered workers. Their caches are unknown, but
+//! their load is tracked.
 
 use hashbrown::HashMap;
 use kvindex_scheduler::{EngineId, Scheduler};
@@ -8,12 +9,14 @@ use std::time::Duration;
 use crate::access::Claimant;
 use crate::schedule::messages::{CandidateError, EngineName};
 
-/// Limit for one model. A caller may add a name while it has fewer than are free, so it gets half at most.
+/// Maximum number of unregistered engines per model. A caller may add one only while it owns fewer
+/// entries than remain free, so it can use at most half.
 const MAX_OTHER_ENGINES: usize = 8192;
-/// An unused name is forgotten after this time, in which a conversation usually has its next turn.
+/// Idle time after which a name is removed. A conversation's next turn usually arrives sooner.
 const UNUSED_TIME: Duration = Duration::from_secs(300);
 
-/// A name with its number. While a clone of its `Arc` exists, no other name gets the number.
+/// The name and id of an unregistered engine. The id is not reused while a clone of the `Arc`
+/// exists.
 #[derive(Debug)]
 pub(crate) struct OtherEngine {
     pub(crate) id: EngineId,
@@ -28,7 +31,7 @@ pub(crate) struct OtherEngines {
 #[derive(Debug)]
 struct OtherEntry {
     engine: Arc<OtherEngine>,
-    /// The caller that has added it.
+    /// The caller that added the engine.
     claimant: Claimant,
     used_at: Duration,
 }
@@ -44,10 +47,11 @@ impl OtherEngines {
         Some(self.by_name.get(name)?.engine.id)
     }
 
-    /// Returns an engine for each name.
+    /// Returns an engine for each name, assigning ids to new names.
     ///
-    /// Beyond its share, a caller's new names take over the numbers of its unused ones. Fresh numbers would make the
-    /// scheduler's tables grow with the rate at which the caller invents names.
+    /// Once a caller has used up its share, its new names reuse the ids of its unused ones. With
+    /// fresh ids, the scheduler's tables would grow with the rate at which the caller invents
+    /// names.
     pub(crate) fn number(
         &mut self,
         scheduler: &mut Scheduler,
@@ -111,7 +115,7 @@ impl OtherEngines {
         Some(Arc::clone(&entry.engine))
     }
 
-    /// O(names).
+    /// Removes the engines that have been unused for `UNUSED_TIME`. O(names).
     pub(crate) fn forget_unused(&mut self, scheduler: &mut Scheduler, now: Duration) {
         self.by_name.retain(|_, entry| {
             if entry.is_in_use(scheduler) {

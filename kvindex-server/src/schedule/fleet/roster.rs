@@ -1,4 +1,4 @@
-//! The ranks of a model's workers, with the numbers that its scheduler has given them.
+//! The ranks of a model's workers, with the engine ids that its scheduler assigned to them.
 
 use hashbrown::HashMap;
 use kvindex_core::ids::Registration;
@@ -20,17 +20,18 @@ pub(crate) struct FleetEngine {
     pub(crate) id: EngineId,
     pub(crate) stream: StreamId,
     pub(crate) address: Option<String>,
-    /// The metrics endpoint that shows the rank.
+    /// The metrics endpoint that covers this rank.
     pub(crate) scrape_target: Option<ScrapeTarget>,
     /// Whether the worker is drained, or its pod is not ready.
     pub(crate) is_withdrawn: bool,
-    /// `None` if the worker's definition has none.
+    /// The worker's role, if its definition sets one.
     pub(crate) role: Option<Role>,
     pub(crate) group: Option<Arc<str>>,
     pub(crate) registration: Registration,
-    /// The capacity of its host tier; `None` if it has none, or has not told its size.
+    /// Capacity of the host tier in tokens; `None` if the engine has no host tier, or has not
+    /// reported its size.
     pub(crate) host_tokens: Option<u64>,
-    /// `None` if the definition allows no pulls.
+    /// The rank's peer tier; `None` if the definition allows no pulls.
     pub(crate) peer: Option<Arc<DefinedPeer>>,
 }
 
@@ -39,7 +40,8 @@ impl FleetEngine {
         node.scrapes().get(self.scrape_target.as_ref()?)
     }
 
-    /// Returns the engine as a candidate. `role` and `group` apply only where its definition has none.
+    /// Returns the engine as a candidate. `role` and `group` apply only where its definition has
+    /// none.
     pub(crate) fn candidate(&self, role: Option<Role>, group: Option<&Arc<str>>) -> Candidate {
         Candidate::new(self.id)
             .with_role(self.role.or(role).unwrap_or_default())
@@ -47,29 +49,31 @@ impl FleetEngine {
     }
 }
 
-/// The engines of a model. It stays the same until a worker or a stream of the node changes.
+/// The engines of a model, with lookup tables. Rebuilt only when one of the node's workers or
+/// streams changes.
 #[derive(Debug, Default)]
 pub(crate) struct Roster {
-    /// By worker id and rank.
+    /// The engines, sorted by worker id and rank.
     pub(crate) engines: Vec<FleetEngine>,
-    /// Changes whenever `engines` does.
+    /// Version number, incremented whenever `engines` changes.
     pub(crate) edition: u64,
-    /// All of them as candidates.
+    /// All engines as a candidate set.
     pub(crate) all: Arc<ResolvedSet>,
-    /// SGLang's decode engines cannot compute a prompt.
+    /// Whether P/D disaggregation is mandatory. True for SGLang, whose decode engines cannot
+    /// compute a prompt.
     pub(crate) always_splits: bool,
-    /// Positions in `engines`, by engine.
+    /// Each engine's position in `engines`, indexed by `EngineId`.
     positions: Vec<Option<usize>>,
     by_stream: HashMap<StreamId, EngineId>,
-    /// By worker id, and by address.
+    /// Engine ids, keyed by both worker id and address.
     by_name: HashMap<String, Arc<[EngineId]>>,
-    /// One for each shard of the index.
+    /// One stream-to-engine table for each shard of the index.
     tables: Vec<StreamEngines>,
-    /// `None` before the workers are first read.
+    /// The registry version at which the workers were read; `None` before the first read.
     registry_version: Option<u64>,
 }
 
-/// The engine of each stream number of one shard.
+/// Maps one shard's stream numbers to engine ids.
 #[derive(Debug)]
 struct StreamEngines {
     numbering: StreamNumbering,
@@ -77,8 +81,8 @@ struct StreamEngines {
 }
 
 impl Roster {
-    /// Returns the model's current engines. Those of `self` keep their numbers, and `add_engine` numbers the others.
-    /// O(workers of the node).
+    /// Returns the model's current engines. Engines in `self` keep their ids, and `add_engine`
+    /// assigns ids to new ones. O(workers of the node).
     pub(crate) fn read_next(
         &self,
         node: &Node,
@@ -160,6 +164,7 @@ impl Roster {
         self.all = Arc::new(ResolvedSet::of(candidates.collect()));
     }
 
+    /// Returns true if the workers and the stream numbering are unchanged since they were read.
     /// O(shards).
     pub(crate) fn is_current(&self, node: &Node) -> bool {
         if self.registry_version != Some(node.registry_version()) {
@@ -170,7 +175,8 @@ impl Roster {
         known.eq(index.internal().stream_numberings())
     }
 
-    /// Returns the memory of a set of these engines: a bit for each number, in a buffer that doubles as it grows.
+    /// Returns the maximum size of an `EngineSet` of these engines, in bytes: one bit per id, in a
+    /// buffer that doubles as it grows.
     pub(crate) fn set_bytes(&self) -> usize {
         2 * self.positions.len().div_ceil(8).max(size_of::<u64>())
     }
@@ -206,7 +212,8 @@ impl Roster {
         engines.filter(move |engine| dp_rank.is_none_or(|rank| rank == engine.stream.dp_rank.0))
     }
 
-    /// Returns the engine of each stream number of a shard. O(shards), unless a stream has just come or gone.
+    /// Returns a table that maps a shard's stream numbers to engine ids. O(shards), unless a stream
+    /// was just added or removed.
     pub(crate) fn engines_by_number(
         &self,
         numbering: &StreamNumbering,

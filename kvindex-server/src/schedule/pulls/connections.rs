@@ -1,4 +1,4 @@
-//! The connections between peers that a model's scheduler asks for, and why engines have not opened them.
+//! The peer connections that a model's scheduler requests, and the failures to open them.
 //!
 //! `engines/connections.rs` sends the requests.
 
@@ -12,22 +12,23 @@ use std::time::Duration;
 use crate::node::EngineProblem;
 use crate::schedule::fleet::ModelFleet;
 
-/// A connection that the node is to open.
+/// An order to open a connection between two peers.
 #[derive(Debug)]
 pub(crate) struct ConnectionOrder {
     pub(crate) connection: Connection,
-    /// The rank that gets the request.
+    /// The rank that receives the request to connect.
     pub(crate) from: StreamId,
-    /// The peer tier that the request names.
+    /// The address of the peer tier to connect to.
     pub(crate) to: PeerAddress,
-    /// That rank's address for HTTP, by which a sidecar finds it; `None` if other ranks have the same.
+    /// The target rank's HTTP address, by which a sidecar identifies it; `None` if other ranks
+    /// share the address.
     pub(crate) to_http_address: Option<String>,
-    /// The key of both engines.
+    /// The pull key that both engines share.
     pub(crate) key: PullKey,
 }
 
 impl ConnectionOrder {
-    /// Returns `None` if the engines may no longer pull from each other.
+    /// Creates an order; `None` if the engines may no longer pull from each other.
     pub(crate) fn new(fleet: &ModelFleet, connection: Connection) -> Option<Self> {
         let source = fleet.peers.source_for(connection.from, connection.to)?;
         let http_address = fleet.get(connection.to)?.address.clone();
@@ -41,16 +42,17 @@ impl ConnectionOrder {
     }
 }
 
-/// How an attempt to open a connection has ended.
+/// The result of an attempt to open a connection.
 #[derive(Debug)]
 pub(crate) enum ConnectionResult {
     Opened,
-    /// The worker has changed or left since the order, or the node had no turn for the request.
+    /// The request was not sent: the worker changed or was removed after the order, or the node had
+    /// no free slot for the request.
     NotSent,
     Failed(EngineProblem),
 }
 
-/// The last failure of each worker that has not opened a connection since.
+/// Each worker's last connection failure, kept until the worker opens a connection.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionProblems(BTreeMap<WorkerId, EngineProblem>);
 
@@ -64,7 +66,8 @@ impl ConnectionProblems {
         self.0.remove(worker);
     }
 
-    /// Forgets the problems of workers that lack no connection: they have left, or their peers have connected to them.
+    /// Clears the problems of workers that no longer miss a connection, because they were removed
+    /// or their peers connected to them.
     pub(crate) fn forget_solved(
         &mut self,
         now: Duration,

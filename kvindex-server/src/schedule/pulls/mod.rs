@@ -1,4 +1,5 @@
-//! What the scheduling node knows about pulls: which engines may pull from each other, their connections, and counts.
+//! The scheduling node's state for pulls: which engines may pull from each other, their
+//! connections, and statistics.
 
 pub(super) mod connections;
 pub(super) mod peers;

@@ -1,10 +1,12 @@
-//! Decides which engines of a model may pull from each other, and which may be read at the moment.
+//! Decides which engines of a model may pull from each other, and which can currently serve as
+//! sources.
 //!
-//! An engine is a *peer* while its definition has a pull key, and this node has confirmed that definition since the
-//! engine last started. Only peers with equal keys pull from each other, so a pull never changes a completion.
+//! An engine is a *peer* while its definition has a pull key, and this node has confirmed that
+//! definition since the engine last started. Only peers with equal keys pull from each other, so a
+//! pull never changes a completion.
 //!
-//! A peer is also a *source* unless a pull from it would probably wait or miss. A drained or terminating engine stays a
-//! source, which is how it hands over its cache. For example:
+//! A peer is also a *source* unless a pull from it would probably wait or miss. A drained or
+//! terminating engine stays a source, which is how it hands over its cache. For example:
 //!
 //! | the engine | peer | source |
 //! |---|---|---|
@@ -26,11 +28,12 @@ use tokio::time::Instant;
 use crate::node::{Node, StreamCondition, TargetScrape, TrustState};
 use crate::schedule::fleet::roster::FleetEngine;
 
-/// An engine is stalled if it has had requests for this long without finishing a step. A step of 16,384 tokens, vLLM's
-/// largest default, usually takes less. A mistake costs little: one prefix is computed instead of pulled.
+/// An engine is stalled if it has had requests for this long without finishing a step. A step of
+/// 16,384 tokens, vLLM's largest default, usually takes less. A mistake costs little: one prefix is
+/// computed instead of pulled.
 const STALL_TIME: Duration = Duration::from_secs(5);
 
-/// The peer tier of one rank, as its worker's definition has it.
+/// The peer tier of one rank, according to its worker's definition.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct DefinedPeer {
     pub(crate) key: PullKey,
@@ -38,7 +41,7 @@ pub(crate) struct DefinedPeer {
 }
 
 impl DefinedPeer {
-    /// Returns `None` if the worker must not pull.
+    /// Returns a rank's peer tier; `None` if the worker must not pull.
     pub(crate) fn of(worker: &WorkerDefinition, rank: DpRank) -> Option<Self> {
         let key = worker.pull_key().ok()?;
         Some(Self {
@@ -48,7 +51,7 @@ impl DefinedPeer {
     }
 }
 
-/// The step counters of an engine that has requests, and the time since which they have had this value.
+/// The step count of a busy engine, and when this value was first seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LastStep {
     progress: u64,
@@ -56,7 +59,8 @@ struct LastStep {
 }
 
 impl LastStep {
-    /// Returns `None` if the engine is idle, or has no step counters.
+    /// Updates `earlier` from a scrape. Returns `None` if the engine is idle, or has no step
+    /// counters.
     fn next(earlier: Option<Self>, metrics: &EngineMetrics) -> Option<Self> {
         let mut scrapes = metrics.load.ranks().iter().map(|rank| rank.scrape);
         if !scrapes.any(|scrape| scrape.running > 0 || scrape.waiting > 0) {
@@ -75,18 +79,20 @@ impl LastStep {
     }
 }
 
-/// The peers of a model at one time. It is empty, and costs nothing, in a fleet without peer tiers.
+/// A snapshot of a model's peers. It is empty, and costs nothing, in a fleet without peer tiers.
 #[derive(Debug, Default)]
 pub(crate) struct FleetPeers {
     peers: BTreeMap<EngineId, Arc<DefinedPeer>>,
     pub(crate) sources: EngineSet,
     last_steps: BTreeMap<EngineId, LastStep>,
-    /// Whether a peer's own counters show that blocks of another engine have arrived since its start.
+    /// Whether any peer's metrics show that it has received blocks from another engine since it
+    /// started.
     pub(crate) has_received_blocks: bool,
 }
 
 impl FleetPeers {
-    /// Returns the peers as they are now. `streams` has the condition of each engine. O(engines × log engines).
+    /// Takes a new snapshot of the peers. `streams` holds the stream state of each engine.
+    /// O(engines × log engines).
     pub(crate) fn read_next(
         &self,
         node: &Node,
@@ -133,12 +139,12 @@ impl FleetPeers {
         is_allowed.then_some(&**of_source)
     }
 
-    /// Returns true if a scheduler that knows `before` has something to learn.
+    /// Returns true if the peers or sources changed since `before`.
     pub(crate) fn differs_from(&self, before: &Self) -> bool {
         self.peers != before.peers || !self.sources.iter().eq(before.sources.iter())
     }
 
-    /// Tells a scheduler that knows `before` what has changed.
+    /// Applies the changes since `before` to the scheduler.
     pub(crate) fn update(&self, before: &Self, scheduler: &mut Scheduler, now: Duration) {
         for (engine, earlier) in &before.peers {
             if self.peers.get(engine) != Some(earlier) {

@@ -1,4 +1,4 @@
-//! Counts the pulls that a model's scheduler has planned, by how they have ended.
+//! Counts the pulls that a model's scheduler planned, by outcome.
 
 use hashbrown::HashMap;
 use kvindex_proto::v1;
@@ -7,18 +7,19 @@ use std::time::Duration;
 
 use crate::schedule::fleet::ModelFleet;
 
-/// The length of the pull whose price the status has. The protocol's field has this number in its name.
+/// Pull size, in tokens, for which the status reports the estimated time. Must match the protocol
+/// field `ms_per_10k_tokens`.
 const PRICED_TOKENS: u32 = 10_000;
 
-/// The pulls of one model, since its scheduler has started.
+/// Pull statistics of one model since its scheduler started.
 #[derive(Debug, Default)]
 pub(crate) struct PullStatistics {
-    /// Its price is not filled in.
+    /// The model's totals. `ms_per_10k_tokens` is not set here.
     totals: v1::ModelPulls,
     sources: HashMap<EngineId, SourceCounts>,
 }
 
-/// The pulls that have named one engine as their source.
+/// Counts of the pulls from one source engine.
 #[derive(Debug, Clone, Copy, Default)]
 struct SourceCounts {
     pulls: u64,
@@ -36,7 +37,7 @@ impl PullStatistics {
         };
         *count += 1;
         totals.pulled_tokens += u64::from(report.pulled_tokens.unwrap_or(0));
-        // The time of a failed pull is that of a timeout, or of nothing.
+        // Skip the time of failed pulls, which measures a timeout or nothing at all.
         if let Some(time) = report.time
             && matches!(report.outcome, PullOutcome::Done | PullOutcome::Slow)
         {
@@ -56,7 +57,8 @@ impl PullStatistics {
             .retain(|engine, _| fleet.get(*engine).is_some());
     }
 
-    /// Returns the totals; `None` if no pull was planned, and none of the model's `engines` has a peer tier.
+    /// Returns the totals; `None` if no pull was planned, and none of the model's `engines` has a
+    /// peer tier.
     pub(crate) fn describe_model(
         &self,
         scheduler: &Scheduler,
@@ -74,7 +76,7 @@ impl PullStatistics {
         })
     }
 
-    /// Returns an engine's part in pulls; `None` without a peer tier.
+    /// Returns an engine's peer status and pull counts; `None` if it has no peer tier.
     pub(crate) fn describe_engine(
         &self,
         now: Duration,

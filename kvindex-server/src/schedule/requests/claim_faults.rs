@@ -1,4 +1,4 @@
-//! Counts the claims that a scheduler did not believe or accept, and names their callers in the log.
+//! Counts the claims that a scheduler discounted or rejected, and logs the callers responsible.
 
 use std::time::Duration;
 use strum::{EnumCount, VariantArray};
@@ -6,7 +6,8 @@ use strum::{EnumCount, VariantArray};
 use crate::access::Claimant;
 use crate::schedule::messages::ModelKey;
 
-/// A model logs each kind of fault at most this often, because callers can cause any number of them.
+/// Minimum interval between warnings per model and kind of fault, because callers can cause any
+/// number of faults.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What was wrong with a claim.
@@ -15,9 +16,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) enum ClaimFault {
     /// The engine's metrics do not show the request.
     Discounted,
-    /// The ledger was full, so it has forgotten or refused the request.
+    /// The ledger was full, so it evicted or rejected the request.
     LedgerFull,
-    /// A report has exceeded the rate limit.
+    /// A report exceeded the rate limit.
     OverRate,
 }
 
@@ -32,14 +33,16 @@ struct FaultCount {
     next_warning_at: Duration,
 }
 
-/// A line for the log, to be written without the model's lock.
+/// A pending warning, to be logged after the model's lock is released.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FaultWarning {
     fault: ClaimFault,
     count: u64,
-    /// The caller of most of them, if one caller has caused more than half.
+    /// The caller that caused most of the faults. Only reliable if one caller caused more than
+    /// half.
     pub(crate) claimant: Claimant,
-    /// The count of Boyer and Moore's majority vote, which finds that caller without a table of all.
+    /// Counter of the Boyer-Moore majority vote, which finds `claimant` without a table of all
+    /// callers.
     lead: u64,
 }
 

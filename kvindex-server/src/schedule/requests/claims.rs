@@ -1,16 +1,18 @@
 //! Limits what callers can put into a model's ledger, and how often they can report.
 //!
-//! Each request that has an engine is a *claim* of one caller. A caller has at most one *part* of the ledger, and the
-//! ledger has two parts. If either is full, the weakest claim gives way to the new one: a discounted one before an
-//! announced one, and that before a scheduled one. Among equals, it is the oldest claim of the caller that has most.
-//! The request itself goes on; the scheduler only sees it in the engine's metrics then.
+//! Each request that has an engine is a *claim* of one caller. A caller's quota of claims is called
+//! a *part*, and the ledger holds two parts. If either is full, a new claim evicts the weakest one:
+//! first discounted claims, then announced ones, then scheduled ones. Among equally weak claims, it
+//! evicts the oldest of the caller that has the most. The evicted request keeps running, but the
+//! scheduler then sees it only in the engine's metrics.
 //!
-//! So `Schedule` is never refused, and no rule needs to tell a gateway from an attacker at the same address. For
-//! example, the attacker announces requests until their common part is full. Each request that the gateway schedules
-//! then replaces one of these.
+//! As a result, `Schedule` is never refused, and no rule has to distinguish a gateway from an
+//! attacker at the same address. For example, if the attacker announces requests until their shared
+//! quota is full, each request that the gateway schedules evicts one of them.
 //!
-//! The rate limit follows the same idea. Each claim pays for its own reports: every new state, and a renewal twice a
-//! second. Only other reports are charged to the caller, so an attacker cannot use up the gateway's renewals and ends.
+//! The rate limit follows the same idea. Each claim comes with free reports: one per new state, and
+//! two renewals per second. Only other reports are charged to the caller, so an attacker cannot
+//! block the gateway's renewals and final reports.
 
 use hashbrown::HashMap;
 use kvindex_proto::v1::RequestState;
@@ -22,31 +24,36 @@ use strum::{EnumCount, VariantArray};
 
 use crate::access::Claimant;
 
-/// A caller's part of the ledger, in requests: a base, plus more for each engine than an engine usually runs at once.
+/// Base of a caller's ledger quota, in requests. Each engine adds `PART_PER_ENGINE`, which is more
+/// than it usually runs at once.
 const BASE_PART: usize = 4096;
 const PART_PER_ENGINE: usize = 512;
-/// Bounds a model's ledger to about 100 MiB.
+/// Maximum quota per caller, which bounds a model's ledger to about 100 MiB.
 const MAX_PART: usize = 131_072;
-/// The ledger has this many parts, so that a caller with a full part takes nothing from the others.
+/// Ledger capacity as a multiple of the caller quota, so that a caller with a full quota does not
+/// displace the others.
 const PARTS: usize = 2;
-/// A claim may be renewed this often without charge. The client libraries do it once a second.
+/// Minimum interval between free renewals of a claim. The client libraries renew once a second.
 const FREE_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
-/// A caller earns as many charged reports in this time as its part has requests.
+/// Refill period of the report rate limit: in this time, a caller earns one report per request of
+/// its quota.
 const TIME_TO_EARN_A_PART: Duration = Duration::from_secs(4);
-/// A caller can save its reports for this long. After a fail-over, it can then announce its whole part at once, and
-/// report as many ends of requests that the new node never knew.
+/// Burst allowance of the report rate limit, as refill time. After a failover, a caller can
+/// announce its whole quota at once, and report the end of as many requests that the new node never
+/// saw.
 const SAVING_TIME: Duration = Duration::from_secs(8);
 
-/// How a request has got into the ledger.
+/// How a request entered the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClaimOrigin {
-    /// A report has named its engine.
+    /// The caller reported the request's engine.
     Announced,
-    /// This scheduler has chosen its engine.
+    /// This scheduler chose the request's engine.
     Scheduled,
 }
 
-/// How likely a claim stands for a real request, weakest first. A full ledger drops the weakest claim.
+/// How likely a claim is to represent a real request, weakest first. A full ledger evicts the
+/// weakest claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumCount, VariantArray)]
 pub(crate) enum ClaimStrength {
     /// The engine's metrics do not show the request.
@@ -68,30 +75,31 @@ impl From<ClaimOrigin> for ClaimStrength {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LedgerSpace {
     Free,
-    /// The new claim replaces that of this request.
+    /// The new claim evicts this request's claim.
     InPlaceOf(RequestId),
-    /// The ledger has no weaker claim. Only an announced request gets this answer.
+    /// The ledger is full, and has no weaker claim to evict. Returned only for announced requests.
     Full,
 }
 
-/// Each caller's share of one model's ledger. All calls take O(log claims), except `forget_idle_callers`.
+/// Each caller's share of one model's ledger. All calls take O(log claims), except
+/// `forget_idle_callers`.
 #[derive(Debug)]
 pub(crate) struct Claims {
     part: usize,
     count: usize,
-    /// A caller is here while it has claims, or has not saved all its reports.
+    /// Per-caller state, kept while a caller has claims or its report allowance is still refilling.
     callers: HashMap<Arc<Claimant>, CallerClaims>,
-    /// For each strength, the callers that have such claims, by their number.
+    /// For each strength, the callers with such claims, ordered by claim count.
     by_count: [BTreeSet<(usize, Arc<Claimant>)>; ClaimStrength::COUNT],
     next_serial: u64,
 }
 
-/// A request's part of its caller's share. The request's record keeps it.
+/// A request's slot in its caller's ledger quota. Stored in the request's record.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) origin: ClaimOrigin,
     pub(crate) strength: ClaimStrength,
-    /// Orders claims by their age.
+    /// Serial number, which orders claims by age.
     serial: u64,
     /// The furthest state that was reported.
     state: Option<RequestState>,
@@ -100,9 +108,9 @@ pub(crate) struct Claim {
 
 #[derive(Debug, Default)]
 struct CallerClaims {
-    /// For each strength, the requests by their serial number.
+    /// For each strength, the caller's requests, keyed by the claim's serial number.
     requests: [BTreeMap<u64, RequestId>; ClaimStrength::COUNT],
-    /// The time at which the caller will have earned the reports that were charged to it.
+    /// The time at which the caller's report allowance is fully refilled.
     paid_at: Duration,
 }
 
@@ -133,7 +141,7 @@ impl Claims {
         self.part = MAX_PART.min(BASE_PART + PART_PER_ENGINE * engines);
     }
 
-    /// Adds a claim. Ask for [`space`](Self::space) first.
+    /// Adds a claim. Check [`space`](Self::space) first.
     pub(crate) fn add(
         &mut self,
         id: RequestId,
@@ -159,7 +167,8 @@ impl Claims {
         });
     }
 
-    /// Records whether the engine's metrics lack a request. Returns true if they have just begun to.
+    /// Records whether a request is missing from its engine's metrics. Returns true if the claim is
+    /// newly discounted.
     pub(crate) fn set_discounted(
         &mut self,
         id: RequestId,
@@ -209,13 +218,13 @@ impl Claims {
         true
     }
 
-    /// O(callers).
+    /// Removes the callers that have no claims and a full report allowance. O(callers).
     pub(crate) fn forget_idle_callers(&mut self, now: Duration) {
         self.callers
             .retain(|_, caller| caller.count() > 0 || caller.paid_at > now);
     }
 
-    /// Returns the caller that has most claims of a strength.
+    /// Returns the caller with the most claims of the given strength.
     fn largest(&self, strength: ClaimStrength) -> Option<&CallerClaims> {
         let (_, claimant) = self.by_count[strength as usize].last()?;
         self.callers.get(claimant)
@@ -242,8 +251,9 @@ impl Claims {
             |caller: &CallerClaims| caller.requests[ClaimStrength::Announced as usize].len();
         let gives_way = match (origin, strength) {
             (ClaimOrigin::Scheduled, _) | (_, ClaimStrength::Discounted) => true,
-            // An announcement replaces another only if its owner has at least two more. Callers repeat their
-            // announcements, so two with equal numbers would replace each other's for ever.
+            // An announced claim is evicted by another only if its owner has at least two more than
+            // the new caller. Callers repeat their announcements, so two with equal counts would
+            // otherwise evict each other's claims forever.
             (_, ClaimStrength::Announced) => announced(owner) > own.map_or(0, announced) + 1,
             (_, ClaimStrength::Scheduled) => false,
         };
@@ -254,7 +264,7 @@ impl Claims {
         }
     }
 
-    /// Returns the one copy of a claimant that all its claims share.
+    /// Returns the interned `Arc` of a claimant, which all its claims share.
     pub(crate) fn shared(&self, claimant: &Claimant) -> Arc<Claimant> {
         match self.callers.get_key_value(claimant) {
             Some((known, _)) => Arc::clone(known),

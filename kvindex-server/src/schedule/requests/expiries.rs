@@ -1,17 +1,18 @@
-//! The times at which silent callers lose what they hold.
+//! Expiry times of requests and wait lists, for callers that stop reporting or polling.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Time passes at least every 50 ms. Whatever a gap has beyond this length is a pause of the node.
+/// Longest normal gap between two clock reads, which happen at least every 50 ms. Any excess counts
+/// as a pause of the node.
 const MAX_GAP: Duration = Duration::from_millis(250);
 
-/// When a request or a wait list expires; by default never. Its record keeps it.
+/// The expiry time of a request or wait list, stored in its record. The default never expires.
 #[derive(Debug, Default)]
 pub(super) struct Expiry(Option<Duration>);
 
-/// Orders keys by their [`Expiry`], on a clock that stops while the node is paused: callers cannot reach a paused node,
-/// so their silence says nothing about them. Each call takes O(log keys).
+/// Orders keys by their [`Expiry`], on a clock that stops while the node is paused: callers cannot
+/// reach a paused node, so their silence says nothing about them. Each call takes O(log keys).
 #[derive(Debug)]
 pub(super) struct Expiries<K> {
     in_order: BTreeSet<(Duration, K)>,
@@ -30,7 +31,7 @@ impl<K> Default for Expiries<K> {
 }
 
 impl<K: Copy + Ord> Expiries<K> {
-    /// Lets a key expire after `lifetime`, in place of its previous `expiry`.
+    /// Sets a key to expire after `lifetime`, replacing its previous `expiry`.
     pub(super) fn renew(&mut self, now: Duration, key: K, expiry: &mut Expiry, lifetime: Duration) {
         self.remove(key, expiry);
         let at = self.running_time(now) + lifetime;
@@ -44,7 +45,7 @@ impl<K: Copy + Ord> Expiries<K> {
         }
     }
 
-    /// Removes and returns a key whose time is over.
+    /// Removes and returns the oldest expired key, if any.
     pub(super) fn pop_expired(&mut self, now: Duration) -> Option<K> {
         let running_time = self.running_time(now);
         let (at, _) = *self.in_order.first()?;

@@ -1,9 +1,10 @@
-//! The record of each open request. It keeps a scheduler correct although callers repeat calls, skip reports, report out
-//! of order, or vanish.
+//! Tracks open requests, so that a scheduler stays correct even if callers repeat calls, skip
+//! reports, report out of order, or vanish.
 //!
-//! A request is *open* from its submission or its first report until its end. Its [`OpenRequest`] has all that this node
-//! knows about it, except its load, which is in the scheduler's ledger. The other collections here only order the ids:
-//! by expiry, by wait list, and by caller. So no call visits all open requests.
+//! A request is *open* from its submission or first report until it ends. Its [`OpenRequest`] holds
+//! all of this node's state for it, except its load, which is in the scheduler's ledger. The other
+//! collections only index request ids by expiry, wait list and caller, so that no call has to scan
+//! all open requests.
 //!
 //! ```text
 //!  submit ──▶ Waiting ──▶ Assigned ──▶ Told ──▶ Sent ──▶ Prefilled ──▶ closed
@@ -50,22 +51,26 @@ use progress::{FollowedPrompt, HashBudget, HashUse};
 use response::ResponseDraft;
 use wait_lists::{ListEntry, WaitList};
 
-/// A client that does not poll for this long has gone. Clients give up on a node a little earlier.
+/// Time without a poll after which a client is considered gone. Clients give up on a node slightly
+/// earlier.
 pub(crate) const MAX_CALLER_SILENCE: Duration = Duration::from_millis(2500);
-/// A node counts as standing by for this long after it was told so, which happens before each scrape.
+/// How long a node stays in standby after a call to `stand_by`, which is repeated before each
+/// scrape.
 const STAND_BY_TIME: Duration = Duration::from_secs(2);
-/// Bounds the time for which a tick holds the lock.
+/// Maximum number of expiries per tick, which bounds how long a tick holds the lock.
 const EXPIRIES_PER_TICK: usize = 512;
-/// Number of requests whose claims one tick reviews, for the same reason.
+/// Maximum number of claims reviewed per tick, which bounds how long a tick holds the lock.
 const REVIEWS_PER_TICK: usize = 2048;
-/// Number of ended requests whose late calls are ignored.
+/// Number of ended request ids that are kept, so that late calls about them can be ignored.
 const REMEMBERED_ENDS: usize = 16_384;
-/// Memory for the drafts of a model's waiting requests. A usual one takes less than 1 KiB.
+/// Memory limit for the response drafts of a model's waiting requests. A typical draft takes less
+/// than 1 KiB.
 const MAX_DRAFT_BYTES: usize = 16 << 20;
-/// Callers learn the prefill speed for a prompt of this many tokens, in whose time the fixed costs matter little.
+/// Prompt length for the prefill speed that is returned to callers. It is long enough that fixed
+/// costs matter little.
 const REFERENCE_TOKENS: u32 = 8192;
 
-/// What the caller of `Schedule` says about itself.
+/// The request id, client and lease of a `Schedule` call.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Submitter {
     pub(crate) id: RequestId,
@@ -77,7 +82,7 @@ pub(crate) struct Submitter {
 #[derive(Debug)]
 pub(crate) struct InterimReply {
     pub(crate) reply: SchedulerReply,
-    /// Changes or closes when there is a better reply; `None` if this one is final.
+    /// Notified or closed when a newer reply is available; `None` if this reply is final.
     pub(crate) change: Option<watch::Receiver<()>>,
 }
 
@@ -92,11 +97,11 @@ pub(crate) struct OpenRequests {
     claims: Claims,
     expiries: Expiries<Expiring>,
     lists: HashMap<ClientKey, WaitList>,
-    /// The prompts that are being computed, least recently checked first. Their requests own them.
+    /// The prompts being prefilled, least recently checked first. Each is owned by its request.
     prefills: VecDeque<Weak<FollowedPrompt>>,
-    /// The next review of claims begins with this request; `None` for the first one.
+    /// Cursor at which the next review of claims resumes; `None` to start at the first request.
     next_review: Option<RequestId>,
-    /// Until this time, another node counts as scheduling the model.
+    /// End of the standby period, during which another node is assumed to schedule the model.
     standing_by_until: Duration,
     length_limit: LengthLimit,
     hash_budget: HashBudget,
@@ -116,15 +121,16 @@ enum Expiring {
 struct OpenRequest {
     stage: RequestStage,
     caller: Arc<Claimant>,
-    /// Its part of the caller's share of the ledger; `None` while it has no engine.
+    /// The request's slot in its caller's ledger quota; `None` until it has an engine.
     claim: Option<Claim>,
-    /// Set from the start of its wait until its client has acknowledged the decision.
+    /// The request's wait list entry, from the start of its wait until the client acknowledges the
+    /// decision.
     wait: Option<ListEntry>,
     lease: Duration,
-    /// Not set while it waits, because it then expires with its wait list.
+    /// When the request expires. Unset while it waits, because it then expires with its wait list.
     expiry: Expiry,
     opened_at: Duration,
-    /// `None` if the prefill is not followed in the index, or no longer.
+    /// The prompt, for as long as its prefill progress is tracked in the index.
     prompt: Option<Arc<FollowedPrompt>>,
     has_first_token: bool,
 }
@@ -134,11 +140,12 @@ enum RequestStage {
     Waiting(Box<WaitingStage>),
     /// Engines are reserved, but no call has returned them yet.
     Assigned(Box<v1::ScheduleResponse>),
-    /// A call has returned the engines. The response is kept in case that was lost.
+    /// The plan was returned to the caller. The response is kept in case the reply was lost.
     Told(Box<v1::ScheduleResponse>),
-    /// The request was shed, or all its engines have gone (`None`). It stays until its caller knows that.
+    /// The request was shed, or all its engines are gone (`None`). The record is kept until the
+    /// caller is notified.
     Refused(Option<Box<v1::ScheduleResponse>>),
-    /// The caller has reported where the request is.
+    /// The caller reported that it sent the request to an engine.
     Sent,
     Prefilled,
 }
@@ -146,9 +153,9 @@ enum RequestStage {
 #[derive(Debug)]
 struct WaitingStage {
     draft: ResponseDraft,
-    /// Its part of [`MAX_DRAFT_BYTES`].
+    /// Bytes counted against [`MAX_DRAFT_BYTES`].
     bytes: usize,
-    /// The age in the call that has submitted the request.
+    /// The request's age as stated in its submission.
     age: Duration,
     is_sheddable: bool,
 }
@@ -190,7 +197,6 @@ impl OpenRequest {
     }
 }
 
-/// Submissions and decisions.
 impl OpenRequests {
     pub(crate) fn new(hash_budget: HashBudget) -> Self {
         Self {
@@ -203,10 +209,11 @@ impl OpenRequests {
         self.open.keys().copied()
     }
 
-    /// Returns the reply to a submission whose request is known; `None` if the request must be submitted.
+    /// Handles a repeated submission of a known request. Returns `None` if the request must be
+    /// submitted.
     ///
-    /// A repetition replaces a waiting request if its `age` is higher, so that a caller can offer
-    /// other engines, or if its `queue_timeout` is zero, so that a caller can end the wait.
+    /// A repeated submission replaces a waiting request if its `age` is higher, which lets a caller
+    /// offer other engines, or if its `queue_timeout` is zero, which lets a caller end the wait.
     pub(crate) fn repeat(
         &mut self,
         now: Duration,
@@ -227,7 +234,7 @@ impl OpenRequests {
         Some(self.reply_to(now, submitter))
     }
 
-    /// Decides about a request, or puts it into the queue.
+    /// Schedules or queues a request.
     pub(crate) fn submit(
         &mut self,
         now: Duration,
@@ -245,8 +252,8 @@ impl OpenRequests {
             return reply;
         }
         let id = submitter.id;
-        // If this call replaces a waiting request of the same client, keep the request in that client's wait list. The
-        // caller may still wait for the decision through its first call.
+        // If this call replaces a waiting request of the same client, keep the request in that
+        // client's wait list. The caller may still wait for the decision through its first call.
         let listed_for = self.open.get(&id).and_then(OpenRequest::client);
         self.close(now, id, Ending::Cancelled);
         let bytes = size_of::<WaitingStage>() + draft.heap_bytes();
@@ -270,7 +277,7 @@ impl OpenRequests {
         open.prompt = match decision {
             None => self.keep_prompt(id, blocks, HashUse::Waiting),
             Some(Decision::Assigned(_)) => self.keep_prompt(id, blocks, HashUse::Running),
-            // Every other decision is answered as a refusal.
+            // Any other decision is a refusal, so there is no prefill to track.
             Some(_) => None,
         };
         self.draft_bytes += bytes;
@@ -285,7 +292,7 @@ impl OpenRequests {
         self.reply_to(now, submitter)
     }
 
-    /// Returns the decisions of a wait list, whose client is thereby known to be alive.
+    /// Returns a wait list's unacknowledged decisions, and renews its expiry.
     pub(crate) fn poll(&mut self, now: Duration, poll: &DecisionPoll) -> InterimReply {
         for id in &poll.left {
             if self.open.get(id).and_then(OpenRequest::client) == Some(poll.client) {
@@ -324,7 +331,7 @@ impl OpenRequests {
         }
     }
 
-    /// Takes the decisions about the requests that need not wait any longer.
+    /// Records the scheduler's decisions for the requests that can leave the queue.
     pub(crate) fn dispatch(&mut self, now: Duration) {
         for (id, decision) in self.scheduler.dispatch(now) {
             self.record_decision(now, id, decision);
@@ -369,7 +376,7 @@ impl OpenRequests {
         {
             list.record_decision(id, entry);
         }
-        // The lease begins only when the caller learns the decision.
+        // The lease starts only when the decision is returned to the caller.
         self.expiries.renew(
             now,
             Expiring::Request(id),
@@ -383,8 +390,8 @@ impl OpenRequests {
         }
     }
 
-    /// Returns the state of a request to its submitter. A request belongs to the wait list of its last submitter, so that a
-    /// blocking call can be repeated at another node.
+    /// Builds the reply to a submission. A request belongs to the wait list of its last submitter,
+    /// so that a blocking call can be retried on another node.
     fn reply_to(&mut self, now: Duration, submitter: Submitter) -> SchedulerReply {
         let Submitter { id, client, .. } = submitter;
         let is_listed = self.open.get(&id).and_then(OpenRequest::client) == Some(client);
@@ -392,7 +399,7 @@ impl OpenRequests {
             self.leave_list(id);
         }
         match self.open.get(&id).map(|open| &open.stage) {
-            // A full ledger has dropped the request again.
+            // The request was already evicted from a full ledger.
             None => SchedulerReply::NoEngine,
             Some(RequestStage::Sent | RequestStage::Prefilled) => SchedulerReply::Settled,
             Some(RequestStage::Waiting(waiting)) => {
@@ -411,7 +418,8 @@ impl OpenRequests {
         }
     }
 
-    /// Returns the response for a decided request; `None` if its engines have gone. The lease begins now.
+    /// Returns the response for a decided request, and starts its lease. Returns `None` if its
+    /// engines are gone.
     fn tell(&mut self, now: Duration, id: RequestId) -> Option<Box<v1::ScheduleResponse>> {
         let open = self.open.get_mut(&id)?;
         let response = match &open.stage {
@@ -436,7 +444,6 @@ impl OpenRequests {
     }
 }
 
-/// Wait lists.
 impl OpenRequests {
     /// Adds a waiting request to a client's list, and returns the list's id.
     fn join_list(&mut self, now: Duration, id: RequestId, client: ClientKey) -> u64 {
@@ -461,8 +468,8 @@ impl OpenRequests {
         }
     }
 
-    /// Closes the list in which a request has an unacknowledged decision. The client would otherwise go on polling for a
-    /// decision that no longer exists.
+    /// Closes the list in which a request has an unacknowledged decision. The client would
+    /// otherwise go on polling for a decision that no longer exists.
     fn close_list_of(&mut self, now: Duration, id: RequestId) {
         if let Some(client) = self.open.get(&id).and_then(OpenRequest::client) {
             self.close_list(now, client);
@@ -484,9 +491,9 @@ impl OpenRequests {
     }
 }
 
-/// Prefills.
 impl OpenRequests {
-    /// Beyond the budget, a prefill ends with its first token or its expiry.
+    /// Stores a prompt's hashes to track its prefill. Returns `None` if there are none or they
+    /// exceed the budget; the prefill then ends at the first token or on expiry.
     fn keep_prompt(
         &mut self,
         id: RequestId,
@@ -503,8 +510,8 @@ impl OpenRequests {
         Some(Arc::new(FollowedPrompt::new(id, blocks, charge)))
     }
 
-    /// Returns up to `count` prompts that were checked least recently, and the engines that compute them. A caller may
-    /// have moved its request to another engine.
+    /// Returns up to `count` prompts that were checked least recently, and the engines that compute
+    /// them. A caller may have moved its request to another engine.
     pub(crate) fn next_prefills(&mut self, count: usize) -> Vec<(Arc<FollowedPrompt>, EngineId)> {
         let mut next = Vec::new();
         while next.len() < count
@@ -536,9 +543,9 @@ impl OpenRequests {
     }
 }
 
-/// Claims.
 impl OpenRequests {
-    /// Takes the limits that depend on the model's engines, and the engines that waiting requests should avoid.
+    /// Applies a fleet snapshot: updates the limits that depend on the engines, and the engines
+    /// that waiting requests should avoid.
     pub(crate) fn adopt(&mut self, fleet: &ModelFleet) {
         self.claims.set_engine_count(fleet.engines().len());
         self.length_limit = fleet.length_limit;
@@ -553,7 +560,8 @@ impl OpenRequests {
         report: &Report,
     ) -> bool {
         let open = self.open.get_mut(&report.id);
-        // Always allow the end of an open request, because a waiting one has no claim that could pay for the report.
+        // Always accept the final report of an open request. A waiting request has no claim, and
+        // therefore no free reports.
         if report.state.is_end() && open.is_some() {
             return true;
         }
@@ -565,7 +573,8 @@ impl OpenRequests {
         is_allowed
     }
 
-    /// Drops a weaker request if the ledger is full. Returns false if there is none.
+    /// Frees ledger space for a new claim, evicting another claim if needed. Returns false if none
+    /// can be evicted.
     fn free_space(&mut self, now: Duration, claimant: &Claimant, origin: ClaimOrigin) -> bool {
         match self.claims.space(claimant, origin) {
             LedgerSpace::Free => true,
@@ -596,9 +605,11 @@ impl OpenRequests {
         self.standing_by_until = now + STAND_BY_TIME;
     }
 
-    /// Weakens the next claims whose requests the engines' metrics do not show, and restores the others.
+    /// Reviews the next batch of claims: discounts those whose requests are missing from the
+    /// engines' metrics, and restores the others.
     fn review_claims(&mut self, now: Duration) {
-        // The ends of the requests that this node has placed go to the scheduling node, so their callers are not to blame.
+        // Do not blame callers while in standby: their final reports go to the scheduling node,
+        // even for requests that this node placed.
         let is_standing_by = now < self.standing_by_until;
         let mut next = self
             .open
@@ -622,7 +633,6 @@ impl OpenRequests {
     }
 }
 
-/// Reports and ends.
 impl OpenRequests {
     /// Records a report. `placement` is `None` if the report names no engine that is known.
     pub(crate) fn report(
@@ -638,7 +648,8 @@ impl OpenRequests {
         }
         let evidence = self.open.get(&id).and_then(|open| open.evidence(now));
         let plausible = PlausibleReport::new(report, self.length_limit, evidence);
-        // A request goes on although its engine has left the fleet.
+        // Fall back to the known placement, because a request keeps running after its engine leaves
+        // the fleet.
         if report.placement.is_some()
             && let Some(placement) = placement.or_else(|| self.scheduler.placement(id))
         {
@@ -663,9 +674,10 @@ impl OpenRequests {
         }
     }
 
-    /// Opens the record of a request whose engine this scheduler has not chosen. Returns false if the ledger is full.
+    /// Opens a record for a request that this scheduler did not place. Returns false if the ledger
+    /// is full.
     fn open_announced(&mut self, now: Duration, claimant: &Claimant, report: &Report) -> bool {
-        // If the request waits here, another node has decided in place of this one.
+        // Cancel the request if it is still queued here, because a stand-in node has scheduled it.
         self.close(now, report.id, Ending::Cancelled);
         let goes_on = !report.state.is_end();
         if goes_on && !self.free_space(now, claimant, ClaimOrigin::Announced) {
@@ -673,7 +685,7 @@ impl OpenRequests {
         }
         let caller = self.claims.shared(claimant);
         let mut open = OpenRequest::new(now, RequestStage::Sent, caller, report.lease);
-        // The previous node has counted the first token of a request that is announced again.
+        // If the announcement includes a TTFT, the previous scheduling node already counted it.
         open.has_first_token = report.ttft.is_some();
         self.open.insert(report.id, open);
         if goes_on {
@@ -719,7 +731,7 @@ impl OpenRequests {
         }
     }
 
-    /// Removes every trace of an open request.
+    /// Removes an open request from all tables and from the scheduler.
     fn close(&mut self, now: Duration, id: RequestId, ending: Ending) {
         self.leave_list(id);
         let Some(mut open) = self.open.remove(&id) else {
@@ -753,7 +765,8 @@ impl OpenRequests {
         }
     }
 
-    /// Ends the requests whose callers are silent. A later submission or report adds them again. O(engines).
+    /// Runs periodic work, such as expiring the requests of silent callers. A later submission or
+    /// report reopens them. O(engines).
     pub(crate) fn tick(&mut self, now: Duration) {
         for _ in 0..EXPIRIES_PER_TICK {
             match self.expiries.pop_expired(now) {
@@ -781,7 +794,7 @@ impl OpenRequests {
     }
 }
 
-/// Returns what a state means for the ledger; `None` if the request goes on.
+/// Converts a reported state to the ledger's `Ending`; `None` if the request has not ended.
 fn ending_of(state: RequestState) -> Option<Ending> {
     match state {
         RequestState::Ended => Some(Ending::Served),

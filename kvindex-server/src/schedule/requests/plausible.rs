@@ -1,4 +1,4 @@
-//! Bounds the numbers that callers claim by what the engines can do, and by what this node has seen.
+//! Clamps the numbers that callers report to what the engines can do and what this node observed.
 
 use kvindex_proto::v1::RequestState;
 use std::time::Duration;
@@ -6,20 +6,22 @@ use std::time::Duration;
 use super::claims::{ClaimOrigin, ClaimStrength};
 use crate::schedule::messages::Report;
 
-/// A router may have a request for this long before the scheduler does, while it reads and tokenizes it.
+/// Longest time that a router may spend reading and tokenizing a request before the scheduler sees
+/// it.
 const MAX_TIME_BEFORE_SCHEDULING: Duration = Duration::from_secs(10);
-/// Several times the speed of the fastest engines for one answer.
+/// Upper bound on the decode speed of one sequence: several times that of the fastest engines.
 const MAX_OUTPUT_TOKENS_PER_S: u64 = 10_000;
 
-/// The most tokens that a prompt and its answer may have at any engine of a model.
+/// The maximum sequence length (prompt plus output) among a model's engines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct LengthLimit(
-    /// `None` unless all engines have told theirs.
+    /// The limit in tokens; `None` unless every engine has reported its own.
     pub(crate) Option<u32>,
 );
 
 impl LengthLimit {
-    /// Bounds the prompt tokens or the output tokens of a request with this many answers.
+    /// Clamps a request's prompt or output token count to the limit times its number of
+    /// `sequences`.
     pub(crate) fn bound(self, tokens: u32, sequences: u32) -> u32 {
         match self.0 {
             Some(longest) => tokens.min(longest.saturating_mul(sequences)),
@@ -28,16 +30,17 @@ impl LengthLimit {
     }
 }
 
-/// What the node knows about a request in its ledger.
+/// The node's own observations of a request in its ledger, used to check reports.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClaimEvidence {
     pub(crate) origin: ClaimOrigin,
     pub(crate) strength: ClaimStrength,
-    /// The time since the node has first heard of the request.
+    /// Time since the node first saw the request.
     pub(crate) age: Duration,
 }
 
-/// The parts of a report that a scheduler or an autoscaler learns from, as far as they can be true.
+/// The report fields that feed the scheduler and autoscalers, with implausible values clamped or
+/// dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PlausibleReport {
     pub(crate) state: RequestState,
@@ -49,7 +52,7 @@ pub(crate) struct PlausibleReport {
 }
 
 impl PlausibleReport {
-    /// `evidence` is `None` if the request is not in the ledger.
+    /// Sanitizes a report. `evidence` is `None` if the request is not in the ledger.
     pub(crate) fn new(
         report: &Report,
         limit: LengthLimit,
@@ -64,14 +67,15 @@ impl PlausibleReport {
             cached_tokens: None,
         };
         match evidence {
-            // A request that this scheduler has placed has generated all its output since then, so its age bounds it.
+            // A scheduled request generated all its output after this scheduler placed it, so its
+            // age bounds the output.
             Some(evidence) if evidence.origin == ClaimOrigin::Scheduled => {
                 let of_one_answer = (evidence.age.as_secs() + 1) * MAX_OUTPUT_TOKENS_PER_S;
                 let most = of_one_answer.saturating_mul(report.sequences.into());
                 plausible.output_tokens = most.min(plausible.output_tokens.into()) as u32;
             }
-            // Only a scheduled request may count as failed. An announcement is not charged as a query, so it must not
-            // be a way to make the scheduler avoid an engine.
+            // Only a scheduled request may count as failed. An announcement is not charged as a
+            // query, so it must not be a way to make the scheduler avoid an engine.
             _ if report.state == RequestState::Failed => {
                 plausible.state = RequestState::Cancelled;
             }
@@ -84,7 +88,8 @@ impl PlausibleReport {
             plausible.ttft = report.ttft.filter(|time| *time <= longest);
             plausible.per_token = report.per_token.filter(|time| *time <= age);
         }
-        // Believe `cached_tokens` only for a scheduled request: a low count can put a pull's source into cooldown.
+        // Trust `cached_tokens` only for a scheduled request, because a low count can put a pull's
+        // source into cooldown.
         if evidence.is_some_and(|evidence| evidence.strength == ClaimStrength::Scheduled) {
             plausible.cached_tokens = report.cached_tokens;
         }

@@ -1,5 +1,5 @@
-//! Follows prefills in the index: a prompt is computed as far as its engine has announced its blocks. This also works
-//! for responses that are not streamed.
+//! Tracks prefill progress in the index: a prompt counts as computed up to the last block that its
+//! engine announced. This also works for responses that are not streamed.
 
 use kvindex_core::{Filter, KvIndex, Prompt, Query, SequenceHash, StreamId, Tier};
 use kvindex_scheduler::RequestId;
@@ -8,24 +8,26 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::schedule::messages::{ModelKey, PromptBlocks};
 
-/// Memory for the block hashes that a node keeps, for all models. That is 67 million tokens in blocks of 16.
+/// Memory limit for the block hashes that a node keeps, across all models. Enough for 67 million
+/// tokens in blocks of 16.
 const MAX_HASH_BYTES: usize = 32 << 20;
 
-/// The request for which hashes are kept.
+/// The kind of request whose hashes are charged to the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HashUse {
-    /// It may take only the first half of the budget, so that a long queue leaves memory for the running prefills.
+    /// A waiting request. These may use only the first half of the budget, so that a long queue
+    /// leaves memory for running prefills.
     Waiting,
     Running,
 }
 
-/// A node's memory for block hashes. Clones share it.
+/// A node's memory budget for block hashes. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct HashBudget {
     used_bytes: Arc<AtomicUsize>,
 }
 
-/// A part of the [`HashBudget`], which is returned on drop.
+/// Memory reserved from the [`HashBudget`], released on drop.
 #[derive(Debug)]
 pub(crate) struct HashCharge {
     budget: HashBudget,
@@ -33,7 +35,7 @@ pub(crate) struct HashCharge {
 }
 
 impl HashBudget {
-    /// Takes the memory for `count` hashes. Returns `None` if there is not enough.
+    /// Reserves memory for `count` hashes. Returns `None` if the budget is exhausted.
     pub(crate) fn charge(&self, count: usize, usage: HashUse) -> Option<HashCharge> {
         let limit = match usage {
             HashUse::Waiting => MAX_HASH_BYTES / 2,
@@ -80,7 +82,7 @@ impl FollowedPrompt {
         }
     }
 
-    /// Returns the tokens of the prompt that a stream has on its device.
+    /// Returns the number of prompt tokens that a stream has cached on its device.
     pub(crate) fn device_tokens(&self, index: &KvIndex, key: &ModelKey, stream: &StreamId) -> u32 {
         let candidates = [stream.worker.as_str()];
         let device = Tier::Device;

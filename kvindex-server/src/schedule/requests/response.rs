@@ -1,4 +1,5 @@
-//! The response to a `Schedule` call. The scheduling node writes it, because only that node can name its engines.
+//! Builds the response to a `Schedule` call. This runs on the scheduling node, because only that
+//! node can map its engine ids to names.
 
 use arc_swap::ArcSwap;
 use kvindex_proto::v1;
@@ -14,21 +15,22 @@ use crate::schedule::fleet::other_engines::OtherEngine;
 use crate::schedule::plans::step_kind;
 use crate::schedule::statistics::schedule_reason;
 
-/// All of a response that is known before the decision. Its methods take no lock.
+/// The parts of a response that are known before the decision. Its methods take no lock.
 #[derive(Debug)]
 pub(crate) struct ResponseDraft {
-    /// Without engines.
+    /// The response, with no engines filled in.
     pub(crate) response: v1::ScheduleResponse,
-    /// `None` if the caller has no tokens.
+    /// The prompt's matches; `None` if the caller sent no tokens.
     pub(crate) matches: Option<PromptMatches>,
-    /// The fleet is read at the decision, so that waiting requests keep no old ones in memory.
+    /// The current fleet snapshot. Loaded at decision time, so that waiting requests do not keep
+    /// old snapshots alive.
     pub(crate) fleet: Arc<ArcSwap<ModelFleet>>,
-    /// The candidates that are no workers.
+    /// The candidates that are not registered workers.
     pub(crate) others: Arc<[Arc<OtherEngine>]>,
 }
 
 impl ResponseDraft {
-    /// Returns the tokens of the prompt.
+    /// Returns the prompt's length in tokens.
     pub(crate) fn tokens(&self) -> u32 {
         let reservation = self.response.reservation.as_ref();
         reservation.map_or(0, |reservation| reservation.prompt_tokens as u32)
@@ -44,7 +46,8 @@ impl ResponseDraft {
         self.response.clone()
     }
 
-    /// Returns the response for a decision. Call it while the scheduler is still locked, so that no engine has left.
+    /// Returns the response for a decision. Call it while the scheduler is still locked, so that no
+    /// engine can be removed in between.
     #[deny(clippy::wildcard_enum_match_arm)]
     pub(crate) fn decided(&self, decision: &Decision) -> v1::ScheduleResponse {
         match decision {
@@ -90,8 +93,9 @@ impl ResponseDraft {
         }
     }
 
-    /// Returns `None` for a pull that the fleet does not allow. The scheduler plans no such pull, but a wrong one would
-    /// change a completion, so it is checked where its address is read.
+    /// Converts a plan step to its protocol form; `None` for a pull that the fleet does not allow.
+    /// The scheduler never plans such a pull, but it would change a completion, so it is checked
+    /// again where its address is read.
     fn describe_step(
         &self,
         fleet: &ModelFleet,

@@ -1,5 +1,6 @@
-//! A wait list has the waiting requests of one client and model, and those whose decision the client has not
-//! acknowledged yet. One poll keeps the whole list alive, and costs only as much as the decisions that it returns.
+//! A wait list holds one client's requests for one model that are waiting, or whose decision is not
+//! acknowledged yet. One poll keeps the whole list alive, and its cost depends only on the
+//! decisions that it returns.
 
 use kvindex_scheduler::RequestId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,12 +9,13 @@ use tokio::sync::watch;
 use super::expiries::Expiry;
 use crate::schedule::messages::ClientKey;
 
-/// Number of decisions in one response. Bounds its size, and the time for which a poll holds the lock.
+/// Number of decisions in one response. Bounds its size, and the time for which a poll holds the
+/// lock.
 const DECISIONS_PER_POLL: usize = 256;
-/// JavaScript reads a number of JSON exactly up to this one.
+/// Largest wait list id. JavaScript cannot read larger JSON integers exactly.
 const MAX_LIST_ID: u64 = (1 << 53) - 1;
 
-/// A request's entry in a wait list. Its record keeps it.
+/// A request's entry in a wait list. Stored in the request's record.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ListEntry {
     pub(super) client: ClientKey,
@@ -21,28 +23,29 @@ pub(super) struct ListEntry {
     number: Option<u64>,
 }
 
-/// What a poll finds in its list.
+/// The result of polling a wait list.
 #[derive(Debug)]
 pub(super) struct ListChanges {
-    /// The requests that have left the list, because the poll has acknowledged their decisions.
+    /// The requests removed from the list because this poll acknowledged their decisions.
     pub(super) acknowledged: Vec<RequestId>,
-    /// The decided requests with their numbers, oldest first.
+    /// The decided requests with their decision numbers, oldest first.
     pub(super) decided: Vec<(u64, RequestId)>,
     pub(super) has_repeats: bool,
-    /// Changes with the next decision.
+    /// Notified on the next decision.
     pub(super) next_decision: watch::Receiver<()>,
 }
 
 #[derive(Debug)]
 pub(super) struct WaitList {
-    /// Random, so that a client can tell this list from its earlier ones and from those of other nodes.
+    /// A random id, so that a client can distinguish this list from its earlier ones and from those
+    /// of other nodes.
     pub(super) id: u64,
     pub(super) expiry: Expiry,
     waiting: BTreeSet<RequestId>,
-    /// By the number of their decision.
+    /// The requests with an unacknowledged decision, keyed by decision number.
     decided: BTreeMap<u64, RequestId>,
     last_number: u64,
-    /// The highest number that a poll has returned.
+    /// The highest decision number that a poll has returned.
     last_returned: u64,
     decisions: watch::Sender<()>,
 }
@@ -60,7 +63,7 @@ impl WaitList {
         }
     }
 
-    /// Adds a waiting request to this list, which is that of `client`.
+    /// Adds a waiting request. `client` must be the owner of this list.
     pub(super) fn join(&mut self, request: RequestId, client: ClientKey) -> ListEntry {
         self.waiting.insert(request);
         ListEntry {
@@ -69,7 +72,7 @@ impl WaitList {
         }
     }
 
-    /// Numbers the decision about a request, and wakes the polls.
+    /// Assigns the next decision number to a request, and wakes pending polls.
     pub(super) fn record_decision(&mut self, request: RequestId, entry: &mut ListEntry) {
         self.waiting.remove(&request);
         self.last_number += 1;
@@ -93,7 +96,7 @@ impl WaitList {
     /// Removes the decisions up to the number `received`, and returns the next ones.
     pub(super) fn poll(&mut self, received: u64) -> ListChanges {
         let mut acknowledged = Vec::new();
-        // A client cannot have received what no poll has returned.
+        // A client cannot acknowledge decisions that no poll has returned yet.
         let received = received.min(self.last_returned);
         while let Some(oldest) = self.decided.first_entry()
             && *oldest.key() <= received

@@ -34,8 +34,8 @@ fn invented(batch: u64, state: &str, worker: &str) -> Value {
 
 /// Sends invented reports until a call gets status 429, and returns its body.
 async fn flood(node: &Guarded, state: &str, worker: &str) -> String {
-    // The caller has saved nine batches, and earns one a second. They are prepared first, so that a busy machine
-    // sends them faster than that.
+    // The caller has saved nine batches, and earns one a second. They are prepared first, so that a
+    // busy machine sends them faster than that.
     let batches = Vec::from_iter((0..12).map(|batch| invented(batch, state, worker).to_string()));
     wait::until("the reports are limited", async || {
         let send = |batch: &String| node.raw("router", "POST", "/v1/report", batch.clone());

@@ -222,8 +222,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-/// A runtime for the server alone, so that its tasks can be counted. Leaked, because dropping it would wait for a task
-/// that never yields.
+/// A runtime for the server alone, so that its tasks can be counted. Leaked, because dropping it
+/// would wait for a task that never yields.
 fn server_runtime() -> &'static Runtime {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)

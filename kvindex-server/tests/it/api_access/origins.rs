@@ -1,4 +1,5 @@
-//! Where calls may come from without an access file: changes from this machine only, and nothing from a web page.
+//! Where calls may come from without an access file: changes from this machine only, and nothing
+//! from a web page.
 
 use kvindex_server::config::Config;
 use kvindex_testkit_node::TestNode;

@@ -1,5 +1,5 @@
-//! More queries than the node can answer at once: queries wait if their deadline allows it and are rejected otherwise.
-//! Other calls are not delayed.
+//! More queries than the node can answer at once: queries wait if their deadline allows it and are
+//! rejected otherwise. Other calls are not delayed.
 
 use axum::body::Body;
 use hyper::Request;

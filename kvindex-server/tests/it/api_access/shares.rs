@@ -1,4 +1,5 @@
-//! A tenant that uses up its share of the node does not take the others' shares, and costly queries cost more.
+//! A tenant that uses up its share of the node does not take the others' shares, and costly queries
+//! cost more.
 
 use axum::body::{Body, Bytes};
 use hyper::client::conn::http2;
@@ -79,7 +80,8 @@ fn request(token: &str, method: &str, path: &str, body: Body) -> Request<Body> {
         .unwrap()
 }
 
-/// Repeats a request with both tokens of tenant a until it is refused. Returns the responses, unread.
+/// Repeats a request with both tokens of tenant a until it is refused. Returns the responses,
+/// unread.
 async fn fill_share_of_a(
     connection: &mut http2::SendRequest<Body>,
     method: &str,

@@ -1,4 +1,5 @@
-//! Slow clients over real sockets. Each connection must end or use a bounded amount of the node's resources.
+//! Slow clients over real sockets. Each connection must end or use a bounded amount of the node's
+//! resources.
 
 use axum::body::{Body, Bytes};
 use hyper::client::conn::http2;
@@ -65,7 +66,8 @@ fn grpc_status<T>(response: &Response<T>) -> Option<&str> {
 
 /// Returns a body that sends a byte from time to time and never ends.
 fn slow_body() -> Body {
-    // The header of a gRPC message of 256 bytes; followed by spaces, which are valid JSON whitespace.
+    // The header of a gRPC message of 256 bytes; followed by spaces, which are valid JSON
+    // whitespace.
     let bytes = [0u8, 0, 0, 1, 0].into_iter().chain(std::iter::repeat(b' '));
     let stream = futures_util::stream::unfold(bytes, async |mut bytes| {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -245,7 +247,8 @@ async fn unfinished_request_bodies_share_a_memory_limit() {
     .await;
 }
 
-/// Starts a node with three more tokens, and timeouts long enough to observe responses that are not read.
+/// Starts a node with three more tokens, and timeouts long enough to observe responses that are not
+/// read.
 async fn node_of_many(change: impl FnOnce(&mut Config)) -> Guarded {
     let tokens: String = ["root", "a", "b", "c"]
         .map(|name| token(name, ALL, "*", ""))

@@ -1,4 +1,5 @@
-//! Long-lived calls: authorization of their content, and their end when a token or tenant is removed.
+//! Long-lived calls: authorization of their content, and their end when a token or tenant is
+//! removed.
 
 use kvindex_proto::v1;
 use kvindex_testkit::http::Lines;
@@ -47,8 +48,8 @@ async fn watch(
         .into_inner()
 }
 
-/// Returns the kind and worker of the events that a watcher receives, up to the first of this kind whose worker starts
-/// with `worker`.
+/// Returns the kind and worker of the events that a watcher receives, up to the first of this kind
+/// whose worker starts with `worker`.
 async fn received(
     changes: &mut Streaming<v1::WatchResponse>,
     kind: &str,
@@ -125,7 +126,8 @@ async fn other_tenants_events_do_not_overflow_a_watcher() {
     register(&node, "b", "b/w").await;
     let mut of_a = watch(&node, "a", v1::WatchRequest::default()).await;
     let mut of_b = watch(&node, "b", v1::WatchRequest::default()).await;
-    // One call, so that the watchers' tasks do not run in between. Sends far more events than their queues hold.
+    // One call, so that the watchers' tasks do not run in between. Sends far more events than their
+    // queues hold.
     let event = |i: u64| json!({"type": "stored", "block_hashes": [i + 1], "token_ids": [i, 1, 2, 3], "block_size": 4});
     let events: Vec<Value> = (0..20_000).map(event).collect();
     let batch = json!({"worker_id": "b/w", "generation": 1, "seq": 0, "events": events});

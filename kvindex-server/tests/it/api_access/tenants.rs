@@ -1,10 +1,12 @@
-//! Isolation of tenants: callers of one tenant get the same answers whether or not another tenant exists.
+//! Isolation of tenants: callers of one tenant get the same answers whether or not another tenant
+//! exists.
 
 use serde_json::{Value, json};
 
 use super::rig::{ALL, Answer, Guarded, WAYS, Way, token, without_times};
 
-/// The address of every worker. It is reserved for documentation, because tenants may not register loopback.
+/// The address of every worker. It is reserved for documentation, because tenants may not register
+/// loopback.
 const ADDRESS: &str = "192.0.2.1:8000";
 
 fn tokens() -> String {
@@ -160,7 +162,8 @@ fn attempts() -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// Waits until the node has failed to ask the engine of tenant a, because that changes the list of workers.
+/// Waits until the node has failed to ask the engine of tenant a, because that changes the list of
+/// workers.
 async fn until_engine_was_asked(node: &Guarded) {
     kvindex_testkit::wait::until("the worker has a problem", async || {
         let listed = node.call(Way::Grpc, "a", "list_workers", json!({})).await;

@@ -1,4 +1,5 @@
-//! Requests that wait in a scheduler's queue: their deadlines, their memory, and the polls for their decisions.
+//! Requests that wait in a scheduler's queue: their deadlines, their memory, and the polls for
+//! their decisions.
 
 use futures_util::future::join_all;
 use kvindex_testkit::wait;
@@ -12,7 +13,8 @@ const BODY_BYTES: usize = 1 << 20;
 /// The burst of the token `router`, which earns one further query a second.
 const BURST: usize = 8;
 
-/// Starts a node whose only engine is busy for longer than a test. Returns the reservation that occupies it.
+/// Starts a node whose only engine is busy for longer than a test. Returns the reservation that
+/// occupies it.
 async fn busy_node() -> (Guarded, Value) {
     let limit = format!("queries_per_s = 1\nburst = {BURST}");
     let tokens = [

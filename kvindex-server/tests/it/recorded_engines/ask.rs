@@ -1,4 +1,5 @@
-//! Runs a recorded query on the index in each supported form, and returns the engine's own result for comparison.
+//! Runs a recorded query on the index in each supported form, and returns the engine's own result
+//! for comparison.
 
 use kvindex_core::query::{Doubts, PromptItem, Tokens};
 use kvindex_core::{EngineBlockHash, Filter, KvIndex, Matches, Prompt, Query, StreamId};
@@ -6,7 +7,8 @@ use kvindex_emulator::recording::{Answer, EngineHeader, EngineKind, Header, Vers
 
 use super::replay::MODEL;
 
-/// SGLang's events contain the adapter's name since this release. Before, a query with an adapter would match nothing.
+/// SGLang's events contain the adapter's name since this release. Before, a query with an adapter
+/// would match nothing.
 const SGLANG_NAMES_LORA: Version = Version {
     major: 0,
     minor: 5,
@@ -44,7 +46,8 @@ impl View {
         }
     }
 
-    /// Returns the query's tier filter. Engines with one tier are queried without one, as by a router.
+    /// Returns the query's tier filter. Engines with one tier are queried without one, as by a
+    /// router.
     fn tier(self, answer: &Answer) -> Option<&'static str> {
         match self {
             Self::Device => answer.present_cpu.is_some().then_some("device"),
@@ -53,8 +56,9 @@ impl View {
         }
     }
 
-    /// Returns the number of tokens that the engine itself could reuse. For the CPU tier, the recording only has the
-    /// blocks that are present (in chunked cases: usable), so the result is the run of these from the prompt's start.
+    /// Returns the number of tokens that the engine itself could reuse. For the CPU tier, the
+    /// recording only has the blocks that are present (in chunked cases: usable), so the result is
+    /// the run of these from the prompt's start.
     pub(super) fn expected(self, answer: &Answer, engine: &EngineHeader) -> usize {
         let unit = engine.hash_block_size() as usize;
         let on_host = answer
@@ -92,7 +96,8 @@ pub(super) struct RecordedQuery<'a> {
 }
 
 impl RecordedQuery<'_> {
-    /// Returns the result of `index` for this engine, or `None` if the recording has no hashes to query by.
+    /// Returns the result of `index` for this engine, or `None` if the recording has no hashes to
+    /// query by.
     pub(super) fn ask(
         &self,
         way: Way,
@@ -123,8 +128,8 @@ impl RecordedQuery<'_> {
         self.with_query(way, view, stream, |query| index.find(query).unwrap())
     }
 
-    /// Calls `use_query` with the query for this engine's worker. Returns `None` if the recording has no hashes to query
-    /// by.
+    /// Calls `use_query` with the query for this engine's worker. Returns `None` if the recording
+    /// has no hashes to query by.
     pub(super) fn with_query<T>(
         &self,
         way: Way,

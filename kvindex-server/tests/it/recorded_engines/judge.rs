@@ -1,5 +1,5 @@
-//! Requirements for a case: no wrong answers, no more differences than the reference model, and exactly the pinned
-//! differences.
+//! Requirements for a case: no wrong answers, no more differences than the reference model, and
+//! exactly the pinned differences.
 
 use kvindex_core::Doubt;
 use kvindex_core::engine::ClearPolicy;
@@ -25,8 +25,8 @@ pub(super) struct Pinned {
     pub(super) by_hashes: Differences,
 }
 
-/// Compares a case with the reference model, with its pinned differences, and with the documentation page. Every
-/// answer that differs must be marked.
+/// Compares a case with the reference model, with its pinned differences, and with the
+/// documentation page. Every answer that differs must be marked.
 pub(super) fn check(case: &str, pinned: Pinned) {
     let bar = Baseline::of(case).unwrap();
     for cleared in [ClearPolicy::Device, ClearPolicy::AllTiers] {
@@ -96,8 +96,8 @@ fn check_device(
                 "{name} by {way}: worse than {line:?}"
             );
         }
-        // Differences that the events cannot resolve are pinned, so that a regression within the reference model's
-        // limit is detected.
+        // Differences that the events cannot resolve are pinned, so that a regression within the
+        // reference model's limit is detected.
         let found = score.map_or(Differences::default(), |score| Differences {
             high: score.high,
             low: score.low,

@@ -1,6 +1,7 @@
-//! Compares the index with recorded engines: every answer at every checkpoint of every case, through the real decoder
-//! and the real index, by tokens and by engine block hashes, on every tier. An answer that differs from the engine's
-//! own must be marked, and no case may be worse than the reference model.
+//! Compares the index with recorded engines: every answer at every checkpoint of every case,
+//! through the real decoder and the real index, by tokens and by engine block hashes, on every
+//! tier. An answer that differs from the engine's own must be marked, and no case may be worse than
+//! the reference model.
 
 mod ask;
 mod judge;
@@ -111,8 +112,8 @@ fn every_recorded_case_has_a_test_and_a_row() {
     page::check_rows_are_of(&tested);
 }
 
-/// If the operator declares that no request uses the inputs that the events hide, answers are not marked for them. The
-/// matches stay the same.
+/// If the operator declares that no request uses the inputs that the events hide, answers are not
+/// marked for them. The matches stay the same.
 #[test]
 fn unused_hidden_identity_removes_its_mark() {
     let case = "dynamo-sglang-v0.5.23";
@@ -130,8 +131,9 @@ fn unused_hidden_identity_removes_its_mark() {
     );
 }
 
-/// Events report a drafter's layers as a sliding window. If the registration names them, every answer equals the
-/// engine's own. Only queries by hashes, which do not contain the request's length, may be one block short.
+/// Events report a drafter's layers as a sliding window. If the registration names them, every
+/// answer equals the engine's own. Only queries by hashes, which do not contain the request's
+/// length, may be one block short.
 #[test]
 fn registered_drafter_window_gives_exact_answers() {
     for case in ["hybrid-dflash-small-v0.35.0", "hybrid-dflash-v0.35.0"] {
@@ -159,8 +161,8 @@ fn registered_drafter_window_gives_exact_answers() {
     }
 }
 
-/// Events on an offload tier contain whole chunks, so the chunk size need not be registered: the answers are the same.
-/// Answers that an overestimated size may have shortened are marked.
+/// Events on an offload tier contain whole chunks, so the chunk size need not be registered: the
+/// answers are the same. Answers that an overestimated size may have shortened are marked.
 #[test]
 fn learned_offload_chunk_gives_the_same_answers() {
     let setting = Setting {

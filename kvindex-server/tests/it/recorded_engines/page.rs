@@ -1,5 +1,6 @@
-//! The table in `docs/reference/tested-engines.md`, with a row for each case and view. Rows are written if
-//! `KVINDEX_WRITE_RECORDED=1` is set. Otherwise they are compared with the measured values, so that they stay current.
+//! The table in `docs/reference/tested-engines.md`, with a row for each case and view. Rows are
+//! written if `KVINDEX_WRITE_RECORDED=1` is set. Otherwise they are compared with the measured
+//! values, so that they stay current.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -9,8 +10,8 @@ use super::score::Score;
 
 /// Cases run in threads of one process and share the page.
 static PAGE: Mutex<()> = Mutex::new(());
-/// Number of numeric cells in a row, after its name: answers, exact and marked ones for each query form, and wrong
-/// ones.
+/// Number of numeric cells in a row, after its name: answers, exact and marked ones for each query
+/// form, and wrong ones.
 const NUMBERS: usize = 6;
 const TOTAL: &str = "**all**";
 
@@ -108,8 +109,8 @@ impl Page {
         std::fs::write(Self::path(), format!("{head}{rows}{total}\n{tail}")).unwrap();
     }
 
-    /// Returns the last row. Not every answer can be queried by engine hash, so that cell also contains the number of
-    /// those that can.
+    /// Returns the last row. Not every answer can be queried by engine hash, so that cell also
+    /// contains the number of those that can.
     fn added_up(&self) -> String {
         let mut sums = [0; NUMBERS];
         let mut with_hashes = 0;

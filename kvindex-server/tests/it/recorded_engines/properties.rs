@@ -1,4 +1,5 @@
-//! What must not matter on any recording: how events are divided into batches, and when the index joins.
+//! What must not matter on any recording: how events are divided into batches, and when the index
+//! joins.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -57,8 +58,9 @@ fn compare(
     compared
 }
 
-/// Divides a batch wherever the tier changes, and before each request that stores blocks on the device. A request's
-/// events begin with its first KV-cache group, and their parents are not stored by the events before them.
+/// Divides a batch wherever the tier changes, and before each request that stores blocks on the
+/// device. A request's events begin with its first KV-cache group, and their parents are not stored
+/// by the events before them.
 fn divide(batch: &EventBatch) -> Vec<EventBatch> {
     let mut pieces = vec![Vec::new()];
     let mut stored_in_piece = BTreeSet::<EngineBlockHash>::new();
@@ -111,9 +113,11 @@ pub(super) fn check_batch_division(case: &str) {
     }
 }
 
-/// Checks that no match exceeds both the engine's and a complete index's, after joining at random batches.
+/// Checks that no match exceeds both the engine's and a complete index's, after joining at random
+/// batches.
 pub(super) fn check_late_joins(case: &str) {
-    // These engines announce hits as stores. A late index counts them until it has detected that, as the limits say.
+    // These engines announce hits as stores. A late index counts them until it has detected that,
+    // as the limits say.
     if ["full-report", "hybrid-report"].contains(&case) {
         return;
     }
@@ -167,7 +171,8 @@ async fn join_late(case: &str, recording: &Recording, missed: usize) -> usize {
     late.recovered
 }
 
-/// Returns true if the index cannot know yet that the first engine has a hybrid model, which the limits also say.
+/// Returns true if the index cannot know yet that the first engine has a hybrid model, which the
+/// limits also say.
 fn lacks_a_group(header: &Header, late: &Replayed) -> bool {
     let stream = late.stream(0);
     let generation = late.index.stream(stream).unwrap_or_default().generation;

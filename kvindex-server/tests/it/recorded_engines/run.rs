@@ -1,4 +1,5 @@
-//! Runs one case from its first message to its last checkpoint, with every query in every form and view.
+//! Runs one case from its first message to its last checkpoint, with every query in every form and
+//! view.
 
 use kvindex_core::{IndexLimits, KvIndex};
 use kvindex_emulator::recording::{Checkpoint, Recording, Truth};
@@ -51,7 +52,8 @@ fn restored(index: &KvIndex) -> KvIndex {
 
 type Scores = Vec<((View, Way), Score)>;
 
-/// Runs one query for every engine, in every form and view. `restored` must return the same answers.
+/// Runs one query for every engine, in every form and view. `restored` must return the same
+/// answers.
 fn ask_all(
     recording: &Recording,
     engines: &Replayed,
