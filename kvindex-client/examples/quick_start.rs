@@ -1,4 +1,5 @@
-//! Prints the matches of a prompt: `cargo run -p kvindex-client --example quick_start -- 127.0.0.1:9590`
+//! Prints the matches of a prompt: `cargo run -p kvindex-client --example quick_start --
+//! 127.0.0.1:9590`
 
 use kvindex_client::{Client, ClientConfig, PromptTokens};
 
@@ -12,7 +13,7 @@ async fn main() -> Result<(), kvindex_client::ConnectError> {
     let client = Client::connect(ClientConfig::new(address))?; // create one and clone it
     let prompt = PromptTokens::new("llama", &token_ids);
     let answer = client.match_tokens(&prompt).await; // at most 20 ms, never an error
-    // The best 16, best first; empty if the index does not answer.
+    // The best 16 workers, best first; empty if the index does not answer.
     for worker in answer.workers() {
         println!(
             "{}: {} tokens cached, {}",

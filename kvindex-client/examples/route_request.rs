@@ -38,7 +38,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             // A router sends the request here, and keeps the reservation until the response ends.
             reservation.first_token();
             drop(reservation);
-            // Otherwise the request counts as load for three more seconds.
+            // Flush before exiting, or the request counts as load for three more seconds.
             if let Err(error) = client.flush().await {
                 eprintln!("{error}");
             }

@@ -14,8 +14,8 @@ pub enum Scheme {
     Https,
 }
 
-/// Returns the complete URL of a node. `address` is `host`, `host:port`, or a URL without a path. Without a scheme, the
-/// port is 9590 by default, and the scheme is `default_scheme`.
+/// Returns the complete URL of a node. `address` is `host`, `host:port`, or a URL without a path.
+/// Without a scheme, the port is 9590 by default, and the scheme is `default_scheme`.
 ///
 /// ```
 /// use kvindex_client::internal::{Scheme, server_url};

@@ -16,7 +16,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Returns the next change, or `None` when the node ends the stream, for example because it shuts down.
+    /// Returns the next change, or `None` when the node ends the stream, for example because it
+    /// shuts down.
     ///
     /// It waits while there are no changes, and makes no further call to the node.
     ///
@@ -44,8 +45,8 @@ impl Watcher {
 impl Client {
     /// Returns where each worker's match ends, and why.
     ///
-    /// One round trip. The node matches the prompt, and also searches its recent removals and the model's other
-    /// namespaces. Use it to diagnose a miss, not for each request.
+    /// One round trip. The node matches the prompt, and also searches its recent removals and the
+    /// model's other namespaces. Use it to diagnose a miss, not for each request.
     ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client, PromptTokens, v1::ExplainRequest};
@@ -80,9 +81,10 @@ impl Client {
 
     /// Converts a request or a text to the prompt for a query, with one of the model's engines.
     ///
-    /// It takes one round trip to a node, which waits for the engine. A node runs at most eight such calls of one
-    /// account at once, and refuses the others. So a router must be able to schedule a request without its token ids,
-    /// and one with much traffic should ask the engines itself.
+    /// It takes one round trip to a node, which waits for the engine. A node runs at most eight
+    /// such calls of one account at once, and refuses the others. So a router must be able to
+    /// schedule a request without its token ids, and one with much traffic should ask the engines
+    /// itself.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, v1};
@@ -165,8 +167,8 @@ impl Client {
         self.admin(RetryRule::Always, call).await
     }
 
-    /// Registers a worker. Registering the same definition again succeeds, so the call is retried at another node if
-    /// one fails.
+    /// Registers a worker. Registering the same definition again succeeds, so the call is retried
+    /// at another node if one fails.
     ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client, v1::RegisterRequest};
@@ -180,8 +182,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no node is reachable, the node does not answer in time, the definition is invalid, or it differs from the
-    /// registered one and `replace` is not set.
+    /// If no node is reachable, the node does not answer in time, the definition is invalid, or it
+    /// differs from the registered one and `replace` is not set.
     pub async fn register(
         &self,
         request: v1::RegisterRequest,
@@ -193,7 +195,8 @@ impl Client {
         self.admin(RetryRule::Always, call).await
     }
 
-    /// Removes a worker and all its blocks from the index. Returns false if the worker was not registered.
+    /// Removes a worker and all its blocks from the index. Returns false if the worker was not
+    /// registered.
     ///
     /// ```no_run
     /// # use kvindex_client::Client;
@@ -219,7 +222,8 @@ impl Client {
         Ok(self.admin(RetryRule::IfUnsent, call).await?.removed)
     }
 
-    /// Removes all blocks of a worker whose engine dropped its cache without an event. Returns their number.
+    /// Removes all blocks of a worker whose engine dropped its cache without an event. Returns
+    /// their number.
     ///
     /// ```no_run
     /// # use kvindex_client::Client;
@@ -244,8 +248,8 @@ impl Client {
         Ok(self.admin(RetryRule::IfUnsent, call).await?.blocks)
     }
 
-    /// Tells routers to send no new requests to a worker. Its blocks stay in the index. Returns false if it was drained
-    /// already.
+    /// Drains a worker, so that routers send it no new requests. Its blocks stay in the index.
+    /// Returns false if it was already drained.
     ///
     /// ```no_run
     /// # use kvindex_client::Client;
@@ -288,11 +292,11 @@ impl Client {
         Ok(self.admin(RetryRule::IfUnsent, call).await?.changed)
     }
 
-    /// Publishes one event batch of an engine that has no ZeroMQ publisher. A batch is applied exactly once, so the
-    /// call is retried at another node if one fails.
+    /// Publishes one event batch of an engine that has no ZeroMQ publisher. A batch is applied
+    /// exactly once, so the call is retried at another node if one fails.
     ///
-    /// One round trip, which ends when the batch is applied. In a cluster, that includes its replication to a majority
-    /// of the voters.
+    /// One round trip, which ends when the batch is applied. In a cluster, that includes its
+    /// replication to a majority of the voters.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, v1};
@@ -312,8 +316,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no node is reachable, the node does not answer in time, the worker is not registered, or the batch is not the
-    /// next one of its stream.
+    /// If no node is reachable, the node does not answer in time, the worker is not registered, or
+    /// the batch is not the next one of its stream.
     pub async fn publish(
         &self,
         request: v1::PublishRequest,
@@ -325,10 +329,11 @@ impl Client {
         self.admin(RetryRule::Always, call).await
     }
 
-    /// Watches the changes of one node, starting when this call returns. The stream ends with the node;
-    /// [`Client::follow`] continues at another one.
+    /// Watches the changes of one node, starting when this call returns. The stream ends with the
+    /// node; [`Client::follow`] continues at another one.
     ///
-    /// Opening takes one round trip. The node then sends one message for each change that the request selects.
+    /// Opening takes one round trip. The node then sends one message for each change that the
+    /// request selects.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, v1};

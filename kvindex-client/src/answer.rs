@@ -9,10 +9,12 @@ use tonic::Code;
 
 use crate::error::CallError;
 
-/// Minimum time between two warnings of one kind. While the index is down, every request would cause one.
+/// Minimum time between two warnings of one kind. While the index is down, every request would
+/// cause one.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The result of a query. A query *fails open*: if the index is down, the answer is `Unknown`, and no error.
+/// The result of a query. A query *fails open*: if the index is down, the answer is `Unknown`, and
+/// no error.
 ///
 /// ```
 /// use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
@@ -33,8 +35,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub enum Answer {
     /// The index answered. If the query cannot match, `no_match` says why.
     Known(v1::MatchResponse),
-    /// The index did not answer. Route without it. The first such answer is logged as a warning, later ones at most
-    /// once a minute.
+    /// The index did not answer. Route without it. The first such answer is logged as a warning,
+    /// later ones at most once a minute.
     Unknown {
         /// The cause, for logs and counters.
         reason: UnknownReason,
@@ -80,8 +82,8 @@ impl Answer {
         }
     }
 
-    /// Returns the matches of all workers in short form, longest first; none if the index did not answer, or if the
-    /// query did not ask for them.
+    /// Returns the matches of all workers in short form, longest first; none if the index did not
+    /// answer, or if the query did not ask for them.
     pub fn lengths(&self) -> impl Iterator<Item = v1::StreamLength<'_>> {
         let lengths = match self {
             Self::Known(response) => &response.lengths[..],

@@ -1,4 +1,5 @@
-//! Selects the endpoint of a call, sends retries and hedged calls, and reports each outcome to its endpoint.
+//! Selects the endpoint of a call, sends retries and hedged calls, and reports each outcome to its
+//! endpoint.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,12 +31,13 @@ const MAX_ATTEMPTS: usize = 3;
 /// Number of tokens and block hashes above which a call is [`QuerySize::Large`].
 const LARGE_QUERY: usize = 65_536;
 
-/// Whether a routing call's response time says something about the node.
+/// The size class of a routing call, which determines whether its latency reflects the node's
+/// health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QuerySize {
     Ordinary,
-    /// The call may be slow at a healthy node. It is not hedged, and its timeout does not count against the node, so
-    /// that one user's long prompts cannot exclude the node for all.
+    /// The call may be slow at a healthy node. It is not hedged, and its timeout does not count
+    /// against the node, so that one user's long prompts cannot exclude the node for all.
     Large,
 }
 
@@ -61,23 +63,25 @@ impl QuerySize {
     }
 }
 
-/// How long a routing call may take, and what its time says about the node.
+/// The timeout of a routing call, and the rules for counting a slow call against the node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CallLimits {
     pub(crate) size: QuerySize,
     pub(crate) timeout: Duration,
-    /// Timeouts count against a node only when it has answered nothing for this long after the first of them.
+    /// Grace period after a first timeout. Timeouts count against a node only if it answers nothing
+    /// for this long.
     pub(crate) tolerated_pause: Duration,
 }
 
-/// Time that a change of members gets in addition to the admin timeout. The node answers after about 20 s at the latest.
+/// Extra time for a membership change, on top of the admin timeout. The node responds within about
+/// 20 s.
 const MEMBER_CHANGE_TIME: Duration = Duration::from_secs(30);
 
 /// Whether an admin call has one answer or a stream of answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallForm {
     Unary,
-    /// One answer, for which the node waits until all shards have changed their members.
+    /// A unary call that returns once all shards have applied a membership change.
     MemberChange,
     Stream,
 }
@@ -98,7 +102,8 @@ struct CheckedAnswer<T> {
 }
 
 impl Client {
-    /// Makes a routing call within the routing timeout. Uses another endpoint if the first one fails or is slow.
+    /// Makes a routing call within the routing timeout. Uses another endpoint if the first one
+    /// fails or is slow.
     pub(crate) async fn routing_call<T, F>(
         &self,
         size: QuerySize,
@@ -116,7 +121,7 @@ impl Client {
         self.routing_call_within(limits, call, age).await
     }
 
-    /// Like [`Client::routing_call`], with another timeout.
+    /// Like [`Client::routing_call`], but with explicit `limits`.
     pub(crate) async fn routing_call_within<T, F>(
         &self,
         limits: CallLimits,
@@ -190,8 +195,9 @@ impl Client {
                         .hedges_won
                         .fetch_add(u64::from(won), Ordering::Relaxed);
                     if won && !in_flight.is_empty() {
-                        // The cancelled call would have taken longer than this. Without this sample the slowest calls
-                        // are missing from the percentile, and hedges are sent earlier and earlier.
+                        // The cancelled call would have taken longer than this. Without this sample
+                        // the slowest calls are missing from the percentile, and hedges are sent
+                        // earlier and earlier.
                         balancer.record_latency(began.elapsed());
                     }
                     return Ok(answer);
@@ -298,8 +304,8 @@ impl Client {
         }
     }
 
-    /// Makes an admin call. Tries other endpoints if the first one is unreachable, or if it fails and the call may be
-    /// repeated.
+    /// Makes an admin call. Tries other endpoints if the first one is unreachable, or if it fails
+    /// and the call may be repeated.
     pub(crate) async fn admin<T, F>(
         &self,
         retry: RetryRule,
@@ -313,8 +319,8 @@ impl Client {
             .map(|(answer, _)| answer)
     }
 
-    /// Like [`Client::admin`], but also returns the endpoint that answered. For a stream, the timeout only applies to
-    /// opening it.
+    /// Like [`Client::admin`], but also returns the endpoint that answered. For a stream, the
+    /// timeout only applies to opening it.
     pub(crate) async fn admin_at<T, F>(
         &self,
         retry: RetryRule,
@@ -335,7 +341,8 @@ impl Client {
         while let Some(endpoint) = balancer.pick(EndpointHealth::Open, &tried) {
             tried.push(Arc::clone(&endpoint));
             let left = deadline.saturating_duration_since(Instant::now());
-            // Use half of the remaining time, so that another node can be tried if this one does not respond.
+            // Use half of the remaining time, so that another node can be tried if this one does
+            // not respond.
             let is_last = retry == RetryRule::IfUnsent || tried.len() == balancer.endpoints().len();
             let timeout = if is_last { left } else { left / 2 };
             let channel = endpoint.call_channel((form != CallForm::Stream).then_some(timeout));

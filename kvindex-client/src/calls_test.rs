@@ -24,8 +24,8 @@ fn fresh((): &()) -> Option<Duration> {
     Some(Duration::ZERO)
 }
 
-/// Regression test: cancelled calls were missing from the latency samples, so that hedges were sent earlier and
-/// earlier.
+/// Regression test: cancelled calls were missing from the latency samples, so that hedges were sent
+/// earlier and earlier.
 #[tokio::test(start_paused = true)]
 async fn hedged_calls_do_not_shorten_the_hedge_delay() {
     let client = client(2, Hedge::Adaptive);

@@ -13,14 +13,14 @@ use tonic::transport::channel::ResponseFuture;
 /// The response to a call through a [`Transport`].
 pub type TransportResponse = BoxFuture<'static, Result<http::Response<Body>, StdError>>;
 
-/// Takes a client's calls to the nodes, in place of HTTP/2 connections.
+/// Delivers a client's calls to the nodes, replacing its HTTP/2 connections.
 pub trait Transport: Debug + Send + Sync + 'static {
-    /// Sends a request to the node with the URL `server`. Dropping the future cancels the call. The error is a
-    /// [`tonic::ConnectError`] if the node has not got the request.
+    /// Sends a request to the node with the URL `server`. Dropping the future cancels the call. The
+    /// error is a [`tonic::ConnectError`] if the node did not receive the request.
     fn call(&self, server: &str, request: http::Request<Body>) -> TransportResponse;
 }
 
-/// The way to one node.
+/// A channel to one node: an HTTP/2 connection, or a supplied transport.
 #[derive(Debug, Clone)]
 pub(crate) enum NodeChannel {
     Connection(Channel),

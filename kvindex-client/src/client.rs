@@ -15,17 +15,18 @@ use crate::reports::{self, Reports};
 use crate::stats::ClientStats;
 use crate::waiting::{self, WaitLists};
 
-/// A client of one node or of several nodes of a cluster. Clones share the connections: create one client and clone it.
+/// A client of one node or of several nodes of a cluster. Clones share the connections: create one
+/// client and clone it.
 ///
-/// The [crate's first page](crate) says which call to use. The client's background tasks stop when its last clone and
-/// its last [`Reservation`](crate::Reservation) are dropped.
+/// The [crate's first page](crate) says which call to use. The client's background tasks stop when
+/// its last clone and its last [`Reservation`](crate::Reservation) are dropped.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) parts: Arc<ClientParts>,
     pub(crate) config: Arc<ClientConfig>,
 }
 
-/// What the clones of a client share. Dropping it ends the tasks.
+/// State shared by the clones of a client. Dropping it stops the background tasks.
 #[derive(Debug)]
 pub(crate) struct ClientParts {
     balancer: Arc<Balancer>,
@@ -33,15 +34,17 @@ pub(crate) struct ClientParts {
     pub(crate) wait_lists: Arc<WaitLists>,
     pub(crate) ids: Ids,
     pub(crate) prefill_speeds: PrefillSpeeds,
-    /// Whether the client's user reports routes, so that nodes can expect that.
+    /// Whether the application has called `served`. If so, queries indicate that the node can
+    /// expect a report.
     pub(crate) has_routes: AtomicBool,
     tasks: Tasks,
 }
 
 impl Client {
-    /// Creates a client. It connects at the first call and reconnects when a connection is lost; connecting counts
-    /// towards that call's deadline. To connect before the first routing call, make an admin call such as
-    /// [`Client::list_workers`]. With several nodes, readiness probes connect to each of them immediately.
+    /// Creates a client. It connects at the first call and reconnects when a connection is lost;
+    /// connecting counts towards that call's deadline. To connect before the first routing call,
+    /// make an admin call such as [`Client::list_workers`]. With several nodes, readiness probes
+    /// connect to each of them immediately.
     ///
     /// It starts a few tasks on the current tokio runtime, and does not wait for the network.
     ///
@@ -57,8 +60,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no address is given or one is invalid, a limit is zero, the token file or the certificates cannot be used, or
-    /// the function is called outside of a tokio runtime. An unreachable node is not an error.
+    /// If no address is given or one is invalid, a limit is zero, the token file or the
+    /// certificates cannot be used, or the function is called outside of a tokio runtime. An
+    /// unreachable node is not an error.
     pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
         Self::start(config, None, None)
     }
@@ -103,18 +107,19 @@ impl Client {
         })
     }
 
-    /// Waits until a background task of this client has ended or panicked, and returns the task's name. The client then
-    /// no longer follows its nodes or its token file. This is a bug; a server should exit.
+    /// Waits until a background task of this client has ended or panicked, and returns the task's
+    /// name. The client then no longer follows its nodes or its token file. This is a bug; a server
+    /// should exit.
     pub async fn failed_task(&self) -> &'static str {
         self.parts.tasks.failed().await.task
     }
 
     /// Waits until each report made before this call has been accepted by a node or is lost.
     ///
-    /// The reports are those of [`served`](Self::served), [`report`](Self::report), [`announce`](Self::announce) and each
-    /// [`Reservation`](crate::Reservation), from this client and its clones.
-    /// They are sent in the background, so a process that exits at once loses them. Call this when a router shuts
-    /// down, after its last reservation is dropped:
+    /// The reports are those of [`served`](Self::served), [`report`](Self::report),
+    /// [`announce`](Self::announce) and each [`Reservation`](crate::Reservation), from this client
+    /// and its clones. They are sent in the background, so a process that exits at once loses them.
+    /// Call this when a router shuts down, after its last reservation is dropped:
     ///
     /// ```no_run
     /// # async fn shut_down(client: kvindex_client::Client, reservation: kvindex_client::Reservation) {
@@ -125,30 +130,33 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// The wait always ends, because it adds no retries and ignores reports that are made after its first poll. If no
-    /// node answers, it takes about four times the [progress timeout](crate::ClientConfig::progress_timeout).
+    /// The wait always ends, because it adds no retries and ignores reports that are made after its
+    /// first poll. If no node answers, it takes about four times the [progress
+    /// timeout](crate::ClientConfig::progress_timeout).
     ///
-    /// In a cluster, the node that accepts a report may have to pass it on to another one. A failure of that second
-    /// step is not detected.
+    /// In a cluster, the node that accepts a report may have to pass it on to another one. A
+    /// failure of that second step is not detected.
     ///
     /// # Errors
-    /// Returns an error if a report was lost since the previous flush returned, or since the client was created. This
-    /// includes losses before the call, and losses of later reports during the wait. The periodic renewal of an
-    /// unchanged reservation is no report, but its failure counts if it is sent together with one.
+    /// Returns an error if a report was lost since the previous flush returned, or since the client
+    /// was created. This includes losses before the call, and losses of later reports during the
+    /// wait. The periodic renewal of an unchanged reservation is no report, but its failure counts
+    /// if it is sent together with one.
     ///
     /// # Cancel safety
-    /// Dropping the future changes nothing: the reports are still sent, and the next flush returns their loss.
+    /// Dropping the future changes nothing: the reports are still sent, and the next flush returns
+    /// their loss.
     pub async fn flush(&self) -> Result<(), FlushError> {
         tokio::select! {
             biased;
             flushed = self.reports().flush() => flushed,
-            // Without its task, a round of reports would never end.
+            // If the reporting task has died, the flush would never complete.
             _ = self.failed_task() => Err(FlushError::NotSent),
         }
     }
 
-    /// Returns the statistics of this client and its clones: calls and response times for each endpoint, retries and
-    /// hedged calls, and which endpoints are excluded and why.
+    /// Returns the statistics of this client and its clones: calls and response times for each
+    /// endpoint, retries and hedged calls, and which endpoints are excluded and why.
     #[must_use]
     pub fn stats(&self) -> ClientStats {
         ClientStats {

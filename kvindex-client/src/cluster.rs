@@ -1,4 +1,5 @@
-//! Cluster administration. Every node accepts these calls and forwards changes to the responsible leader.
+//! Cluster administration. Every node accepts these calls and forwards changes to the responsible
+//! leader.
 
 use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -44,7 +45,8 @@ impl Client {
         .await
     }
 
-    /// Like [`Client::cluster_status`], and the node also checks which nodes are down. Takes a second if one is.
+    /// Like [`Client::cluster_status`], and the node also checks which nodes are down. Takes a
+    /// second if one is.
     ///
     /// # Errors
     /// As for [`Client::cluster_status`].
@@ -71,8 +73,9 @@ impl Client {
         self.admin(RetryRule::Always, call).await
     }
 
-    /// Removes a node permanently. Its id is never reused. Returns when the node has left all shards, so that it can be
-    /// stopped at once. The call may take 30 s longer than other admin calls; repeating it waits again.
+    /// Removes a node permanently. Its id is never reused. Returns when the node has left all
+    /// shards, so that it can be stopped at once. The call may take 30 s longer than other admin
+    /// calls; repeating it waits again.
     ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client};
@@ -85,9 +88,10 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no node is reachable, the node does not answer in time, there is no leader, or the removal is rejected: the
-    /// node never existed, it is the last voter, or too few of the remaining voters respond. Also if the removal is
-    /// accepted but not complete in time; the node must then keep running.
+    /// If no node is reachable, the node does not answer in time, there is no leader, or the
+    /// removal is rejected: the node never existed, it is the last voter, or too few of the
+    /// remaining voters respond. Also if the removal is accepted but not complete in time; the node
+    /// must then keep running.
     pub async fn remove_node(&self, node_id: u64) -> Result<(), CallError> {
         let request = v1::RemoveNodeRequest { node_id };
         let call = |channel| async move {
@@ -95,14 +99,16 @@ impl Client {
                 .remove_node(request)
                 .await
         };
-        // A retry at another node would use up the time, and hide what is pending.
+        // Retry only unsent calls. A retry on another node would use up the timeout, and hide which
+        // changes are still pending.
         self.admin_at(RetryRule::IfUnsent, CallForm::MemberChange, call)
             .await
             .map(|_| ())
     }
 
-    /// Makes a learner a voter. A learner replicates the log and answers queries, but does not vote.
-    /// Returns when the change is complete in all shards, like [`Client::remove_node`]. Repeating the call succeeds.
+    /// Makes a learner a voter. A learner replicates the log and answers queries, but does not
+    /// vote. Returns when the change is complete in all shards, like [`Client::remove_node`].
+    /// Repeating the call succeeds.
     ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client};
@@ -114,8 +120,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no node is reachable, the node does not answer in time, there is no leader, or the change is rejected: the
-    /// node does not exist, or too few nodes respond. Also if the change is not complete in time.
+    /// If no node is reachable, the node does not answer in time, there is no leader, or the change
+    /// is rejected: the node does not exist, or too few nodes respond. Also if the change is not
+    /// complete in time.
     pub async fn promote_node(&self, node_id: u64) -> Result<(), CallError> {
         self.set_voter(v1::SetVoterRequest {
             node_id,
@@ -124,7 +131,8 @@ impl Client {
         .await
     }
 
-    /// Makes a voter a learner. Returns when the change is complete in all shards. Repeating the call succeeds.
+    /// Makes a voter a learner. Returns when the change is complete in all shards. Repeating the
+    /// call succeeds.
     ///
     /// # Errors
     /// As for [`Client::promote_node`], and if the node is the last voter.
@@ -144,8 +152,8 @@ impl Client {
             .map(|_| ())
     }
 
-    /// Transfers the leadership of a shard to another node. The new leader takes over once its log is complete;
-    /// [`Client::cluster_status`] shows when.
+    /// Transfers the leadership of a shard to another node. The new leader takes over once its log
+    /// is complete; [`Client::cluster_status`] shows when.
     ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client};
@@ -157,8 +165,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no node is reachable, the node does not answer in time, the shard has no leader, or the node is not a voter
-    /// of the shard.
+    /// If no node is reachable, the node does not answer in time, the shard has no leader, or the
+    /// node is not a voter of the shard.
     pub async fn hand_over(&self, shard: u32, node_id: u64) -> Result<(), CallError> {
         let request = v1::HandOverRequest { shard, node_id };
         let call =

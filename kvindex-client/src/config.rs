@@ -18,19 +18,22 @@ pub const DEFAULT_ROUTING_TIMEOUT: Duration = Duration::from_millis(20);
 /// Default timeout of admin calls.
 pub const DEFAULT_ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Default timeout of progress reports. Two attempts and the time between renewals fit into a reservation's lease.
+/// Default timeout of progress reports. Two attempts and the time between renewals fit into a
+/// reservation's lease.
 const DEFAULT_PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Default interval of readiness probes.
 pub const DEFAULT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Default limit for responses. A response lists every worker; gRPC's default of 4 MiB is too small for large fleets.
+/// Default limit for responses. A response lists every worker; gRPC's default of 4 MiB is too small
+/// for large fleets.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 
 /// Timeout of one TCP connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Idle time after which an HTTP/2 ping is sent, to detect nodes that vanished without closing the connection.
+/// Idle time after which an HTTP/2 ping is sent, to detect nodes that vanished without closing the
+/// connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Time to wait for the answer to an HTTP/2 ping.
@@ -39,12 +42,13 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Upper limit for all configured times. Adding `Duration::MAX` to the current time would panic.
 const MAX_DURATION: Duration = Duration::from_secs(24 * 3600);
 
-/// When to send a routing call to a second node because the first one is slow (a hedged call). The first answer is
-/// used. At most 5% of the calls are hedged.
+/// When to send a routing call to a second node because the first one is slow (a hedged call). The
+/// first answer is used. At most 5% of the calls are hedged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Hedge {
-    /// After the 95th percentile of recent response times; until that is known, after half the routing timeout.
+    /// After the 95th percentile of recent response times; until that is known, after half the
+    /// routing timeout.
     #[default]
     Adaptive,
     /// After this time.
@@ -81,16 +85,16 @@ pub struct ClientConfig {
 impl ClientConfig {
     /// Creates a configuration for one node, with default timeouts.
     ///
-    /// The address is `host`, `host:port`, or a URL without a path. Without a scheme, the default port is 9590, and the
-    /// client uses TLS if a [CA](Self::ca) is set.
+    /// The address is `host`, `host:port`, or a URL without a path. Without a scheme, the default
+    /// port is 9590, and the client uses TLS if a [CA](Self::ca) is set.
     #[must_use]
     pub fn new(server: impl Into<String>) -> Self {
         Self::of([server])
     }
 
-    /// Creates a configuration for several nodes of one cluster. For each call the client draws two nodes and uses the
-    /// one with the lower expected latency. Nodes that fail, report that they are not ready, or are behind are excluded
-    /// while others are available.
+    /// Creates a configuration for several nodes of one cluster. For each call the client draws two
+    /// nodes and uses the one with the lower expected latency. Nodes that fail, report that they
+    /// are not ready, or are behind are excluded while others are available.
     ///
     /// ```
     /// use kvindex_client::{ClientConfig, Hedge};
@@ -135,8 +139,9 @@ impl ClientConfig {
         self
     }
 
-    /// Sets how long a node may take to accept the reports of [`Reservation`](crate::Reservation)s: 500 ms by default.
-    /// The reports then go to a second node. With more than a second, one frozen node can make reservations expire.
+    /// Sets how long a node may take to accept the reports of [`Reservation`](crate::Reservation)s:
+    /// 500 ms by default. The reports then go to a second node. With more than a second, one frozen
+    /// node can make reservations expire.
     #[must_use]
     pub fn progress_timeout(mut self, timeout: Duration) -> Self {
         self.progress_timeout = timeout.min(MAX_DURATION);
@@ -160,41 +165,42 @@ impl ClientConfig {
         self
     }
 
-    /// Sets the maximum age of answers, as given by their `freshness`. A node with older answers is excluded for one
-    /// second, and the query is retried at another one. If all nodes are behind, the stale answer is returned. For a
-    /// guarantee, set the query's `consistency`.
+    /// Sets the maximum age of answers, as given by their `freshness`. A node with older answers is
+    /// excluded for one second, and the query is retried at another one. If all nodes are behind,
+    /// the stale answer is returned. For a guarantee, set the query's `consistency`.
     #[must_use]
     pub fn max_age(mut self, age: Duration) -> Self {
         self.max_age = Some(age);
         self
     }
 
-    /// Sets the interval of readiness probes. Several nodes are probed all the time; a single node only while calls to
-    /// it fail.
+    /// Sets the interval of readiness probes. Several nodes are probed all the time; a single node
+    /// only while calls to it fail.
     #[must_use]
     pub fn probe_interval(mut self, interval: Duration) -> Self {
         self.probe_interval = interval;
         self
     }
 
-    /// Treats each address of a host name as a node of its own, for example for a headless service. Names are resolved
-    /// again every 10 s, and every second while a node is excluded. By default a name is one node, resolved for each
-    /// new connection.
+    /// Treats each address of a host name as a node of its own, for example for a headless service.
+    /// Names are resolved again every 10 s, and every second while a node is excluded. By default a
+    /// name is one node, resolved for each new connection.
     #[must_use]
     pub fn every_address(mut self) -> Self {
         self.every_address = true;
         self
     }
 
-    /// Sets the access token sent with every call. Surrounding white space, such as a trailing line break, is removed.
+    /// Sets the access token sent with every call. Surrounding white space, such as a trailing line
+    /// break, is removed.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Token::new(token);
         self
     }
 
-    /// Reads the access token from a file. The file is read again every 5 s, so that the token can be replaced while
-    /// the client runs. The file outranks a [`token`](Self::token).
+    /// Reads the access token from a file. The file is read again every 5 s, so that the token can
+    /// be replaced while the client runs. The file takes precedence over a [`token`](Self::token).
     #[must_use]
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.token_file = Some(path.into());
@@ -239,7 +245,8 @@ impl ClientConfig {
         self
     }
 
-    /// Sets the name expected in the node's certificate, if it differs from the host in the address.
+    /// Sets the name expected in the node's certificate, if it differs from the host in the
+    /// address.
     #[must_use]
     pub fn server_name(mut self, name: impl Into<String>) -> Self {
         self.tls.server_name = Some(name.into());
@@ -258,7 +265,8 @@ impl ClientConfig {
         &self.servers
     }
 
-    /// Rejects limits of zero. Other libraries read zero as "no limit", but here every call would fail.
+    /// Rejects limits of zero. Other libraries read zero as "no limit", but here every call would
+    /// fail.
     pub(crate) fn check_limits(&self) -> Result<(), ConnectError> {
         let limits = [
             ("routing_timeout", self.routing_timeout.is_zero()),

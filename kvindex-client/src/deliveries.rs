@@ -9,7 +9,8 @@ use tokio::sync::watch;
 
 use crate::error::CallError;
 
-/// Why [`Client::flush`](crate::Client::flush) cannot confirm that all reports were delivered. Describes the latest loss.
+/// Why [`Client::flush`](crate::Client::flush) cannot confirm that all reports were delivered.
+/// Describes the latest loss.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum FlushError {
@@ -21,7 +22,7 @@ pub enum FlushError {
     NotSent,
 }
 
-/// The unfinished deliveries of a client, and its losses.
+/// Tracks a client's in-flight and failed report deliveries.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Deliveries {
     state: watch::Sender<DeliveryState>,
@@ -38,7 +39,8 @@ struct DeliveryState {
     latest_loss: Option<FlushError>,
 }
 
-/// Reports on their way to a node. They count as lost if this value is dropped without [`finish`](Self::finish).
+/// An in-flight round of reports. They count as lost if this value is dropped without
+/// [`finish`](Self::finish).
 #[derive(Debug)]
 pub(crate) struct Delivery {
     deliveries: Deliveries,
@@ -53,7 +55,7 @@ impl Deliveries {
             number = state.next_number;
             state.next_number += 1;
             state.unfinished.insert(number);
-            // No flush waits for a new delivery.
+            // Skip the notification, because no pending flush waits for a new delivery.
             false
         });
         Delivery {
@@ -72,7 +74,7 @@ impl Deliveries {
             first_later = state.next_number;
             known_losses = state.returned_losses;
         }
-        // Cannot fail, because `self` has the sender.
+        // Cannot fail, because `self` keeps the sender alive.
         let _ = changes
             .wait_for(|state| state.unfinished.range(..first_later).next().is_none())
             .await;

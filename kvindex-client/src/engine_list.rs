@@ -1,4 +1,4 @@
-//! Names a caller's engines to the nodes once, and then refers to them by an id.
+//! Sends a caller's list of engines to the nodes once, and then refers to it by id.
 
 use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
@@ -14,11 +14,11 @@ use crate::balancer::CallChannel;
 pub struct ListedEngine<'a> {
     /// A worker's id or address. Any other name stands for an engine whose cache is unknown.
     pub name: &'a str,
-    /// Only this data-parallel rank; `None` for all.
+    /// The data-parallel rank to use; `None` for all ranks.
     pub dp_rank: Option<u32>,
-    /// Its role, unless it is registered with one.
+    /// The engine's role. Ignored if it is registered with one.
     pub role: Option<&'a str>,
-    /// Its P/D group, unless it is registered with one.
+    /// The engine's P/D group. Ignored if it is registered with one.
     pub pd_group: Option<&'a str>,
 }
 
@@ -41,14 +41,14 @@ impl<'a> ListedEngine<'a> {
         self
     }
 
-    /// Sets the role, such as `prefill` or `decode`. A registered role outranks it.
+    /// Sets the role, such as `prefill` or `decode`. A registered role takes precedence.
     #[must_use]
     pub fn with_role(mut self, role: impl Into<Option<&'a str>>) -> Self {
         self.role = role.into();
         self
     }
 
-    /// Sets the P/D group. A registered group outranks it.
+    /// Sets the P/D group. A registered group takes precedence.
     #[must_use]
     pub fn with_pd_group(mut self, group: impl Into<Option<&'a str>>) -> Self {
         self.pd_group = group.into();
@@ -58,8 +58,9 @@ impl<'a> ListedEngine<'a> {
 
 /// The engines that a caller can send requests to. Clones are cheap.
 ///
-/// Keep it for as long as your engines stay the same. Its names travel with the first call, and again if a node does
-/// not know them, for example after a fail-over. All other calls have only an id.
+/// Reuse the list for as long as your engines stay the same. Its names are sent with the first
+/// call, and again if a node does not know them, for example after a failover. All other calls send
+/// only an id.
 ///
 /// ```
 /// # use kvindex_client::{EngineList, ListedEngine};
@@ -76,7 +77,8 @@ struct SharedList {
     sets: Vec<v1::CandidateSet>,
     /// The position of each engine among the names of `sets`.
     positions: Vec<u32>,
-    /// The nodes derive it from the content, so it never changes.
+    /// The list's id, once a node has returned it. It is derived from the content, so it never
+    /// changes.
     id: OnceLock<String>,
 }
 
@@ -84,7 +86,7 @@ struct SharedList {
 #[derive(Debug, Clone)]
 pub struct EngineSelection {
     list: EngineList,
-    /// Positions among the names of the list's sets.
+    /// The excluded engines, as positions among the names in the list's `sets`.
     excluded: Vec<u32>,
 }
 
@@ -127,8 +129,8 @@ impl EngineList {
         self.without([])
     }
 
-    /// Selects all engines but those at these positions, counted from 0 in the order given to [`new`](Self::new).
-    /// Positions beyond the list exclude nothing.
+    /// Selects all engines but those at these positions, counted from 0 in the order given to
+    /// [`new`](Self::new). Positions beyond the list exclude nothing.
     #[must_use]
     pub fn without(&self, positions: impl IntoIterator<Item = usize>) -> EngineSelection {
         let in_sets = |listed_at: usize| self.0.positions.get(listed_at).copied();
@@ -140,7 +142,8 @@ impl EngineList {
 }
 
 impl EngineSelection {
-    /// Puts the selection into a request: with the list's `id`, or else with its names.
+    /// Writes the selection into a request, using the list's `id` if given, and its names
+    /// otherwise.
     fn write_to(&self, message: &mut v1::ScheduleRequest, id: Option<&String>) {
         message.excluded.clone_from(&self.excluded);
         message.keep_candidates = id.is_none();
@@ -152,7 +155,8 @@ impl EngineSelection {
     }
 }
 
-/// Calls `Schedule` at one node. If the node does not know the list of `engines`, repeats the call with the names.
+/// Calls `Schedule` at one node. If the node does not know the list of `engines`, repeats the call
+/// with the names.
 pub(crate) async fn send_schedule(
     mut service: ScheduleServiceClient<CallChannel>,
     make_request: impl Fn() -> Request<v1::ScheduleRequest>,

@@ -57,7 +57,8 @@ impl CallError {
     }
 
     pub(crate) fn from_status(status: &Status) -> Self {
-        // The node's own errors have neither a source nor these codes: these come from the transport.
+        // These codes indicate a transport failure if the status has a source. The node's own
+        // errors have no source.
         let broken = matches!(
             status.code(),
             Code::Unavailable | Code::Unknown | Code::Cancelled
@@ -81,7 +82,8 @@ impl CallError {
     }
 }
 
-/// Returns the innermost cause. Transports wrap "connection refused" in several layers of "transport error".
+/// Returns the innermost cause. Transports wrap "connection refused" in several layers of
+/// "transport error".
 pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
@@ -100,7 +102,8 @@ pub(crate) struct CallVerdict {
     pub(crate) unsent: bool,
     /// Latency to record for a refused call.
     pub(crate) penalty: Duration,
-    /// A timeout counts against the endpoint only if that has answered nothing for this long.
+    /// Grace period: a timeout counts against the endpoint only if it has answered nothing for this
+    /// long.
     pub(crate) tolerated_pause: Duration,
 }
 
@@ -140,7 +143,8 @@ impl CallVerdict {
     /// Classifies a failed call that had the given timeout.
     pub(crate) fn of(status: &Status, error: &CallError, timeout: Duration) -> Self {
         let code = status.code();
-        // An overloaded node sends a pushback time; a node that rejects an oversized query does not.
+        // An overloaded node sends a pushback time; a node that rejects an oversized query does
+        // not.
         let is_overloaded =
             code == Code::ResourceExhausted && status.metadata().contains_key(PUSHBACK);
         let outcome = match error {
@@ -202,8 +206,8 @@ pub(crate) async fn with_timeout<T>(
     }
 }
 
-/// Why a client cannot be created. An unreachable node is not such an error: the client connects at the first call, and
-/// reconnects when a connection is lost.
+/// Why a client cannot be created. An unreachable node is not such an error: the client connects at
+/// the first call, and reconnects when a connection is lost.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
@@ -235,10 +239,11 @@ pub enum ConnectError {
         /// The problem with them.
         reason: String,
     },
-    /// A timeout, an interval or a size is zero. No call could succeed, or probes would never pause.
+    /// A timeout, an interval or a size is zero. No call could succeed, or probes would never
+    /// pause.
     #[error("{setting} is zero: give a larger value, or keep the default")]
     Zero {
-        /// The method of [`ClientConfig`](crate::ClientConfig) that has set it.
+        /// The name of the [`ClientConfig`](crate::ClientConfig) method that set the value.
         setting: &'static str,
     },
     /// There is no tokio runtime to drive the connection.

@@ -1,4 +1,4 @@
-//! Reports about routes, and the hit statistics that nodes derive from them.
+//! Reports of where requests were routed, and the hit statistics that nodes derive from them.
 
 use kvindex_proto::v1;
 use std::sync::atomic::Ordering;
@@ -8,11 +8,13 @@ use crate::client::Client;
 use crate::error::CallError;
 
 impl Client {
-    /// Reports that a worker has served a request. `worker` is its match for that request, and `cached_tokens` the
-    /// response's `usage.prompt_tokens_details.cached_tokens`. Call it when the response ends.
+    /// Reports that a worker has served a request. `worker` is its match for that request, and
+    /// `cached_tokens` the response's `usage.prompt_tokens_details.cached_tokens`. Call it when the
+    /// response ends.
     ///
     /// Returns at once. Only sampled queries are reported, in the background, and only those sent
-    /// after the first call of this function. A request of [`Client::schedule`] needs no such report.
+    /// after the first call of this function. A request of [`Client::schedule`] needs no such
+    /// report.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, PromptTokens};

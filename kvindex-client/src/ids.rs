@@ -8,7 +8,7 @@ pub(crate) struct Ids(Mutex<fastrand::Rng>);
 
 impl Ids {
     pub(crate) fn new(seed: Option<u64>) -> Self {
-        // Not the default seed of `fastrand`, which two processes that start together may share.
+        // Avoid the default seed of `fastrand`, which two processes that start together may share.
         let seed = seed.unwrap_or_else(|| RandomState::new().hash_one(()));
         Self(Mutex::new(fastrand::Rng::with_seed(seed)))
     }

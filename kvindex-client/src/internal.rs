@@ -1,4 +1,4 @@
-//! What only kvindex's own command line and gateways need. It may change in any release.
+//! Internal API for kvindex's own command line and gateways. It may change in any release.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use crate::error::ConnectError;
 pub use crate::address::{Scheme, server_url};
 pub use crate::channel::{Transport, TransportResponse};
 
-/// Like [`Client::connect`], but all calls go through `transport`. With an `id_seed`, the client draws the same ids in
-/// each run.
+/// Like [`Client::connect`], but all calls go through `transport`. With an `id_seed`, the client
+/// draws the same ids in each run.
 ///
 /// # Errors
 /// The same as for `Client::connect`.

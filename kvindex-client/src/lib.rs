@@ -1,7 +1,8 @@
-//! Asks a kvindex cluster which LLM inference engine should get a request, or how much of a prompt each has cached.
+//! Asks a kvindex cluster which LLM inference engine should get a request, or how much of a prompt
+//! each has cached.
 //!
-//! Use this crate in a router or gateway. It needs a tokio runtime, and a running node (`kvindex serve`) that follows
-//! your engines.
+//! Use this crate in a router or gateway. It needs a tokio runtime, and a running node
+//! (`kvindex serve`) that follows your engines.
 //!
 //! ```no_run
 //! use kvindex_client::{Client, ClientConfig, PromptTokens};
@@ -18,8 +19,9 @@
 //! }
 //! ```
 //!
-//! Create one [`Client`] and clone it. A real router does not pass on the error of `schedule`, because a request must
-//! not fail only because the index is down: it chooses an engine itself. [`Client::schedule`] shows how.
+//! Create one [`Client`] and clone it. A real router does not pass on the error of `schedule`,
+//! because a request must not fail only because the index is down: it chooses an engine itself.
+//! [`Client::schedule`] shows how.
 //!
 //! # Which call to use
 //!
@@ -32,25 +34,29 @@
 //! | manage engines | [`register`](Client::register), [`list_workers`](Client::list_workers), [`drain`](Client::drain), [`unregister`](Client::unregister) | 5 s | [`CallError`] |
 //! | keep a copy of the index's state | [`follow`](Client::follow) | none | continues at another node |
 //!
-//! The calls of the first two rows are *routing calls*. The others are *admin calls*; [`CallError::is_retryable`] tells
-//! whether a retry may succeed.
+//! The calls of the first two rows are *routing calls*. The others are *admin calls*;
+//! [`CallError::is_retryable`] indicates whether a retry may succeed.
 //!
 //! # Concepts
 //!
-//! - A *worker* is an engine's registration in the index. Each of its data-parallel ranks has its own cache and match.
-//! - A match has a [trust state](v1::TrustState), which tells whether it may be too short or too long.
-//! - A [`Reservation`] stands for a request in flight. It reports the request's progress in the background, and ends the
-//!   request when it is dropped.
-//! - With [several nodes](ClientConfig::of), the client prefers the fastest, tries another if a call fails or is slow,
-//!   and excludes failing nodes. [`Client::stats`] shows their state.
+//! - A *worker* is an engine's registration in the index. Each of its data-parallel ranks has its
+//!   own cache and match.
+//! - A match has a [trust state](v1::TrustState), which indicates whether it may be too short or
+//!   too long.
+//! - A [`Reservation`] stands for a request in flight. It reports the request's progress in the
+//!   background, and ends the request when it is dropped.
+//! - With [several nodes](ClientConfig::of), the client prefers the fastest, tries another if a
+//!   call fails or is slow, and excludes failing nodes. [`Client::stats`] shows their state.
 //!
 //! # Stability
 //!
-//! The types in [`v1`] are generated from the protocol, and later releases add fields and enum values to them. Build
-//! messages with `..Default::default()`, and give each `match` a wildcard arm.
+//! The types in [`v1`] are generated from the protocol, and later releases add fields and enum
+//! values to them. Build messages with `..Default::default()`, and give each `match` a wildcard
+//! arm.
 //!
 //! `tonic`, `prost` and `http` are public dependencies: their types, such as `tonic::Code` and
-//! `http::HeaderMap`, appear in this crate's API. They are re-exported, so that you need not match their versions.
+//! `http::HeaderMap`, appear in this crate's API. They are re-exported, so that you need not match
+//! their versions.
 
 mod address;
 mod admin;

@@ -1,23 +1,26 @@
-//! The timeout of `Schedule`. A request that is placed without the index may have to compute its whole prompt again, so
-//! the answer for a long prompt is worth a longer wait.
+//! The timeout of `Schedule`. A request that is placed without the index may have to compute its
+//! whole prompt again, so the answer for a long prompt is worth a longer wait.
 //!
-//! For example, at 10,000 tokens a second a prompt of 8,000 tokens takes 800 ms, and its call may take 200 ms.
+//! For example, at 10,000 tokens a second a prompt of 8,000 tokens takes 800 ms, and its call may
+//! take 200 ms.
 
 use kvindex_proto::v1;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The share of a prompt's prefill time that its call may take. A match usually saves more than half of that time.
+/// The `Schedule` timeout as a fraction of the prompt's prefill time. A match usually saves more
+/// than half of the prefill time.
 const PREFILL_SHARE: f64 = 0.25;
-/// The longest timeout, unless the routing timeout is longer. It bounds the delay when a node has just frozen.
+/// The longest timeout, unless the routing timeout is longer. It bounds the delay when a node has
+/// just frozen.
 pub(crate) const MAX_SCHEDULE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Tokens per second until a node has told a model's speed: a mid-sized model on one GPU.
+/// Prefill speed to assume until a node reports the model's: that of a mid-sized model on one GPU.
 const DEFAULT_TOKENS_PER_S: u32 = 20_000;
-/// Number of remembered models. The callers of a router choose the names.
+/// Limit on the number of cached speeds, because a router's clients can send arbitrary model names.
 const MAX_MODELS: usize = 1024;
 
-/// The tokens per second at which each model computes a prompt, by tenant and model.
+/// Prefill speeds in tokens per second, keyed by tenant and model.
 #[derive(Debug, Default)]
 pub(crate) struct PrefillSpeeds {
     by_model: Mutex<HashMap<(String, String), u32>>,
@@ -41,7 +44,7 @@ impl PrefillSpeeds {
         Duration::from_secs_f64(bounded).max(routing_timeout)
     }
 
-    /// Remembers the speed that a node has told.
+    /// Stores the prefill speed from a node's response.
     pub(crate) fn record(&self, request: &v1::ScheduleRequest, response: &v1::ScheduleResponse) {
         let Some(prompt) = &request.prompt else {
             return;

@@ -2,7 +2,7 @@
 
 use kvindex_proto::v1;
 
-/// A prompt by its token ids.
+/// A prompt given as token ids.
 ///
 /// ```
 /// use kvindex_client::PromptTokens;
@@ -15,7 +15,7 @@ pub struct PromptTokens {
     prompt: v1::Prompt,
 }
 
-/// A prompt by the hashes of its blocks.
+/// A prompt given as block hashes.
 ///
 /// ```
 /// use kvindex_client::PromptHashes;
@@ -29,7 +29,8 @@ pub struct PromptHashes {
 }
 
 impl PromptTokens {
-    /// Creates a prompt for `model`, the name registered by the workers. The tokens are sent packed, 4 bytes each.
+    /// Creates a prompt for `model`, the name registered by the workers. The tokens are sent
+    /// packed, 4 bytes each.
     #[must_use]
     pub fn new(model: impl Into<String>, tokens: &[u32]) -> Self {
         let packed: Vec<u8> = tokens
@@ -58,16 +59,16 @@ impl PromptTokens {
         self
     }
 
-    /// Sets the cache salt, which separates this prompt's blocks from those of equal tokens with another salt (vLLM's
-    /// `cache_salt`).
+    /// Sets the cache salt, which separates this prompt's blocks from those of equal tokens with
+    /// another salt (vLLM's `cache_salt`).
     #[must_use]
     pub fn cache_salt(mut self, salt: impl Into<String>) -> Self {
         self.prompt.cache_salt = Some(salt.into());
         self
     }
 
-    /// Adds an image, audio clip or other multimodal item: its content hash, the position of its first placeholder
-    /// token, and the number of placeholder tokens.
+    /// Adds an image, audio clip or other multimodal item: its content hash, the position of its
+    /// first placeholder token, and the number of placeholder tokens.
     #[must_use]
     pub fn item(mut self, identifier: impl Into<String>, offset: u64, length: u64) -> Self {
         self.prompt.items.push(v1::PromptItem {
@@ -93,8 +94,8 @@ impl PromptTokens {
 }
 
 impl PromptHashes {
-    /// Creates a prompt from sequence hashes (XXH3-64, seed 1337, as in the Mooncake indexer standard), first to last,
-    /// of blocks of `block_size` tokens.
+    /// Creates a prompt from sequence hashes (XXH3-64, seed 1337, as in the Mooncake indexer
+    /// standard), first to last, of blocks of `block_size` tokens.
     #[must_use]
     pub fn sequence(model: impl Into<String>, block_size: u32, hashes: Vec<u64>) -> Self {
         let prompt = v1::Prompt {
@@ -106,7 +107,8 @@ impl PromptHashes {
         Self { prompt }
     }
 
-    /// Creates a prompt from the engine's own block hashes, first to last, of blocks of `block_size` tokens.
+    /// Creates a prompt from the engine's own block hashes, first to last, of blocks of
+    /// `block_size` tokens.
     #[must_use]
     pub fn engine(model: impl Into<String>, block_size: u32, hashes: Vec<u64>) -> Self {
         let prompt = v1::Prompt {

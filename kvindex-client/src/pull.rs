@@ -1,9 +1,11 @@
-//! The field of a request that makes vLLM fetch a prefix from a peer. Source: vLLM's `kv_offload/tiering/p2p/manager.py`.
+//! The field of a request that makes vLLM fetch a prefix from a peer. Source: vLLM's
+//! `kv_offload/tiering/p2p/manager.py`.
 
 use kvindex_proto::v1;
 use std::fmt::Write;
 
-/// Returns the value of `kv_transfer_params`. No other running transfer may have the same `transfer_id`.
+/// Returns the value of `kv_transfer_params`. No other running transfer may have the same
+/// `transfer_id`.
 pub(crate) fn transfer_params(source: &v1::PullSource, transfer_id: u64) -> String {
     let host = escape(&source.host);
     let port = source.port;
@@ -12,7 +14,7 @@ pub(crate) fn transfer_params(source: &v1::PullSource, transfer_id: u64) -> Stri
     )
 }
 
-/// Returns a text as the content of a JSON string.
+/// Escapes text for use inside a JSON string.
 fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {

@@ -1,10 +1,13 @@
-//! Sends all reports of a client: changes in batches, and the state of each open request every second. The repetition
-//! renews the leases, and tells a node that has just taken over a model.
+//! Sends a client's reports: changes in batches, and the state of every open request once a second.
+//! The periodic reports renew the leases, and restore the state on a node that just took over a
+//! model.
 //!
-//! A call costs the client and the node much more than a report in it. So a busy client sends a batch only every
-//! [`BUSY_PAUSE`], unless the changes are *pressing*: they are likely to alter the scheduler's next decision.
+//! A call costs the client and the node much more than each report in it. A busy client therefore
+//! sends a batch only every [`BUSY_PAUSE`], unless the changes are *pressing*, that is, likely to
+//! affect the scheduler's next decision.
 //!
-//! Each node counts the results that it receives. So a report that is repeated at another node loses its result.
+//! Each node counts the results that it receives. To avoid double counting, a report's result is
+//! removed before it is resent to another node.
 
 use kvindex_net::LogThrottle;
 use kvindex_proto::v1;
@@ -21,32 +24,36 @@ use crate::balancer::{Balancer, EndpointHealth};
 use crate::deliveries::{Deliveries, Delivery, FlushError};
 use crate::error::{CallError, with_timeout};
 
-/// A reservation ends after this long without a report.
+/// Lease of a reservation, which expires after this long without a report.
 pub(crate) const LEASE_MS: u32 = 3000;
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two batches, in which further changes are collected.
 const PAUSE: Duration = Duration::from_millis(5);
-/// The same for a busy client: about as long as one step of an engine.
+/// Time between two batches of a busy client: about one engine step.
 const BUSY_PAUSE: Duration = Duration::from_millis(25);
-/// A client is busy when it is this far ahead of one batch for each [`BUSY_PAUSE`], so a short burst is not delayed.
+/// Burst allowance: a client counts as busy only once it is this far ahead of one batch per
+/// [`BUSY_PAUSE`], so short bursts are not delayed.
 const FREE_BURST: Duration = Duration::from_secs(1);
-/// Changes are pressing if their prompts have this many tokens together: about one step of an engine.
+/// Total prompt tokens at which pending changes become pressing: about one engine step.
 const PRESSING_TOKENS: u64 = 2048;
 const BATCH: usize = 512;
-/// Reports without a reservation that are kept while a node is slow: a few megabytes.
+/// Backlog of unsent reports at which new reports without a reservation are dropped. Limits memory
+/// to a few megabytes while a node is slow.
 const MAX_UNSENT: usize = 16_384;
-/// Number of nodes that a batch is offered to. If none takes it, the next renewal or the lease's end does its work.
+/// Number of nodes to try for a batch. If all fail, the next renewal or the lease expiry corrects
+/// the scheduler's state.
 const ATTEMPTS: usize = 2;
-/// Number of cancellations that are kept until a node answers. A frozen node has only a few hundred unread calls.
+/// Maximum number of cancellations kept for resending until a node responds. A frozen node has only
+/// a few hundred unread calls.
 const MAX_UNANSWERED_CANCELLATIONS: usize = BATCH;
 
 /// When the state of an open request is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SendTime {
-    /// With the next batch.
+    /// Send the state with the next batch.
     Now,
-    /// The node that has chosen the engine knows the state. If it only stood in for the scheduling node, the renewal
-    /// tells that one.
+    /// Send the state with the next renewal. The node that chose the engine already knows it, and
+    /// if that node was a stand-in, the renewal updates the scheduling node.
     WithNextRenewal,
 }
 
@@ -61,7 +68,8 @@ pub(crate) struct Reports {
     loss_warning: LogThrottle,
 }
 
-/// Makes all changes pressing while a request waits in a node's queue, because each may give it an engine.
+/// Marks all changes as pressing while a request waits in a node's queue, because any of them may
+/// free an engine for it.
 pub(crate) struct QueuedGuard<'a>(&'a Reports);
 
 impl Drop for QueuedGuard<'_> {
@@ -70,9 +78,9 @@ impl Drop for QueuedGuard<'_> {
     }
 }
 
-/// Spaces the batches of a client.
+/// Rate limiter for a client's report batches.
 struct Pace {
-    /// When the batches so far would have been sent, with [`BUSY_PAUSE`] after each.
+    /// The time by which all batches so far would have been sent, at one per [`BUSY_PAUSE`].
     caught_up_at: Instant,
 }
 
@@ -101,11 +109,12 @@ impl Pace {
 struct ReportTable {
     open: BTreeMap<u64, OpenReport>,
     changed: BTreeSet<u64>,
-    /// The ends of reservations, and the reports that have no reservation.
+    /// Unsent final reports of reservations, and unsent reports without a reservation.
     ended: Vec<v1::RequestReport>,
-    /// Repeated with each renewal. A frozen node may still reserve an engine for them when it continues.
+    /// Unacknowledged cancellations, resent with each renewal. A frozen node may still reserve an
+    /// engine for these requests when it resumes.
     unanswered_cancellations: Vec<v1::RequestReport>,
-    /// Stands for `changed` and `ended`; `None` while both are empty.
+    /// The delivery that tracks the reports in `changed` and `ended`; `None` while both are empty.
     delivery: Option<Delivery>,
     /// Sum of the prompt tokens of the changes since the last round.
     changed_tokens: u64,
@@ -117,7 +126,8 @@ struct ReportTable {
 #[derive(Debug)]
 pub(crate) struct OpenReport {
     pub(crate) progress: v1::RequestReport,
-    /// Changes with each chunk of the response, so it is read only when a report is sent.
+    /// Number of output tokens so far. It changes with each response chunk, so it is read only when
+    /// a report is sent.
     pub(crate) output_tokens: Arc<AtomicU64>,
 }
 
@@ -133,7 +143,7 @@ impl OpenReport {
 /// The messages that are sent together, in one or more batches.
 struct Round {
     messages: Vec<v1::RequestReport>,
-    /// `None` if all messages are renewals.
+    /// Tracks the round for `flush`; `None` if all messages are renewals.
     delivery: Option<Delivery>,
 }
 
@@ -167,7 +177,8 @@ impl Reports {
         table
             .delivery
             .get_or_insert_with(|| self.deliveries.begin());
-        // A report without a state only feeds the statistics, so it waits for the next batch that is sent anyway.
+        // A report without a state only feeds the statistics, so it waits for the next batch that
+        // is sent anyway.
         let has_state = report.state() != v1::RequestState::Unspecified;
         table.ended.push(report);
         if has_state || table.ended.len() >= BATCH {
@@ -175,7 +186,7 @@ impl Reports {
         }
     }
 
-    /// Has the unsent reports sent at once, and waits for all reports so far.
+    /// Triggers an immediate send, and waits until all reports so far are delivered or lost.
     pub(crate) async fn flush(&self) -> Result<(), FlushError> {
         self.has_changes.notify_one();
         self.has_pressing_changes.notify_one();
@@ -186,7 +197,8 @@ impl Reports {
         self.lost.load(Ordering::Relaxed)
     }
 
-    /// Records that the statistics may lack these reports.
+    /// Counts these reports as possibly missing from the nodes' statistics, and logs a throttled
+    /// warning.
     fn count_lost(&self, reports: &[v1::RequestReport], cause: &dyn Display) {
         let count = reports.iter().filter(|report| is_counted(report)).count() as u64;
         let lost_so_far = self.lost.fetch_add(count, Ordering::Relaxed) + count;
@@ -200,7 +212,7 @@ impl Reports {
         }
     }
 
-    /// Records that a request waits in a node's queue, until the result is dropped.
+    /// Records that a request waits in a node's queue, until the returned guard is dropped.
     pub(crate) fn mark_queued(&self) -> QueuedGuard<'_> {
         self.table().queued_requests += 1;
         self.has_pressing_changes.notify_one();
@@ -256,7 +268,7 @@ impl Reports {
         }
     }
 
-    /// Keeps the cancellations among messages that no node has answered.
+    /// Saves the cancellations among unanswered messages, to resend them with the next renewal.
     fn keep_cancellations(&self, unanswered: &[v1::RequestReport]) {
         let kept = &mut self.table().unanswered_cancellations;
         for message in unanswered {
@@ -283,7 +295,8 @@ fn has_reservation(report: &v1::RequestReport) -> bool {
     request.is_some_and(|request| request.request_id != 0)
 }
 
-/// Returns the part of a report that may reach two nodes: that for the scheduler.
+/// Strips a report down to the scheduler's state, which is safe to deliver to two nodes. Returns
+/// `None` if it has none.
 fn repeatable(mut report: v1::RequestReport) -> Option<v1::RequestReport> {
     if !has_reservation(&report) || report.state() == v1::RequestState::Unspecified {
         return None;
@@ -294,7 +307,7 @@ fn repeatable(mut report: v1::RequestReport) -> Option<v1::RequestReport> {
     Some(report)
 }
 
-/// Never returns.
+/// Sends batches of changes and periodic renewals. Never returns.
 pub(crate) async fn run(reports: Arc<Reports>, balancer: Arc<Balancer>, timeout: Duration) {
     let mut renew_at = Instant::now() + RENEW_INTERVAL;
     let mut pace = Pace::new();
@@ -316,9 +329,10 @@ pub(crate) async fn run(reports: Arc<Reports>, balancer: Arc<Balancer>, timeout:
 
 /// Why a batch was not accepted.
 enum BatchError {
-    /// A node has rejected this batch, and may accept the next one.
+    /// A node rejected this batch, but may accept the next one.
     Rejected(CallError),
-    /// No node has answered. That does not count against the nodes: only routing calls exclude them.
+    /// No node responded. This does not affect endpoint health, because only routing calls exclude
+    /// nodes.
     Unanswered(CallError),
 }
 
@@ -336,7 +350,8 @@ async fn send_all(
             Err(BatchError::Unanswered(error)) => {
                 let unanswered = &messages[number * BATCH..];
                 reports.keep_cancellations(unanswered);
-                // Do not send the remaining batches: they would wait for the same nodes that have not answered.
+                // Do not send the remaining batches: they would wait for the same nodes that have
+                // not answered.
                 reports.count_lost(&unanswered[batch.len()..], &error);
                 return Err(error);
             }
@@ -367,7 +382,8 @@ async fn send(
         };
         tracing::debug!(server = endpoint.server, %error, "reports not delivered");
         if !verdict.is_endpoint_failure() {
-            // The rate limit applies only to states for the scheduler. The node has counted the rest.
+            // A rate-limited batch is not lost to the statistics, because the limit applies only to
+            // the scheduler's state updates.
             let is_over_rate = matches!(
                 error,
                 CallError::Refused {
@@ -418,7 +434,8 @@ mod tests {
         }
     }
 
-    /// Returns the pauses between batches without end, if these requests end during each pause.
+    /// Returns the pauses between 100 back-to-back batches, if the requests in `changes` end during
+    /// each pause.
     async fn pauses(reports: &Reports, changes: &[v1::RequestReport]) -> Vec<Duration> {
         let mut pace = Pace::new();
         let mut pauses = Vec::new();

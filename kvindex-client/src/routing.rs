@@ -11,11 +11,12 @@ use crate::error::CallError;
 use crate::prompt::{PromptHashes, PromptTokens};
 
 impl Client {
-    /// Returns the length of the cached prefix of these tokens: in `workers` for the best 16, with tiers and doubts,
-    /// and in `lengths` for all workers.
+    /// Returns the length of the cached prefix of these tokens: in `workers` for the best 16, with
+    /// tiers and doubts, and in `lengths` for all workers.
     ///
-    /// The call takes one round trip, sends 4 bytes for each token, and ends within the
-    /// [routing timeout](crate::ClientConfig::routing_timeout). It reserves nothing, so cancelling it is safe.
+    /// The call takes one round trip, sends 4 bytes for each token, and ends within the [routing
+    /// timeout](crate::ClientConfig::routing_timeout). It reserves nothing, so cancelling it is
+    /// safe.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, PromptTokens};
@@ -29,8 +30,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// There is no error value. The answer is [`Answer::Unknown`] if no node answers in time or the query is rejected. If
-    /// the query cannot match, for example because of a mistyped model, the response's `no_match` says why.
+    /// There is no error value. The answer is [`Answer::Unknown`] if no node answers in time or the
+    /// query is rejected. If the query cannot match, for example because of a mistyped model, the
+    /// response's `no_match` says why.
     pub async fn match_tokens(&self, prompt: &PromptTokens) -> Answer {
         self.match_prompt(best_and_lengths(prompt.into())).await
     }
@@ -52,8 +54,8 @@ impl Client {
         self.match_prompt(best_and_lengths(prompt.into())).await
     }
 
-    /// Like [`Client::match_tokens`], with all options of a query: candidates, role, group, labels, tier, top k.
-    /// Without `top_k`, every worker gets a full row, so set it for a large fleet.
+    /// Like [`Client::match_tokens`], with all options of a query: candidates, role, group, labels,
+    /// tier, top k. Without `top_k`, every worker gets a full row, so set it for a large fleet.
     ///
     /// ```no_run
     /// use kvindex_client::{Client, PromptTokens, v1::MatchRequest};
@@ -80,11 +82,11 @@ impl Client {
 
     /// Sends many queries in one call. Returns one answer for each, in the same order.
     ///
-    /// All queries share one routing timeout. If the call fails, each answer is [`Answer::Unknown`]; an invalid query
-    /// affects only its own answer.
+    /// All queries share one routing timeout. If the call fails, each answer is
+    /// [`Answer::Unknown`]; an invalid query affects only its own answer.
     ///
-    /// One round trip. The node takes about as long as for the same queries one by one, so a large batch may need a
-    /// longer routing timeout.
+    /// One round trip. The node takes about as long as for the same queries one by one, so a large
+    /// batch may need a longer routing timeout.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, PromptTokens};
@@ -143,7 +145,7 @@ fn age_of(response: &v1::MatchResponse) -> Option<Duration> {
 
 pub(crate) fn age_of_freshness(freshness: Option<&v1::Freshness>) -> Option<Duration> {
     match freshness {
-        // Every node sends it; without it there is no reason to doubt the answer.
+        // Every node sends `freshness`. If it is missing, assume that the answer is fresh.
         None => Some(Duration::ZERO),
         Some(freshness) => freshness.age_ms.map(Duration::from_millis),
     }

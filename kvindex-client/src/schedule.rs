@@ -1,4 +1,5 @@
-//! Scheduling: the index chooses the engine, and the caller reports what becomes of the request.
+//! Scheduling: the index chooses the engine, and the caller reports the request's progress and
+//! outcome.
 
 use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
@@ -22,33 +23,34 @@ use crate::reports::{LEASE_MS, OpenReport, SendTime};
 use crate::routing::age_of_freshness;
 use crate::waiting::{WaitEnd, poll_timeout};
 
-/// The protocol's default.
+/// The protocol's default for `queue_timeout_ms`.
 const DEFAULT_QUEUE_TIMEOUT_MS: u32 = 30_000;
-/// A request that nodes have lost this often waits no longer, so that its prompt is sent a bounded number of times.
+/// Number of times that nodes may lose a request before it stops waiting. Bounds how often its
+/// prompt is resent.
 const MAX_LOSSES: u32 = 3;
-/// A wait of this length resets that count, so that a request outlasts a rolling restart.
+/// A wait this long resets a request's loss count, so that the request survives a rolling restart.
 const STABLE_WAIT: Duration = Duration::from_secs(10);
 /// The interval at which a waiting request asks its caller for new engines.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that pauses for less than this is not excluded. The calls for short prompts time out during such a pause, but
-/// those for long prompts have more time and still succeed.
+/// Longest node stall that does not exclude the node. Calls for short prompts time out during such
+/// a stall, but calls for long prompts have longer timeouts and still succeed.
 const TOLERATED_PAUSE: Duration = Duration::from_millis(250);
 
-/// Returns a waiting request's engines if they have changed.
+/// A callback that returns a waiting request's new engines, if they changed.
 type EngineUpdates<'a> = &'a mut (dyn FnMut() -> Option<EngineSelection> + Send);
 
-/// Why [`Client::schedule`] has returned no engine.
+/// Why [`Client::schedule`] returned no engine.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScheduleError {
-    /// The node has refused the request: it is `sheddable` and would wait long, its `at_deadline`
-    /// is `refuse`, or it is not admitted and cannot wait. Answer its client with status 429.
+    /// The node refused the request: it is `sheddable` and would wait long, its `at_deadline` is
+    /// `refuse`, or it is not admitted and cannot wait. Answer its client with status 429.
     #[error("all engines are busy; try again in {} ms", retry_after.as_millis())]
     Shed {
         /// The time after which a new attempt may succeed.
         retry_after: Duration,
     },
-    /// No node has decided. Choose an engine yourself, and [announce](Client::announce) it.
+    /// No node returned a decision. Choose an engine yourself, and [announce](Client::announce) it.
     #[error(transparent)]
     Call(#[from] CallError),
 }
@@ -71,9 +73,11 @@ impl From<&PromptHashes> for v1::ScheduleRequest {
     }
 }
 
-/// A request in flight. It counts as load of its engine until this value is dropped. No method waits or fails.
+/// A request in flight. It counts as load of its engine until this value is dropped. No method
+/// waits or fails.
 ///
-/// The client renews all reservations once a second, in shared calls. If the router dies, its reservations end after 3 s.
+/// The client renews all reservations once a second, in shared calls. If the router dies, its
+/// reservations end after 3 s.
 ///
 /// Each method is O(1). Reports are sent in the background, and [`Client::flush`] waits for them.
 ///
@@ -108,31 +112,35 @@ impl From<&PromptHashes> for v1::ScheduleRequest {
 pub struct Reservation {
     client: Client,
     record: v1::RoutedRequest,
-    /// The source of the planned pull, while the record has that pull.
+    /// The source of the planned pull. Cleared when the plan changes.
     pull: Option<v1::PullSource>,
-    /// Without the record.
+    /// The report to send, except for its `request` field, which is filled from `record`.
     progress: v1::RequestReport,
     output_tokens: Arc<AtomicU64>,
     arrived: Instant,
     /// The state to report on drop.
     ending: v1::RequestState,
-    /// Whether the end is also the result of a request in `Traffic`.
+    /// Whether the final report includes a result, so that `Traffic` counts the reservation as a
+    /// request.
     has_result: bool,
 }
 
 impl Client {
-    /// Returns the plan for a request, and reserves its engines. The response's `plan` is never empty.
+    /// Returns the plan for a request, and reserves its engines. The response's `plan` is never
+    /// empty.
     ///
-    /// Without prefill and decode engines, send the request to the [`prompt_engine`](v1::ScheduleResponse::prompt_engine).
-    /// If you set `accepts_pulls`, add the [`kv_transfer_params`](Reservation::kv_transfer_params) to its body.
+    /// Without prefill and decode engines, send the request to the
+    /// [`prompt_engine`](v1::ScheduleResponse::prompt_engine). If you set `accepts_pulls`, add the
+    /// [`kv_transfer_params`](Reservation::kv_transfer_params) to its body.
     ///
-    /// Pass a prompt, or a [`v1::ScheduleRequest`] for more options. The client sets its `request_id`, `client_id`
-    /// and `lease_ms`, and ignores your values for them.
+    /// Pass a prompt, or a [`v1::ScheduleRequest`] for more options. The client sets its
+    /// `request_id`, `client_id` and `lease_ms`, and ignores your values for them.
     ///
-    /// The call takes one round trip. The node may take a quarter of the prompt's prefill time to answer, but at most
-    /// 500 ms and at least the routing timeout. The request may then wait in the queue for its `queue_timeout_ms`, 30 s by
-    /// default, or for longer while `admission` holds it. After a failover, the client submits it
-    /// again with its age, so it keeps its deadline and its position within its flow.
+    /// The call takes one round trip. The node may take a quarter of the prompt's prefill time to
+    /// answer, but at most 500 ms and at least the routing timeout. The request may then wait in
+    /// the queue for its `queue_timeout_ms`, 30 s by default, or for longer while `admission` holds
+    /// it. After a failover, the client submits it again with its age, so it keeps its deadline and
+    /// its position within its flow.
     ///
     /// ```no_run
     /// use kvindex_client::{Client, PromptTokens, ScheduleError, v1};
@@ -151,11 +159,13 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Returns [`ScheduleError::Shed`] if a sheddable request is refused. Returns [`ScheduleError::Call`] if no node
-    /// answers in time, all nodes are silent for 2 s while the request waits, or a node rejects the call.
+    /// Returns [`ScheduleError::Shed`] if a sheddable request is refused. Returns
+    /// [`ScheduleError::Call`] if no node answers in time, all nodes are silent for 2 s while the
+    /// request waits, or a node rejects the call.
     ///
     /// # Cancel safety
-    /// Dropping the future gives up the request's place in the queue, and cancels whatever a node has reserved for it.
+    /// Dropping the future gives up the request's queue position, and cancels whatever a node has
+    /// reserved for it.
     pub async fn schedule(
         &self,
         request: impl Into<v1::ScheduleRequest>,
@@ -164,7 +174,8 @@ impl Client {
             .await
     }
 
-    /// Like [`schedule`](Self::schedule), with further headers on the call, such as a trace's `traceparent`.
+    /// Like [`schedule`](Self::schedule), with further headers on the call, such as a trace's
+    /// `traceparent`.
     ///
     /// # Errors
     /// The same as for `schedule`.
@@ -176,7 +187,8 @@ impl Client {
         self.reserve(request, None, headers, &mut || None).await
     }
 
-    /// Like [`schedule_with_headers`](Self::schedule_with_headers), with `engines` in place of the request's candidates.
+    /// Like [`schedule_with_headers`](Self::schedule_with_headers), with `engines` in place of the
+    /// request's candidates.
     ///
     /// The engines' names are sent once, so later calls do not grow with the list.
     ///
@@ -203,7 +215,8 @@ impl Client {
             .await
     }
 
-    /// Like [`schedule_among`](Self::schedule_among), for a request that may wait while engines join.
+    /// Like [`schedule_among`](Self::schedule_among), for a request that may wait while engines
+    /// join.
     ///
     /// The client calls `new_engines` once a second while the request waits. A returned selection
     /// replaces the request's engines, and the request keeps its queue position and its deadline.
@@ -250,7 +263,8 @@ impl Client {
             lease_ms: LEASE_MS,
             ..request
         };
-        // After an error, dropping the reservation cancels whatever a node still reserves for the request.
+        // After an error, dropping the reservation cancels whatever a node still reserves for the
+        // request.
         let response = self
             .decision(request, engines, &headers, new_engines)
             .await?;
@@ -334,19 +348,21 @@ impl Client {
                 {
                     Ok(response) if is_decided(&response) => return Ok(response),
                     Ok(response) => expected.join(response),
-                    // The request still waits with its old engines.
+                    // The update failed, but the request is still queued with its old engines.
+                    // Retry later.
                     Err(error) if !is_lost && is_transient(&error) => continue,
                     Err(error) => return Err(error),
                 }
                 is_outdated = false;
             }
         };
-        // Boxed, because few requests wait.
+        // Box the future, because few requests wait.
         let decided = tokio::time::timeout_at(arrived + time_limit, Box::pin(wait)).await;
         decided.unwrap_or(Err(CallError::TimedOut { after: time_limit }))
     }
 
-    /// Calls `Schedule`. While all nodes are known to be down, the call is a trial and gets only the routing timeout.
+    /// Calls `Schedule`. While all nodes are known to be down, the call is a trial and gets only
+    /// the routing timeout.
     async fn submit(
         &self,
         request: &v1::ScheduleRequest,
@@ -375,13 +391,13 @@ impl Client {
         Ok(response)
     }
 
-    /// Tells the scheduler about a request whose engine the caller has chosen. The record needs the model, the plan and
-    /// the prompt's length.
+    /// Notifies the scheduler of a request whose engine the caller chose. The record needs the
+    /// model, the plan and the prompt's length.
     ///
     /// Keep the [`Reservation`] while the request runs, because dropping it ends the request.
     ///
-    /// Returns at once, and sends the record in the background. [`flush`](Self::flush) tells whether it has
-    /// reached a node.
+    /// Returns at once, and sends the record in the background. [`flush`](Self::flush) reports
+    /// whether it reached a node.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, v1};
@@ -400,7 +416,8 @@ impl Client {
         reservation
     }
 
-    /// Returns the queue, the engines' load and the last decisions of each model that is being scheduled.
+    /// Returns the queue, the engines' load and the last decisions of each model that is being
+    /// scheduled.
     ///
     /// # Errors
     /// Returns an error if no node answers in time.
@@ -421,9 +438,10 @@ impl Client {
     }
 }
 
-/// Returns the time within which a node decides about a request.
+/// Returns the longest time that a node may take to decide on a request.
 fn longest_wait(request: &v1::ScheduleRequest) -> Duration {
-    // A held request is not sent at its deadline.
+    // A request that admission holds keeps waiting past its deadline, unless the deadline action is
+    // `Refuse`.
     let timeout_ms = if request.admission && request.at_deadline() != v1::DeadlineAction::Refuse {
         u32::MAX
     } else {
@@ -488,11 +506,13 @@ impl Reservation {
             .set(self.record.request_id, self.report(), urgency);
     }
 
-    /// Returns the JSON object that makes the [`prompt_engine`](v1::ScheduleResponse::prompt_engine) do the plan's pull;
-    /// `None` if the plan has no pull, or was [changed](Self::update). Send it as the field `kv_transfer_params` of the
-    /// request's body, and to no other engine. Each call returns a new id for the transfer.
+    /// Returns the JSON object that makes the
+    /// [`prompt_engine`](v1::ScheduleResponse::prompt_engine) do the plan's pull; `None` if the
+    /// plan has no pull, or was [changed](Self::update). Send it as the field `kv_transfer_params`
+    /// of the request's body, and to no other engine. Each call returns a new id for the transfer.
     ///
-    /// Remove that field from your clients' requests, because it lets them make an engine connect to any host.
+    /// Remove that field from your clients' requests, because it lets them make an engine connect
+    /// to any host.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, PromptTokens, ScheduleError, v1};
@@ -510,10 +530,11 @@ impl Reservation {
         Some(pull::transfer_params(source, self.client.parts.ids.next()))
     }
 
-    /// Declares that this reservation is one attempt at a request, whose result you [report](Client::report) yourself.
+    /// Declares that this reservation is one attempt at a request, whose result you
+    /// [report](Client::report) yourself.
     ///
-    /// Otherwise [`Client::traffic`] counts the reservation as a request, and its failure as an error even if a retry
-    /// succeeds.
+    /// Otherwise [`Client::traffic`] counts the reservation as a request, and its failure as an
+    /// error even if a retry succeeds.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, PromptTokens, ScheduleError};
@@ -544,7 +565,8 @@ impl Reservation {
         self.arrived = arrived.into();
     }
 
-    /// Reports that the first token of a streamed response has just arrived. Further calls do nothing.
+    /// Reports that the first token of a streamed response has just arrived. Further calls do
+    /// nothing.
     ///
     /// ```no_run
     /// # fn example(mut reservation: kvindex_client::Reservation, chunks: Vec<String>) {
@@ -575,8 +597,9 @@ impl Reservation {
         self.publish(SendTime::Now);
     }
 
-    /// Sets the `cached_tokens` from the response of a pair's prefill engine. Call it before [`prefilled`](Self::prefilled).
-    /// It outranks the number that you pass to [`end`](Self::end), because a decode engine may count all tokens as cached.
+    /// Sets the `cached_tokens` from the response of a pair's prefill engine. Call it before
+    /// [`prefilled`](Self::prefilled). It overrides the number that you pass to [`end`](Self::end),
+    /// because a decode engine may count all tokens as cached.
     ///
     /// ```no_run
     /// # fn example(mut reservation: kvindex_client::Reservation) {
@@ -588,8 +611,8 @@ impl Reservation {
         self.progress.cached_tokens = Some(tokens);
     }
 
-    /// Sets the `prompt_tokens` from the response's usage. They replace an estimate in [`Client::hits`], and count in
-    /// [`Client::traffic`].
+    /// Sets the `prompt_tokens` from the response's usage. They replace an estimate in
+    /// [`Client::hits`], and count in [`Client::traffic`].
     ///
     /// ```no_run
     /// # fn example(mut reservation: kvindex_client::Reservation) {
@@ -602,8 +625,9 @@ impl Reservation {
         self.progress.prompt_tokens = Some(tokens);
     }
 
-    /// Sets the number of tokens that the request has generated so far, in all its answers. It is one atomic store, so
-    /// call it for each chunk of a stream. The number is reported once a second.
+    /// Sets the number of tokens that the request has generated so far, in all its answers. It is
+    /// one atomic store, so call it for each chunk of a stream. The number is reported once a
+    /// second.
     ///
     /// ```no_run
     /// # fn example(reservation: kvindex_client::Reservation) {
@@ -615,7 +639,8 @@ impl Reservation {
         self.output_tokens.store(tokens, Ordering::Relaxed);
     }
 
-    /// Changes the record, for example because the request went to a fallback, or was sent without its pull.
+    /// Changes the record, for example because the request went to a fallback, or was sent without
+    /// its pull.
     ///
     /// ```no_run
     /// # use kvindex_client::v1;
@@ -631,15 +656,16 @@ impl Reservation {
         let plan = self.record.plan.clone();
         change(&mut self.record);
         self.record.request_id = request_id;
-        // A changed plan loses its pull, because the new engine's weights may differ from those of the source.
+        // Drop the pull if the plan changed, because the new engine's weights may differ from the
+        // source's.
         if self.record.plan != plan {
             self.pull = None;
         }
         self.publish(SendTime::Now);
     }
 
-    /// Ends the request, with its response's `cached_tokens` for [`Client::hits`] and its number of generated tokens.
-    /// The `cached_tokens` also tell the scheduler whether a pull has worked.
+    /// Ends the request, with its response's `cached_tokens` for [`Client::hits`] and its number of
+    /// generated tokens. The scheduler also uses `cached_tokens` to check whether a pull worked.
     ///
     /// ```no_run
     /// # fn example(reservation: kvindex_client::Reservation) {
@@ -669,7 +695,8 @@ impl Reservation {
         self.ending = v1::RequestState::Cancelled;
     }
 
-    /// Ends a request that failed because of its engine. The scheduler avoids that engine for a few seconds.
+    /// Ends a request that failed because of its engine. The scheduler avoids that engine for a few
+    /// seconds.
     ///
     /// ```no_run
     /// # fn example(reservation: kvindex_client::Reservation, status: u16) {

@@ -60,7 +60,8 @@ pub struct ClientStats {
 pub struct EndpointStats {
     /// The address as configured.
     pub server: String,
-    /// The resolved address, with [`ClientConfig::every_address`](crate::ClientConfig::every_address).
+    /// The resolved address, with
+    /// [`ClientConfig::every_address`](crate::ClientConfig::every_address).
     pub address: Option<SocketAddr>,
     /// Whether calls are sent to the endpoint.
     pub state: EndpointState,
@@ -90,15 +91,16 @@ pub struct EndpointStats {
     pub buckets: [u64; LATENCY_BOUNDS.len() + 1],
 }
 
-/// Whether calls are sent to an endpoint. Excluded endpoints are used if there is no other; broken ones only by admin
-/// calls.
+/// Whether calls are sent to an endpoint. Excluded endpoints are used if there is no other; broken
+/// ones only by admin calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum EndpointState {
     /// In use.
     #[default]
     Active,
-    /// Excluded: its answers were older than [`ClientConfig::max_age`](crate::ClientConfig::max_age).
+    /// Excluded: its answers were older than
+    /// [`ClientConfig::max_age`](crate::ClientConfig::max_age).
     Behind,
     /// Excluded: it reports that it is not ready, or does not answer probes.
     NotReady,

@@ -107,7 +107,8 @@ fn describe_alert(alert: AlertDescription) -> Option<String> {
     Some(text.into())
 }
 
-/// Finds the cause in the error text: HTTP/2 errors only keep the text of the error that broke the connection.
+/// Finds the cause in the error text: HTTP/2 errors only keep the text of the error that broke the
+/// connection.
 fn describe_by_text(texts: &str) -> Option<String> {
     let alerts = [
         ("CertificateRequired", AlertDescription::CertificateRequired),
@@ -119,13 +120,13 @@ fn describe_by_text(texts: &str) -> Option<String> {
     if texts.contains("minimum requirements") {
         return Some("the node speaks TLS there: use https://".into());
     }
-    // All three have the same cause. Which one occurs depends on timing.
+    // These three errors have the same cause. Which one occurs depends on timing.
     if ["connection closed", "broken pipe", "connection reset"]
         .iter()
         .any(|end| texts.contains(end))
     {
-        // The reason may be lost: in TLS 1.3 a client certificate is rejected after the client considers itself
-        // connected, and HTTP drops the last alert.
+        // The reason may be lost: in TLS 1.3 a client certificate is rejected after the client
+        // considers itself connected, and HTTP drops the last alert.
         let why = "the node may have stopped, speak TLS (use https://), or demand another client certificate";
         return Some(format!("connection closed; {why}"));
     }

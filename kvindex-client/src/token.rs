@@ -1,4 +1,5 @@
-//! The headers of every call: its deadline and the access token, which may come from a file that changes.
+//! The headers of every call: its deadline and the access token, which may come from a file that
+//! changes.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -10,14 +11,15 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// Interval at which the token file is read. When replacing a token, keep the old one valid for longer than this.
+/// Interval at which the token file is read. When replacing a token, keep the old one valid for
+/// longer than this.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An access token. Its `Debug` output does not contain the secret.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Token(Option<String>);
 
-/// Why a file has no token. Each text continues the file's name.
+/// Why a token file is unusable. Each message is worded to follow the file's name.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TokenFileError {
     #[error("cannot be read: {0}")]
@@ -40,7 +42,8 @@ impl Token {
         Ok(Self::new(text))
     }
 
-    /// Returns the shared header value, or `None` if the token contains characters that a header cannot carry.
+    /// Returns the shared header value, or `None` if the token contains characters that a header
+    /// cannot carry.
     pub(crate) fn bearer(&self) -> Option<Bearer> {
         let value = match self.header() {
             TokenHeader::Unset => None,
@@ -82,8 +85,8 @@ impl fmt::Debug for Token {
 pub(crate) struct Bearer(Arc<ArcSwapOption<MetadataValue<Ascii>>>);
 
 impl Bearer {
-    /// Updates the token whenever the file at `path` changes. An unusable file is ignored: it may be half written, and
-    /// the previous token may still be valid.
+    /// Updates the token whenever the file at `path` changes. An unusable file is ignored: it may
+    /// be half written, and the previous token may still be valid.
     pub(crate) async fn watch_file(self, path: PathBuf) {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
@@ -112,12 +115,12 @@ impl Bearer {
     }
 }
 
-/// Adds the token to a call, and its timeout as `grpc-timeout`: an overloaded node queues the call for at most this
-/// time.
+/// Adds the token to a call, and its timeout as `grpc-timeout`: an overloaded node queues the call
+/// for at most this time.
 #[derive(Debug, Clone)]
 pub(crate) struct CallHeaders {
     pub(crate) bearer: Bearer,
-    /// `None` for a stream, which has no deadline.
+    /// The call's timeout; `None` for a stream, which has no deadline.
     pub(crate) timeout: Option<Duration>,
 }
 

@@ -1,4 +1,5 @@
-//! Reports about requests without a reservation, and the figures that nodes derive from all reports.
+//! Reports about requests without a reservation, and the traffic statistics that nodes derive from
+//! all reports.
 
 use kvindex_proto::v1;
 use kvindex_proto::v1::traffic_service_client::TrafficServiceClient;
@@ -8,15 +9,18 @@ use crate::client::Client;
 use crate::error::CallError;
 
 impl Client {
-    /// Sends a report that no [`Reservation`](crate::Reservation) makes. Returns at once; a background task sends it
-    /// within a second. Use it for:
+    /// Sends a report that no [`Reservation`](crate::Reservation) makes. Returns at once; a
+    /// background task sends it within a second. Use it for:
     ///
     /// - the `result` of a request that your router has refused, or that had [several
-    ///   attempts](crate::Reservation::into_attempt), so that [`Client::traffic`] counts as your clients do;
-    /// - the route of a request that had no query, or whose query had only a prefix of the prompt, for [`Client::hits`].
+    ///   attempts](crate::Reservation::into_attempt), so that [`Client::traffic`] counts as your
+    ///   clients do;
+    /// - the route of a request that had no query, or whose query had only a prefix of the prompt,
+    ///   for [`Client::hits`].
     ///
-    /// A report is lost if no node accepts it, or if 16,384 others wait for a slow node. That is logged as a warning, and
-    /// counts in [`ClientStats::lost_reports`](crate::ClientStats::lost_reports).
+    /// A report is lost if no node accepts it, or if 16,384 others wait for a slow node. That is
+    /// logged as a warning, and counts in
+    /// [`ClientStats::lost_reports`](crate::ClientStats::lost_reports).
     ///
     /// ```no_run
     /// use kvindex_client::{Client, v1};
@@ -33,7 +37,8 @@ impl Client {
         self.reports().add(report);
     }
 
-    /// Returns the last minutes of each model: hit rate, time to first token, errors and waiting requests.
+    /// Returns each model's statistics for the last few minutes: hit rate, time to first token,
+    /// errors and waiting requests.
     ///
     /// ```no_run
     /// # async fn example(client: kvindex_client::Client) -> Result<(), kvindex_client::CallError> {

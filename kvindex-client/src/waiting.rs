@@ -1,7 +1,8 @@
 //! Fetches the decisions about requests that wait in a node's queue.
 //!
-//! A node puts the waiting requests of one client and model into a *wait list*. The client keeps one `PollDecisions`
-//! call open for each list, whatever the number of its requests. That call also tells the node that the client is alive.
+//! A node puts the waiting requests of one client and model into a *wait list*. The client keeps
+//! one `PollDecisions` call open per list, regardless of its length. That call also serves as the
+//! client's heartbeat.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -20,16 +21,20 @@ use crate::config::ClientConfig;
 use crate::error::{CallError, with_timeout};
 use crate::reports::Reports;
 
-/// A node answers a poll after this time at the latest.
+/// Longest time that a node holds a poll open before it responds.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A node whose polls have failed for this long counts as frozen. Busy machines pause for up to about a second.
+/// Time of failed polls after which a node is considered frozen. Busy machines pause for up to
+/// about a second.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
-/// Number of lost requests that are submitted at the same time. A whole queue at once would overload the next node.
+/// Maximum number of lost requests that are resubmitted concurrently. A whole queue at once would
+/// overload the next node.
 const CONCURRENT_RESUBMISSIONS: usize = 8;
-/// Number of remembered requests whose callers have left the queue. The reservation of an older one ends with its lease.
+/// Maximum number of abandoned request ids to keep. The reservation of an older one ends when its
+/// lease expires.
 const MAX_ABANDONED: usize = 4096;
 
-/// Returns the timeout of a poll. Its answer may be late by one interval, or by as much as any routing call.
+/// Returns the timeout of a poll. Its answer may be late by one interval, or by as much as any
+/// routing call.
 pub(crate) fn poll_timeout(routing_timeout: Duration) -> Duration {
     POLL_INTERVAL + POLL_INTERVAL.max(routing_timeout)
 }
@@ -37,9 +42,9 @@ pub(crate) fn poll_timeout(routing_timeout: Duration) -> Duration {
 /// How the wait of a request ends.
 #[derive(Debug, Clone)]
 pub(crate) enum WaitEnd {
-    /// The response has an engine, or a time to retry.
+    /// The node returned a plan, or a refusal with a retry delay.
     Decided(Box<v1::ScheduleResponse>),
-    /// No node has the request any more, but a node can take it again.
+    /// The nodes lost the request, but it can be resubmitted.
     Lost,
     Failed(CallError),
 }
@@ -56,24 +61,25 @@ pub(crate) struct WaitLists {
 #[derive(Debug, Default)]
 struct WaitTable {
     requests: HashMap<u64, UndecidedRequest>,
-    /// The requests of each list that is polled, by arrival and id.
+    /// Maps each polled list's id to its requests, ordered by arrival time and request id.
     lists: HashMap<u64, BTreeSet<(Instant, u64)>>,
-    /// The first polls of the lists whose poller has not started.
+    /// Initial poll requests for the lists whose poller has not started yet.
     new_lists: Vec<v1::PollDecisionsRequest>,
-    /// The requests whose callers have left, newest first. If a cancellation is lost, the polls keep its request alive.
+    /// Requests abandoned by their callers, newest first. If a cancellation is lost, the polls keep
+    /// the request alive, so it is cancelled again when its decision arrives.
     abandoned: VecDeque<u64>,
 }
 
 #[derive(Debug)]
 struct UndecidedRequest {
     arrived: Instant,
-    /// `None` until `Schedule` has answered.
+    /// The request's wait list; `None` until `Schedule` has returned.
     list_id: Option<u64>,
     end: oneshot::Sender<WaitEnd>,
 }
 
-/// Receives the decision about one request. It exists before the call to `Schedule`, because a poll may return the
-/// decision before that call has returned.
+/// Receiver for one request's decision. Created before the `Schedule` call, because a poll may
+/// deliver the decision before that call returns.
 #[derive(Debug)]
 pub(crate) struct ExpectedDecision<'a> {
     lists: &'a WaitLists,
@@ -91,7 +97,7 @@ impl WaitLists {
         }
     }
 
-    /// Begins to listen for the decision about a request.
+    /// Registers a receiver for a request's decision.
     pub(crate) fn expect_decision(
         &self,
         request_id: u64,
@@ -115,7 +121,8 @@ impl WaitLists {
         receiver
     }
 
-    /// Adds a request to the list that the response to `Schedule` names, and has that list polled.
+    /// Adds a request to the wait list named in the `Schedule` response, and starts polling the
+    /// list if it is new.
     fn join(&self, request_id: u64, response: v1::ScheduleResponse) {
         let table = &mut *self.table();
         let Some(request) = table.requests.get_mut(&request_id) else {
@@ -144,7 +151,8 @@ impl WaitLists {
         members.insert((request.arrived, request_id));
     }
 
-    /// Passes decisions to their requests. Returns the reservations of requests that no longer wait.
+    /// Delivers decisions to their requests. Returns the reservations of abandoned requests, which
+    /// must be cancelled.
     fn deliver(&self, decisions: Vec<v1::WaitDecision>) -> Vec<v1::RoutedRequest> {
         let mut table = self.table();
         let mut unwanted = Vec::new();
@@ -166,7 +174,7 @@ impl WaitLists {
         unwanted
     }
 
-    /// Forgets a list if no request waits in it. Returns true if it did.
+    /// Removes a list if it is empty. Returns true if the list is gone.
     fn close_if_empty(&self, list_id: u64) -> bool {
         let mut table = self.table();
         let is_empty = table.lists.get(&list_id).is_none_or(BTreeSet::is_empty);
@@ -203,7 +211,8 @@ impl WaitTable {
 
     fn end_wait(&mut self, request_id: u64, end: WaitEnd) {
         if let Some(request) = self.remove(request_id) {
-            // An error means that the caller has left. Its reservation reports that.
+            // Sending fails only if the caller is gone. Its dropped reservation reports the
+            // cancellation.
             let _ = request.end.send(end);
         }
     }
@@ -215,12 +224,12 @@ impl ExpectedDecision<'_> {
         self.lists.join(self.request_id, response);
     }
 
-    /// Waits for the end of the request's wait. Cancel safe.
+    /// Waits until the request is decided, is lost, or fails. Cancel safe.
     pub(crate) async fn end(&mut self) -> WaitEnd {
         (&mut self.end).await.unwrap_or(WaitEnd::Lost)
     }
 
-    /// Listens again after [`WaitEnd::Lost`].
+    /// Registers the receiver again after [`WaitEnd::Lost`].
     pub(crate) fn renew(&mut self, arrived: Instant) {
         self.end = self.lists.insert(self.request_id, arrived);
     }
@@ -265,19 +274,20 @@ pub(crate) async fn run(
     }
 }
 
-/// Polls one wait list. A failed poll does not count against its node: only routing calls and probes exclude nodes.
+/// Polls one wait list. A failed poll does not count against its node: only routing calls and
+/// probes exclude nodes.
 struct Poller<'a> {
     lists: &'a WaitLists,
     reports: &'a Reports,
     balancer: &'a Balancer,
     config: &'a ClientConfig,
     request: v1::PollDecisionsRequest,
-    /// The endpoint that has answered the last poll.
+    /// The endpoint that answered the last poll.
     last_endpoint: Option<Arc<Endpoint>>,
 }
 
 impl Poller<'_> {
-    /// Returns when the list is empty or lost.
+    /// Polls the list and delivers its decisions, until the list is empty or lost.
     async fn run(mut self) {
         let lists = self.lists;
         let list_id = self.request.wait_list_id;
@@ -287,7 +297,8 @@ impl Poller<'_> {
                 Err(end) => return lists.close(list_id, &end),
             };
             if let Some(last) = decisions.last() {
-                // The next poll acknowledges these decisions. It is sent even if no request waits any more.
+                // The next poll acknowledges these decisions. It is sent even if no request waits
+                // any more.
                 self.request.acknowledged = last.number;
                 for reservation in lists.deliver(decisions) {
                     let request_id = reservation.request_id;
@@ -304,11 +315,12 @@ impl Poller<'_> {
         }
     }
 
-    /// Polls until a node answers. The error is the end of all requests of the list.
+    /// Polls until a node answers. An error ends the wait of every request in the list.
     async fn next_decisions(&mut self) -> Result<Vec<v1::WaitDecision>, WaitEnd> {
         let balancer = self.balancer;
         let timeout = poll_timeout(self.config.routing_timeout);
-        // Counts timeouts instead of reading the clock, so that a pause of this process is not blamed on the node.
+        // Sum the timeouts instead of reading the clock, so that a pause of this process is not
+        // blamed on the node.
         let mut silence = Duration::ZERO;
         let mut tried = Vec::new();
         let mut silent = Vec::new();
@@ -350,7 +362,7 @@ impl Poller<'_> {
                     silence += 2 * POLL_INTERVAL;
                     silent.push(endpoint);
                 }
-                // The node is overloaded, or does not reach the model's node.
+                // The node is overloaded, or cannot reach the scheduling node.
                 CallError::Refused { .. } => {
                     sleep_until(began + POLL_INTERVAL).await;
                     silence += began.elapsed().min(2 * POLL_INTERVAL);
@@ -415,7 +427,7 @@ mod tests {
         let lists = WaitLists::new(1);
         let expected = lists.expect_decision(1, Instant::now());
         assert!(expected.wait(waiting_in(7)).now_or_never().is_none());
-        // `Schedule` has returned the decision about this one.
+        // Request 2 received its decision directly from `Schedule`.
         drop(lists.expect_decision(2, Instant::now()));
         let reservation = |request_id| v1::RoutedRequest {
             request_id,

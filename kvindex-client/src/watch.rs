@@ -1,5 +1,5 @@
-//! A watch that continues at another node when one ends, fails or stalls, and reports that changes may have been
-//! missed.
+//! A watch that continues at another node when one ends, fails or stalls, and reports that changes
+//! may have been missed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ const INITIAL_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum pause. After a watch that lasted longer than this, the next one starts immediately.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
-/// Interval at which the watched node's state is checked: a stalled node does not close its connection.
+/// Interval at which the watched node's state is checked: a stalled node does not close its
+/// connection.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A stream of index changes from any available node. Created by [`Client::follow`].
@@ -49,8 +50,9 @@ struct OpenWatch {
 pub enum Followed {
     /// The index changed.
     Change(v1::WatchResponse),
-    /// All changes are reported from here on, but earlier ones may have been missed. Rebuild any state derived from the
-    /// changes now. A watch cannot be resumed, because nodes do not store past changes.
+    /// All changes are reported from here on, but earlier ones may have been missed. Rebuild any
+    /// state derived from the changes now. A watch cannot be resumed, because nodes do not store
+    /// past changes.
     Resync {
         /// The node that is now watched.
         server: String,
@@ -78,8 +80,8 @@ pub enum ResyncReason {
 }
 
 impl ReconnectingWatcher {
-    /// Returns the next change, or a [`Followed::Resync`]. Waits while there are no changes or no node is available.
-    /// Cancel safe: dropping the future loses no change.
+    /// Returns the next change, or a [`Followed::Resync`]. Waits while there are no changes or no
+    /// node is available. Cancel safe: dropping the future loses no change.
     ///
     /// # Errors
     /// If a node rejects the watch for a reason that a retry would not change.
@@ -152,14 +154,16 @@ impl ReconnectingWatcher {
         }
     }
 
-    /// Delays the next watch and doubles the pause. Jitter prevents all watchers from reconnecting at once.
+    /// Delays the next watch and doubles the pause. Jitter prevents all watchers from reconnecting
+    /// at once.
     fn back_off(&mut self) {
         self.not_before = Instant::now() + self.pause.mul_f64(0.8 + 0.4 * fastrand::f64());
         self.pause = (self.pause * 2).min(MAX_PAUSE);
     }
 }
 
-/// Returns true if a later attempt may succeed, for example because the node has its maximum number of watchers now.
+/// Returns true if a later attempt may succeed, for example if the node is currently at its watcher
+/// limit.
 fn is_transient(error: &CallError) -> bool {
     error.is_retryable()
         || matches!(
@@ -172,15 +176,16 @@ fn is_transient(error: &CallError) -> bool {
 }
 
 impl Client {
-    /// Watches changes and continues at another node when one ends. Use this to maintain a copy of the index's state.
-    /// Starts with a [`Followed::Resync`], so that the copy is built in one place.
+    /// Watches changes and continues at another node when one ends. Use this to maintain a copy of
+    /// the index's state. Starts with a [`Followed::Resync`], so that the copy is built in one
+    /// place.
     ///
-    /// After a resync, some changes may be repeated, because nodes apply them at different times. Compare the change's
-    /// `worker_id`, `dp_rank`, `generation` and `seq`.
+    /// After a resync, some changes may be repeated, because nodes apply them at different times.
+    /// Compare the change's `worker_id`, `dp_rank`, `generation` and `seq`.
     ///
-    /// It returns at once: the first [`next`](ReconnectingWatcher::next) opens the watch, which then costs as much as
-    /// [`watch`](Self::watch). After a failed or short watch, the next one waits for 100 ms, doubled each time up to 5
-    /// s.
+    /// It returns at once: the first [`next`](ReconnectingWatcher::next) opens the watch, which
+    /// then costs as much as [`watch`](Self::watch). After a failed or short watch, the next one
+    /// waits for 100 ms, doubled each time up to 5 s.
     ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client, Followed, v1};

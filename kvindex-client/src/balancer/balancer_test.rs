@@ -180,8 +180,8 @@ async fn one_lost_probe_does_not_exclude_an_endpoint() {
     assert_eq!(endpoints[0].health(Instant::now()), EndpointHealth::Good);
 }
 
-/// Regression test: after its pause, a broken endpoint counted as a good one, so that hedges, retries and streams went
-/// there first.
+/// Regression test: after its pause, a broken endpoint counted as a good one, so that hedges,
+/// retries and streams went there first.
 #[tokio::test(start_paused = true)]
 async fn only_one_first_call_tries_a_broken_endpoint() {
     let (running, endpoints) = balancer(3);
@@ -218,7 +218,8 @@ async fn only_one_first_call_tries_a_broken_endpoint() {
     assert_eq!(endpoints[0].health(Instant::now()), EndpointHealth::Good);
 }
 
-/// Regression test: a client that only made admin calls never used a node again after its breaker had opened.
+/// Regression test: a client that only made admin calls never used a node again after its breaker
+/// had opened.
 #[tokio::test(start_paused = true)]
 async fn successful_probes_restore_an_untried_broken_endpoint() {
     let (_running, endpoints) = balancer(2);

@@ -1,11 +1,12 @@
-//! A circuit breaker for one endpoint. It opens after repeated failures; after a pause, one trial call tests whether
-//! the endpoint has recovered. Time is passed in, so that tests need not wait.
+//! A circuit breaker for one endpoint. It opens after repeated failures; after a pause, one trial
+//! call tests whether the endpoint has recovered. Time is passed in, so that tests need not wait.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Consecutive failures that open the breaker. With fewer, one lost connection with several calls on it would open it.
+/// Consecutive failures that open the breaker. With fewer, one lost connection with several calls
+/// on it would open it.
 const MAX_CONSECUTIVE_FAILURES: u32 = 5;
 
 /// Minimum number of calls within [`WINDOW`] before the failure rate counts.
@@ -20,7 +21,8 @@ const INITIAL_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum pause of an open breaker: a recovered endpoint is used again within this time.
 const MAX_PAUSE: Duration = Duration::from_secs(8);
 
-/// Time after which another trial may start: the first one may have been cancelled without a result.
+/// Time after which another trial may start: the first one may have been cancelled without a
+/// result.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +32,7 @@ enum BreakerState {
     HalfOpen { until: Instant },
 }
 
-/// The breaker's state and counters.
+/// A circuit breaker for one endpoint.
 #[derive(Debug)]
 pub(crate) struct Breaker {
     state: BreakerState,
@@ -72,7 +74,8 @@ impl Breaker {
         !self.is_closed() && self.remaining_pause(now).is_none()
     }
 
-    /// Records the start of a call. The first call after a pause is the trial; no other call is made until it ends.
+    /// Records the start of a call. The first call after a pause is the trial; no other call is
+    /// made until it ends.
     pub(crate) fn begin(&mut self, now: Instant) {
         if self.is_due(now) {
             self.state = BreakerState::HalfOpen {
@@ -107,7 +110,7 @@ impl Breaker {
                 self.pause = (self.pause * 2).min(MAX_PAUSE);
                 self.open(now);
             }
-            // A call that began before the breaker opened.
+            // The breaker is below its thresholds, or the call began before it opened.
             BreakerState::Closed | BreakerState::Open { .. } => return false,
         }
         true

@@ -1,13 +1,13 @@
-//! Limits retries and hedged calls to a share of the ordinary calls. Without a limit they would multiply the load of
-//! overloaded nodes.
+//! Limits retries and hedged calls to a share of the ordinary calls. Without a limit they would
+//! multiply the load of overloaded nodes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Cost of an extra call. An ordinary call adds a fraction of it.
 const CALL_COST: u64 = 1_000;
 
-/// Maximum number of extra calls that can be saved up, and the initial balance, so that a client with few calls can
-/// retry too.
+/// The budget's capacity and initial balance, in extra calls. It starts full, so that a client with
+/// few calls can retry too.
 const RESERVE: u64 = 10;
 
 /// A token bucket: ordinary calls fill it, extra calls empty it.

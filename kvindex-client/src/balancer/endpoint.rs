@@ -21,8 +21,8 @@ pub(crate) type CallChannel = InterceptedService<NodeChannel, CallHeaders>;
 /// Unanswered probes in a row that exclude an endpoint. A single one may be lost on a busy machine.
 const MAX_FAILED_PROBES: u32 = 2;
 
-/// Successful probes in a row that close the breaker when no trial call was made: a client with only admin calls may
-/// never make one.
+/// Successful probes in a row that close the breaker when no trial call was made: a client with
+/// only admin calls may never make one.
 const PROBES_TO_RECOVER: u32 = 4;
 
 /// How long an endpoint with stale answers is excluded.
@@ -32,17 +32,17 @@ const STALE_EXCLUSION: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum EndpointHealth {
     Good,
-    /// Its answers were older than the configured maximum age.
+    /// The endpoint's answers were older than the configured maximum age.
     Behind,
-    /// It reports that it is not ready, or does not answer probes.
+    /// The endpoint reports that it is not ready, or does not answer probes.
     NotReady,
-    /// Its breaker is waiting for a trial call.
+    /// The endpoint's breaker is waiting for a trial call.
     HalfOpen,
-    /// Its breaker is open; no calls are sent.
+    /// The endpoint's breaker is open; no calls are sent.
     Open,
 }
 
-/// What a node has answered to a probe.
+/// A node's response to a readiness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProbeAnswer {
     Ready,
@@ -58,7 +58,8 @@ pub(crate) enum Timing {
     Ignored,
 }
 
-/// One node, or one address of a host name with [`ClientConfig::every_address`](crate::ClientConfig::every_address).
+/// One node, or one address of a host name with
+/// [`ClientConfig::every_address`](crate::ClientConfig::every_address).
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     /// The address as configured.
@@ -78,7 +79,7 @@ struct EndpointInner {
     /// Why the endpoint is not ready, according to its last probe.
     not_ready: Option<String>,
     failed_probes: u32,
-    /// When the first call that has timed out since the last answer ended.
+    /// Time of the first timeout since the endpoint last answered.
     first_timeout: Option<Instant>,
     /// Whether a large call has timed out since the last answered probe.
     needs_probe: bool,
@@ -124,7 +125,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns a connection for a call with this `timeout`; `None` for a stream.
+    /// Returns a channel for one call. Pass a `timeout` of `None` for a streaming call.
     pub(crate) fn call_channel(&self, timeout: Option<Duration>) -> CallChannel {
         InterceptedService::new(
             self.channel.clone(),
@@ -139,7 +140,8 @@ impl Endpoint {
         self.state().health(now)
     }
 
-    /// Returns the expected time until a new call is answered: calls in flight times expected latency.
+    /// Returns the expected time until a new call is answered: calls in flight times expected
+    /// latency.
     pub(crate) fn cost(&self, now: Instant) -> f64 {
         let waiting = self.outstanding.load(Ordering::Relaxed);
         (f64::from(waiting) + 1.0) * self.state().mean.expected(now)
@@ -195,7 +197,7 @@ impl Endpoint {
                 state.first_timeout = None;
                 if state.breaker.record_success(now) {
                     tracing::info!(server = self.server, "node in use again");
-                    // State from before the failure is outdated.
+                    // Latencies from before the failure are outdated.
                     state.mean.reset();
                 }
                 // An overloaded node refuses calls quickly. It must not look like the fastest one.
@@ -258,7 +260,8 @@ impl Endpoint {
         }
     }
 
-    /// Has the endpoint probed, because a call has timed out that may be slow at a healthy node too.
+    /// Requests a readiness probe. Used after the timeout of a call that may be slow even on a
+    /// healthy node.
     pub(crate) fn request_probe(&self) {
         self.state().needs_probe = true;
     }
@@ -296,7 +299,8 @@ impl EndpointInner {
         match (&self.not_ready, self.behind_until) {
             _ if self.breaker.remaining_pause(now).is_some() => EndpointHealth::Open,
             (Some(_), _) => EndpointHealth::NotReady,
-            // State from before the failure is outdated.
+            // `HalfOpen` takes precedence over `Behind`, because staleness from before the failure
+            // is outdated.
             _ if !self.breaker.is_closed() => EndpointHealth::HalfOpen,
             (None, Some(until)) if now < until => EndpointHealth::Behind,
             (None, _) => EndpointHealth::Good,

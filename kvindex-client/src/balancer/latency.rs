@@ -16,8 +16,8 @@ const MAX_SAMPLES: usize = 256;
 /// Minimum number of answers for a 95th percentile.
 const MIN_SAMPLES: usize = 32;
 
-/// A moving mean that rises immediately and falls slowly, so that the first slow answer counts ("peak EWMA" in Finagle
-/// and Linkerd).
+/// A moving mean that rises immediately and falls slowly, so that the first slow answer counts
+/// ("peak EWMA" in Finagle and Linkerd).
 #[derive(Debug, Default)]
 pub(crate) struct PeakEwma {
     last: Option<(f64, Instant)>,
@@ -48,7 +48,8 @@ impl PeakEwma {
         self.last.map(|(mean, _)| Duration::from_secs_f64(mean))
     }
 
-    /// Returns the expected latency in seconds. It decays with time, so that a slow endpoint is eventually tried again.
+    /// Returns the expected latency in seconds. It decays with time, so that a slow endpoint is
+    /// eventually tried again.
     pub(crate) fn expected(&self, now: Instant) -> f64 {
         match self.last {
             None => INITIAL_LATENCY.as_secs_f64(),
@@ -81,7 +82,8 @@ impl LatencyWindow {
             None => self.samples.push(took),
         }
         self.next = (self.next + 1) % MAX_SAMPLES;
-        // Not for every answer: selecting among 256 values costs more than the rest of the bookkeeping.
+        // Recompute the percentile only periodically: selecting among 256 values costs more than
+        // the rest of the bookkeeping.
         if self.next.is_multiple_of(MIN_SAMPLES / 2) && self.samples.len() >= MIN_SAMPLES {
             let mut sorted = self.samples.clone();
             let at = sorted.len() * 95 / 100;

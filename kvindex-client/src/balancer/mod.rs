@@ -114,8 +114,8 @@ impl Balancer {
         self.endpoints.store(Arc::new(endpoints));
     }
 
-    /// Returns the endpoint for a routing call. Prefers an endpoint that is due for a trial: if the trial fails, the
-    /// call is retried at another one.
+    /// Returns the endpoint for a routing call. Prefers an endpoint that is due for a trial: if the
+    /// trial fails, the call is retried at another one.
     pub(crate) fn first(&self) -> Option<Arc<Endpoint>> {
         let now = Instant::now();
         let due = self
@@ -129,8 +129,8 @@ impl Balancer {
 
     /// Returns an endpoint of the best available health, no worse than `worst` and not in `tried`.
     ///
-    /// Draws two endpoints and returns the one with the lower cost. If all clients chose the overall best one, they
-    /// would overload it together.
+    /// Draws two endpoints and returns the one with the lower cost. If all clients chose the
+    /// overall best one, they would overload it together.
     pub(crate) fn pick(
         &self,
         worst: EndpointHealth,
@@ -148,7 +148,7 @@ impl Balancer {
         let best = ranked.iter().map(|(health, _)| *health).min()?;
         ranked.retain(|(health, _)| *health == best);
         let one = fastrand::usize(..ranked.len());
-        // A different index, if there is more than one.
+        // Pick a second, different endpoint if there is more than one.
         let other = (one + 1 + fastrand::usize(..ranked.len().max(2) - 1)) % ranked.len();
         let one = ranked.get(one)?.1;
         let other = ranked.get(other)?.1;
@@ -213,7 +213,7 @@ impl Balancer {
         recent.p95().unwrap_or(unknown).max(MIN_HEDGE_DELAY)
     }
 
-    /// Returns the statistics of the calls, without those of reports.
+    /// Returns the call statistics, leaving the report counters at 0.
     pub(crate) fn stats(&self) -> ClientStats {
         let counted = |count: &AtomicU64| count.load(Ordering::Relaxed);
         ClientStats {

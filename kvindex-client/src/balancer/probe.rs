@@ -1,4 +1,5 @@
-//! Sends readiness probes over the same connection as the calls: the result of another port or a proxy may differ.
+//! Sends readiness probes over the same connection as the calls: the result of another port or a
+//! proxy may differ.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -19,8 +20,8 @@ const READY: &str = "/readyz";
 /// Timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Probes until aborted. A single node is only probed while calls to it fail: there is no other node to choose, and
-/// one-off commands should not send extra requests.
+/// Probes until aborted. A single node is only probed while calls to it fail: there is no other
+/// node to choose, and one-off commands should not send extra requests.
 pub(super) async fn run(balancer: Arc<Balancer>, interval: Duration) {
     loop {
         let endpoints = balancer.endpoints();
@@ -32,7 +33,7 @@ pub(super) async fn run(balancer: Arc<Balancer>, interval: Duration) {
         {
             probes.spawn(probe(Arc::clone(endpoint)));
         }
-        // Passes on the panic of a probe.
+        // `join_all` propagates a probe's panic.
         probes.join_all().await;
         tokio::time::sleep(interval).await;
     }
@@ -57,7 +58,8 @@ async fn request_readiness(endpoint: &Endpoint) -> Result<ProbeAnswer, StdError>
     let request = http::Request::get(READY).body(Body::empty())?;
     poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;
     let response = GrpcService::<Body>::call(&mut channel, request).await?;
-    // Another status may come from a proxy that does not forward this path. It does not exclude the node.
+    // Another status may come from a proxy that does not forward this path. It does not exclude the
+    // node.
     let is_not_ready = response.status() == http::StatusCode::SERVICE_UNAVAILABLE;
     Ok(if is_not_ready {
         ProbeAnswer::NotReady

@@ -1,5 +1,5 @@
-//! Resolves host names with several addresses, such as headless services. Each address is an endpoint. Names are
-//! resolved repeatedly, because nodes move.
+//! Resolves host names with several addresses, such as headless services. Each address is an
+//! endpoint. Names are resolved repeatedly, because nodes move.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,13 +11,15 @@ use super::{Balancer, Endpoint, is_same_endpoint};
 use crate::config::ClientConfig;
 use crate::token::Bearer;
 
-/// Interval while all endpoints work. Kubernetes DNS answers are valid for 5 to 30 s.
+/// DNS refresh interval while all endpoints are healthy. Kubernetes DNS answers are valid for 5 to
+/// 30 s.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Interval while a name has no address or an endpoint is excluded: it may have moved.
+/// DNS refresh interval while a name has no address or an endpoint is excluded, because the node
+/// may have moved.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Resolves until aborted.
+/// Resolves the configured host names periodically, until aborted.
 pub(super) async fn run(balancer: Arc<Balancer>, config: ClientConfig, bearer: Bearer) {
     loop {
         let mut all = Vec::new();
@@ -36,7 +38,8 @@ pub(super) async fn run(balancer: Arc<Balancer>, config: ClientConfig, bearer: B
     }
 }
 
-/// Returns the endpoints of one name. Known endpoints are kept, also if the name cannot be resolved now.
+/// Returns the endpoints of one name. Known endpoints are kept, also if the name cannot be resolved
+/// now.
 fn endpoints(
     balancer: &Balancer,
     config: &ClientConfig,

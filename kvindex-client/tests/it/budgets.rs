@@ -29,7 +29,8 @@ async fn matches_at(node: &TestNode) -> u64 {
         .sum()
 }
 
-/// Waits until the nodes have counted `min` match calls, which they do some time after the answer. Returns the count.
+/// Waits until the nodes have counted `min` match calls, which they do some time after the answer.
+/// Returns the count.
 async fn wait_for_matches(nodes: &[TestNode], min: u64) -> u64 {
     wait::until(format!("{min} calls are counted"), async || {
         wait::satisfies(matches_at_all(nodes).await, |count| *count >= min)

@@ -135,7 +135,8 @@ async fn any_node_takes_reports_and_sums_the_hits_of_all() {
         Some((hits.models[0].bins[0].tokens, hits.missing_nodes.len()))
     };
     wait::until("all reports count", async || {
-        // A node does not forward a report again if its peer is slow. A repeated report counts once.
+        // A node does not forward a report again if its peer is slow. A repeated report counts
+        // once.
         for (slot, worker) in matches.iter().enumerate() {
             let next = &clients[(slot + 1) % 3];
             next.served(worker, Some(1 << slot));

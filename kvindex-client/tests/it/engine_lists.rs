@@ -1,4 +1,5 @@
-//! The candidates of `Schedule` against real nodes: lists by id, exclusions, and the matches of each engine.
+//! The candidates of `Schedule` against real nodes: lists by id, exclusions, and the matches of
+//! each engine.
 
 use kvindex_client::{Client, EngineList, EngineSelection, ListedEngine, PromptTokens, v1};
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
@@ -185,7 +186,8 @@ async fn choice_stays_in_the_selection_while_workers_come_and_go() {
 #[tokio::test(flavor = "multi_thread")]
 async fn names_are_sent_again_only_to_a_node_that_does_not_know_them() {
     let list = list_of(&["a", "b"]);
-    // The first node gets the names at once. The second one first gets the id, as after a fail-over.
+    // The first node gets the names at once. The second one first gets the id, as after a
+    // fail-over.
     for extra_calls in [0, 1] {
         let (node, client) = node::start().await;
         store(&client, "a", 4).await;

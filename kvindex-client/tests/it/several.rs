@@ -12,7 +12,8 @@ use kvindex_testkit_node::messages::tokens;
 use crate::link::{Link, Way};
 use crate::node::{self, patient, store};
 
-/// Time until a node gets calls again after a stall: the latency of one answer that took 2 s decays for about 90 s.
+/// Time until a node gets calls again after a stall: the latency of one answer that took 2 s decays
+/// for about 90 s.
 const LATENCY_DECAY: Duration = Duration::from_secs(120);
 
 /// Queries between two checks of a wait, which pauses after each check.
@@ -125,7 +126,8 @@ async fn calls_to_a_stalled_node_are_answered_by_another() {
     links[0].set(Way::Held);
     let excluded = |stats: &ClientStats| state(stats, &links[0]) == EndpointState::NotReady;
     wait::until("the stalled node is excluded", async || {
-        // On a busy machine the other nodes are slow too, and more calls would use up the ten saved hedges.
+        // On a busy machine the other nodes are slow too, and more calls would use up the ten saved
+        // hedges.
         if client.stats().hedges < 10 {
             ask(&client).await;
         }
@@ -160,7 +162,8 @@ async fn slow_node_gets_few_calls() {
         for _ in 0..QUERIES_PER_CHECK {
             let before = client.stats();
             ask(&client).await;
-            // After a stall of the machine the other node is slow too. Calls count only while it is fast.
+            // After a stall of the machine the other node is slow too. Calls count only while it is
+            // fast.
             if before.endpoints[1].latency < Some(Duration::from_millis(250)) {
                 let after = client.stats();
                 let answered =

@@ -1,5 +1,5 @@
-//! The client and a node over TLS: accepted and rejected certificates, and a certificate that changes while a stream is
-//! open.
+//! The client and a node over TLS: accepted and rejected certificates, and a certificate that
+//! changes while a stream is open.
 
 use kvindex_client::{Answer, Client, ClientConfig, ConnectError, PromptTokens, UnknownReason, v1};
 use kvindex_net::{ClientAuth, TlsFile, TlsFiles};
@@ -12,7 +12,8 @@ use crate::node::{DRAIN, patient, store};
 
 use kvindex_testkit::certificates::{Authority, Files as Folder, Signed};
 
-/// Starts a node with the certificate in `folder`. With a `client_ca` of that folder, clients need a certificate too.
+/// Starts a node with the certificate in `folder`. With a `client_ca` of that folder, clients need
+/// a certificate too.
 async fn tls_node(folder: &Folder, client_ca: Option<&str>) -> TestNode {
     let files = TlsFiles {
         cert: TlsFile::new("tls.cert", folder.path("cert.pem")),

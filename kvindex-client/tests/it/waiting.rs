@@ -28,7 +28,8 @@ async fn enqueue(client: &Client, text: u32) -> JoinHandle<Scheduled> {
     call
 }
 
-/// The node's first answer may still be on its way. That call has its own timeout, and counts as outstanding.
+/// The node's first answer may still be on its way. That call has its own timeout, and counts as
+/// outstanding.
 async fn until_submitted(client: &Client) {
     wait::until("the first call has ended", async || {
         let endpoints = client.stats().endpoints;
@@ -71,7 +72,8 @@ async fn wait_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes
 #[tokio::test(flavor = "multi_thread")]
 async fn more_requests_wait_than_a_connection_has_streams() {
     const COUNT: u32 = 240;
-    /// Submissions that are sent at the same time. A larger burst could delay the polls on a slow machine.
+    /// Submissions that are sent at the same time. A larger burst could delay the polls on a slow
+    /// machine.
     const BURST: u32 = 20;
     let (node, client) = node::start().await;
     store(&client, "a", 1).await;
@@ -191,7 +193,8 @@ async fn long_prompt_gets_more_time_until_the_node_is_known_to_be_down() {
         Err(ScheduleError::Call(CallError::TimedOut { after })) => Some(after),
         _ => None,
     };
-    // The timeouts of so many tokens do not count against the node, so only probes can show that it is down.
+    // The timeouts of so many tokens do not count against the node, so only probes can show that it
+    // is down.
     let large = v1::ScheduleRequest::from(&PromptTokens::new("llama", &vec![7; 100_000]));
     let at_first = timeout_of(large.clone()).await;
     assert_eq!(at_first, Some(Duration::from_millis(500)));
