@@ -1,7 +1,7 @@
 //! Follows engines, and prints how much of each prompt they have cached.
 //!
-//! Each argument is the publisher and the replay socket of one engine. Each line of the input is a prompt, as token
-//! ids. An empty line ends its answer:
+//! Each argument is the publisher and the replay socket of one engine. Each line of the input is a
+//! prompt, as token ids. An empty line ends its answer:
 //!
 //! ```text
 //! $ follow tcp://10.0.0.7:5557,tcp://10.0.0.7:6590

@@ -1,5 +1,5 @@
-//! Builds index commands from sequencer actions. Consecutive batches of one stream share a command, because each
-//! command takes the index lock once.
+//! Builds index commands from sequencer actions. Consecutive batches of one stream share a command,
+//! because each command takes the index lock once.
 
 use std::ops::RangeInclusive;
 
@@ -9,7 +9,8 @@ use kvindex_core::{BatchSeq, Command, StreamId};
 
 use super::limits::{MAX_BLOCKS_PER_COMMAND, MAX_BYTES_PER_COMMAND, MAX_PROPOSAL_BLOCKS};
 
-/// A command has the time of its first batch, so its other batches must be about as old.
+/// Maximum time span of the batches in one command, because they all share the first batch's
+/// timestamp.
 const MAX_COMMAND_SPAN_MS: u64 = 1000;
 
 /// A stream, and the worker registration for which it is followed.
@@ -45,7 +46,8 @@ impl CommandSize {
 }
 
 impl Batcher {
-    /// Adds one hashed batch with the digest of its payload. A batch over the command limits gets a command of its own.
+    /// Adds one hashed batch with the digest of its payload. A batch over the command limits gets a
+    /// command of its own.
     pub(crate) fn batch(
         &mut self,
         stream: RegisteredStream<'_>,

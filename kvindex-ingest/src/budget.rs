@@ -1,9 +1,9 @@
-//! Byte budget for all data that the streams buffer: backlogs, batches waiting for a replay, and commands in flight to
-//! the index. Over budget, the streams with the most buffered data drop their oldest batches. `zeromq/watchdog` keeps
-//! libzmq within the rest of the budget.
+//! Byte budget for all data that the streams buffer: backlogs, batches waiting for a replay, and
+//! commands in flight to the index. Over budget, the streams with the most buffered data drop their
+//! oldest batches. `zeromq/watchdog` keeps libzmq within the rest of the budget.
 //!
-//! Each stream changes only its own backlog. The one that finds the budget exceeded computes a *level*, and wakes the
-//! streams above it.
+//! Each stream modifies only its own backlog. The stream that finds the budget exceeded computes a
+//! maximum backlog size, the *level*, and wakes the streams above it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -15,27 +15,29 @@ use crate::counters::IngestCounters;
 use crate::limits::{MAX_PROPOSAL_BYTES, MIN_PROPOSAL_BYTES};
 use crate::standby::StreamBuffer;
 
-/// When the budget is exceeded, another 1/`HEADROOM` of it is freed, so that not every batch triggers a scan of all
-/// streams.
+/// When the budget is exceeded, another 1/`HEADROOM` of it is freed, so that not every batch
+/// triggers a scan of all streams.
 const HEADROOM: usize = 64;
 
-/// The budget of all streams. Their total is the gauge `held_bytes`.
+/// The byte budget shared by all streams. The gauge `held_bytes` tracks their total usage.
 #[derive(Debug)]
 pub(crate) struct Budget {
     limit: usize,
     backlogs: Mutex<Vec<Arc<BacklogSize>>>,
     /// See [`BudgetShare::max_proposal_bytes`].
     max_proposal_bytes: AtomicUsize,
-    /// Bytes of all commands in flight. They cannot be dropped, and each stream may have one large batch there.
+    /// Total bytes of the commands in flight to the index. These cannot be dropped, and may include
+    /// one large batch per stream.
     in_flight: watch::Sender<usize>,
     counters: Arc<IngestCounters>,
 }
 
-/// What other streams see of a stream's backlog.
+/// The size of a stream's backlog, shared with the other streams.
 #[derive(Debug)]
 struct BacklogSize {
     bytes: AtomicUsize,
-    /// The stream must drop batches down to this size, until the total is within the budget. `usize::MAX` if not.
+    /// Size down to which the stream must drop batches while the total exceeds the budget;
+    /// `usize::MAX` if it need not drop any.
     level: AtomicUsize,
     over_level: Notify,
 }
@@ -45,7 +47,7 @@ struct BacklogSize {
 pub(crate) struct BudgetShare {
     budget: Arc<Budget>,
     backlog: Arc<BacklogSize>,
-    /// The stream's part of the total, with its commands in flight.
+    /// Bytes that this stream contributes to the total, including its commands in flight.
     counted: usize,
     in_flight: usize,
 }
@@ -61,7 +63,7 @@ impl Budget {
         })
     }
 
-    /// Adds a stream.
+    /// Registers a stream, and returns its share of the budget.
     pub(crate) fn share(self: &Arc<Self>) -> BudgetShare {
         let backlog = Arc::new(BacklogSize {
             bytes: 0.into(),
@@ -77,7 +79,8 @@ impl Budget {
         }
     }
 
-    /// Returns true if commands in flight take more than half of the budget. No stream may add to them then.
+    /// Returns true if commands in flight use more than half of the budget, in which case no stream
+    /// may propose more.
     pub(crate) fn has_too_much_in_flight(&self) -> bool {
         *self.in_flight.borrow() > self.limit / 2
     }
@@ -104,13 +107,14 @@ impl Budget {
         usize::try_from(self.counters.held_bytes.get()).unwrap_or(usize::MAX)
     }
 
-    /// Returns the bytes that must still be dropped, once the budget was exceeded.
+    /// Returns the number of bytes to drop to get below the limit minus its headroom.
     fn excess(&self) -> usize {
         self.total()
             .saturating_sub(self.limit - self.limit / HEADROOM)
     }
 
-    /// Finds the highest level at which the larger backlogs lose the excess, and wakes their streams. O(streams).
+    /// Finds the highest cap on backlog size that frees the excess, and wakes the streams above it.
+    /// O(streams).
     fn set_level(&self) {
         let backlogs = self.backlogs.lock();
         let excess = self.excess();
@@ -178,8 +182,8 @@ impl BudgetShare {
         self.backlog.over_level.notified().await;
     }
 
-    /// Records the stream's bytes. Over budget, drops its oldest batches if it is among the largest, and wakes the other
-    /// ones of these.
+    /// Records the stream's usage. If the budget is exceeded, wakes the streams with the largest
+    /// backlogs, and drops this stream's oldest batches if it is one of them.
     pub(crate) fn enforce<B: Clone>(&mut self, buffer: &mut StreamBuffer<B>, in_flight: usize) {
         self.record(buffer.buffered_bytes(), in_flight);
         if self.budget.total() > self.budget.limit {
@@ -276,7 +280,8 @@ mod tests {
                     prop_assert_eq!(&before, &after);
                     prop_assert_eq!(counters.backlog_dropped.get(), dropped);
                 }
-                // Only streams that are at most the excess below the largest one lose batches, and at most one too many.
+                // Only streams that are at most the excess below the largest one lose batches, and
+                // at most one too many.
                 let most = before.iter().max().unwrap();
                 let excess = 60_000 + 256 + limit / HEADROOM;
                 for (before, after) in before.iter().zip(&after).filter(|(before, after)| before != after) {

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use crate::error::IngestError;
 
-/// Shortest time of a setting. Streams count in milliseconds, so a shorter one would be 0.
+/// Minimum value of a duration setting. Streams count in milliseconds, so anything shorter would
+/// round to 0.
 const MIN_TIME: Duration = Duration::from_millis(1);
 
-/// Smallest budget in bytes. The batch of one long prompt can have this size.
+/// Minimum budget in bytes. A single batch for a long prompt can be this large.
 const MIN_BUDGET: usize = 1 << 20;
 
 /// Settings of an [`Ingest`](crate::Ingest).
@@ -32,18 +33,18 @@ const MIN_BUDGET: usize = 1 << 20;
 pub struct IngestConfig {
     /// Idle time after which an engine's last batch is requested again; 5 s by default.
     ///
-    /// A lost batch normally shows when the next one arrives. If the engine then stays idle, only this request
-    /// reveals the loss. It needs the engine's replay socket.
+    /// A lost batch normally shows when the next one arrives. If the engine then stays idle, only
+    /// this request reveals the loss. It needs the engine's replay socket.
     pub idle_poll: Duration,
     /// Time that a replay may take for its first batch, and between two batches; 2 s by default.
     ///
     /// The whole replay may take ten times as long.
     pub replay_timeout: Duration,
-    /// Maximum number of bytes of events that are received and not applied yet, for all streams together; 512 MiB by
-    /// default. It does not limit the index.
+    /// Maximum number of bytes of events that are received and not applied yet, for all streams
+    /// together; 512 MiB by default. It does not limit the index.
     ///
-    /// Above it, the stream that buffers most drops its oldest batches, or the connection with most unread bytes is
-    /// closed. Such batches are lost unless a replay returns them.
+    /// Above it, the stream that buffers most drops its oldest batches, or the connection with most
+    /// unread bytes is closed. Such batches are lost unless a replay returns them.
     pub budget: usize,
 }
 
@@ -79,7 +80,8 @@ impl IngestConfig {
         self
     }
 
-    /// Refuses settings with which streams would poll without a pause, or lose every replay or batch.
+    /// Refuses settings with which streams would poll without a pause, or lose every replay or
+    /// batch.
     pub(crate) fn check(&self) -> Result<(), IngestError> {
         let too_small = |setting, minimum| Err(IngestError::SettingTooSmall { setting, minimum });
         if self.idle_poll < MIN_TIME {

@@ -1,4 +1,5 @@
-//! Ingest counters for the metrics endpoint. They are plain atomics, so counting costs the receive path almost nothing.
+//! Ingest counters for the metrics endpoint. They are plain atomics, so counting costs the receive
+//! path almost nothing.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -32,7 +33,8 @@ pub struct IngestCounters {
     pub replays_requested: Counter,
     /// Replays that timed out, broke off or returned invalid messages.
     pub replays_failed: Counter,
-    /// Bytes buffered now: backlogs, batches waiting for a replay, and commands in flight to the index.
+    /// Bytes buffered now: backlogs, batches waiting for a replay, and commands in flight to the
+    /// index.
     pub held_bytes: Gauge,
     /// Bytes that libzmq holds and has not delivered, as of the last check.
     pub zeromq_bytes: Gauge,
@@ -60,7 +62,8 @@ pub struct IngestCounters {
     pub another_rank: Counter,
     /// Events of an unknown type, skipped.
     pub unknown_events: Counter,
-    /// `BlockStored` events indexed by engine hash only, because their tokens or extra keys are not readable.
+    /// `BlockStored` events indexed by engine hash only, because their tokens or extra keys are not
+    /// readable.
     pub events_without_tokens: Counter,
     /// Events skipped because of a block hash of unknown width.
     pub skipped_hash_width: Counter,

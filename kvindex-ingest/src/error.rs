@@ -1,4 +1,4 @@
-//! Errors of ingest, and panics as errors.
+//! Ingest errors, and the conversion of panics into errors.
 
 use std::io;
 
@@ -16,18 +16,20 @@ pub enum IngestError {
         "ingest needs a tokio runtime; call this from async code, or pass a runtime to `Ingest::on_runtime`"
     )]
     NoRuntime,
-    /// A setting of the [`IngestConfig`](crate::IngestConfig) is so small that no stream could work.
+    /// A setting of the [`IngestConfig`](crate::IngestConfig) is so small that no stream could
+    /// work.
     #[error("{setting} must be at least {minimum}; raise it, or keep the default")]
     SettingTooSmall {
         /// Name of the field.
         setting: &'static str,
-        /// Its smallest value, with the unit.
+        /// The setting's minimum value, with its unit.
         minimum: &'static str,
     },
     /// The worker of the subscription is not registered in the index.
     #[error("worker {0} is not registered in the index; call `KvIndex::register` first")]
     UnknownWorker(WorkerId),
-    /// The index describes the worker's engine differently than the subscription does, so the events would be misread.
+    /// The index describes the worker's engine differently than the subscription does, so the
+    /// events would be misread.
     #[error(
         "worker {0} is registered with another engine, version, groups or clear policy; create the subscription from the registered `WorkerSpec`"
     )]
@@ -97,8 +99,8 @@ pub(crate) fn bind_error_text(error: zmq::Error) -> String {
     }
 }
 
-/// Runs `call` and converts a panic into an error. Needed because the `zmq` crate panics on libzmq error numbers that
-/// it does not know, such as `ENFILE`.
+/// Runs `call` and converts a panic into an error. Needed because the `zmq` crate panics on libzmq
+/// error numbers that it does not know, such as `ENFILE`.
 pub(crate) fn catch_panic<T>(call: impl FnOnce() -> T) -> io::Result<T> {
     kvindex_net::catch_panic(call).map_err(io::Error::other)
 }

@@ -26,8 +26,8 @@ pub use crate::trust::evaluate::{
     ClusterDelay, EventSource, MAX_DELAY, NodeConditions, evaluate_trust,
 };
 
-/// The methods of an [`Ingest`] that only a cluster needs. Every node receives a stream, but only the leader of its
-/// shard proposes the events. The other nodes buffer them for a fail-over.
+/// The methods of an [`Ingest`] that only a cluster needs. Every node receives a stream, but only
+/// the leader of its shard proposes the events. The other nodes buffer them for a failover.
 #[derive(Debug, Clone, Copy)]
 pub struct IngestInternals<'a>(pub(crate) &'a Ingest);
 
@@ -54,17 +54,19 @@ impl<'a> IngestInternals<'a> {
         self.0.start_stream(source, mode, sink)
     }
 
-    /// Proposes a stream's events from now on, beginning with the buffered ones. Returns false if the stream is not
-    /// followed. `resume` is the index's position. It must be read after all commands of other leaders and of earlier
-    /// proposals have either been applied or can no longer be.
+    /// Proposes a stream's events from now on, beginning with the buffered ones. Returns false if
+    /// the stream is not followed. `resume` is the index's position. It must be read after all
+    /// commands of other leaders and of earlier proposals have either been applied or can no longer
+    /// be.
     pub fn lead(self, stream: &StreamId, resume: Option<Resume>) -> bool {
         self.0
             .orders(stream)
             .is_some_and(|orders| orders.send(Order::Lead(resume)).is_ok())
     }
 
-    /// Moves a stream to standby, where its events are only buffered. Returns false if it is not followed. Waits for a
-    /// running proposal; no further one follows until the stream is led again.
+    /// Moves a stream to standby, where its events are only buffered. Returns false if it is not
+    /// followed. Waits for a running proposal; no further one follows until the stream is led
+    /// again.
     pub async fn stand_by(self, stream: &StreamId) -> bool {
         let Some(orders) = self.0.orders(stream) else {
             return false;
@@ -80,8 +82,8 @@ impl<'a> IngestInternals<'a> {
     }
 }
 
-/// Like [`Ingest::on_runtime`]. The streams report to `statuses`, and insert the prefixes that `recovery` has sampled.
-/// Both may be older than the ingest.
+/// Like [`Ingest::on_runtime`], but the streams report to `statuses`, and insert the prefixes that
+/// `recovery` sampled. Both may be created before the ingest.
 ///
 /// # Errors
 /// See [`Ingest::on_runtime`].
@@ -94,7 +96,7 @@ pub fn ingest_on_runtime(
     Ingest::with_statuses(config, runtime, statuses, recovery)
 }
 
-/// Creates an ingest with other links than ZeroMQ's, for a simulation.
+/// Creates an ingest that uses the links of `environment` instead of ZeroMQ, for simulations.
 pub fn ingest_in_environment(
     config: IngestConfig,
     environment: impl Environment,
@@ -111,7 +113,8 @@ pub fn with_registration(mut source: Subscription, registration: Registration) -
     source
 }
 
-/// Returns a subscription that compares the hashes in the engine's events with its configured hash function.
+/// Returns a subscription that compares the hashes in the engine's events with its configured hash
+/// function.
 #[must_use]
 pub fn with_hash_profile(mut source: Subscription, profile: Option<HashProfile>) -> Subscription {
     source.hash_profile = profile;

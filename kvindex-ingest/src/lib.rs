@@ -1,7 +1,9 @@
-//! Tells your program which LLM engine has a prompt's prefix in its KV cache, and whether that answer is exact.
+//! Finds which LLM engine has a prompt's prefix in its KV cache, and reports whether that answer is
+//! exact.
 //!
-//! vLLM and SGLang publish an event for each block that enters or leaves their caches. A [`FleetIndex`] follows these
-//! events over ZeroMQ, fetches lost ones again, and notices restarts and dead engines:
+//! vLLM and SGLang publish an event for each block that enters or leaves their caches. A
+//! [`FleetIndex`] follows these events over ZeroMQ, fetches lost ones again, and notices restarts
+//! and dead engines:
 //!
 //! ```no_run
 //! use kvindex_ingest::{Engine, FleetIndex, Query};
@@ -21,8 +23,8 @@
 //! }
 //! ```
 //!
-//! Besides this crate, the program needs `tokio` with the features `macros` and `rt-multi-thread`. Building libzmq needs
-//! a C++ compiler.
+//! Besides this crate, the program needs `tokio` with the features `macros` and `rt-multi-thread`.
+//! Building libzmq needs a C++ compiler.
 //!
 //! # Start the engine
 //!
@@ -33,30 +35,31 @@
 //!   '{"enable_kv_cache_events": true, "publisher": "zmq", "endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:6590"}'
 //! ```
 //!
-//! Give both ports to [`Engine`], with the engine's host in place of the `*`. SGLang has the same flag; name it with
-//! [`Engine::with_kind`].
+//! Give both ports to [`Engine`], with the engine's host in place of the `*`. SGLang has the same
+//! flag; name it with [`Engine::with_kind`].
 //!
 //! # Get the token ids
 //!
-//! Queries take token ids, and this crate has no tokenizer. Ask the engine, because only it knows how it applies its
-//! chat template. The field `tokens` of this call's answer has the ids:
+//! Queries take token ids, and this crate has no tokenizer. Ask the engine, because only it knows
+//! how it applies its chat template. The field `tokens` of this call's answer has the ids:
 //!
 //! ```sh
 //! curl 127.0.0.1:8000/tokenize -H 'content-type: application/json' \
 //!   -d '{"model": "Qwen/Qwen3-8B", "messages": [{"role": "user", "content": "Hello"}]}'
 //! ```
 //!
-//! An engine caches whole blocks, in vLLM usually of 16 tokens, and only of prompts that it has computed. So the example
-//! prints 32 tokens after the engine has completed its prompt of 40, and 0 before.
+//! An engine caches whole blocks, in vLLM usually of 16 tokens, and only of prompts that it has
+//! computed. So the example prints 32 tokens after the engine has completed its prompt of 40, and 0
+//! before.
 //!
-//! A match counts the tokens that are cached, not those that the engine will reuse. An engine always computes a prompt's
-//! last token, so for a completely cached prompt it reports one block less: for a prompt of 256 tokens, the match has
-//! 256, and vLLM reports `cached_tokens` of 240.
+//! A match counts the tokens that are cached, not those that the engine will reuse. An engine
+//! always computes a prompt's last token, so for a completely cached prompt it reports one block
+//! less: for a prompt of 256 tokens, the match has 256, and vLLM reports `cached_tokens` of 240.
 //!
 //! # Is a match exact?
 //!
-//! Events can be late or lost, and engines die. Each [`TrustedMatch`] therefore has a [`TrustState`] and a
-//! [reason](TrustReason):
+//! Events can be late or lost, and engines die. Each [`TrustedMatch`] therefore has a
+//! [`TrustState`] and a [reason](TrustReason):
 //!
 //! | state | the match | for example, because |
 //! |---|---|---|
@@ -65,21 +68,23 @@
 //! | [`Suspect`](TrustState::Suspect) | may be too long or too short | the engine was killed |
 //! | [`Pending`](TrustState::Pending) | is empty | the engine has published nothing yet |
 //!
-//! Some events are ambiguous even if all of them have arrived, and the match then has a [doubt](kvindex_core::Doubt).
-//! [`TrustedMatch::is_exact`] checks both the state and the doubts.
+//! Some events are ambiguous even if all of them have arrived, and the match then has a
+//! [doubt](kvindex_core::Doubt). [`TrustedMatch::is_exact`] checks both the state and the doubts.
 //!
 //! # Engines that already run
 //!
-//! An engine announces a shared system prompt only once, and its replay socket keeps only recent batches. If those are
-//! not enough, a [`FleetIndex`] recovers the missed prefixes from your queries: the engine's next event below such a
-//! prefix proves that it is cached. That needs no setting for SGLang, or for vLLM from 0.29 on. If vLLM runs with
-//! `PYTHONHASHSEED` or another hash algorithm, call [`Engine::with_hash_profile`]. The engine stays rebuilding,
-//! because other blocks may still be missing.
+//! An engine announces a shared system prompt only once, and its replay socket keeps only recent
+//! batches. If those are not enough, a [`FleetIndex`] recovers the missed prefixes from your
+//! queries: the engine's next event below such a prefix proves that it is cached. That needs no
+//! setting for SGLang, or for vLLM from 0.29 on. If vLLM runs with `PYTHONHASHSEED` or another hash
+//! algorithm, call [`Engine::with_hash_profile`]. The engine stays rebuilding, because other blocks
+//! may still be missing.
 //!
 //! # Concepts
 //!
 //! - An **engine** is one inference server. The index calls it a **worker**.
-//! - Each data-parallel **rank** of an engine has its own cache, and publishes its own **stream** of events.
+//! - Each data-parallel **rank** of an engine has its own cache, and publishes its own **stream**
+//!   of events.
 //! - A **batch** has the events of one step of the engine, and a sequence number.
 //! - A **replay** asks the engine for its recent batches again, after a connect or a lost batch.
 //! - A **generation** is an engine's cache from one start to the next.

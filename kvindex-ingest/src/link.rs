@@ -1,4 +1,5 @@
-//! The interface between a stream's task and its engine. ZeroMQ implements it, and so does a simulation.
+//! The interface between a stream's task and its engine. ZeroMQ implements it, and so does a
+//! simulation.
 
 use std::io;
 use std::sync::Arc;
@@ -13,9 +14,9 @@ use crate::subscription::Subscription;
 /// An encoded event batch, shared by the backlog, the sequencer and the decoder.
 pub type Payload = Arc<[u8]>;
 
-/// What streams need of the operating system.
+/// The system services that streams need: sockets, tasks and the wall clock.
 pub trait Environment: Send + Sync + 'static {
-    /// Opens a stream's link. It connects by itself.
+    /// Opens a stream's link, which connects automatically.
     ///
     /// # Errors
     /// Returns an error if an endpoint is invalid or cannot be bound.
@@ -28,20 +29,22 @@ pub trait Environment: Send + Sync + 'static {
     fn unix_ms(&self) -> u64;
 }
 
-/// A subscription to one engine, and at most one replay. No method blocks. Times are milliseconds of a monotonic clock.
-/// An `io::Error` is logged and counted, and the call is repeated later.
+/// A subscription to one engine, and at most one replay. No method blocks. Times are milliseconds
+/// of a monotonic clock. An `io::Error` is logged and counted, and the call is repeated later.
 #[allow(clippy::missing_errors_doc)]
 pub trait EngineLink: Send {
     /// Returns true if kvindex binds the endpoint and the engine connects to it.
     fn binds(&self) -> bool;
 
-    /// Is ready when a connection event, or a message of the given interest, may be available.
+    /// Returns `Ready` when a connection event, or a message that matches `interest`, may be
+    /// available.
     fn poll_ready(&mut self, context: &mut Context<'_>, interest: Interest) -> Poll<()>;
 
     /// Returns the changes of the connections since the last call.
     fn take_events(&mut self, now_ms: u64) -> io::Result<Vec<LinkEvent>>;
 
-    /// Resolves the engine's name and connects again if that is due. Returns a failure that was not reported yet.
+    /// Resolves the engine's name and connects again if that is due. Returns a failure that was not
+    /// reported yet.
     fn keep_connected(
         &mut self,
         now_ms: u64,
@@ -54,7 +57,8 @@ pub trait EngineLink: Send {
     /// Returns true if a connection was closed because of the byte budget.
     fn was_cut(&self) -> bool;
 
-    /// Requests the engine's buffered batches from `from` on. Replies to earlier requests are dropped.
+    /// Requests the engine's buffered batches from `from` on. Replies to earlier requests are
+    /// dropped.
     fn request_replay(&mut self, from: BatchSeq) -> io::Result<()>;
 
     /// Returns the next message of the replay.
@@ -73,12 +77,13 @@ pub enum Interest {
     LiveAndReplay,
 }
 
-/// State of the messages that came on earlier connections. Connecting to another address would discard them.
+/// Whether messages from earlier connections may still be unread. Connecting to another address
+/// would discard them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EarlierMessages {
-    /// All of them were read.
+    /// All earlier messages were read.
     AllRead,
-    /// Some may still wait in the subscription.
+    /// Some earlier messages may still be queued in the subscription.
     MayBeUnread,
 }
 
@@ -89,7 +94,8 @@ pub enum LinkEvent {
     Joined(usize),
     /// A publisher disconnected. Holds the new number of publishers.
     Left(usize),
-    /// A connection failed, with the reason. Reported again only if the reason changes, or after a stable connection.
+    /// A connection failed, with the reason. Reported again only if the reason changes, or after a
+    /// stable connection.
     Failed(String),
 }
 

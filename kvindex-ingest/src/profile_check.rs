@@ -1,6 +1,6 @@
-//! Checks whether an engine hashes its blocks as configured in its hash profile. With a wrong profile, queries by
-//! computed engine hashes never match, and nothing else reveals the cause. So the first blocks of each generation are
-//! hashed again from the content of their events.
+//! Checks whether an engine hashes its blocks as configured in its hash profile. With a wrong
+//! profile, queries by computed engine hashes never match, and nothing else reveals the cause. So
+//! the first blocks of each generation are hashed again from the content of their events.
 
 use kvindex_core::internal::mirror::{Comparison, Difference, HashProfile, ProfileRelease};
 use kvindex_core::{BlockStored, EventBatch, KvEvent, StreamId};
@@ -36,19 +36,20 @@ impl HashCheck {
     }
 }
 
-/// Blocks compared per event. One equal block is a match, because 64 equal bits are no coincidence. More may never
-/// arrive, because prompts that share their first block announce it only once.
+/// Blocks compared per event. One equal block is a match, because 64 equal bits are no coincidence.
+/// More may never arrive, because prompts that share their first block announce it only once.
 const BLOCKS_PER_EVENT: usize = 8;
 
-/// Events compared of each kind: plain ones, and keyed ones (with a salt, images or the like). The hash input of keyed
-/// events changed between releases, and a wrong SGLang format may show in only a few plain events.
+/// Number of events to compare per kind: plain, and keyed (with a salt, images or the like). The
+/// hash input of keyed events changed between releases, and a wrong SGLang format may show in only
+/// a few plain events.
 const EVENTS_PER_KIND: usize = 64;
 
-/// Number of inconclusive differences that count as a mismatch if no block was equal before. It is low, so that a wrong
-/// profile is detected soon; an equal block later reverts the result.
+/// Number of inconclusive differences that count as a mismatch if no block was equal before. It is
+/// low, so that a wrong profile is detected soon; an equal block later reverts the result.
 const MISMATCH_THRESHOLD: usize = 4;
 
-/// The check of one stream.
+/// State of the hash profile check for one stream.
 #[derive(Debug)]
 pub(super) struct ProfileCheck {
     profile: HashProfile,
@@ -57,15 +58,15 @@ pub(super) struct ProfileCheck {
     plain_events: usize,
     keyed_events: usize,
     differences: usize,
-    /// True after a difference that proves the profile wrong.
+    /// Whether a conclusive difference proved the profile wrong.
     proven_wrong: bool,
 }
 
-/// A new state of the check.
+/// A state change of the hash profile check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CheckUpdate {
     pub(super) state: HashCheck,
-    /// The block difference that led to it, if any.
+    /// The block difference that caused the change, if any.
     pub(super) difference: Option<Difference>,
 }
 
@@ -88,7 +89,8 @@ impl ProfileCheck {
         *self = Self::new(self.profile, self.release);
     }
 
-    /// Checks a batch. Returns a verdict if the state changed. Once enough events were compared, nothing is hashed.
+    /// Checks a batch. Returns a verdict if the state changed. Once enough events were compared,
+    /// nothing is hashed.
     pub(super) fn check_batch(&mut self, batch: &EventBatch) -> Option<CheckUpdate> {
         let seen_enough = self.plain_events.min(self.keyed_events) >= EVENTS_PER_KIND
             && self.state == HashCheck::Matches;

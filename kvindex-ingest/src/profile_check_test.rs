@@ -243,8 +243,8 @@ fn restarted_engine_is_checked_again() {
     assert_eq!(states, [HashCheck::Matches, HashCheck::Differs]);
 }
 
-/// Events of vLLM 0.11 contain neither salts nor images, so a single difference may have such a cause. Several count as
-/// a mismatch, and an equal block reverts that.
+/// Events of vLLM 0.11 contain neither salts nor images, so a single difference may have such a
+/// cause. Several count as a mismatch, and an equal block reverts that.
 #[test]
 fn events_without_salts_need_several_differences() {
     let recording = recording("basic-v0.11.0");

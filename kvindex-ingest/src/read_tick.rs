@@ -1,10 +1,11 @@
-//! The read tick: the times at which busy streams read their sockets and propose, all of them together.
+//! The read tick, which synchronizes when busy streams read their sockets and propose commands.
 //!
-//! An engine publishes a small batch for each step, about 30 a second. Applying one takes less time than the wake-ups
-//! and the log entry around it. So a stream with a new batch waits for the next tick, and each shard then writes one
-//! entry for all its streams (docs/decisions/0081-a-tick-for-ingest.md).
+//! An engine publishes a small batch for each step, about 30 a second. Applying one takes less time
+//! than the wake-ups and the log entry around it. So a stream with a new batch waits for the next
+//! tick, and each shard then writes one entry for all its streams
+//! (docs/decisions/0081-a-tick-for-ingest.md).
 //!
-//! No timer runs by itself. With an interval of 50 ms, for example:
+//! Ticks are scheduled on demand, not by a periodic timer. For example, with an interval of 50 ms:
 //!
 //! | a batch arrives at | it is read at | because |
 //! |---:|---:|---|
@@ -18,8 +19,8 @@ use crate::limits::QUEUED_MESSAGES;
 
 /// The longest time between two ticks, in milliseconds.
 const MAX_INTERVAL_MS: u64 = 50;
-/// Time that each further stream adds to the interval, in milliseconds. With less, a fleet of eight writes more log
-/// entries than one of 64.
+/// Time that each further stream adds to the interval, in milliseconds. With less, a fleet of eight
+/// writes more log entries than one of 64.
 const INTERVAL_MS_PER_STREAM: u64 = 5;
 
 /// The tick of all streams of an [`Ingest`](crate::Ingest).
@@ -41,7 +42,7 @@ impl ReadTick {
         self.interval_ms.load(Ordering::Relaxed)
     }
 
-    /// Returns when a stream reads a batch that has arrived at `now_ms`.
+    /// Returns the time at which a stream should read a batch that arrived at `now_ms`.
     pub(crate) fn next_ms(&self, now_ms: u64) -> u64 {
         let latest_ms = self.latest_ms.load(Ordering::Relaxed);
         if now_ms < latest_ms {
@@ -53,10 +54,12 @@ impl ReadTick {
     }
 }
 
-/// The rate of one stream's batches. At a high rate, they would fill the socket's queue between two ticks.
+/// The rate of one stream's batches. At a high rate, they would fill the socket's queue between two
+/// ticks.
 #[derive(Debug, Default)]
 pub(crate) struct ArrivalRate {
-    /// When the batches so far would be read, at one full queue for each interval.
+    /// The time by which all batches so far would have been read, at one full socket queue per
+    /// interval.
     read_by_ms: u64,
 }
 

@@ -32,24 +32,28 @@ pub enum StartMode {
     OnStandby,
 }
 
-/// Feeds a [`KvIndex`](kvindex_core::KvIndex), or another [`CommandSink`], with the events of engines.
+/// Feeds a [`KvIndex`](kvindex_core::KvIndex), or another [`CommandSink`], with the events of
+/// engines.
 ///
-/// Use it if your program owns the index. Otherwise [`FleetIndex`](crate::FleetIndex) is simpler: it also registers
-/// the engines, limits the index's memory, and recovers the prefixes of missed events from its queries.
+/// Use it if your program owns the index. Otherwise [`FleetIndex`](crate::FleetIndex) is simpler:
+/// it also registers the engines, limits the index's memory, and recovers the prefixes of missed
+/// events from its queries.
 ///
-/// Each stream is one tokio task. The task connects to its engine, and connects again whenever that is necessary. It
-/// fetches lost batches from the replay socket, detects restarts of the engine, and applies each batch once and in
-/// order. Problems with an engine show in the stream's [status](Self::status), and are logged with `tracing`.
+/// Each stream is one tokio task. The task connects to its engine, and connects again whenever that
+/// is necessary. It fetches lost batches from the replay socket, detects restarts of the engine,
+/// and applies each batch once and in order. Problems with an engine show in the stream's
+/// [status](Self::status), and are logged with `tracing`.
 ///
-/// All methods take `&self`, so tasks can share an ingest. **Dropping it ends all streams**; the index keeps the blocks
-/// that it has.
+/// All methods take `&self`, so tasks can share an ingest. **Dropping it ends all streams**; the
+/// index keeps the blocks that it has.
 ///
 /// # Cost
 ///
-/// An ingest has one thread that watches ZeroMQ's memory, and ZeroMQ has two for every 100 streams. A stream needs up
-/// to 8 file descriptors, and 8 more during a replay, so raise the limit of open files for a large fleet. The tasks
-/// decode, hash and apply events on the runtime's threads, up to a few milliseconds at a time. If that would delay your
-/// requests, give them [a runtime of their own](Self::on_runtime).
+/// An ingest has one thread that watches ZeroMQ's memory, and ZeroMQ has two for every 100 streams.
+/// A stream needs up to 8 file descriptors, and 8 more during a replay, so raise the limit of open
+/// files for a large fleet. The tasks decode, hash and apply events on the runtime's threads, up to
+/// a few milliseconds at a time. If that would delay your requests, give them [a runtime of their
+/// own](Self::on_runtime).
 ///
 /// # Examples
 ///
@@ -85,7 +89,7 @@ pub enum StartMode {
 pub struct Ingest {
     pub(crate) shared: Arc<Shared>,
     pub(crate) table: Arc<StreamStatuses>,
-    /// The sender of each task's orders; `None` after the shutdown.
+    /// The channel for sending orders to each stream's task, or `None` after shutdown.
     tasks: Mutex<Option<BTreeMap<StreamId, mpsc::UnboundedSender<Order>>>>,
 }
 
@@ -125,10 +129,12 @@ impl Ingest {
         Self::on_runtime(config, runtime)
     }
 
-    /// Creates an ingest whose tasks run on the given runtime. The caller needs no runtime of its own.
+    /// Creates an ingest whose tasks run on the given runtime. The caller needs no runtime of its
+    /// own.
     ///
-    /// The runtime needs I/O and timers, and must outlive the ingest. If it stops, or is a current-thread runtime that
-    /// no thread drives, the streams are reported as [halted](StreamStatus::halted).
+    /// The runtime needs I/O and timers, and must outlive the ingest. If it stops, or is a
+    /// current-thread runtime that no thread drives, the streams are reported as
+    /// [halted](StreamStatus::halted).
     ///
     /// # Errors
     ///
@@ -190,23 +196,29 @@ impl Ingest {
         }
     }
 
-    /// Starts to apply a stream's events to a sink, which is usually a [`KvIndex`](kvindex_core::KvIndex).
+    /// Starts to apply a stream's events to a sink, which is usually a
+    /// [`KvIndex`](kvindex_core::KvIndex).
     ///
-    /// It returns at once, and does not wait for the engine. An engine that cannot be reached is no error: the stream
-    /// keeps trying, and its [status](Self::status) is not `connected` meanwhile.
+    /// Returns immediately, without waiting for the engine. An unreachable engine is not an error:
+    /// the stream keeps retrying, and its [status](Self::status) is not `connected` until it
+    /// succeeds.
     ///
-    /// If the sink already has a part of the stream, for example from a snapshot, the stream continues at that
-    /// [position](CommandSink::position). Otherwise it fetches all batches that the engine's replay socket still has.
+    /// If the sink already has a part of the stream, for example from a snapshot, the stream
+    /// continues at that [position](CommandSink::position). Otherwise it fetches all batches that
+    /// the engine's replay socket still has.
     ///
-    /// It opens the stream's sockets and spawns one task. Its own tables take O(log streams).
+    /// This method opens the stream's sockets and spawns one task. The bookkeeping takes O(log
+    /// streams).
     ///
     /// # Errors
     ///
     /// - [`IngestError::UnknownWorker`] if the worker is not registered in the index, and
     ///   [`IngestError::WorkerDiffers`] if it is registered with other properties of its engine.
-    /// - [`IngestError::AlreadyFollowed`] if this ingest follows the same rank of the worker already.
-    /// - [`IngestError::BadEndpoint`], [`IngestError::UnsupportedEndpoint`] or [`IngestError::TooLong`] for an invalid
-    ///   endpoint or topic, and [`IngestError::NotBound`] if an endpoint cannot be bound. Each names the field.
+    /// - [`IngestError::AlreadyFollowed`] if this ingest follows the same rank of the worker
+    ///   already.
+    /// - [`IngestError::BadEndpoint`], [`IngestError::UnsupportedEndpoint`] or
+    ///   [`IngestError::TooLong`] for an invalid endpoint or topic, and [`IngestError::NotBound`]
+    ///   if an endpoint cannot be bound. Each names the field.
     /// - [`IngestError::System`] if no socket can be opened, and [`IngestError::ShutDown`] after
     ///   [`shutdown`](Self::shutdown).
     ///
@@ -286,16 +298,19 @@ impl Ingest {
         Ok(())
     }
 
-    /// Stops following a stream and closes its sockets. Returns false if the stream was not followed.
+    /// Stops following a stream and closes its sockets. Returns false if the stream was not
+    /// followed.
     ///
-    /// It waits until the sink has applied the commands that it is working on, and no further ones follow. The index
-    /// keeps the stream's blocks until you [unregister](kvindex_core::KvIndex::unregister) the worker.
+    /// Waits until the sink has applied the commands in flight. No further commands follow. The
+    /// index keeps the stream's blocks until you [unregister](kvindex_core::KvIndex::unregister)
+    /// the worker.
     ///
     /// Apart from that wait, O(log streams).
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped after its first poll, the stream still ends, but it may apply commands until then.
+    /// If the future is dropped after its first poll, the stream still ends, but it may apply
+    /// commands until then.
     ///
     /// # Examples
     ///
@@ -338,10 +353,11 @@ impl Ingest {
         true
     }
 
-    /// Stops following all streams, and waits until their sinks have applied the commands that they are working on.
+    /// Stops following all streams, and waits until their sinks have applied the commands that they
+    /// are working on.
     ///
-    /// Dropping the ingest also ends the streams, but does not wait. So call this first if the index must not change
-    /// any more, for example before its last snapshot.
+    /// Dropping the ingest also ends the streams, but does not wait. So call this first if the
+    /// index must not change any more, for example before its last snapshot.
     ///
     /// # Examples
     ///

@@ -11,17 +11,17 @@ use crate::subscription::Subscription;
 
 /// The error of a [`CommandSink`] that cannot confirm that it has applied a stream's commands.
 ///
-/// Some of the commands may have been applied. Receiving them again is safe for an index, because it applies each batch
-/// once for each generation and number.
+/// Some of the commands may have been applied. Receiving them again is safe for an index, because
+/// it applies each batch once for each generation and number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the sink rejected the stream's commands; unfollow the stream and follow it again")]
 pub struct Rejected;
 
 /// The receiver of a stream's [commands](Command).
 ///
-/// [`KvIndex`] implements it. Implement it yourself to observe the commands on their way to an index, or to write them
-/// to a replicated log first. A sink receives [`Command::Events`], [`Command::NewGeneration`] and [`Command::Gap`],
-/// already in order and without duplicates.
+/// [`KvIndex`] implements it. Implement it yourself to observe the commands on their way to an
+/// index, or to write them to a replicated log first. A sink receives [`Command::Events`],
+/// [`Command::NewGeneration`] and [`Command::Gap`], already in order and without duplicates.
 ///
 /// # Examples
 ///
@@ -81,31 +81,33 @@ pub struct Rejected;
 /// # }
 /// ```
 pub trait CommandSink: Send + Sync + 'static {
-    /// Applies commands of one stream, in order. Resolves once they and all earlier ones are applied, also if
-    /// `commands` is empty.
+    /// Applies commands of one stream, in order. Resolves once they and all earlier ones are
+    /// applied, also if `commands` is empty.
     ///
-    /// A stream has one call at a time; different streams call concurrently. While a call runs, the stream buffers new
-    /// batches within the [budget](crate::IngestConfig::budget). The future runs in the stream's task, so it should
-    /// not block for long.
+    /// A stream has one call at a time; different streams call concurrently. While a call runs, the
+    /// stream buffers new batches within the [budget](crate::IngestConfig::budget). The future runs
+    /// in the stream's task, so it should not block for long.
     ///
     /// # Errors
     ///
-    /// Return [`Rejected`] if the commands may not have been applied, and log the cause. The stream then only buffers
-    /// its events, and [`StreamStatus::led`](crate::StreamStatus::led) is false. To continue,
-    /// [unfollow](crate::Ingest::unfollow) the stream and follow it again.
+    /// Return [`Rejected`] if the commands may not have been applied, and log the cause. The stream
+    /// then only buffers its events, and [`StreamStatus::led`](crate::StreamStatus::led) is false.
+    /// To continue, [unfollow](crate::Ingest::unfollow) the stream and follow it again.
     fn propose<'a>(
         &'a self,
         stream: &'a StreamId,
         commands: Vec<Command>,
     ) -> BoxFuture<'a, Result<(), Rejected>>;
 
-    /// Returns the position up to which a stream is applied, or `None` if the sink has nothing of it.
+    /// Returns the position up to which a stream is applied, or `None` if the sink has nothing of
+    /// it.
     ///
     /// The stream continues there when it is followed, and when its task is reopened after a panic.
     fn position(&self, stream: &StreamId) -> Option<Resume>;
 
-    /// Checks that the sink can apply the commands of a subscription. [`Ingest::follow`](crate::Ingest::follow) calls
-    /// it first. By default every subscription is accepted, so a sink in front of an index should ask that index.
+    /// Checks that the sink can apply the commands of a subscription.
+    /// [`Ingest::follow`](crate::Ingest::follow) calls it first. By default every subscription is
+    /// accepted, so a sink in front of an index should ask that index.
     ///
     /// # Errors
     ///
@@ -114,22 +116,23 @@ pub trait CommandSink: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the index that the commands are applied to, if this process has it. A resumed stream reads its engine's
-    /// block sizes from there. Without them, chunks of an offload tier may not match until the engine's next store on the
-    /// device.
+    /// Returns the index that the commands are applied to, if this process has it. A resumed stream
+    /// reads its engine's block sizes from there. Without them, chunks of an offload tier may not
+    /// match until the engine's next store on the device.
     fn index(&self) -> Option<&KvIndex> {
         None
     }
 
-    /// Returns true if [`position`](Self::position) is up to date. Only a replica of a log needs to implement it: it
-    /// returns false while it may lack commands that another process has committed.
+    /// Returns true if [`position`](Self::position) is up to date. Only a replica of a log needs to
+    /// implement it: it returns false while it may lack commands that another process has
+    /// committed.
     fn is_fresh(&self, _stream: &StreamId) -> bool {
         true
     }
 }
 
-/// Applies the commands at once. Refuses a subscription whose worker is not registered, and rejects a stream's commands
-/// after its worker was unregistered.
+/// Applies the commands at once. Refuses a subscription whose worker is not registered, and rejects
+/// a stream's commands after its worker was unregistered.
 impl CommandSink for KvIndex {
     fn propose<'a>(
         &'a self,

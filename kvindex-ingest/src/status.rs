@@ -1,5 +1,5 @@
-//! Current state of each stream, written by its task and read by queries. Reading it never waits for the
-//! receive path.
+//! Current state of each stream, written by its task and read by queries. Reading it never waits
+//! for the receive path.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
@@ -17,15 +17,17 @@ use super::profile_check::HashCheck;
 use super::sequencer::SyncPhase;
 use super::warnings::{SharedWarnings, Warnings};
 
-/// The state of a stream's subscription at one moment, as returned by [`Ingest::status`](crate::Ingest::status).
+/// The state of a stream's subscription at one moment, as returned by
+/// [`Ingest::status`](crate::Ingest::status).
 ///
-/// Use it to monitor streams and to find out why one is not up to date. To know whether a match is reliable, use
-/// [`Ingest::assess`](crate::Ingest::assess), which combines this state with that of the index.
+/// Use it to monitor streams and to find out why one is not up to date. To know whether a match is
+/// reliable, use [`Ingest::assess`](crate::Ingest::assess), which combines this state with that of
+/// the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StreamStatus {
-    /// True if the stream's events go to its sink. False after the sink has [rejected](crate::Rejected) commands: the
-    /// events are then only buffered.
+    /// True if the stream's events go to its sink. False after the sink has
+    /// [rejected](crate::Rejected) commands: the events are then only buffered.
     pub led: bool,
     /// Whether the index is up to date with the engine.
     pub phase: SyncPhase,
@@ -33,38 +35,43 @@ pub struct StreamStatus {
     pub connected: bool,
     /// Whether kvindex binds the endpoint and the engine connects to it.
     pub binds: bool,
-    /// Number of connected publishers. More than one only if several engines connect to the same bound endpoint by
-    /// mistake.
+    /// Number of connected publishers. More than one only if several engines connect to the same
+    /// bound endpoint by mistake.
     pub publishers: u32,
     /// Problems found in the engine's messages since it connected.
     pub warnings: Warnings,
-    /// True if no events are processed: the stream's task has panicked and is not reopened yet, or has not run for 3 s.
-    /// The latter happens if the runtime's threads are blocked.
+    /// True if no events are processed: the stream's task has panicked and is not reopened yet, or
+    /// has not run for 3 s. The latter happens if the runtime's threads are blocked.
     pub halted: bool,
     /// Whether the engine's block hashes match its hash profile.
     pub(crate) hash_check: HashCheck,
-    /// Age of the oldest batch that is known to exist and is not applied yet. While batches of unknown age are being
-    /// fetched, the time since that began. While they wait in the socket, the time since it was last empty. `None` if the
-    /// stream is not behind.
+    /// Age of the oldest batch that is known to exist but is not applied yet, or `None` if the
+    /// stream is not behind. While batches of unknown age are being fetched, this is the time since
+    /// the fetch began. While they wait in the socket, it is the time since the socket was last
+    /// empty.
     pub behind: Option<Duration>,
     /// Current generation. It grows with each detected restart of the engine.
     pub generation: Generation,
     /// Number of the next batch to apply.
     pub next: BatchSeq,
-    /// What `next` was when the stream last caught up. A match that lacks an earlier batch was computed before that.
+    /// The value of `next` when the stream last caught up. A match that lacks an earlier batch was
+    /// computed while the stream was still catching up.
     pub(crate) caught_up_at: BatchSeq,
-    /// Number of batches received since the stream is followed, live and by replay.
+    /// Number of batches received since the subscription started, both live and replayed.
     pub received: u64,
-    /// Number of gaps since the stream is followed. A gap is a range of batches that were lost or unreadable.
+    /// Number of gaps since the subscription started. A gap is a range of batches that were lost or
+    /// unreadable.
     pub gaps: u64,
 }
 
-/// What arrives on a connected subscription. Shows which of several subscribers receive an engine's events.
+/// Receive status of a connected subscription. Shows which of several subscribers receive an
+/// engine's events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reception {
-    /// Age of the present connection.
+    /// Age of the current connection.
     pub connected_for: Duration,
-    /// Number and age of the last published batch that was received, on any connection. Replays do not count.
+    /// Number and age of the last published batch that was received, on any connection. Replays do
+    /// not count.
     pub last_batch: Option<(BatchSeq, Duration)>,
     /// Like [`StreamStatus::behind`]; zero if the stream is not behind.
     pub lag: Duration,
@@ -85,15 +92,16 @@ impl StreamStatuses {
         self.lookup()(stream.into())
     }
 
-    /// Returns a function that looks up the status of many streams. While it exists, subscribing and unsubscribing
-    /// block.
+    /// Returns a function that looks up the status of many streams. While it exists, subscribing
+    /// and unsubscribing block.
     pub fn lookup(&self) -> impl Fn(StreamRef<'_>) -> Option<StreamStatus> {
         let now_ms = self.clock.now_ms();
         let table = self.by_stream.read();
         move |stream| table.get(&stream).map(|status| status.read(now_ms))
     }
 
-    /// Returns what a stream receives; `None` if it is not followed, not connected or halted.
+    /// Returns a stream's receive status, or `None` if the stream is not followed, disconnected or
+    /// halted.
     #[must_use]
     pub fn reception(&self, stream: &StreamId) -> Option<Reception> {
         self.by_stream
@@ -133,7 +141,8 @@ pub(super) struct StreamProgress {
 const NOT_BEHIND: u64 = u64::MAX;
 const NOTHING_RECEIVED: u64 = u64::MAX;
 
-/// A task runs at least once a second. After this many milliseconds without that, its thread hangs or is overloaded.
+/// Time after which a task that has not run counts as halted, in milliseconds. Tasks run at least
+/// once a second, unless their thread is hung or overloaded.
 const HALTED_AFTER_MS: u64 = 3_000;
 
 /// Status of one stream, shared between threads.
@@ -195,7 +204,7 @@ impl SharedStatus {
             .store(progress.generation.0, Ordering::Relaxed);
         self.next.store(progress.next.0, Ordering::Relaxed);
         if self.phase() == SyncPhase::CaughtUp {
-            // A new generation counts from 0 again.
+            // Sequence numbers restart at 0 in a new generation.
             self.caught_up_at
                 .fetch_min(progress.next.0, Ordering::Relaxed);
         } else {
@@ -209,7 +218,8 @@ impl SharedStatus {
         self.phase.store(phase, Ordering::Release);
     }
 
-    /// Marks the stream as behind while its commands are in flight; [`SharedStatus::publish`] resets this.
+    /// Marks the stream as behind while its commands are in flight; [`SharedStatus::publish`]
+    /// resets this.
     pub(super) fn mark_behind(&self, now_ms: u64) {
         let _ = self.behind_since_ms.compare_exchange(
             NOT_BEHIND,
@@ -219,7 +229,8 @@ impl SharedStatus {
         );
     }
 
-    /// Marks the stream as unverified, because another engine may be connected; [`SharedStatus::publish`] resets this.
+    /// Marks the stream as unverified, because another engine may be connected;
+    /// [`SharedStatus::publish`] resets this.
     pub(super) fn mark_unverified(&self) {
         self.phase.store(0, Ordering::Release);
     }

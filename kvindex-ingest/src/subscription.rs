@@ -8,14 +8,17 @@ use kvindex_core::{DpRank, StreamId, WorkerSpec};
 
 use crate::batcher::RegisteredStream;
 
-/// Describes where one stream of an engine is published, for [`Ingest::follow`](crate::Ingest::follow).
+/// Describes where one stream of an engine is published, for
+/// [`Ingest::follow`](crate::Ingest::follow).
 ///
-/// The endpoints are those in the engine's `--kv-events-config`, with the engine's host in place of `*`. An engine with
-/// data parallelism has one stream for each rank, and adds the rank to both ports.
+/// The endpoints are those in the engine's `--kv-events-config`, with the engine's host in place of
+/// `*`. An engine with data parallelism has one stream for each rank, and adds the rank to both
+/// ports.
 ///
 /// # Examples
 ///
-/// For an engine with two ranks, `"endpoint": "tcp://*:5557"` and `"replay_endpoint": "tcp://*:6590"`:
+/// For an engine with two ranks, `"endpoint": "tcp://*:5557"` and
+/// `"replay_endpoint": "tcp://*:6590"`:
 ///
 /// ```
 /// use kvindex_core::{DpRank, WorkerId, WorkerSpec};
@@ -36,14 +39,14 @@ use crate::batcher::RegisteredStream;
 pub struct Subscription {
     /// Worker and data-parallel rank.
     pub stream: StreamId,
-    /// Tenant of the worker. The lookups of host names count for it.
+    /// Tenant of the worker. DNS lookups are charged to this tenant.
     pub(crate) tenant: String,
     /// Registration of the worker. Commands of the stream apply to this registration only.
     pub(crate) registration: Registration,
     /// Engine properties that decoding and hashing depend on.
     pub(crate) profile: EngineProfile,
-    /// The engine's PUB socket, `tcp://host:port` or `ipc://path`. If the engine connects to kvindex: the address to
-    /// bind, `tcp://*:port` or `bind+tcp://address:port`.
+    /// The engine's PUB socket, `tcp://host:port` or `ipc://path`. If the engine connects to
+    /// kvindex: the address to bind, `tcp://*:port` or `bind+tcp://address:port`.
     pub endpoint: String,
     /// The engine's ROUTER socket for replays, if it has one.
     pub replay_endpoint: Option<String>,
@@ -60,8 +63,9 @@ pub struct Subscription {
 impl Subscription {
     /// Creates a subscription to all topics of rank 0 of a worker, without a replay socket.
     ///
-    /// `worker` must be the description that is [registered](kvindex_core::KvIndex::register) in the index, because it
-    /// decides how events are read. The [`endpoint`](Self::endpoint) is checked when the stream is followed.
+    /// `worker` must be the description that is [registered](kvindex_core::KvIndex::register) in
+    /// the index, because it decides how events are read. The [`endpoint`](Self::endpoint) is
+    /// checked when the stream is followed.
     #[must_use]
     pub fn new(worker: &WorkerSpec, endpoint: impl Into<String>) -> Self {
         Self {
@@ -83,8 +87,8 @@ impl Subscription {
 
     /// Sets the engine's replay socket, from which lost and earlier batches are fetched.
     ///
-    /// Set it whenever the engine has one. Without it, the index lacks the blocks that the engine cached before the
-    /// stream connected, and every lost batch is a gap.
+    /// Set it whenever the engine has one. Without it, the index lacks the blocks that the engine
+    /// cached before the stream connected, and every lost batch is a gap.
     #[must_use]
     pub fn with_replay(self, endpoint: impl Into<String>) -> Self {
         Self {
@@ -100,23 +104,25 @@ impl Subscription {
         self
     }
 
-    /// Receives only messages whose topic begins with `prefix`. Other messages are dropped without a warning.
+    /// Receives only messages whose topic begins with `prefix`. Other messages are dropped without
+    /// a warning.
     #[must_use]
     pub fn with_topic(mut self, prefix: impl Into<String>) -> Self {
         self.topic = prefix.into();
         self
     }
 
-    /// Sets what happens to the stream's blocks when lost batches cannot be recovered. By default they are
-    /// [removed](GapPolicy::Purge), so that matches are never too long.
+    /// Sets what happens to the stream's blocks when lost batches cannot be recovered. By default
+    /// they are [removed](GapPolicy::Purge), so that matches are never too long.
     #[must_use]
     pub fn with_gap_policy(mut self, gap_policy: GapPolicy) -> Self {
         self.gap_policy = gap_policy;
         self
     }
 
-    /// Sets the block size in tokens that the engine is expected to use. If its events have another one, they are still
-    /// applied, and the stream gets [`Warning::BlockSize`](crate::Warning::BlockSize).
+    /// Sets the block size in tokens that the engine is expected to use. If its events have another
+    /// one, they are still applied, and the stream gets
+    /// [`Warning::BlockSize`](crate::Warning::BlockSize).
     #[must_use]
     pub fn with_block_size(mut self, tokens: u32) -> Self {
         self.block_size = Some(tokens);

@@ -1,4 +1,5 @@
-//! Malformed, unusual and hostile payloads: each loses only the affected data, and none causes a panic.
+//! Malformed, unusual and hostile payloads: each loses only the affected data, and none causes a
+//! panic.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::hash::ExtraKey;

@@ -1,6 +1,7 @@
 //! Decoding errors. Each names the field and, if there is one, the limit.
 
-/// Why a payload, or one event in it, cannot be read. The text names the field and, if there is one, the limit.
+/// Why a payload, or one event in it, cannot be read. The text names the field and, if there is
+/// one, the limit.
 ///
 /// # Examples
 ///
@@ -127,8 +128,8 @@ pub(super) enum SkipReason {
 }
 
 impl DecodeError {
-    /// Returns the reason for skipping the event if decoding can continue after it, or `None` if the payload as a whole
-    /// is unusable.
+    /// Returns the reason for skipping the event if decoding can continue after it, or `None` if
+    /// the payload as a whole is unusable.
     pub(super) fn skip_reason(&self) -> Option<SkipReason> {
         match self {
             Self::HashWidth { .. } => Some(SkipReason::HashWidth),

@@ -1,5 +1,6 @@
-//! Decodes one event, a positional array or a map. The array has all fields of its version in a fixed order, the map
-//! has them by name. Both fill the same struct, so the meaning of a field is defined once.
+//! Decodes one event, a positional array or a map. The array has all fields of its version in a
+//! fixed order, the map has them by name. Both fill the same struct, so the meaning of a field is
+//! defined once.
 
 use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::ExtraKey;
@@ -14,9 +15,9 @@ use super::reader::MsgpackReader;
 
 /// A decoded event.
 pub(super) struct DecodedEvent<'a> {
-    /// `None` if its type is unknown, or not about KV blocks.
+    /// The event; `None` if its type is unknown, or not about KV blocks.
     pub(super) event: Option<KvEvent>,
-    /// Its type, as sent by the engine.
+    /// The event's type name, as sent by the engine.
     pub(super) name: &'a str,
     pub(super) tokens_known: bool,
 }
@@ -39,8 +40,8 @@ impl EventType {
         }
     }
 
-    /// Parses an event type of the indexer standard (Mooncake RFC 1527), which Mooncake's store sends in addition to
-    /// the engines' own types or instead of them.
+    /// Parses an event type of the indexer standard (Mooncake RFC 1527), which Mooncake's store
+    /// sends in addition to the engines' own types or instead of them.
     fn of_standard(word: &str) -> Option<Self> {
         match word {
             "stored" => Some(Self::Stored),
@@ -59,14 +60,16 @@ struct EventFields {
     seq_hashes: Option<Vec<EngineBlockHash>>,
     parent: Option<EngineBlockHash>,
     token_ids: Vec<u32>,
-    /// Whether the tokens were sent as pairs. `token_ids` then ends with the token after the last block.
+    /// Whether the tokens were sent as pairs. `token_ids` then ends with the token after the last
+    /// block.
     has_token_pairs: bool,
     tokens_unknown: bool,
     block_size: u32,
     tier: Tier,
-    /// `Some(true)` for vLLM's `locality` `REMOTE`.
+    /// Whether vLLM's `locality` field is `REMOTE`; `None` if it is not set.
     is_remote: Option<bool>,
-    /// Pool connectors write the medium `cpu` in lower case, unlike the engines' own offloading.
+    /// Whether the medium is lowercase `cpu`, which pool connectors use but the engines' own
+    /// offloading does not.
     has_connector_medium: bool,
     /// Whether the event follows the indexer standard, in which all media are in lower case.
     is_standard: bool,
@@ -107,7 +110,8 @@ const STORED_FIELDS: [&str; 11] = [
 ];
 const REMOVED_FIELDS: [&str; 3] = ["block_hashes", "medium", "group_idx"];
 
-/// Length, including the tag, from which on vLLM's positional `BlockStored` has extra keys.
+/// Minimum array length, including the tag, at which vLLM's positional `BlockStored` includes extra
+/// keys.
 const EXTRA_KEYS_LENGTH: usize = 9;
 
 fn read_array<'a>(
@@ -170,7 +174,8 @@ fn read_map<'a>(
             name = if tag.is_none() { word } else { name };
             tag = tag.or_else(|| EventType::of_standard(word));
         } else if tag == Some(EventType::Unknown) {
-            // Fields of unknown events are not decoded, so that they cannot make the event malformed.
+            // Fields of unknown events are not decoded, so that they cannot make the event
+            // malformed.
             reader.skip("event")?;
         } else {
             fields.read(key, reader)?;
@@ -205,7 +210,8 @@ impl EventFields {
             "extra_keys" => self.extra_keys = self.supported_or_default(extra_keys(reader)?),
             "cache_salt" => self.cache_salt = salt(reader)?,
             "lookahead_token_ids" => self.lookahead = self.supported_or_default(lookahead(reader)?),
-            // A salt of the whole deployment is part of its hashes, so tokens alone do not identify these blocks.
+            // A deployment-wide salt is mixed into the hashes, so tokens alone do not identify
+            // these blocks.
             "additional_salt" => {
                 self.tokens_unknown |= optional_text(reader, "additional_salt")?.is_some();
             }
@@ -245,8 +251,9 @@ impl EventFields {
         Ok(())
     }
 
-    /// Converts pages of N token pairs to blocks of N tokens with one lookahead token. The last pair of a page ends
-    /// with the first token of the next page, and the engine reuses the page only if that token is equal too.
+    /// Converts pages of N token pairs to blocks of N tokens with one lookahead token. The last
+    /// pair of a page ends with the first token of the next page, and the engine reuses the page
+    /// only if that token is equal too.
     fn pairs_to_lookahead(&mut self) {
         let size = self.block_size as usize;
         let pages = self.block_hashes.as_ref().map_or(0, Vec::len);
@@ -267,7 +274,7 @@ impl EventFields {
     /// Reads the adapter's name. SGLang 0.5.18 and 0.5.19 send a map of metadata in its place.
     fn read_lora_name(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeError> {
         let Some(len) = reader.map("lora_name")? else {
-            // Limited in length, because a namespace keeps it permanently.
+            // Limit the name's length, because a namespace stores it permanently.
             self.lora_name = short_text(reader, "lora_name", MAX_NAME_BYTES)?;
             return Ok(());
         };
@@ -300,8 +307,9 @@ impl EventFields {
                     tokens_known,
                 });
             }
-            // The standard allows clearing a single medium, the engines' formats do not. The index cannot clear a
-            // medium other than the device's, so that is an error, which marks the index's answers as uncertain.
+            // The standard allows clearing a single medium, the engines' formats do not. The index
+            // cannot clear a medium other than the device's, so that is an error, which marks the
+            // index's answers as uncertain.
             EventType::Cleared if self.tier != Tier::Device => {
                 let field = "medium";
                 let expected = "the device's medium in a clear event";

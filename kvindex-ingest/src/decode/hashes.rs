@@ -6,7 +6,8 @@ use kvindex_core::limits::MAX_BLOCKS_PER_EVENT;
 use super::error::DecodeError;
 use super::reader::MsgpackReader;
 
-/// Reads one hash. Negative integers, as sent by SGLang and old vLLM releases, are converted to unsigned 64 bits.
+/// Reads one hash. Negative integers, as sent by SGLang and old vLLM releases, are converted to
+/// unsigned 64 bits.
 pub(super) fn hash(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,

@@ -1,6 +1,6 @@
-//! Decodes the content that identifies a block: tokens, extra keys and lookahead tokens. If one of these has an
-//! unsupported form, the event keeps its engine hashes but loses its tokens, because a guessed identity would match the
-//! wrong prompts.
+//! Decodes the content that identifies a block: tokens, extra keys and lookahead tokens. If one of
+//! these has an unsupported form, the event keeps its engine hashes but loses its tokens, because a
+//! guessed identity would match the wrong prompts.
 
 use kvindex_core::hash::ExtraKey;
 use kvindex_core::limits::MAX_BLOCKS_PER_EVENT;
@@ -14,8 +14,8 @@ pub(super) enum Supported<T> {
     No,
 }
 
-/// Reads token IDs: integers below 2^32, or a byte string of little-endian `u32`. Negative and larger IDs are not
-/// supported.
+/// Reads token IDs: integers below 2^32, or a byte string of little-endian `u32`. Negative and
+/// larger IDs are not supported.
 pub(super) fn tokens(
     reader: &mut MsgpackReader<'_>,
     field: &'static str,
@@ -50,8 +50,9 @@ pub(super) fn tokens(
     }
 }
 
-/// Reads N overlapping pairs of token IDs, `[[a, b], [b, c], ...]`, as SGLang with EAGLE sends them, and returns their
-/// N + 1 tokens. Returns `None` and consumes nothing if the value has another form.
+/// Reads N overlapping pairs of token IDs, `[[a, b], [b, c], ...]`, as SGLang with EAGLE sends
+/// them, and returns their N + 1 tokens. Returns `None` and consumes nothing if the value has
+/// another form.
 pub(super) fn token_pairs(reader: &mut MsgpackReader<'_>) -> Option<Vec<u32>> {
     const FIELD: &str = "token_ids";
     let mut ahead = *reader;
@@ -161,8 +162,9 @@ fn keys_of_block(reader: &mut MsgpackReader<'_>) -> Result<Supported<Vec<ExtraKe
     Ok(Supported::Yes(keys))
 }
 
-/// Reads one extra key, plain (`"salt"`, `["image", offset]`, bytes) or tagged like vLLM's own hash input since 0.31
-/// (`["mm", image, offset]`, `["cache_salt", salt]`, `["lora", name, path]`, `["prompt_embeds", digest]`).
+/// Reads one extra key, plain (`"salt"`, `["image", offset]`, bytes) or tagged like vLLM's own hash
+/// input since 0.31 (`["mm", image, offset]`, `["cache_salt", salt]`, `["lora", name, path]`,
+/// `["prompt_embeds", digest]`).
 fn key(reader: &mut MsgpackReader<'_>) -> Result<Option<ExtraKey>, DecodeError> {
     const FIELD: &str = "extra_keys";
     if let Some(text) = reader.text(FIELD)? {

@@ -1,18 +1,21 @@
 //! Decodes the event batches of engines, for programs that receive the messages themselves.
 //!
-//! An engine publishes each batch as a ZeroMQ message of three frames: a topic, the batch's number as 8 bytes in
-//! big-endian order, and a payload. Pass the payload to [`decode()`], and the result with the number to
-//! [`KvIndex::apply_batch`](kvindex_core::KvIndex::apply_batch). An [`Ingest`](crate::Ingest) does all this itself.
+//! An engine publishes each batch as a ZeroMQ message of three frames: a topic, the batch's number
+//! as 8 bytes in big-endian order, and a payload. Pass the payload to [`decode()`], and the result
+//! with the number to [`KvIndex::apply_batch`](kvindex_core::KvIndex::apply_batch). An
+//! [`Ingest`](crate::Ingest) does all this itself.
 //!
 //! # Format
 //!
-//! The payload is [MessagePack](https://msgpack.org): the array `[time, events, data_parallel_rank]`. Each event is a
-//! `BlockStored`, `BlockRemoved` or `AllBlocksCleared`. Depending on the release, it is an array that begins with that
-//! name, or a map that has it under `type`.
+//! The payload is [MessagePack](https://msgpack.org): the array
+//! `[time, events, data_parallel_rank]`. Each event is a `BlockStored`, `BlockRemoved` or
+//! `AllBlocksCleared`. Depending on the release, it is an array that begins with that name, or a
+//! map that has it under `type`.
 //!
 //! The engines' code is the only specification: `vllm/distributed/kv_events.py` in vLLM, and
-//! `sglang/srt/disaggregation/kv_events.py` in SGLang. One decoder reads the schemas of all their supported releases,
-//! and the variant of Mooncake's store. It ignores fields that it does not know.
+//! `sglang/srt/disaggregation/kv_events.py` in SGLang. One decoder reads the schemas of all their
+//! supported releases, and the variant of Mooncake's store. It ignores fields that it does not
+//! know.
 
 mod error;
 mod event;
@@ -47,13 +50,13 @@ pub struct DecodedBatch {
     pub unknown_events: u32,
     /// Type of the first unknown event; empty if it has none.
     pub unknown_type: Option<String>,
-    /// Events of known types that could not be read. If there are any, [`EventBatch::has_unreadable_events`] is set, so
-    /// that the index marks the stream as suspect.
+    /// Events of known types that could not be read. If there are any,
+    /// [`EventBatch::has_unreadable_events`] is set, so that the index marks the stream as suspect.
     pub skipped: SkippedEvents,
     /// The error in the first skipped event.
     pub skip_error: Option<DecodeError>,
-    /// Number of `BlockStored` events that are kept with their engine hashes only, because their tokens or extra keys
-    /// have an unsupported form (negative IDs, unknown extra keys).
+    /// Number of `BlockStored` events that are kept with their engine hashes only, because their
+    /// tokens or extra keys have an unsupported form (negative IDs, unknown extra keys).
     pub events_without_tokens: u32,
 }
 
@@ -87,15 +90,17 @@ impl SkippedEvents {
 
 /// Decodes the payload of one event batch, in the [format](self#format) of vLLM or SGLang.
 ///
-/// An event that cannot be read does not fail the batch: it is [skipped and counted](DecodedBatch::skipped).
+/// An event that cannot be read does not fail the batch: it is [skipped and
+/// counted](DecodedBatch::skipped).
 ///
 /// Time and memory are O(payload), whatever lengths the payload claims. No input causes a panic.
 ///
 /// # Errors
 ///
-/// Returns an error if the payload as a whole is unusable: it is larger than 64 MiB, is truncated, is not a batch, has
-/// bytes after the batch, or has an event with more blocks than the [limit](kvindex_core::limits::MAX_BLOCKS_PER_EVENT).
-/// Apply nothing in its place. The index then sees a gap at the next batch's number.
+/// Returns an error if the payload as a whole is unusable: it is larger than 64 MiB, is truncated,
+/// is not a batch, has bytes after the batch, or has an event with more blocks than the
+/// [limit](kvindex_core::limits::MAX_BLOCKS_PER_EVENT). Apply nothing in its place. The index then
+/// sees a gap at the next batch's number.
 ///
 /// # Examples
 ///
@@ -156,11 +161,12 @@ pub fn decode(payload: &[u8]) -> Result<DecodedBatch, DecodeError> {
     }
 }
 
-/// Reads the engine's time in milliseconds. Engines send seconds as a float, Mooncake's store sends integer
-/// milliseconds. A wrong guess is harmless, because no match depends on this time.
+/// Reads the engine's time in milliseconds. Engines send seconds as a float, Mooncake's store sends
+/// integer milliseconds. A wrong guess is harmless, because no match depends on this time.
 fn engine_time_ms(reader: &mut MsgpackReader<'_>) -> Result<u64, DecodeError> {
     const FIELD: &str = "ts";
-    // Seconds since 1970 reach this in the year 5138, milliseconds did in 1973.
+    // Threshold between the two units. Unix time reaches it in the year 5138 in seconds, and passed
+    // it in 1973 in milliseconds.
     const MILLISECONDS_FROM: f64 = 1e11;
     let time = match (reader.float(FIELD)?, reader.nil()) {
         (Some(time), _) => time,
@@ -189,7 +195,8 @@ fn rank(reader: &mut MsgpackReader<'_>) -> Result<Option<DpRank>, DecodeError> {
     }
 }
 
-/// Returns the data-parallel rank of a batch, or `None` if it has none or cannot be read. Skips the events.
+/// Returns the data-parallel rank of a batch, or `None` if it has none or cannot be read. Skips the
+/// events.
 pub(super) fn rank_of(payload: &[u8]) -> Option<DpRank> {
     let mut reader = MsgpackReader::new(payload);
     if reader.array("batch").ok()?? < 3 {

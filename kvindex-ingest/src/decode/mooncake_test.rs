@@ -1,7 +1,8 @@
-//! Batches of Mooncake's store, as handwritten bytes. The format is that of `KvEventPublisher::PublishBatch` in
-//! `mooncake-store/src/kv_event/kv_event_publisher.cpp` (kvcache-ai/Mooncake at 3b5a594, August 2026): an array of
-//! integer milliseconds, events and rank 0. Each event is a map in the order below, with the engines' names (`type`,
-//! `block_hashes`, `parent_block_hash`) unless `emit_legacy_compat_fields` is off.
+//! Batches of Mooncake's store, as handwritten bytes. The format is that of
+//! `KvEventPublisher::PublishBatch` in `mooncake-store/src/kv_event/kv_event_publisher.cpp`
+//! (kvcache-ai/Mooncake at 3b5a594, August 2026): an array of integer milliseconds, events and
+//! rank 0. Each event is a map in the order below, with the engines' names (`type`, `block_hashes`,
+//! `parent_block_hash`) unless `emit_legacy_compat_fields` is off.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::{BlockRemoved, BlockStored, DpRank, EngineBlockHash, KvEvent, Tier};
@@ -128,7 +129,8 @@ fn batch(events: &[Vec<u8>]) -> DecodedBatch {
     .unwrap()
 }
 
-/// Returns the event for blocks identified by hash only: tokens, block size and parent are not transmitted.
+/// Returns the event for blocks identified by hash only: tokens, block size and parent are not
+/// transmitted.
 fn stored(hashes: &[u64]) -> KvEvent {
     KvEvent::BlockStored(
         BlockStored::default()
@@ -168,8 +170,8 @@ fn store_events_decode_with_and_without_engine_field_names() {
     }
 }
 
-/// The standard's own example of a stored event (Mooncake, `docs/source/api-reference/http/conductor-indexer.md`),
-/// with tokens for its three blocks.
+/// The standard's own example of a stored event (Mooncake,
+/// `docs/source/api-reference/http/conductor-indexer.md`), with tokens for its three blocks.
 #[test]
 fn standard_event_with_parent_and_tokens_is_decoded() {
     let standard = |salt: Vec<u8>| {
@@ -247,7 +249,8 @@ fn only_device_clears_are_applied() {
     );
 }
 
-/// Earlier designs of the store (its `mooncake_event_subscriber_guide.md`) have other events, in positional form.
+/// Earlier designs of the store (its `mooncake_event_subscriber_guide.md`) have other events, in
+/// positional form.
 #[test]
 fn events_of_older_stores_are_ignored() {
     let name = [&[0x92, 0xaf][..], b"BlockStoreEvent", &[0xa1, b'k']].concat();

@@ -1,11 +1,11 @@
-//! A cursor over msgpack bytes. It never allocates by a length from the wire and never recurses, so huge lengths and
-//! deep nesting cost no more than the payload's own bytes.
+//! A cursor over msgpack bytes. It never allocates by a length from the wire and never recurses, so
+//! huge lengths and deep nesting cost no more than the payload's own bytes.
 
 use rmp::Marker;
 
 use super::error::DecodeError;
 
-/// The unread rest of a payload.
+/// A cursor over the unread part of a payload.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MsgpackReader<'a> {
     rest: &'a [u8],
@@ -108,8 +108,8 @@ impl<'a> MsgpackReader<'a> {
         }
     }
 
-    /// Consumes an array's header, if one is next, and returns its length. The length is checked against the remaining
-    /// bytes, because every element takes at least one.
+    /// Consumes an array's header, if one is next, and returns its length. The length is checked
+    /// against the remaining bytes, because every element takes at least one.
     pub(super) fn array(&mut self, field: &'static str) -> Result<Option<usize>, DecodeError> {
         let before = *self;
         let len = match self.marker(field)? {
@@ -156,7 +156,7 @@ impl<'a> MsgpackReader<'a> {
         Ok(usize::try_from(len).unwrap_or(usize::MAX))
     }
 
-    /// Consumes a text, if one is next.
+    /// Consumes a string, if one is next.
     pub(super) fn text(&mut self, field: &'static str) -> Result<Option<&'a str>, DecodeError> {
         let before = *self;
         let len = match self.marker(field)? {
@@ -244,8 +244,9 @@ impl<'a> MsgpackReader<'a> {
         }
     }
 
-    /// Reads up to `count` token IDs in their usual encodings and appends them to `out`. Stops at the first other
-    /// value. Returns the number of IDs read. Decoding spends most of its time in this loop.
+    /// Reads up to `count` token IDs in their usual encodings and appends them to `out`. Stops at
+    /// the first other value. Returns the number of IDs read. Decoding spends most of its time in
+    /// this loop.
     pub(super) fn plain_tokens(&mut self, count: usize, out: &mut Vec<u32>) -> usize {
         let mut rest = self.rest;
         for read in 0..count {

@@ -199,8 +199,8 @@ const UNDERSTOOD: [&str; 14] = [
     "cache_salt",
 ];
 
-/// Ignored fields. They do not affect where a prompt's blocks are. SGLang reuses blocks by `cache_salt`, which may
-/// cover more than `request_cache_salt`.
+/// Ignored fields. They do not affect where a prompt's blocks are. SGLang reuses blocks by
+/// `cache_salt`, which may cover more than `request_cache_salt`.
 const PASSED_OVER: [&str; 4] = [
     "ownership",
     "session_id",
@@ -304,7 +304,8 @@ fn every_field_of_every_release_has_a_sample() {
             }
             for event in events {
                 match event {
-                    // SGLang 0.5.18 and 0.5.19 append a map of metadata, which their classes do not list.
+                    // SGLang 0.5.18 and 0.5.19 append a map of metadata, which their classes do not
+                    // list.
                     Value::Array(items) if items.last().is_some_and(Value::is_object) => {
                         assert_eq!(
                             (items.len(), &items[7]),

@@ -1,8 +1,9 @@
-//! An index with a memory cap, which a thread of its own keeps.
+//! An index with a memory cap, enforced by a dedicated thread.
 //!
-//! An eviction is O(index), and the index has one writer at a time. A stream's task that waited for the index's own
-//! lock would block a thread of the runtime for that long. So all changes first pass an asynchronous lock, the *gate*.
-//! Streams share it, and the long changes take it alone. Queries do not use it.
+//! An eviction is O(index), and the index has one writer at a time. A stream's task that waited on
+//! the index's own lock would block a runtime thread for that long. All writes therefore first
+//! acquire an async lock, `gate`: streams in shared mode, and long-running writes exclusively.
+//! Queries do not use it.
 
 use std::io;
 use std::sync::Arc;
@@ -20,16 +21,18 @@ use crate::sequencer::Resume;
 use crate::sink::{CommandSink, Rejected};
 use crate::subscription::Subscription;
 
-/// Interval between two checks of the index's memory. The index can exceed its cap by the events of this time.
+/// Interval between checks of the index's memory. Events applied between two checks can push the
+/// index over its cap.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An eviction frees this part of the cap too, a twentieth, so that the next batch does not need another one.
+/// An eviction frees an extra twentieth of the cap, so that the next batch does not trigger another
+/// one.
 const HEADROOM_DIVISOR: usize = 20;
 
-/// The index of a fleet.
+/// A fleet's index, with its memory cap.
 #[derive(Debug)]
 pub(super) struct CappedIndex {
-    /// For queries. Changes must pass the gate.
+    /// The index. Queries use it directly, but writers must hold `gate`.
     pub(super) index: KvIndex,
     gate: RwLock<()>,
     max_bytes: usize,
@@ -37,7 +40,7 @@ pub(super) struct CappedIndex {
     measured_bytes: AtomicUsize,
 }
 
-/// Dropping it ends the thread that keeps the cap.
+/// Handle of the eviction thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(super) struct EvictionThread {
     _stop: SyncSender<()>,

@@ -2,10 +2,11 @@
 
 use crate::config::IngestConfig;
 
-/// Default memory cap in bytes. At about 46 bytes for each block of an engine, it holds 23 million blocks.
+/// Default memory cap in bytes. At about 46 bytes for each block of an engine, it holds 23 million
+/// blocks.
 const DEFAULT_MAX_BYTES: usize = 1 << 30;
 
-/// Smallest memory cap in bytes. The journal of removals alone may take half of it.
+/// Minimum memory cap in bytes. The removal journal alone may use half of this.
 pub(super) const MIN_MAX_BYTES: usize = 4 << 20;
 
 /// Settings of a [`FleetIndex`](crate::FleetIndex).
@@ -18,8 +19,9 @@ pub(super) const MIN_MAX_BYTES: usize = 4 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FleetConfig {
-    /// Memory cap of the index in bytes: at least 4 MiB, and 1 GiB by default. Each block of each engine takes about 46
-    /// bytes. Events that are not applied yet have their own limit, [`IngestConfig::budget`].
+    /// Memory cap of the index in bytes: at least 4 MiB, and 1 GiB by default. Each block of each
+    /// engine takes about 46 bytes. Events that are not applied yet have their own limit,
+    /// [`IngestConfig::budget`].
     pub max_bytes: usize,
     /// Timeouts and buffers of the event streams.
     pub ingest: IngestConfig,

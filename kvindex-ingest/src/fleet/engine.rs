@@ -1,4 +1,5 @@
-//! Describes an engine of a [`FleetIndex`](super::FleetIndex), and derives the subscriptions of its ranks.
+//! Describes an engine of a [`FleetIndex`](super::FleetIndex), and derives the subscriptions of its
+//! ranks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,8 @@ use kvindex_net::Endpoint;
 use super::error::FleetError;
 use crate::subscription::Subscription;
 
-/// An inference engine to follow: its id, its model, and the sockets on which it publishes KV events.
+/// An inference engine to follow: its id, its model, and the sockets on which it publishes KV
+/// events.
 ///
 /// Nothing is checked until [`FleetIndex::add`](crate::FleetIndex::add).
 ///
@@ -33,7 +35,7 @@ pub struct Engine {
     worker: Result<WorkerSpec, NameError>,
     first_rank: Sockets,
     ranks: u32,
-    /// The ranks whose sockets do not follow from those of rank 0.
+    /// The ranks with explicit sockets, instead of ones derived from rank 0.
     placed_ranks: BTreeMap<DpRank, Sockets>,
     /// The hash algorithm and the seed, as the user wrote them.
     hash_profile: Option<(String, Option<String>)>,
@@ -46,12 +48,12 @@ struct Sockets {
     replay: Option<String>,
 }
 
-/// A checked [`Engine`].
+/// A validated [`Engine`].
 #[derive(Debug)]
 pub(super) struct CheckedEngine {
     pub(super) worker: WorkerSpec,
     pub(super) subscriptions: Vec<Subscription>,
-    /// All its endpoints, in a form that is equal for equal ones.
+    /// The engine's endpoints, normalized to detect duplicates.
     pub(super) endpoint_keys: BTreeSet<String>,
 }
 
@@ -59,10 +61,12 @@ impl Engine {
     /// Describes a vLLM engine with one rank and no replay socket.
     ///
     /// - `id` is a name of your choice, unique in the fleet. Matches carry it.
-    /// - `model` is the name under which you query. Engines with the same name must have the same tokenizer.
-    /// - `endpoint` is where the engine publishes: `tcp://host:port` or `ipc://path`. If the engine was started with
-    ///   `tcp://*:5557`, put its host in place of the `*`. With a `*`, your program binds the port itself, for an engine
-    ///   that connects to it. `bind+tcp://address:port` does the same on only one IP address of this machine.
+    /// - `model` is the name under which you query. Engines with the same name must have the same
+    ///   tokenizer.
+    /// - `endpoint` is where the engine publishes: `tcp://host:port` or `ipc://path`. If the engine
+    ///   was started with `tcp://*:5557`, put its host in place of the `*`. With a `*`, your
+    ///   program binds the port itself, for an engine that connects to it.
+    ///   `bind+tcp://address:port` does the same on only one IP address of this machine.
     pub fn new(
         id: impl Into<String>,
         model: impl Into<String>,
@@ -72,7 +76,8 @@ impl Engine {
         Self::with_first_rank(worker, endpoint.into())
     }
 
-    /// Like [`new`](Self::new), from a full description: with a tenant, labels, or the engine's release.
+    /// Like [`new`](Self::new), from a full description: with a tenant, labels, or the engine's
+    /// release.
     ///
     /// State the release of an old engine, because the meaning of some events has changed.
     pub fn from_spec(worker: WorkerSpec, endpoint: impl Into<String>) -> Self {
@@ -94,9 +99,10 @@ impl Engine {
 
     /// Sets the engine's replay socket, from which earlier and lost batches are fetched.
     ///
-    /// Without one, the index misses what the engine cached before it was added, and a lost batch drops the engine's
-    /// blocks. It [recovers](crate#engines-that-already-run) the prefixes that are still in use, but the matches are
-    /// [rebuilding](crate::TrustState::Rebuilding) until the engine restarts.
+    /// Without one, the index misses what the engine cached before it was added, and a lost batch
+    /// drops the engine's blocks. It [recovers](crate#engines-that-already-run) the prefixes that
+    /// are still in use, but the matches are [rebuilding](crate::TrustState::Rebuilding) until the
+    /// engine restarts.
     pub fn with_replay(mut self, endpoint: impl Into<String>) -> Self {
         self.first_rank.replay = Some(endpoint.into());
         self
@@ -104,9 +110,10 @@ impl Engine {
 
     /// Sets the engine's software, which decides how its events are read. The default is vLLM.
     ///
-    /// SGLang's requests may have an `extra_key` that its events do not contain, so its matches have a
-    /// [doubt](kvindex_core::Doubt::HiddenIdentity) and are not exact. If your requests never have one, use
-    /// [`from_spec`](Self::from_spec), and set the worker's [`hidden_identity`](WorkerSpec::hidden_identity) to `Unused`.
+    /// SGLang's requests may have an `extra_key` that its events do not contain, so its matches
+    /// have a [doubt](kvindex_core::Doubt::HiddenIdentity) and are not exact. If your requests
+    /// never have one, use [`from_spec`](Self::from_spec), and set the worker's
+    /// [`hidden_identity`](WorkerSpec::hidden_identity) to `Unused`.
     pub fn with_kind(mut self, kind: EngineKind) -> Self {
         if let Ok(worker) = &mut self.worker {
             worker.engine = kind;
@@ -114,24 +121,25 @@ impl Engine {
         self
     }
 
-    /// States how vLLM hashes its blocks, so that [missed prefixes can be recovered](crate#engines-that-already-run).
+    /// States how vLLM hashes its blocks, so that [missed prefixes can be
+    /// recovered](crate#engines-that-already-run).
     ///
-    /// `algorithm` is the engine's `--prefix-caching-hash-algo`, and `seed` its `PYTHONHASHSEED`. Without this call, the
-    /// engine's defaults are tried, and `sha256_cbor` with the seed 0.
+    /// `algorithm` is the engine's `--prefix-caching-hash-algo`, and `seed` its `PYTHONHASHSEED`.
+    /// Without this call, the engine's defaults are tried, and `sha256_cbor` with the seed 0.
     pub fn with_hash_profile(mut self, algorithm: &str, seed: Option<&str>) -> Self {
         self.hash_profile = Some((algorithm.to_owned(), seed.map(str::to_owned)));
         self
     }
 
-    /// Sets the number of data-parallel ranks, from 1 to 1,024. Rank `n` uses the ports of rank 0 plus `n`, as in vLLM
-    /// and SGLang.
+    /// Sets the number of data-parallel ranks, from 1 to 1,024. Rank `n` uses the ports of rank 0
+    /// plus `n`, as in vLLM and SGLang.
     pub fn with_ranks(mut self, ranks: u32) -> Self {
         self.ranks = ranks;
         self
     }
 
-    /// Sets the sockets of one rank, for example because it runs on another host. The rank must be below the
-    /// [number of ranks](Self::with_ranks).
+    /// Sets the sockets of one rank, for example because it runs on another host. The rank must be
+    /// below the [number of ranks](Self::with_ranks).
     pub fn with_rank_at(
         mut self,
         rank: DpRank,

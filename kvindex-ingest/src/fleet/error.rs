@@ -6,7 +6,8 @@ use kvindex_core::{QueryError, WorkerId};
 use super::config::MIN_MAX_BYTES;
 use crate::error::IngestError;
 
-/// Why a [`FleetIndex`](crate::FleetIndex) cannot be created, or an engine cannot be added or removed.
+/// Why a [`FleetIndex`](crate::FleetIndex) cannot be created, or an engine cannot be added or
+/// removed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FleetError {
@@ -24,7 +25,7 @@ pub enum FleetError {
     InvalidEngine {
         /// Id of the engine.
         engine: WorkerId,
-        /// What is wrong, for people.
+        /// A human-readable description of the problem.
         problem: String,
     },
     /// The fleet already has an engine with this id.

@@ -38,7 +38,8 @@ fn find(fleet: &FleetIndex) -> Vec<TrustedMatch> {
     fleet.find(&Query::tokens("llama", &PROMPT)).unwrap()
 }
 
-/// Adds the engine `a` without a replay socket, and waits until it receives what `events` publishes.
+/// Adds the engine `a` without a replay socket, and waits until it receives what `events`
+/// publishes.
 async fn follow(fleet: &FleetIndex, events: &EventSocket) {
     fleet
         .add(Engine::new("a", "llama", events.endpoint()))

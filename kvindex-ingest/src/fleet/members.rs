@@ -20,13 +20,14 @@ use crate::prefix_recovery::{HashSettings, PrefixRecovery};
 use crate::service::Ingest;
 use crate::subscription::Subscription;
 
-/// What the clones of a [`FleetIndex`](super::FleetIndex) share. Dropping it ends the streams and the eviction.
+/// State shared by the clones of a [`FleetIndex`](super::FleetIndex). Dropping it stops the streams
+/// and the eviction thread.
 #[derive(Debug)]
 pub(super) struct Members {
     pub(super) capped: Arc<CappedIndex>,
     pub(super) ingest: Ingest,
     engines: Arc<Engines>,
-    /// Held during a whole addition or removal, so that each sees the result of the previous one.
+    /// Serializes additions and removals, so that each sees the result of the previous one.
     changing: Arc<tokio::sync::Mutex<()>>,
     _eviction: EvictionThread,
     /// The task that hashes sampled queries. Dropping the set aborts it.
@@ -35,7 +36,7 @@ pub(super) struct Members {
 
 type Engines = Mutex<BTreeMap<WorkerId, CheckedEngine>>;
 
-/// The right to change the engines of a fleet.
+/// A lock guard that permits adding or removing an engine.
 pub(super) type Turn = OwnedMutexGuard<()>;
 
 impl Members {
@@ -65,8 +66,8 @@ impl Members {
         })
     }
 
-    /// Takes a place in the queue of changes at once, and returns a future that waits for it. Tasks do not start in the
-    /// order in which they were spawned, so a change must take its place before.
+    /// Joins the queue for the `changing` lock immediately, and returns a future that resolves to
+    /// its guard. Call this before spawning the change, because tasks do not start in spawn order.
     pub(super) fn queue_change(&self) -> impl Future<Output = Turn> + Send + use<> {
         let mut waiting = Box::pin(unconstrained(Arc::clone(&self.changing).lock_owned()));
         let granted = waiting.as_mut().now_or_never();
@@ -78,7 +79,7 @@ impl Members {
         }
     }
 
-    /// Registers an engine and follows its ranks. After an error, nothing of it remains. Must not be cancelled.
+    /// Registers an engine and follows its ranks, rolling back on error. Must not be cancelled.
     pub(super) async fn add(&self, engine: CheckedEngine, _turn: Turn) -> Result<(), FleetError> {
         self.check_unique(&engine)?;
         let id = engine.worker.id.clone();
@@ -144,7 +145,8 @@ impl Members {
         Ok(())
     }
 
-    /// Ends the streams of a registered engine, and then unregisters it, so that no late batch reaches a successor.
+    /// Stops an engine's streams and only then unregisters it, so that no late batch is applied to
+    /// a new engine with the same id.
     async fn discard(&self, engine: &CheckedEngine) -> Result<(), FleetError> {
         let mut ends = Vec::new();
         for subscription in &engine.subscriptions {
@@ -193,7 +195,8 @@ async fn hash_samples(
     }
 }
 
-/// Continues the panic of a task. A task that was cancelled instead has lost its runtime.
+/// Resumes a task's panic. If the task was cancelled instead, its runtime shut down, so returns
+/// `ShutDown`.
 pub(super) fn task_failure(error: JoinError) -> FleetError {
     match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),

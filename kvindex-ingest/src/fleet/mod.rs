@@ -1,4 +1,5 @@
-//! [`FleetIndex`]: an index, the streams that feed it, its memory cap and the trust of its matches, as one type.
+//! [`FleetIndex`]: an index, the streams that feed it, its memory cap and the trust of its matches,
+//! as one type.
 
 mod capped;
 mod config;
@@ -26,17 +27,19 @@ pub use error::{FindError, FleetError};
 use members::{Members, task_failure};
 pub use ready::{NotReady, UnreadyCause, UnreadyStream};
 
-/// Interval between two checks of the streams that are not ready. A replay over a network takes about as long.
+/// Interval between two checks of the streams that are not ready. A replay over a network takes
+/// about as long.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An index of the KV caches of running engines: give it engines, and ask it for matches.
 ///
-/// It follows the event stream of each engine in a tokio task, fetches earlier and lost batches from the engine's
-/// replay socket, and follows an engine across restarts. Every match has a [`Trust`], which says whether the match is
-/// exact. The [first page](crate) shows how to start vLLM for it.
+/// It follows the event stream of each engine in a tokio task, fetches earlier and lost batches
+/// from the engine's replay socket, and follows an engine across restarts. Every match has a
+/// [`Trust`], which says whether the match is exact. The [first page](crate) shows how to start
+/// vLLM for it.
 ///
-/// Clones are cheap and share one index, so each thread or task can have its own. Dropping the last clone closes the
-/// sockets and frees the index, in the background.
+/// Clones are cheap and share one index, so each thread or task can have its own. Dropping the last
+/// clone closes the sockets and frees the index, in the background.
 ///
 /// # Examples
 /// ```no_run
@@ -69,14 +72,14 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// | restarts | lose the old blocks when its replay or its first batch shows the restart, and follow the new cache |
 /// | hangs, but keeps its connection | keep their state: engines send no heartbeat, so it looks like an idle engine |
 ///
-/// A live match therefore says what an engine has cached, not that the engine answers requests. A lost connection is
-/// retried until you [remove](Self::remove) the engine.
+/// A live match therefore says what an engine has cached, not that the engine answers requests. A
+/// lost connection is retried until you [remove](Self::remove) the engine.
 ///
-/// There is no notification when a state changes. Each match has the current one; to watch all, poll
-/// [`streams`](Self::streams).
+/// There is no notification when a state changes. Each match has the current one; to watch all,
+/// poll [`streams`](Self::streams).
 ///
-/// An engine that stays rebuilding is [incomplete](crate::TrustReason::Incomplete). The reason's text is the same for
-/// all these causes:
+/// An engine that stays rebuilding is [incomplete](crate::TrustReason::Incomplete). The reason's
+/// text is the same for all these causes:
 ///
 /// | cause | remedy |
 /// |---|---|
@@ -87,13 +90,15 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 ///
 /// # Memory
 ///
-/// A thread checks the index ten times a second. Above [`FleetConfig::max_bytes`], 1 GiB by default, it evicts the
-/// least recently stored blocks and logs a warning through `tracing`. Queries continue meanwhile, and events wait without
-/// blocking a thread of the runtime. An engine that has lost blocks is [rebuilding](crate::TrustState::Rebuilding) until
-/// it restarts or clears its cache.
+/// A thread checks the index ten times a second. Above [`FleetConfig::max_bytes`], 1 GiB by
+/// default, it evicts the least recently stored blocks and logs a warning through `tracing`.
+/// Queries continue meanwhile, and events wait without blocking a thread of the runtime. An engine
+/// that has lost blocks is [rebuilding](crate::TrustState::Rebuilding) until it restarts or clears
+/// its cache.
 ///
-/// The cap is no limit for the process. The index can exceed it by the events between two checks, an eviction needs
-/// memory for its plan, and waiting events have their own [budget](crate::IngestConfig::budget).
+/// The cap is no limit for the process. The index can exceed it by the events between two checks,
+/// an eviction needs memory for its plan, and waiting events have their own
+/// [budget](crate::IngestConfig::budget).
 #[derive(Clone)]
 pub struct FleetIndex {
     members: Arc<Members>,
@@ -137,8 +142,9 @@ impl fmt::Debug for FleetIndex {
 impl FleetIndex {
     /// Creates an index without engines, with a memory cap of 1 GiB.
     ///
-    /// Its tasks run on the current tokio runtime, which needs I/O and timers, as `#[tokio::main]` has them. They decode
-    /// and apply events there, so the runtime should have several threads if your own tasks must not wait for that.
+    /// Its tasks run on the current tokio runtime, which needs I/O and timers, as `#[tokio::main]`
+    /// has them. They decode and apply events there, so the runtime should have several threads if
+    /// your own tasks must not wait for that.
     ///
     /// O(1), but it starts threads, so create one index and share it.
     ///
@@ -164,8 +170,8 @@ impl FleetIndex {
     /// Like [`new`](Self::new), with another memory cap or other timeouts.
     ///
     /// # Errors
-    /// Returns the errors of [`new`](Self::new), [`FleetError::CapTooSmall`] for a cap below 4 MiB, and
-    /// [`FleetError::Ingest`] for invalid [settings of the streams](crate::IngestConfig).
+    /// Returns the errors of [`new`](Self::new), [`FleetError::CapTooSmall`] for a cap below 4 MiB,
+    /// and [`FleetError::Ingest`] for invalid [settings of the streams](crate::IngestConfig).
     ///
     /// # Examples
     /// ```
@@ -186,14 +192,15 @@ impl FleetIndex {
     /// Adds an engine and starts to follow its events. O(engines + its ranks).
     ///
     /// The call does not wait for the engine, which need not run yet. Its matches are
-    /// [pending](crate::TrustState::Pending) until its first batch has arrived. To wait for that, and to learn of a wrong
-    /// host or port, call [`wait_until_ready`](Self::wait_until_ready).
+    /// [pending](crate::TrustState::Pending) until its first batch has arrived. To wait for that,
+    /// and to learn of a wrong host or port, call [`wait_until_ready`](Self::wait_until_ready).
     ///
-    /// If the future is dropped after its first poll, the addition still completes, before any later change.
+    /// If the future is dropped after its first poll, the addition still completes, before any
+    /// later change.
     ///
     /// # Errors
-    /// Returns an error if a name or an endpoint is malformed, if the fleet has an engine with the same id or endpoint,
-    /// or if a socket cannot be opened. The fleet is then unchanged.
+    /// Returns an error if a name or an endpoint is malformed, if the fleet has an engine with the
+    /// same id or endpoint, or if a socket cannot be opened. The fleet is then unchanged.
     ///
     /// # Panics
     /// Panics if the fleet's runtime was built without I/O.
@@ -219,11 +226,12 @@ impl FleetIndex {
         adding.await.map_err(task_failure)?
     }
 
-    /// Stops following an engine, and drops its blocks. O(its blocks), on a blocking thread of the runtime; the events of
-    /// other engines wait meanwhile.
+    /// Stops following an engine, and drops its blocks. O(its blocks), on a blocking thread of the
+    /// runtime; the events of other engines wait meanwhile.
     ///
-    /// Afterwards no match names the engine, and its id and endpoints can be used again. If the future is dropped after
-    /// its first poll, the removal still completes, before any later change.
+    /// Afterwards no match names the engine, and its id and endpoints can be used again. If the
+    /// future is dropped after its first poll, the removal still completes, before any later
+    /// change.
     ///
     /// # Errors
     /// Returns [`FleetError::UnknownEngine`] if the fleet has no engine with this id.
@@ -256,16 +264,17 @@ impl FleetIndex {
     /// - An engine that has published nothing is ready when its replay socket has said so. It stays
     ///   [pending](crate::TrustState::Pending).
     /// - An engine without a replay socket is ready when it is connected.
-    /// - An engine that no longer has its first batches is ready when the batches that it still has are applied. It is
-    ///   then [rebuilding](crate::TrustState::Rebuilding).
-    /// - An engine that publishes while its replay socket does not answer becomes ready too, and is rebuilding if
-    ///   batches are missing.
+    /// - An engine that no longer has its first batches is ready when the batches that it still has
+    ///   are applied. It is then [rebuilding](crate::TrustState::Rebuilding).
+    /// - An engine that publishes while its replay socket does not answer becomes ready too, and is
+    ///   rebuilding if batches are missing.
     ///
-    /// It checks the streams that are not ready yet every 10 ms, each in O(1), and sends nothing to the engines.
+    /// It checks the streams that are not ready yet every 10 ms, each in O(1), and sends nothing to
+    /// the engines.
     ///
     /// # Errors
-    /// Returns an error that lists the engines which are not ready after `timeout`, each with the cause. They stay in
-    /// the fleet, so you can go on with the others, or wait again.
+    /// Returns an error that lists the engines which are not ready after `timeout`, each with the
+    /// cause. They stay in the fleet, so you can go on with the others, or wait again.
     ///
     /// # Panics
     /// Panics outside of a tokio runtime with timers.
@@ -292,7 +301,7 @@ impl FleetIndex {
                 tokio::time::sleep(READY_CHECK_INTERVAL).await;
             }
         };
-        // Whether the time has run out or not, the streams that remain decide.
+        // Ignore the timeout's result: only the streams that are still not ready matter.
         let _ = tokio::time::timeout(timeout, until_ready).await;
         let streams = self.keep_unready(&mut waiting);
         if streams.is_empty() {
@@ -301,7 +310,8 @@ impl FleetIndex {
         Err(NotReady { timeout, streams })
     }
 
-    /// Drops the streams that are ready or removed from `waiting`, and returns why the others are not ready.
+    /// Drops the streams that are ready or removed from `waiting`, and returns why the others are
+    /// not ready.
     fn keep_unready(&self, waiting: &mut Vec<Subscription>) -> Vec<UnreadyStream> {
         let mut unready = Vec::new();
         waiting.retain(|subscription| {
@@ -314,15 +324,19 @@ impl FleetIndex {
         unready
     }
 
-    /// Returns how many leading tokens of a prompt each engine of the query's model has cached, longest match first.
+    /// Returns how many leading tokens of a prompt each engine of the query's model has cached,
+    /// longest match first.
     ///
-    /// The order ignores the trust state, so the first match may be that of a dead engine. Each data-parallel rank has
-    /// its own match; a rank that has sent no batch yet may be missing. For a large fleet, ask only for the best with
-    /// [`Query::with_top_k`]. With a limit of 0, the result is empty.
+    /// The order ignores the trust state, so the first match may be that of a dead engine. Each
+    /// data-parallel rank has its own match; a rank that has sent no batch yet may be missing. For
+    /// a large fleet, ask only for the best with [`Query::with_top_k`]. With a limit of 0, the
+    /// result is empty.
     ///
-    /// The call does no I/O and needs no runtime. It costs what [`KvIndex::find`] costs, which is mostly the hashing of
-    /// the prompt, plus O(1) for each returned match. While an engine has missed events, some prompts are also copied for
-    /// [prefix recovery](crate#engines-that-already-run), which takes up to 3 % of a core in the background.
+    /// The call does no I/O and needs no runtime. It costs what [`KvIndex::find`] costs, which is
+    /// mostly the hashing of the prompt, plus O(1) for each returned match. While an engine has
+    /// missed events, some prompts are also copied for [prefix
+    /// recovery](crate#engines-that-already-run), which takes up to 3 % of a core in the
+    /// background.
     ///
     /// # Errors
     /// Returns an error if no engine has the query's tenant and model, or if the query is invalid.
@@ -346,7 +360,8 @@ impl FleetIndex {
     /// # Ok(()) }
     /// ```
     pub fn find(&self, query: &Query<'_>) -> Result<Vec<TrustedMatch>, FindError> {
-        // First, so that no engine is replaced between its match and its trust.
+        // Create the trust lookup before querying, so that an engine cannot be replaced between
+        // reading its match and its trust.
         let trust_of = self.members.ingest.trust_lookup();
         let matches = self.index().find(query)?.workers;
         if matches.is_empty() {
@@ -364,16 +379,18 @@ impl FleetIndex {
         Ok(matches.into_iter().map(trusted).collect())
     }
 
-    /// Like [`find`](Self::find), and says for each engine why its match ends where it does: for example, the next block
-    /// was never stored, or the engine has removed it. It costs what [`KvIndex::explain`] costs, so use it to debug.
+    /// Like [`find`](Self::find), and says for each engine why its match ends where it does: for
+    /// example, the next block was never stored, or the engine has removed it. It costs what
+    /// [`KvIndex::explain`] costs, so use it to debug.
     ///
     /// Two [reasons](kvindex_core::query::Reason) are easy to misread:
     ///
-    /// - "every full block is cached" is also the reason for a prompt that is shorter than one block. Such a prompt always
-    ///   matches 0 tokens.
-    /// - "not stored since … ms" means that the cause is unknown: the journal of removals has a limited size, and reaches
-    ///   back only to that time, in milliseconds since the Unix epoch. The block was never stored, or it was removed
-    ///   before then, by the engine or by the [memory cap](Self#memory).
+    /// - "every full block is cached" is also the reason for a prompt that is shorter than one
+    ///   block. Such a prompt always matches 0 tokens.
+    /// - "not stored since … ms" means that the cause is unknown: the journal of removals has a
+    ///   limited size, and reaches back only to that time, in milliseconds since the Unix epoch.
+    ///   The block was never stored, or it was removed before then, by the engine or by the [memory
+    ///   cap](Self#memory).
     ///
     /// # Errors
     /// Returns the errors of [`find`](Self::find).
@@ -405,7 +422,8 @@ impl FleetIndex {
         Ok(explanations.into_iter().map(trusted).collect())
     }
 
-    /// Returns every rank of every engine with its trust, ordered by engine id and rank. O(ranks of all engines).
+    /// Returns every rank of every engine with its trust, ordered by engine id and rank. O(ranks of
+    /// all engines).
     ///
     /// Poll it to notice changes of state, for example once a second.
     ///
@@ -438,8 +456,8 @@ impl FleetIndex {
             .collect()
     }
 
-    /// Returns the memory of the index in bytes, as measured after the last check of the [cap](FleetConfig::max_bytes).
-    /// O(1).
+    /// Returns the memory of the index in bytes, as measured after the last check of the
+    /// [cap](FleetConfig::max_bytes). O(1).
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.members.capped.measured_bytes()

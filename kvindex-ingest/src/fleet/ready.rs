@@ -1,4 +1,4 @@
-//! Decides whether a stream has fetched the engine's earlier batches, and says why not.
+//! Determines whether a stream has fetched its engine's earlier batches, and if not, why.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,15 +9,16 @@ use crate::sequencer::SyncPhase;
 use crate::status::StreamStatus;
 use crate::subscription::Subscription;
 
-/// Most streams that the text of [`NotReady`] names, so that it stays readable if a whole fleet is down.
+/// Maximum number of streams listed in a [`NotReady`] message, so that it stays readable if a whole
+/// fleet is down.
 const MAX_NAMED_STREAMS: usize = 10;
 
-/// The error of [`FleetIndex::wait_until_ready`](crate::FleetIndex::wait_until_ready): some engines were not ready in
-/// time. Its text names the first ten, each with the cause.
+/// The error of [`FleetIndex::wait_until_ready`](crate::FleetIndex::wait_until_ready): some engines
+/// were not ready in time. Its text names the first ten, each with the cause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NotReady {
-    /// How long the call has waited.
+    /// How long the call waited.
     pub timeout: Duration,
     /// The streams that are not ready, ordered by engine id and rank. Never empty.
     pub streams: Vec<UnreadyStream>,
@@ -31,7 +32,8 @@ pub struct UnreadyStream {
     pub stream: StreamId,
     /// What the stream waits for.
     pub cause: UnreadyCause,
-    /// The socket that the cause is about: the replay socket for the causes that concern a replay.
+    /// The affected socket: the replay socket if the cause concerns a replay, otherwise the event
+    /// socket.
     pub endpoint: String,
 }
 
@@ -39,7 +41,8 @@ pub struct UnreadyStream {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum UnreadyCause {
-    /// No publisher accepts connections at the endpoint. The engine's replay port and its HTTP port look like a closed one.
+    /// No publisher accepts connections at the endpoint. The engine's replay port and its HTTP port
+    /// look like a closed one.
     NotConnected,
     /// The endpoint is one to bind, such as `tcp://*:5557`, and no engine has connected to it.
     EngineHasNotConnected,
@@ -67,7 +70,8 @@ impl UnreadyStream {
             match status.phase {
                 SyncPhase::Unverified => UnreadyCause::ReplayUnanswered,
                 SyncPhase::CatchingUp => UnreadyCause::Replaying,
-                // The end of an empty replay leads here too, so an engine that has published nothing is ready.
+                // An empty replay also ends in `CaughtUp`, so an engine that has published nothing
+                // is ready.
                 SyncPhase::CaughtUp => return None,
             }
         };

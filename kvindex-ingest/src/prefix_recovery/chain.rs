@@ -1,4 +1,4 @@
-//! Hashes a sample as an engine would, and as the index does.
+//! Computes both the engine's and the index's block hashes for a sampled prompt.
 
 use kvindex_core::hash::{HashScheme, LocalBlockHash};
 use kvindex_core::internal::mirror::{HashProfile, MirrorItem, MirrorLora, MirrorPrompt};
@@ -14,12 +14,13 @@ use super::sample::Sample;
 const VLLM_GUESSES: &[(&str, Option<&str>)] = &[("sha256", None), ("sha256_cbor", Some("0"))];
 const SGLANG_GUESS: (&str, Option<&str>) = ("sglang", None);
 
-/// What is known about an engine's hashes, beyond its worker's description.
+/// An engine's hash settings that are not part of its `WorkerSpec`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HashSettings {
     /// The registered hash profile. Without one, the usual profiles of the engine are tried.
     pub profile: Option<HashProfile>,
-    /// The path from which the engine has loaded the sample's adapter. SGLang hashes it, and vLLM from 0.31 on.
+    /// The path from which the engine loaded the sample's adapter. It is a hash input in SGLang,
+    /// and in vLLM since 0.31.
     pub adapter_path: Option<String>,
 }
 
@@ -39,7 +40,7 @@ impl Chain {
     }
 }
 
-/// One way in which an engine may hash a sample.
+/// One hash configuration that an engine may use.
 #[derive(Debug, PartialEq, Eq)]
 struct EngineHashing {
     profile: HashProfile,
@@ -48,14 +49,16 @@ struct EngineHashing {
     adapter_path: Option<String>,
 }
 
-/// Returns a chain for each way in which one of the streams may hash the sample, with at most `max_blocks` in all.
+/// Returns one chain for each distinct hash configuration that the streams may use, with at most
+/// `max_blocks` blocks in total.
 pub(super) fn hash_sample(
     sample: &Sample,
     streams: &[StreamWithMissedEvents],
     settings: impl Fn(&WorkerSpec) -> HashSettings,
     max_blocks: usize,
 ) -> Vec<Chain> {
-    // Most streams of a model are alike, and parsing a profile computes a hash.
+    // Deduplicate the engines first: most streams of a model are alike, and parsing a profile
+    // computes a hash.
     let mut engines = Vec::new();
     let mut hashings = Vec::new();
     for stream in streams {
@@ -97,14 +100,16 @@ pub(super) fn hash_sample(
         .collect()
 }
 
-/// Returns the profiles to try for a worker without a registered one. A default with a random seed is left out.
+/// Returns the profiles to try for a worker without a registered one. A default with a random seed
+/// is left out.
 fn guess_profiles(worker: &WorkerSpec) -> Vec<HashProfile> {
     let release = worker.version();
     let mut guesses: Vec<(&str, Option<&str>)> = Vec::new();
     if worker.engine == EngineKind::Vllm {
         guesses.extend(VLLM_GUESSES);
     }
-    // vLLM is also the default kind of a worker of which nothing is known.
+    // Also try SGLang's profile if the release is unknown, because vLLM is only the default kind of
+    // an undescribed worker.
     if worker.engine == EngineKind::Sglang || release.is_none() {
         guesses.push(SGLANG_GUESS);
     }
@@ -113,8 +118,8 @@ fn guess_profiles(worker: &WorkerSpec) -> Vec<HashProfile> {
 }
 
 impl EngineHashing {
-    /// Returns the sample's first `max_blocks` blocks. Returns `None` if it has no block, if its items overlap, or if
-    /// the path of its adapter is needed and unknown.
+    /// Returns the sample's first `max_blocks` blocks. Returns `None` if it has no block, if its
+    /// items overlap, or if the path of its adapter is needed and unknown.
     fn chain(&self, sample: &Sample, max_blocks: usize) -> Option<Chain> {
         let mut profile = self.profile;
         match &mut profile {
@@ -180,8 +185,8 @@ impl EngineHashing {
     }
 }
 
-/// Returns the id that SGLang gives an adapter of `--lora-paths` (`LoRARef.deterministic_id`). It is the extra key of
-/// the adapter's requests.
+/// Returns the id that SGLang gives an adapter of `--lora-paths` (`LoRARef.deterministic_id`). It
+/// is the extra key of the adapter's requests.
 fn sglang_adapter_id(name: &str, path: &str) -> String {
     let id = Uuid::new_v5(&Uuid::NAMESPACE_URL, format!("{name}\0{path}").as_bytes());
     id.simple().to_string()

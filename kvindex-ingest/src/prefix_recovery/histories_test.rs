@@ -1,5 +1,5 @@
-//! Random histories of a modelled engine, with duplicate copies, salts, a window group, and chunks in host memory. The
-//! engine evicts in any order, also a parent before its child.
+//! Random histories of a modelled engine, with duplicate copies, salts, a window group, and chunks
+//! in host memory. The engine evicts in any order, also a parent before its child.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -17,7 +17,8 @@ const WINDOW: usize = 2;
 
 #[derive(Debug, Clone)]
 enum Operation {
-    /// The engine serves a prompt. It reuses at most `reused` blocks, so it may store further copies.
+    /// The engine serves a prompt. It reuses at most `reused` blocks, so it may store further
+    /// copies.
     Serve {
         prompt: usize,
         reused: usize,
@@ -34,7 +35,8 @@ enum Operation {
 struct Step {
     operation: Operation,
     starts_batch: bool,
-    /// Whether a late index samples the step's prompt, and whether it loses the batch that the step starts.
+    /// Whether a late index samples the step's prompt, and whether it loses the batch that the step
+    /// starts.
     is_sampled: bool,
     is_lost: bool,
 }
@@ -93,7 +95,8 @@ impl ModelEngine {
         self.copies.contains_key(&(tier, Group(group), block))
     }
 
-    /// Returns the longest prefix on the device that the engine can reuse, of at most `max_blocks` blocks.
+    /// Returns the longest prefix on the device that the engine can reuse, of at most `max_blocks`
+    /// blocks.
     fn reusable(&self, prompt: &KnownPrompt, max_blocks: usize) -> usize {
         let hashes = &prompt.hashes;
         let held = hashes
@@ -161,7 +164,8 @@ impl ModelEngine {
         ]
     }
 
-    /// Announces each new chunk as LMCache does: as one large block, with the hash of its last device block.
+    /// Announces each new chunk as LMCache does: as one large block, with the hash of its last
+    /// device block.
     fn offload(&self, prompt: &KnownPrompt) -> Vec<BlockStored> {
         if self.is_hybrid {
             return Vec::new();

@@ -1,4 +1,5 @@
-//! Decides which stores prove their prefix, and inserts the part of it that the index lacks.
+//! Finds the store events that prove their prefix is cached, and inserts the part of the prefix
+//! that the index lacks.
 
 use kvindex_core::command::{Batch, Change, Changes, StoredChain};
 use kvindex_core::engine::GroupKind;
@@ -8,10 +9,11 @@ use parking_lot::RwLock;
 
 use super::table::ChainTable;
 
-/// Size that the insertions may add to a batch, in bytes. The longest chain has 1 MiB. Later stores recover the rest.
+/// Limit on the bytes that insertions add to a batch. The longest chain takes 1 MiB. Later store
+/// events recover the rest.
 const MAX_INSERTED_BYTES: usize = 2 << 20;
 
-/// The insertions into one batch of a stream that has missed events.
+/// Inserts recovered prefixes into one batch of a stream that missed events.
 pub(super) struct Insertion<'a> {
     pub(super) index: &'a KvIndex,
     pub(super) stream: &'a StreamId,
@@ -47,7 +49,8 @@ impl Insertion<'_> {
             extended.push(change.clone());
         }
         let extended = Batch::new(BatchSeq(0), extended.into());
-        // A batch above the limit would be lost.
+        // Skip the insertions if they exceed the batch size limit, because the whole batch would be
+        // lost.
         if extended.entry_bytes() > MAX_BATCH_BYTES {
             return 0;
         }
@@ -55,9 +58,11 @@ impl Insertion<'_> {
         inserted
     }
 
-    /// Returns true if the engine holds all blocks before a store, in that store's group.
+    /// Returns true if a store event proves that the engine holds all preceding blocks in the same
+    /// KV-cache group.
     ///
-    /// Other tiers outlive the device's prefix. Groups with a window or a state free early blocks while a request runs.
+    /// This holds only for full attention on the device. Blocks on other tiers outlive the device's
+    /// prefix, and groups with a sliding window or a state free early blocks while a request runs.
     fn proves_prefix(&self, child: &StoredChain) -> bool {
         if child.tier != Tier::Device
             || child.engine_hashes.is_empty()
@@ -71,8 +76,9 @@ impl Insertion<'_> {
             .groups
             .iter()
             .find(|spec| spec.group == child.group);
-        // The parent of a partial block may be a hash that the engine has never stored, and will never remove. Only a
-        // hybrid model has partial blocks, and announces each alone.
+        // Require whole blocks: the parent of a partial block may be a hash that the engine never
+        // stored, and will never remove. Only hybrid models have partial blocks, and they announce
+        // each in its own event.
         let tokens = child.block_size * child.hashes_per_block;
         let has_whole_blocks = match registered {
             Some(spec) => spec.block_size == tokens,
@@ -90,8 +96,8 @@ impl Insertion<'_> {
         }
     }
 
-    /// Returns the blocks before a store, from the first one that the index lacks. Returns `None` if it lacks none, or
-    /// if no sample has the store's parent.
+    /// Returns a store event for the part of the prefix of `child` that starts at the first block
+    /// the index lacks. Returns `None` if no block is missing, or no sample contains the parent.
     fn missing_prefix(&self, child: &StoredChain) -> Option<StoredChain> {
         let (sampled, end) = self.table.read().find_parent(child)?;
         let hashes_per_block = child.hashes_per_block as usize;
@@ -107,7 +113,7 @@ impl Insertion<'_> {
         if missing.is_empty() {
             return None;
         }
-        // A block has the engine hash of its last hash block.
+        // A block that spans several hashes is identified by the last of its engine hashes.
         let last_of_blocks = missing
             .iter()
             .skip(hashes_per_block - 1)

@@ -1,8 +1,9 @@
 //! Recovers the prefixes that an engine cached while the index missed its events.
 //!
-//! A shared system prompt is never evicted, so the engine never announces it again. Every later block descends from it,
-//! and would be an orphan. Queries contain the missing tokens, and the engine's next store proves that it holds them.
-//! For example, the index has missed the blocks A and B:
+//! A shared system prompt is never evicted, so the engine never announces it again. Every later
+//! block descends from it, and would be an orphan. Queries contain the missing tokens, and the
+//! engine's next store proves that it holds them. For example, the index has missed the blocks A
+//! and B:
 //!
 //! ```text
 //!   a router asks about A B C        the sample is hashed as the engine would: a, b, c
@@ -10,11 +11,13 @@
 //!   the batch that is applied        stored [a b], recovered; then stored [c], parent b
 //! ```
 //!
-//! A request holds its whole prefix while it stores a block, so the inserted store is true at that position in the log.
-//! That holds only on the device, and only for full attention. An old or wrong sample is harmless, because a chain is
-//! used only after the engine has announced one of its hashes. Decision 0085 lists the variants that are not safe.
+//! A request holds its whole prefix while it stores a block, so the inserted store is true at that
+//! position in the log. That holds only on the device, and only for full attention. An old or wrong
+//! sample is harmless, because a chain is used only after the engine has announced one of its
+//! hashes. Decision 0085 lists the variants that are not safe.
 //!
-//! Samples and chains are not part of the index. Replicas receive the inserted stores through the log.
+//! Samples and chains are not part of the index. Replicas receive the inserted stores through the
+//! log.
 
 mod chain;
 #[cfg(test)]
@@ -43,22 +46,23 @@ use sample::HashBudget;
 pub use sample::Sample;
 use table::ChainTable;
 
-/// Blocks in the tables of all tenants. They take about 8 MB, and hold 14 seconds of samples at the full budget.
+/// Capacity of all tenants' chain tables together, in blocks: about 8 MB, or 14 seconds of samples
+/// at the full budget.
 const MAX_TABLE_BLOCKS: usize = 1 << 17;
-/// Samples of a tenant that may wait to be hashed.
+/// Maximum number of samples per tenant that wait to be hashed.
 const MAX_WAITING_SAMPLES: usize = 16;
 
 /// The sampled queries of one index, and the engine hashes of their prompts.
 ///
 /// Its owner [offers](Self::offer) it each query, and runs one task that [hashes](Self::hash) the
-/// [samples](Self::next_sample). The tenants with missed events have equal shares of the budget and of the table, so
-/// one tenant's queries never displace another's.
+/// [samples](Self::next_sample). The tenants with missed events have equal shares of the budget and
+/// of the table, so one tenant's queries never displace another's.
 #[derive(Debug, Default)]
 pub struct PrefixRecovery {
     tenants: RwLock<BTreeMap<String, Arc<TenantState>>>,
     /// Number of tenants with missed events when chains were last added.
     shares: AtomicUsize,
-    /// Set by the first chain. Until then, a batch costs only this flag.
+    /// Whether any chain was ever added. Until then, checking this flag is the only cost per batch.
     has_chains: AtomicBool,
     sample_queued: Notify,
 }
@@ -70,7 +74,8 @@ struct TenantState {
     table: RwLock<ChainTable>,
 }
 
-/// The hashes of one sample, which the nodes of a cluster send to each other. They contain no token ids.
+/// The hashes of one sample, which the nodes of a cluster send to each other. They contain no token
+/// ids.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SampledChains {
     tenant: String,
@@ -78,8 +83,8 @@ pub struct SampledChains {
 }
 
 impl PrefixRecovery {
-    /// Queues a query as a sample if it has tokens, a stream of its model has missed events, and the budget allows.
-    /// O(shards); a sample's tokens are copied.
+    /// Queues a query as a sample if it has tokens, a stream of its model has missed events, and
+    /// the budget allows. O(shards); a sample's tokens are copied.
     pub fn offer(&self, index: &KvIndex, query: &Query<'_>) {
         let Prompt::Tokens {
             tokens,
@@ -128,8 +133,9 @@ impl PrefixRecovery {
             .find_map(|tenant| tenant.waiting.lock().pop_front())
     }
 
-    /// Hashes a sample in each way that the engines with missed events may use, and adds the chains to the table.
-    /// Returns them for other nodes; `None` if there are none. Takes up to 1 µs for each block and chain.
+    /// Hashes a sample in each way that the engines with missed events may use, and adds the chains
+    /// to the table. Returns them for other nodes; `None` if there are none. Takes up to 1 µs for
+    /// each block and chain.
     pub fn hash(
         &self,
         index: &KvIndex,
@@ -140,7 +146,8 @@ impl PrefixRecovery {
             .internal()
             .streams_with_missed_events(&sample.tenant, &sample.model);
         let shares = self.update_shares(index);
-        // Leave half of the table to earlier samples, whose requests may still wait at their engines.
+        // Leave half of the table to earlier samples, whose requests may still wait at their
+        // engines.
         let chains = chain::hash_sample(sample, &streams, settings, MAX_TABLE_BLOCKS / shares / 2);
         let cost = sample::remaining_cost(sample, streams.len(), &chains);
         self.tenant(&sample.tenant).budget.charge(cost, shares);
@@ -160,9 +167,9 @@ impl PrefixRecovery {
         self.store(sampled, self.update_shares(index));
     }
 
-    /// Inserts a recovered store before each store that proves a prefix which the index lacks, and returns their number.
-    /// `hasher` must have hashed `changes`. The index may be behind the stream, which only costs a redundant or a later
-    /// insertion.
+    /// Inserts a recovered store event before each store event that proves a prefix the index
+    /// lacks, and returns the number inserted. `hasher` must have hashed `changes`. The index may
+    /// lag behind the stream, which only causes a redundant or delayed insertion.
     pub fn insert_prefixes(
         &self,
         index: &KvIndex,

@@ -17,7 +17,8 @@ fn late_rig() -> Rig {
     Rig::new(vllm("0.36.0")).joined_late()
 }
 
-/// Samples a request of three blocks, lets the engine store the last one, and returns the matched blocks.
+/// Samples a request of three blocks, lets the engine store the last one, and returns the matched
+/// blocks.
 fn matched_after_serving(rig: &mut Rig, request: &Request) -> usize {
     rig.sample(request);
     rig.apply([request.stored(2..3)]);
@@ -225,7 +226,8 @@ mod unsafe_variants {
         let mut rig = late_rig();
         let request = Request::new("abc");
         rig.sample(&request);
-        // The index has not applied the first batch when the second is prepared, so both have the prefix.
+        // The index has not applied the first batch when the second is prepared, so both have the
+        // prefix.
         let first = rig.prepare([request.stored(2..3)]);
         let second = rig.prepare([Request::new("abx").stored(2..3)]);
         for (command, inserted) in [first, second] {
@@ -368,7 +370,8 @@ async fn long_prompts_stay_within_the_token_budget() {
         }
         tokio::time::advance(Duration::from_millis(20)).await;
     }
-    // Two profiles are tried. One second of the budget is saved at the start, and one sample may overdraw it.
+    // Two profiles are tried. One second of the budget is saved at the start, and one sample may
+    // overdraw it.
     let budget = (SECONDS + 1) * TOKENS_PER_SECOND / 2 + request.tokens.len();
     assert!(
         (budget / 2..=budget).contains(&sampled_tokens),

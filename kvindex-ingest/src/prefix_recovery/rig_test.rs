@@ -135,7 +135,8 @@ impl Rig {
         }
     }
 
-    /// Misses 100 batches, and then applies one with an unrelated block, which shows the block size.
+    /// Misses 100 batches, and then applies one with an unrelated block, which shows the block
+    /// size.
     pub(super) fn joined_late(mut self) -> Self {
         self.next_seq += 100;
         self.apply([Request::new("?").stored(0..1)]);

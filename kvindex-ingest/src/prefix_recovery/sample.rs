@@ -9,16 +9,17 @@ use tokio::time::Instant;
 
 use super::chain::Chain;
 
-/// Tokens that may be hashed each second, for all tenants together. Without SHA instructions, that takes nearly 3 %
-/// of a core.
+/// Tokens that may be hashed each second, for all tenants together. Without SHA instructions, that
+/// takes nearly 3 % of a core.
 pub(super) const TOKENS_PER_SECOND: usize = 150_000;
-/// Unused budget is saved for this long, so that a burst of queries is sampled.
+/// Burst allowance: unused budget accumulates for this long, so that a burst of queries is sampled.
 const MAX_SAVED: Duration = Duration::from_secs(1);
-/// Least cost of a sample, in tokens. It stands for waking the task and for the messages to other nodes.
+/// Minimum cost of a sample, in tokens. Covers waking the task and the messages to other nodes.
 const MIN_SAMPLE_COST: usize = 2048;
-/// Least cost of a block, in tokens, because a smaller block takes about as long. Also the cost of reading a stream.
+/// Minimum cost of a block, in tokens, because smaller blocks take about as long to hash. Also
+/// charged per stream examined.
 const MIN_BLOCK_COST: usize = 16;
-/// A sample has at most this many leading tokens of its prompt.
+/// Maximum length of a sample in tokens. Longer prompts are truncated.
 const MAX_SAMPLE_TOKENS: usize = 1 << 18;
 
 /// A copy of a query's prompt, which waits to be hashed.
@@ -32,7 +33,7 @@ pub struct Sample {
     pub(super) items: Vec<SampledItem>,
 }
 
-/// A multimodal item, as far as it lies within the sample's tokens.
+/// A multimodal item, truncated to the sample's tokens.
 #[derive(Debug)]
 pub(super) struct SampledItem {
     pub(super) identifier: String,
@@ -59,7 +60,8 @@ impl Sample {
             model: query.model.to_owned(),
             adapter: query.lora.map(str::to_owned),
             tokens: tokens.slice(0, end).to_vec(),
-            // Engines ignore an empty salt. With it, the unsalted blocks would be recovered at another position.
+            // Drop an empty salt, as engines do. Otherwise the unsalted blocks would be recovered
+            // at the wrong position.
             salt: salt.filter(|salt| !salt.is_empty()).map(str::to_owned),
             items: items.map(cut_item).collect(),
         }
@@ -78,19 +80,22 @@ impl Sample {
     }
 }
 
-/// Returns the tokens that a prompt is charged when it is sampled. The ways to hash it are not known yet.
+/// Returns the up-front cost of sampling a prompt, in tokens. The hash configurations to try are
+/// not known yet.
 pub(super) fn advance_cost(prompt_tokens: usize) -> usize {
     prompt_tokens.clamp(MIN_SAMPLE_COST, MAX_SAMPLE_TOKENS)
 }
 
-/// Returns the tokens that hashing a sample for `streams` streams has cost beyond its [advance](advance_cost).
+/// Returns the cost of hashing a sample for `streams` streams, in tokens, minus the
+/// [advance](advance_cost) already charged.
 pub(super) fn remaining_cost(sample: &Sample, streams: usize, chains: &[Chain]) -> usize {
     let chain_cost = |chain: &Chain| chain.len() * MIN_BLOCK_COST.max(chain.block_size as usize);
     let cost = streams * MIN_BLOCK_COST + chains.iter().map(chain_cost).sum::<usize>();
     cost.saturating_sub(advance_cost(sample.tokens.len()))
 }
 
-/// One tenant's token bucket, kept as the time at which its charges are paid off. A long prompt may overdraw it.
+/// One tenant's token bucket, kept as the time at which its charges are paid off. A long prompt may
+/// overdraw it.
 #[derive(Debug, Default)]
 pub(super) struct HashBudget {
     paid_off_at: Mutex<Option<Instant>>,

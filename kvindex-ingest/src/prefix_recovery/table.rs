@@ -1,4 +1,4 @@
-//! One tenant's latest chains, by the engine hash of each of their blocks.
+//! One tenant's most recent chains, indexed by the engine hash of each block.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -13,31 +13,34 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::chain::Chain;
 
-/// A chain with the sequence hashes by which the index is asked about it.
+/// A chain, with the sequence hashes used to look it up in the index.
 #[derive(Debug)]
 pub(super) struct TableChain {
     pub(super) chain: Chain,
     pub(super) sequence_hashes: Vec<SequenceHash>,
 }
 
-/// A chain does not depend on the model: equal engine hashes stand for equal tokens in all of them.
+/// One tenant's recent chains. All its models share the table, because equal engine hashes imply
+/// equal tokens in any model.
 #[derive(Debug, Default)]
 pub(super) struct ChainTable {
-    /// Oldest first.
+    /// The chains, oldest first.
     chains: VecDeque<Arc<TableChain>>,
-    /// Maps each block's [key] to the newest chain that has the block, and to the number of hashes up to it.
+    /// Maps each block's [key] to the newest chain that has the block, and to the number of hashes
+    /// up to it.
     by_block: HashMap<u64, (Arc<TableChain>, usize)>,
     blocks: usize,
 }
 
-/// Returns the part of a [key] that tells namespaces apart.
+/// Returns the part of a [key] that distinguishes namespaces.
 fn namespace_digest(adapter: Option<&str>, block_size: u32, scheme: HashScheme) -> u64 {
     let mut hasher = Xxh3::new();
     (adapter, block_size, scheme).hash(&mut hasher);
     hasher.finish()
 }
 
-/// Returns a block's key. The same engine hash may occur in several namespaces, for example with and without an adapter.
+/// Returns a block's key. The same engine hash may occur in several namespaces, for example with
+/// and without an adapter.
 fn key(namespace_digest: u64, block: EngineBlockHash) -> u64 {
     namespace_digest ^ block.0
 }
@@ -51,7 +54,8 @@ fn keys(chain: &Chain) -> impl Iterator<Item = u64> {
 }
 
 impl ChainTable {
-    /// Adds a chain, and drops the oldest ones while there are more than `max_blocks` blocks. O(its blocks).
+    /// Adds a chain, and drops the oldest ones while there are more than `max_blocks` blocks. O(its
+    /// blocks).
     pub(super) fn insert(&mut self, chain: Chain, max_blocks: usize) {
         self.trim(max_blocks.saturating_sub(chain.len()));
         let mut parent = None;
@@ -86,12 +90,13 @@ impl ChainTable {
         }
     }
 
-    /// Returns a chain that contains the parent of a store, and the number of its hashes up to that parent.
+    /// Returns a chain that contains the parent of a store, and the number of its hashes up to that
+    /// parent.
     pub(super) fn find_parent(&self, child: &StoredChain) -> Option<(Arc<TableChain>, usize)> {
         let parent = child.parent?;
         let namespace = namespace_digest(child.lora.as_deref(), child.block_size, child.scheme);
         let (found, end) = self.by_block.get(&key(namespace, parent))?;
-        // A caller can choose an adapter's name so that keys collide.
+        // Verify the match, because a caller can craft an adapter name that makes keys collide.
         let chain = &found.chain;
         let is_parent = chain.hashes[end - 1].0 == parent
             && chain.adapter.as_deref() == child.lora.as_deref()

@@ -1,11 +1,12 @@
-//! The sequencer's view of its subscription's connection. The transitions are in the header of [`super`].
+//! The sequencer's view of its subscription's connection. The transitions are in the header of
+//! [`super`].
 
-/// State of the connection, as far as the inputs have shown it.
+/// State of the connection, as inferred from the sequencer's inputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connection {
-    /// Neither a connection event nor a live batch has come.
+    /// No connection event or live batch has arrived yet.
     Initial,
-    /// A connection was reported, and no live batch has come since.
+    /// A connection was reported, and no live batch has arrived since.
     New,
     /// Live batches arrive on the current connection.
     Receiving,
@@ -13,7 +14,7 @@ pub(super) enum Connection {
     Lost,
     /// The connection was lost before its first batch was read. That batch may still come.
     LostWhileNew,
-    /// Live batches arrive on a connection that was lost, or may be.
+    /// Live batches are still arriving from a connection that was, or may have been, lost.
     Draining,
 }
 
@@ -34,7 +35,8 @@ impl Connection {
         }
     }
 
-    /// Returns true if the last input suggests that the engine is reachable, so that it is worth asking for a replay.
+    /// Returns true if the last input suggests that the engine is reachable, so that it is worth
+    /// asking for a replay.
     pub(super) fn is_up(self) -> bool {
         matches!(self, Self::New | Self::Receiving | Self::Draining)
     }
@@ -44,17 +46,19 @@ impl Connection {
         matches!(self, Self::New | Self::LostWhileNew)
     }
 
-    /// Returns true if the next connection that is reported is another one than that of the batches so far.
+    /// Returns true if the connection that delivered the batches so far may have ended, so the next
+    /// reported one is a new connection.
     pub(super) fn may_have_ended(self) -> bool {
         matches!(self, Self::Lost | Self::LostWhileNew | Self::Draining)
     }
 }
 
-/// The connection on which live batches arrived. Only the caller knows it, because it reads the socket.
+/// The connection on which live batches arrived. Only the caller knows it, because it reads the
+/// socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BatchOrigin {
     /// The connection that was reported last.
     LastConnection,
-    /// That connection or an earlier one, so the batches may belong to an earlier generation.
+    /// The last connection or an earlier one, so the batches may belong to an earlier generation.
     Unclear,
 }

@@ -8,19 +8,19 @@ use kvindex_core::ids::Generation;
 pub(crate) struct Arrival<B> {
     /// Sequence number on the wire.
     pub(crate) seq: u64,
-    /// XXH3-64 of its payload.
+    /// XXH3-64 of the payload.
     pub(crate) digest: u64,
-    /// Length of its payload in bytes, for the byte budget.
+    /// Length of the payload in bytes, for the byte budget.
     pub(crate) bytes: usize,
-    /// Its content.
+    /// The batch's content.
     pub(crate) batch: B,
 }
 
 /// The position of an index in a stream, from which the stream continues.
 ///
-/// A [`CommandSink`](crate::CommandSink) returns it. The stream then requests the last applied batch from the engine
-/// again. If its digest is the same, the stream continues after it. Otherwise the engine has restarted, and a new
-/// generation begins.
+/// A [`CommandSink`](crate::CommandSink) returns it. The stream then requests the last applied
+/// batch from the engine again. If its digest is the same, the stream continues after it. Otherwise
+/// the engine has restarted, and a new generation begins.
 ///
 /// # Examples
 ///
@@ -42,10 +42,12 @@ pub struct Resume {
     pub generation: Generation,
     /// Last batch applied in that generation.
     pub applied: Option<BatchSeq>,
-    /// When that batch was received, in milliseconds since the Unix epoch; 0 if unknown. If the next batch has a higher
-    /// number than a restarted engine can have reached since, the missing batches are a gap and not a restart.
+    /// When that batch was received, in milliseconds since the Unix epoch; 0 if unknown. If the
+    /// next batch has a higher number than a restarted engine can have reached since, the missing
+    /// batches are a gap and not a restart.
     pub applied_at_ms: u64,
-    /// XXH3-64 of that batch's payload, if known. Only this digest proves that the engine has not restarted.
+    /// XXH3-64 of that batch's payload, if known. Only this digest proves that the engine has not
+    /// restarted.
     pub payload_digest: Option<u64>,
 }
 
@@ -75,7 +77,8 @@ impl Resume {
         self
     }
 
-    /// Sets the digest of the last applied batch, which is the `payload_digest` of the command that ended with it.
+    /// Sets the digest of the last applied batch, which is the `payload_digest` of the command that
+    /// ended with it.
     #[must_use]
     pub fn with_payload_digest(mut self, payload_digest: u64) -> Self {
         self.payload_digest = Some(payload_digest);
@@ -95,16 +98,16 @@ pub(crate) enum Input<B> {
     Live(Arrival<B>),
     /// A batch of the replay that was requested last.
     Replayed(Arrival<B>),
-    /// That replay sent its end marker.
+    /// The current replay sent its end marker.
     ReplayEnd,
-    /// That replay timed out, broke off or returned an invalid message.
+    /// The current replay timed out, was interrupted or returned an invalid message.
     ReplayFailed,
     /// The subscription is connected, for the first time or again.
     Connected,
     /// The subscription lost its connection.
     Disconnected,
-    /// The subscription receives another engine's events from now on. The batches applied so far are not from that
-    /// engine.
+    /// The subscription receives another engine's events from now on. The batches applied so far
+    /// are not from that engine.
     Replaced,
     /// Time passed.
     Tick,
@@ -119,9 +122,9 @@ pub(crate) enum Action<B> {
         generation: Generation,
         /// The batch's number.
         seq: BatchSeq,
-        /// XXH3-64 of its payload.
+        /// XXH3-64 of the batch's payload.
         digest: u64,
-        /// Its content.
+        /// The batch's content.
         batch: B,
     },
     /// The engine lost its cache, most likely by a restart. Batch numbers start again.
@@ -135,8 +138,8 @@ pub(crate) enum Action<B> {
         /// Last lost batch.
         last: BatchSeq,
     },
-    /// Request the engine's batches from this number on. Replaces a running replay, whose remaining batches must not be
-    /// passed to the sequencer.
+    /// Request the engine's batches from this number on. Replaces a running replay, whose remaining
+    /// batches must not be passed to the sequencer.
     RequestReplay {
         /// First number to request.
         from: BatchSeq,
@@ -145,12 +148,14 @@ pub(crate) enum Action<B> {
     Duplicate,
 }
 
-/// Whether the index has caught up with the batches that the engine has published. Batches that were declared lost
-/// count as done; [`Coverage`](kvindex_core::Coverage) tells whether there are any.
+/// Whether the index has caught up with the batches that the engine has published. Batches that
+/// were declared lost count as done; [`Coverage`](kvindex_core::Coverage) indicates whether there
+/// are any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SyncPhase {
-    /// Nothing was received from the engine yet, or nothing since a connection was lost, so it may have restarted.
+    /// Nothing was received from the engine yet, or nothing since a connection was lost, so it may
+    /// have restarted.
     Unverified,
     /// Batches are missing, or may be, and are being fetched.
     CatchingUp,
@@ -163,7 +168,8 @@ pub enum SyncPhase {
 pub(crate) struct SequencerConfig {
     /// Whether the engine has a replay socket.
     pub(crate) has_replay: bool,
-    /// Idle time in milliseconds after which the last batch is requested again, to detect lost batches or a restart.
+    /// Idle time in milliseconds after which the last batch is requested again, to detect lost
+    /// batches or a restart.
     pub(crate) idle_poll_ms: u64,
 }
 

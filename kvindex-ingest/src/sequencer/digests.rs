@@ -1,11 +1,12 @@
-//! Digests of recently applied batches. They distinguish a duplicate from a batch of another generation with the same
-//! number.
+//! Digests of recently applied batches. They distinguish a duplicate from a batch of another
+//! generation with the same number.
 
 use std::collections::VecDeque;
 
 use crate::limits::DIGEST_WINDOW;
 
-/// Digests of the last applied batches. That of batch 0 is kept permanently, because every generation has a batch 0.
+/// Digests of the last applied batches. The digest of batch 0 is kept permanently, because every
+/// generation has a batch 0.
 #[derive(Debug, Default)]
 pub(super) struct Digests {
     zero: Option<u64>,

@@ -1,5 +1,6 @@
-//! Live batches that wait for a replay to end, in order of arrival. Batches that arrived before the replay was
-//! requested are tracked separately, because its replies are newer. The byte budget of ingest limits the size.
+//! Live batches that wait for a replay to end, in order of arrival. Batches that arrived before the
+//! replay was requested are tracked separately, because its replies are newer. The byte budget of
+//! ingest limits the size.
 
 use std::collections::VecDeque;
 
@@ -41,7 +42,7 @@ impl<B> Holdback<B> {
         self.queue.front()
     }
 
-    /// Returns true if the numbers continue without a gap up to `next`.
+    /// Returns true if the held batches, followed by `next`, have no gap in their sequence numbers.
     pub(super) fn continues_with(&self, next: &Arrival<B>) -> bool {
         let follows = |one: &Arrival<B>, next: &Arrival<B>| {
             one.seq.checked_add(1) == Some(next.seq)

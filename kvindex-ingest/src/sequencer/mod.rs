@@ -1,9 +1,10 @@
-//! Orders the batches of one stream exactly once across losses, duplicates and engine restarts. A pure state machine
-//! without clock or sockets: batches and time are its input, [`Action`]s its output, so every rule is tested without a
-//! network.
+//! Orders the batches of one stream exactly once across losses, duplicates and engine restarts. A
+//! pure state machine without clock or sockets: batches and time are its input, [`Action`]s its
+//! output, so every rule is tested without a network.
 //!
-//! Sequence numbers do not reveal a restart, because an engine counts from 0 again and does not announce it. So after a
-//! gap, a reconnect or a long silence, the *last applied* batch is requested again and its digest compared:
+//! Sequence numbers do not reveal a restart, because an engine counts from 0 again and does not
+//! announce it. So after a gap, a reconnect or a long silence, the *last applied* batch is
+//! requested again and its digest compared:
 //!
 //! ```text
 //!   seq == next ──────────────▶ Apply
@@ -16,16 +17,17 @@
 //!                                 starts later, ends early or fails  ▶ Gap for batches still missing
 //! ```
 //!
-//! After a reconnect without a working replay, receiving the next or a higher number proves nothing: a restarted engine
-//! may have sent that many batches unnoticed. The generation counts as the same only if there was no time for that.
+//! After a reconnect without a working replay, receiving the next or a higher number proves
+//! nothing: a restarted engine may have sent that many batches unnoticed. The generation counts as
+//! the same only if there was no time for that.
 //!
 //! # States
 //!
-//! Three enums change independently, because connection events, live batches and replays use different sockets and
-//! overtake each other.
+//! Three enums change independently, because connection events, live batches and replays use
+//! different sockets and overtake each other.
 //!
-//! **`Connection`** records on which connection the next live batch arrives. Batches may still be read after their
-//! connection was lost. `Connected` leads from every state to `New`.
+//! **`Connection`** records on which connection the next live batch arrives. Batches may still be
+//! read after their connection was lost. `Connected` leads from every state to `New`.
 //!
 //! ```text
 //!   state          live batch   Disconnected
@@ -37,9 +39,9 @@
 //!   Draining       Draining     Lost
 //! ```
 //!
-//! **`Verification`** records whether that connection's batches belong to the followed generation. A replay that begins
-//! with the last applied batch leads from every state to `Verified`, and so does a new generation,
-//! or a complete replay from 0 after which no batch is held back.
+//! **`Verification`** records whether that connection's batches belong to the followed generation.
+//! A replay that begins with the last applied batch leads from every state to `Verified`, and so
+//! does a new generation, or a complete replay from 0 after which no batch is held back.
 //!
 //! ```text
 //!   state                 event                                               next state
@@ -56,7 +58,8 @@
 //!
 //! **`ReplayState`** records whether a replay is running. Live batches are held back meanwhile.
 //!
-//! For example, batches 0 to 5 are applied, the connection breaks and returns, and the engine has published batch 6:
+//! For example, batches 0 to 5 are applied, the connection breaks and returns, and the engine has
+//! published batch 6:
 //!
 //! ```text
 //!   input          Connection   Verification   ReplayState    action
@@ -68,8 +71,9 @@
 //!   Live 7         Receiving    Verified       NotRequested   Apply 7
 //! ```
 //!
-//! `Verification` is about the batches that were received. Whether the engine has restarted *since* is a separate fact,
-//! `silent_since_disconnect`, which holds in this example from the first input until batch 5 is replayed.
+//! `Verification` is about the batches that were received. Whether the engine has restarted *since*
+//! is a separate fact, `silent_since_disconnect`, which holds in this example from the first input
+//! until batch 5 is replayed.
 
 mod connection;
 mod contract;
@@ -111,26 +115,30 @@ pub(crate) struct Sequencer<B> {
     origin: BatchOrigin,
     verification: Verification,
     replay: ReplayState,
-    /// The index has blocks that cannot be verified, so the first message starts a new generation.
+    /// Whether the index has blocks that cannot be verified, so that the first message must start a
+    /// new generation.
     needs_new_generation: bool,
-    /// Set after a resumed stream was verified, while batches that the index already has may still arrive.
+    /// Identifies the already indexed batches that may still arrive after a resumed stream is
+    /// verified.
     duplicates: Option<DuplicatesUntil>,
     /// Number of the next batch to apply.
     next: u64,
     applied: Digests,
     /// Live batches that wait for the replay to end.
     held: Holdback<B>,
-    /// The last applied batch came from a replay, so live batches with lower numbers may still arrive.
+    /// Whether the last applied batch came from a replay, so that live batches with lower numbers
+    /// may still arrive.
     replay_is_ahead: bool,
-    /// A message of the engine was received, live or by replay.
+    /// Whether any message was received from the engine, live or by replay.
     has_received: bool,
-    /// Nothing was received since a connection was lost, so the engine may have restarted.
+    /// Whether nothing was received since a connection was lost, in which case the engine may have
+    /// restarted.
     silent_since_disconnect: bool,
-    /// Time of the last message before that.
+    /// Time of the last live batch. Not updated while `silent_since_disconnect` is set.
     alive_ms: u64,
     /// Time of the current input.
     now_ms: u64,
-    /// Highest number known to exist in this generation.
+    /// Highest sequence number known to exist in this generation.
     newest: Option<u64>,
     behind_since_ms: Option<u64>,
     last_activity_ms: u64,
@@ -141,8 +149,8 @@ pub(crate) struct Sequencer<B> {
 #[derive(Debug, Clone, Copy)]
 enum ReplayState {
     NotRequested,
-    /// Batches that were buffered earlier are being read. They are held back, and the request follows at
-    /// [`Input::Connected`].
+    /// The replay request is deferred until [`Input::Connected`], while previously buffered batches
+    /// are read and held back.
     Deferred,
     Running(Replay),
 }
@@ -189,15 +197,17 @@ enum ReplayCause {
     Gap,
     /// First connection, reconnect or new generation: batches may be missing.
     Resync,
-    /// Silence: most likely nothing is missing.
+    /// The stream has been idle. Most likely nothing is missing.
     Idle,
 }
 
-/// Shortest time between two batches of one engine, in milliseconds. Each batch is a step of its scheduler.
+/// Shortest time between two batches of one engine, in milliseconds. Each batch is a step of its
+/// scheduler.
 const MIN_STEP_MS: u64 = 1;
 
 impl<B> Sequencer<B> {
-    /// Creates a sequencer for a new stream or, with `resume`, for one that the index already has blocks of.
+    /// Creates a sequencer for a new stream or, with `resume`, for one that the index already has
+    /// blocks of.
     #[must_use]
     pub(crate) fn new(config: SequencerConfig, resume: Option<Resume>) -> Self {
         let last = resume.and_then(|resume| resume.last());
@@ -335,9 +345,9 @@ impl<B> Sequencer<B> {
         }
     }
 
-    /// Returns true if the held-back batches, which arrived on an earlier connection, belong to the same generation as
-    /// `arrival`. The engine may have reached the next number after a restart, so with a replay socket that proves
-    /// nothing: the batches are requested again.
+    /// Returns true if the batches held back from an earlier connection belong to the same
+    /// generation as `arrival`. Consecutive numbers are no proof if a restarted engine could have
+    /// reached them, so with a replay socket the batches are then requested again.
     fn continues_held(&self, arrival: &Arrival<B>) -> bool {
         let proves = !self.config.has_replay || !self.may_have_restarted(arrival.seq);
         proves && self.held.continues_with(arrival)
@@ -350,8 +360,9 @@ impl<B> Sequencer<B> {
                 true => self.hold_and_verify(arrival, out),
                 false => self.process_live(arrival, out),
             },
-            // The generation is verified and no earlier batch is missing, so the batch need not wait for the replay's
-            // end. A reply was received, so no more batches of an earlier connection can follow.
+            // The generation is verified and no earlier batch is missing, so the batch need not
+            // wait for the replay's end. A reply was received, so no more batches of an earlier
+            // connection can follow.
             ReplayState::Running(replay)
                 if replay.is_confirmed() && arrival.seq == self.next && self.held.is_empty() =>
             {
@@ -365,13 +376,12 @@ impl<B> Sequencer<B> {
         }
     }
 
-    /// Holds a batch back.
     fn hold(&mut self, arrival: Arrival<B>) {
         self.held.push(arrival);
     }
 
-    /// Drops a batch if it is the first one held back, and returns whether it was. The resulting gap is detected and
-    /// replayed like any other.
+    /// Drops a batch if it is the first one held back, and returns whether it was. The resulting
+    /// gap is detected and replayed like any other.
     pub(crate) fn drop_held(&mut self, seq: u64, digest: u64) -> bool {
         let is_first = self
             .held
@@ -387,14 +397,15 @@ impl<B> Sequencer<B> {
         self.request_replay(ReplayCause::Gap, out);
     }
 
-    /// Applies the rules of the module documentation to a live batch that need not wait for a replay.
+    /// Applies the rules of the module documentation to a live batch that need not wait for a
+    /// replay.
     pub(super) fn process_live(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         self.new_generation_if_needed(out);
         if let Verification::Resumed(resume) = self.verification {
             return self.verify_resume_by_number(resume, arrival, out);
         }
         if !self.config.has_replay {
-            // The batch's number decides.
+            // Without a replay there is no digest to compare, so rely on the sequence number.
             self.verification = self.verification.without_comparison();
         }
         let seq = arrival.seq;
@@ -423,26 +434,29 @@ impl<B> Sequencer<B> {
                 self.silent_since_disconnect = false;
                 out.push(Action::Duplicate);
             }
-            // The batch may only be late, because replays use another socket. It is dropped if the next replay verifies
-            // the generation.
+            // The batch may only be late, because replays use another socket. It is dropped if the
+            // next replay verifies the generation.
             None if self.replay_is_ahead => self.fetch_before(arrival, out),
             _ => self.live_after_restart(arrival, out),
         }
     }
 
-    /// Returns true if an engine that restarted after its last message could have reached batch `seq` by now.
+    /// Returns true if an engine that restarted after its last message could have reached batch
+    /// `seq` by now.
     fn may_have_restarted(&self, seq: u64) -> bool {
         self.may_have_restarted_since(self.alive_ms.cast_signed(), seq)
     }
 
-    /// Returns true if an engine that restarted after `alive_ms` could have reached batch `seq` by now.
+    /// Returns true if an engine that restarted after `alive_ms` could have reached batch `seq` by
+    /// now.
     fn may_have_restarted_since(&self, alive_ms: i64, seq: u64) -> bool {
         let silence_ms = self.now_ms.cast_signed().saturating_sub(alive_ms).max(0);
         seq <= silence_ms.cast_unsigned() / MIN_STEP_MS
     }
 
     fn live_after_restart(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
-        // The held-back batches arrived after this one, so they belong to the new generation and are kept.
+        // The held-back batches arrived after this one, so they belong to the new generation and
+        // are kept.
         self.new_generation(out);
         self.process_live(arrival, out);
     }
@@ -481,7 +495,8 @@ impl<B> Sequencer<B> {
         });
     }
 
-    /// Skips missing batches before `seq` that cannot be replayed: they are lost, or the engine has restarted.
+    /// Skips missing batches before `seq` that cannot be replayed: they are lost, or the engine has
+    /// restarted.
     fn skip_to(&mut self, seq: u64, out: &mut Vec<Action<B>>) {
         if self.silent_since_disconnect && self.may_have_restarted(seq) {
             self.new_generation(out);
@@ -489,7 +504,8 @@ impl<B> Sequencer<B> {
         self.gap_to(seq, out);
     }
 
-    /// Declares all missing batches before `seq` lost. The gap policy decides whether earlier blocks are kept.
+    /// Declares all missing batches before `seq` lost. The gap policy decides whether earlier
+    /// blocks are kept.
     fn gap_to(&mut self, seq: u64, out: &mut Vec<Action<B>>) {
         if seq > self.next {
             self.silent_since_disconnect = false;
@@ -516,7 +532,8 @@ impl<B> Sequencer<B> {
         }
         self.connection = Connection::New;
         self.duplicates = None;
-        // Without a replay socket, the first batch of this connection decides about the held-back ones.
+        // Without a replay socket, this connection's first batch determines whether the held-back
+        // batches are kept.
         let follows_batches =
             self.applied.last().is_some() || self.config.has_replay && !self.held.is_empty();
         self.verification = if follows_batches {
@@ -525,8 +542,8 @@ impl<B> Sequencer<B> {
             self.verification.without_comparison()
         };
         if self.config.has_replay {
-            // Also if a replay is running: the engine that answers it may have restarted, and the held-back batches
-            // arrived on an earlier connection.
+            // Request a replay even if one is running: the engine that answers it may have
+            // restarted, and the held-back batches arrived on an earlier connection.
             self.request_replay(ReplayCause::Resync, out);
         }
     }

@@ -11,15 +11,15 @@ const MAX_IDLE_BACKOFF: u64 = 12;
 /// How a replay ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplayOutcome {
-    /// It was read up to its end marker.
+    /// The replay was read up to its end marker.
     Complete,
-    /// It failed or was abandoned before that.
+    /// The replay failed or was abandoned before its end marker.
     Incomplete,
 }
 
 impl<B> Sequencer<B> {
-    /// Requests a replay from the last applied batch, so that the first reply shows whether the engine has restarted;
-    /// from 0 if nothing was applied.
+    /// Requests a replay from the last applied batch, so that the first reply shows whether the
+    /// engine has restarted; from 0 if nothing was applied.
     pub(super) fn request_replay(&mut self, cause: ReplayCause, out: &mut Vec<Action<B>>) {
         let last = self.applied.last().map(|(seq, _)| seq);
         let from = last.unwrap_or(0);
@@ -80,8 +80,9 @@ impl<B> Sequencer<B> {
             || self.verification.awaits_comparison()
             || self.silent_since_disconnect
         {
-            // The engine no longer buffers the last applied batch, so this one may belong to another generation. That
-            // is likely after a reconnect, and without a gap nothing would show it, so start a new generation.
+            // The engine no longer buffers the last applied batch, so this batch may belong to
+            // another generation. A restart is likely after a reconnect, and would go unnoticed
+            // without a gap, so start a new generation.
             self.handle_restart(Some(arrival.seq), out);
             return;
         }
@@ -97,8 +98,8 @@ impl<B> Sequencer<B> {
     fn replay_forward(&mut self, replay: Replay, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         self.fill_from_held(arrival.seq, out);
         if arrival.seq > self.next {
-            // A ROUTER at its high-water mark drops batches in the middle of a replay. Request the rest as long as that
-            // returns new batches; those still missing then were never sent.
+            // A ROUTER at its high-water mark drops batches in the middle of a replay. Request the
+            // rest as long as that returns new batches; those still missing then were never sent.
             if self.next > replay.next_before {
                 self.request_replay(replay.cause, out);
                 return;
@@ -110,7 +111,7 @@ impl<B> Sequencer<B> {
         self.drop_held_duplicates(out);
     }
 
-    /// Drops held-back batches that were applied meanwhile, as far as their digests are still stored.
+    /// Drops held-back batches that have since been applied, if their digests are still stored.
     fn drop_held_duplicates(&mut self, out: &mut Vec<Action<B>>) {
         while let Some(held) = self.held.front()
             && held.seq < self.next
@@ -121,8 +122,9 @@ impl<B> Sequencer<B> {
         }
     }
 
-    /// Returns the first held-back number, unless that batch may belong to an earlier generation: it arrived before a
-    /// replay that was requested for a new connection.
+    /// Returns the sequence number of the first held-back batch. Returns `None` if that batch may
+    /// belong to an earlier generation, because it arrived before the replay for a new connection
+    /// was requested.
     fn trusted_front(&self) -> Option<u64> {
         let is_resync = self
             .replay
@@ -149,7 +151,8 @@ impl<B> Sequencer<B> {
         }
     }
 
-    /// Applies the held-back batches before `seq` and declares the other ones before it lost.
+    /// Applies the held-back batches before `seq`, and declares the missing batches before `seq`
+    /// lost.
     fn fill_around_gaps(&mut self, seq: u64, out: &mut Vec<Action<B>>) {
         while let Some(first) = self.trusted_front()
             && (self.next..seq).contains(&first)
@@ -160,8 +163,8 @@ impl<B> Sequencer<B> {
         self.gap_to(seq, out);
     }
 
-    /// Handles an engine restart. The held-back batches are dropped: they belong to the old generation, or are returned
-    /// by the replay from 0 that is requested here.
+    /// Handles an engine restart. The held-back batches are dropped: they belong to the old
+    /// generation, or are returned by the replay from 0 that is requested here.
     fn handle_restart(&mut self, seen: Option<u64>, out: &mut Vec<Action<B>>) {
         self.new_generation(out);
         self.held.clear();
@@ -185,9 +188,10 @@ impl<B> Sequencer<B> {
             return;
         }
         if self.held.is_empty() {
-            // The replay is complete, so a higher number seen before belongs to the last generation or is lost.
+            // The replay is complete, so a higher number seen before belongs to the last generation
+            // or is lost.
             self.newest = self.newest.filter(|newest| *newest < self.next);
-            // A replay from 0 compares no batch, but it leaves none that would need a comparison.
+            // A replay from 0 compares no digests, but leaves no batch that needs verification.
             self.verification = Verification::Verified;
         }
         self.finish(replay, ReplayOutcome::Complete, out);
@@ -204,8 +208,8 @@ impl<B> Sequencer<B> {
         }
         // A batch that may be late cannot be verified now, so it counts as a restart.
         self.replay_is_ahead = false;
-        // After a resume, the first failure does not delay the next request, because the index's blocks are unverified
-        // until then.
+        // After a resume, the first failure does not delay the next request, because the index's
+        // blocks are unverified until then.
         let resume = self.verification.unverified_resume();
         if resume.is_none_or(|resume| resume.attempt != ResumeAttempt::FirstReplay) {
             self.idle_backoff = (self.idle_backoff * 2).min(MAX_IDLE_BACKOFF);
@@ -214,8 +218,8 @@ impl<B> Sequencer<B> {
             return self.resume_replay_failed(resume, out);
         }
         if self.origin == BatchOrigin::Unclear {
-            // The held-back batches may belong to several generations, so their numbers prove nothing. Missing ones are
-            // requested again.
+            // The held-back batches may belong to several generations, so their numbers prove
+            // nothing. Missing ones are requested again.
             self.held.clear();
         }
         let was_comparison =
@@ -244,8 +248,9 @@ impl<B> Sequencer<B> {
                 break;
             };
             if older && (arrival.seq < self.next || replay.cause == ReplayCause::Resync) {
-                // The replay is newer than this batch. If it was requested for a new connection, a batch that it did
-                // not contain may belong to an earlier generation; otherwise that batch will be detected as missing.
+                // The replay is newer than this batch. If it was requested for a new connection, a
+                // batch that it did not contain may belong to an earlier generation; otherwise that
+                // batch will be detected as missing.
                 out.push(Action::Duplicate);
             } else {
                 self.process_live(arrival, out);

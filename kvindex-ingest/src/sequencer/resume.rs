@@ -1,5 +1,5 @@
-//! Resuming a stream that the index already has blocks of. The engine may have restarted meanwhile, so nothing is
-//! applied until its generation is verified.
+//! Resumes a stream that already has blocks in the index. The engine may have restarted in the
+//! meantime, so nothing is applied until its generation is verified.
 //!
 //! ```text
 //!   The engine has not restarted if
@@ -21,30 +21,30 @@ use super::{Action, Arrival, ReplayCause, ReplayState, Resume, Sequencer};
 use crate::limits::MAX_RESUME_WAIT_MS;
 use kvindex_core::ids::Generation;
 
-/// The index is ahead of this subscription in the same generation. Batches below its last applied number may still
-/// arrive here, as duplicates.
+/// Tracks expected duplicates while the index is ahead of this subscription in the same generation.
+/// Batches before the index's last batch may still arrive here.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DuplicatesUntil {
-    /// Number of the index's last batch.
+    /// Sequence number of the index's last batch.
     until: u64,
-    /// Number and digest of the last batch received below it.
+    /// Sequence number and digest of the last batch received below `until`.
     last_received: Option<(u64, u64)>,
 }
 
-/// Verified position of a subscription: the last received batch that is known to belong to `generation`.
+/// Verified position of a subscription: the last received batch that is known to belong to
+/// `generation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct VerifiedPosition {
-    /// The generation.
     pub(crate) generation: Generation,
-    /// The batch's number.
+    /// The batch's sequence number.
     pub(crate) seq: u64,
-    /// XXH3-64 of its payload.
+    /// XXH3-64 of the batch's payload.
     pub(crate) digest: u64,
 }
 
 impl<B> Sequencer<B> {
-    /// Marks the generation as verified, because the subscription has received `verified`. All further batches on the
-    /// same connection belong to the generation of `resume`.
+    /// Marks the generation as verified, because the subscription has received `verified`. All
+    /// further batches on the same connection belong to the generation of `resume`.
     #[must_use]
     pub(crate) fn with_verified_position(
         mut self,
@@ -76,15 +76,17 @@ impl<B> Sequencer<B> {
         self
     }
 
-    /// Holds back batches until the connection is reported, and only then requests a replay. For streams with a replay
-    /// socket and buffered batches: the replay is then newer than all of these.
+    /// Holds back batches until the connection is reported, and only then requests a replay. Used
+    /// for streams with a replay socket and buffered batches, so that the replay is newer than
+    /// every buffered batch.
     #[must_use]
     pub(crate) fn holding_until_connected(mut self) -> Self {
         self.replay = ReplayState::Deferred;
         self
     }
 
-    /// Stops accepting the next number as proof. For a connection on which another generation was received.
+    /// Stops accepting the next sequence number as proof of the same generation. Used when the
+    /// connection has delivered batches of another generation.
     #[must_use]
     pub(crate) fn distrusting_numbers(mut self) -> Self {
         if let Verification::Resumed(resume) = &mut self.verification {
@@ -106,13 +108,14 @@ impl<B> Sequencer<B> {
         !self.silent_since_disconnect && self.is_connection_verified()
     }
 
-    /// Returns true if it is verified that the batches of the last connection belong to the followed generation. After
-    /// a disconnect, this still holds for those that are unread.
+    /// Returns true if the batches of the last connection are verified to belong to the followed
+    /// generation. This still holds for unread batches after a disconnect.
     fn is_connection_verified(&self) -> bool {
         self.verification == Verification::Verified && !self.needs_new_generation
     }
 
-    /// Returns the verified position of this subscription, or `None` while its generation is not verified.
+    /// Returns the verified position of this subscription, or `None` while its generation is not
+    /// verified.
     #[must_use]
     pub(crate) fn verified(&self) -> Option<VerifiedPosition> {
         if !self.is_connection_verified() {
@@ -134,7 +137,8 @@ impl<B> Sequencer<B> {
         self.held.is_empty()
     }
 
-    /// Returns true if a live batch must wait until a replay has verified its generation, and none is running.
+    /// Returns true if a live batch must wait for a replay to verify its generation. Called while
+    /// no replay is running.
     pub(super) fn needs_verification(&self) -> bool {
         let resume = self.verification.unverified_resume();
         let wants_replay = resume.is_some_and(|resume| resume.attempt != ResumeAttempt::Numbers);
@@ -155,8 +159,8 @@ impl<B> Sequencer<B> {
         }
     }
 
-    /// Records that a replay has verified the generation. If the stream was resumed, batches that the index already has
-    /// may still arrive.
+    /// Records that a replay has verified the generation. If the stream was resumed, batches that
+    /// the index already has may still arrive.
     pub(super) fn mark_verified_by_replay(&mut self) {
         if self.verification.unverified_resume().is_some() {
             let until = self.next.saturating_sub(1);
@@ -219,8 +223,8 @@ impl<B> Sequencer<B> {
         }
     }
 
-    /// Returns true if a number above the last applied one belongs to the same generation. A jump is judged as after a
-    /// reconnect.
+    /// Returns true if `seq`, which is above the last applied number, belongs to the same
+    /// generation. A jump in the numbers is treated the same way as after a reconnect.
     fn continues_generation(&self, resume: UnverifiedResume, seq: u64) -> bool {
         let may_have_restarted = resume
             .alive_ms
@@ -228,8 +232,8 @@ impl<B> Sequencer<B> {
         !resume.saw_lower_seq && (seq == self.next || !may_have_restarted)
     }
 
-    /// Starts a new generation. The held-back batches arrived on this connection, so they belong to it; `arrival` came
-    /// after them.
+    /// Starts a new generation. The held-back batches arrived on this connection, so they belong to
+    /// it; `arrival` came after them.
     fn restarted_by_numbers(&mut self, arrival: Option<Arrival<B>>, out: &mut Vec<Action<B>>) {
         let mut all = self.held.take_all();
         all.extend(arrival);
@@ -238,9 +242,10 @@ impl<B> Sequencer<B> {
             .for_each(|arrival| self.accept(arrival, out));
     }
 
-    /// Handles a failed replay of an unverified resumed stream. After the first failure the held-back batches wait for
-    /// one more attempt. They also wait while they may come from an earlier connection, because their numbers then
-    /// prove nothing; the next [`Input::Connected`](super::Input::Connected) requests another replay.
+    /// Handles a failed replay of an unverified resumed stream. After the first failure the
+    /// held-back batches wait for one more attempt. They also wait while they may come from an
+    /// earlier connection, because their numbers then prove nothing; the next
+    /// [`Input::Connected`](super::Input::Connected) requests another replay.
     pub(super) fn resume_replay_failed(
         &mut self,
         resume: UnverifiedResume,

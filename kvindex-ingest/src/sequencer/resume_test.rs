@@ -1,5 +1,5 @@
-//! Resumed streams, as sequences of inputs and expected actions: which cases count as the same generation, and which as
-//! a restart.
+//! Resumed streams, as sequences of inputs and expected actions: which cases count as the same
+//! generation, and which as a restart.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::BatchSeq;
@@ -191,13 +191,15 @@ fn without_replay_contradicting_numbers_start_a_new_generation() {
         .check(live(2, 3), "")
         .check(live(2, 4), "")
         .check(live(2, 5), "gen5 gap0-2 a2.3 a2.4 a2.5");
-    // The connection is older than batch 5, or the engine has restarted, so a number after 5 proves nothing.
+    // The connection is older than batch 5, or the engine has restarted, so a number after 5 proves
+    // nothing.
     resumed(WithoutReplay)
         .check(live(2, 4), "")
         .check(live(2, 6), "gen5 gap0-3 a2.4 gap5-5 a2.6");
 }
 
-/// A stream that keeps its generation through a jump reports a gap, to which the gap policy applies.
+/// A stream that keeps its generation through a jump reports a gap, to which the gap policy
+/// applies.
 #[test]
 fn without_replay_a_jump_is_a_gap_unless_a_restarted_engine_can_have_reached_it() {
     let silent_for = |silence_ms: i64| {

@@ -119,7 +119,8 @@ fn first_replay_starts_at_0_and_holds_live_batches_back() {
 #[test]
 fn complete_replay_from_0_ends_a_failed_verification() {
     let mut story = Story::new(WithReplay);
-    // The held-back batch makes the second connection need a comparison, and is dropped when that fails.
+    // The held-back batch makes the second connection need a comparison, and is dropped when that
+    // fails.
     story.sequencer.set_origin(super::BatchOrigin::Unclear);
     story
         .check(Input::Connected, "ask0")
@@ -255,7 +256,8 @@ fn a_replay_that_starts_later_leaves_a_gap() {
         .check(replayed(1, 16), "a1.16");
 }
 
-/// Returns a story in which a replay has overtaken the live batches 11 to 14, which the engine no longer buffers.
+/// Returns a story in which a replay has overtaken the live batches 11 to 14, which the engine no
+/// longer buffers.
 fn overtaken() -> Story {
     let mut story = Story::at(WithReplay, 5);
     story
@@ -415,8 +417,8 @@ fn silent_engine_stays_unverified_after_a_reconnect() {
         .phase_without_lag(SyncPhase::CaughtUp);
 }
 
-/// Batches are at least a millisecond apart, so a restarted engine reaches batch 5 within 5 ms, and batch 6 within 6
-/// ms.
+/// Batches are at least a millisecond apart, so a restarted engine reaches batch 5 within 5 ms, and
+/// batch 6 within 6 ms.
 #[test]
 fn next_number_after_a_quick_reconnect_continues_the_generation() {
     for (silent_ms, expected) in [(5, "a1.6"), (6, "gen1 gap0-5 a1.6")] {
@@ -438,7 +440,8 @@ fn next_number_after_a_quick_reconnect_continues_the_generation() {
 
 #[test]
 fn batch_read_after_a_disconnect_does_not_verify_the_next_connection() {
-    // The late batch continues the generation, follows a gap, is a duplicate, or is mistaken for a restart.
+    // The late batch continues the generation, follows a gap, is a duplicate, or is mistaken for a
+    // restart.
     for (silent_ms, seq, expected) in [
         (0, 6, "a1.6"),
         (0, 8, "gap6-7 a1.8"),
@@ -689,7 +692,8 @@ fn reconnect_before_the_first_applied_batch_is_remembered() {
         .check(live(2, 1), "a2.1");
 }
 
-/// The engine restarts several times while replays are requested and fail, so batches of three runs arrive.
+/// The engine restarts several times while replays are requested and fail, so batches of three runs
+/// arrive.
 #[test]
 fn batches_of_several_connections_are_not_mixed_when_the_replay_fails() {
     let mut story = Story::at(WithReplay, 5);

@@ -1,5 +1,6 @@
-//! Random engine restarts with losses, duplicates, reordering and failing replays. The applied batches must be exactly
-//! those of the engine's current run minus the declared gaps, in order, once.
+//! Random engine restarts with losses, duplicates, reordering and failing replays. The applied
+//! batches must be exactly those of the engine's current run minus the declared gaps, in order,
+//! once.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -267,8 +268,8 @@ impl World {
         );
     }
 
-    /// Checks the final state. After a failed replay, losses that it could have filled may remain, and restarts that it
-    /// would have revealed may be missed.
+    /// Checks the final state. After a failed replay, losses that it could have filled may remain,
+    /// and restarts that it would have revealed may be missed.
     fn check(&self) {
         let is_current = |batch: &Content| batch.run == self.engine_run;
         assert!(
@@ -277,7 +278,8 @@ impl World {
             self.kept
         );
         if self.has_replay && !self.replay_died {
-            // Batches that the engine still buffers can be fetched, so only older ones may be missing.
+            // Batches that the engine still buffers can be fetched, so only older ones may be
+            // missing.
             for batch in &self.buffer {
                 assert_eq!(
                     self.view.get(&batch.seq),

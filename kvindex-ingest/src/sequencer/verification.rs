@@ -1,28 +1,31 @@
-//! Whether the batches of the last connection belong to the followed generation. The transitions are in the header of
-//! [`super`].
+//! Tracks whether the batches of the last connection belong to the followed generation. See
+//! [`super`] for the state transitions.
 
 /// State of the proof that the engine has not restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verification {
-    /// No proof is outstanding.
+    /// No verification is pending.
     Verified,
-    /// A new connection follows earlier batches. A replay decides, or else the number of the next batch.
+    /// The stream reconnected after receiving batches. A replay, or else the next batch's sequence
+    /// number, shows whether the engine restarted.
     Reconnected,
-    /// That replay failed. The next batch requests another one; if it fails too, sequence numbers decide, as without a
-    /// replay socket.
+    /// The replay after a reconnect failed. The next batch triggers another replay. If that fails
+    /// too, verification falls back to sequence numbers, as without a replay socket.
     ReplayFailed,
-    /// That replay failed, and another connection began while no batch was applied or held back. There is nothing to
-    /// compare the new connection with, but the next batch still requests a replay.
+    /// The replay after a reconnect failed, and the stream reconnected again with no batch applied
+    /// or held back. There is nothing to compare the new connection with, but the next batch still
+    /// triggers a replay.
     ReplayFailedEarlier,
-    /// The index had blocks of the stream before this sequencer began. Nothing is applied; see `resume`.
+    /// The index held blocks of the stream before this sequencer started. No batch is applied until
+    /// the generation is verified; see `resume`.
     Resumed(UnverifiedResume),
 }
 
-/// What a resumed stream has seen while its generation is not verified.
+/// State of a resumed stream whose generation is not verified yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct UnverifiedResume {
-    /// A number below the last applied one was received. The connection is either older than that batch or of another
-    /// generation, so receiving the next number proves nothing.
+    /// A number below the last applied one was received. The connection is either older than that
+    /// batch or of another generation, so receiving the next number proves nothing.
     pub(super) saw_lower_seq: bool,
     pub(super) attempt: ResumeAttempt,
     /// When the last applied batch was received, by the sequencer's clock; `None` if unknown.
@@ -32,12 +35,13 @@ pub(super) struct UnverifiedResume {
 /// How a resumed stream with a replay socket tries to verify its generation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum ResumeAttempt {
-    /// By a replay; none has failed.
+    /// Verify with a replay. No replay has failed yet.
     #[default]
     FirstReplay,
-    /// By a replay, after one has failed.
+    /// Retry the replay after a failure.
     AnotherReplay,
-    /// By sequence numbers, as without a replay socket, because that replay failed too.
+    /// Verify by sequence numbers, as without a replay socket, because the retried replay also
+    /// failed.
     Numbers,
 }
 
@@ -58,8 +62,8 @@ impl Verification {
         }
     }
 
-    /// Returns the state when the connection needs no comparison with earlier batches by a replay: there are no such
-    /// batches, or there is no replay socket.
+    /// Returns the state for a connection that is not verified by a replay, because there are no
+    /// earlier batches to compare or there is no replay socket.
     pub(super) fn without_comparison(self) -> Self {
         match self {
             Self::Verified | Self::Reconnected => Self::Verified,
@@ -76,7 +80,8 @@ impl Verification {
         )
     }
 
-    /// Returns true if the replay after a reconnect failed, and the next batch must request another one.
+    /// Returns true if the replay after a reconnect failed, and the next batch must request another
+    /// one.
     pub(super) fn must_repeat_replay(self) -> bool {
         matches!(self, Self::ReplayFailed | Self::ReplayFailedEarlier)
     }

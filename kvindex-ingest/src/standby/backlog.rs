@@ -1,5 +1,5 @@
-//! Batches that a stream received and the index is not known to have, in order of arrival. Connection changes are
-//! stored between them, because the engine may have restarted there.
+//! Stores received batches in arrival order until the index is known to contain them. Connection
+//! changes are stored between the batches, because each marks a possible engine restart.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -13,20 +13,18 @@ pub(super) enum LinkChange {
     Connecting,
     /// Connected. All messages that follow came on this connection.
     Connected,
-    /// Disconnected.
     Disconnected,
     /// Still connected, but the messages that follow come from another engine.
     Replaced,
-    /// Already connected, for a new sequencer that has not seen the connection event. No new connection begins here.
+    /// Already connected, for a new sequencer that has not seen the connection event. No new
+    /// connection begins here.
     StillConnected,
 }
 
 /// An entry of the backlog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum BacklogItem<B> {
-    /// A batch.
     Batch(Arrival<B>),
-    /// A change of the connection.
     Link(LinkChange),
 }
 
@@ -38,15 +36,15 @@ const LARGE_BATCHES: usize = 16_384;
 /// Bytes above which the backlog is compared with the index on every new message.
 const LARGE_BYTES: usize = 32 << 20;
 
-/// What happens to unread connection changes before a batch that is dropped.
+/// Whether to keep the unread connection changes that precede a dropped batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum UnreadChanges {
-    /// A sequencer still has to read them.
+    /// Keep the changes, because a sequencer still has to read them.
     Keep,
     Drop,
 }
 
-/// The last search for a batch.
+/// Progress of the last search for a batch, so that the next search can resume there.
 #[derive(Debug, Clone, Copy)]
 struct BatchSearch {
     seq: u64,
@@ -60,16 +58,17 @@ struct BatchSearch {
 pub(super) struct DroppedBatch {
     pub(super) seq: u64,
     pub(super) digest: u64,
-    /// Whether the sequencer had read it.
+    /// Whether the sequencer had read the batch.
     pub(super) was_read: bool,
 }
 
-/// Unread batches that were dropped to free memory. The index may lack them, so they still count for its lag.
+/// Unread batches that were dropped to free memory. The index may lack them, so they still count
+/// for its lag.
 #[derive(Debug, Clone, Copy)]
 struct MissingBatches {
-    /// Arrival time of the first one.
+    /// Arrival time of the first dropped batch.
     since_ms: u64,
-    /// Number and digest of the last one.
+    /// Sequence number and digest of the last dropped batch.
     last: (u64, u64),
 }
 
@@ -83,7 +82,8 @@ pub(super) struct Backlog<B> {
     bytes: usize,
     searched: Option<BatchSearch>,
     missing: Option<MissingBatches>,
-    /// Verified position before the first item: a batch in the index that was received on the same connection.
+    /// Verified position before the first item: a batch in the index that was received on the same
+    /// connection.
     verified: Option<VerifiedPosition>,
     /// The first item may belong to either of two connections.
     origin_unclear: bool,
@@ -144,7 +144,8 @@ impl<B: Clone> Backlog<B> {
         })
     }
 
-    /// Forgets the dropped batches, because a complete replay has shown what the engine still has of them.
+    /// Forgets the dropped batches, because a complete replay has shown which of them the engine
+    /// still buffers.
     pub(super) fn forget_missing(&mut self) {
         self.missing = None;
     }
@@ -180,7 +181,7 @@ impl<B: Clone> Backlog<B> {
         let item = self.items.get(self.read)?.clone();
         self.read += 1;
         if item.0.mark().is_none() {
-            // This batch shows the sequencer which ones are missing before it.
+            // The sequencer detects the gap from this batch's sequence number.
             self.missing = None;
         }
         Some(item)
@@ -190,7 +191,8 @@ impl<B: Clone> Backlog<B> {
         self.read < self.items.len()
     }
 
-    /// Returns true if the engine may have restarted after the items that were read. O(1) if all items are batches.
+    /// Returns true if the engine may have restarted after the items that were read. O(1) if all
+    /// items are batches.
     pub(super) fn has_unread_connection(&self) -> bool {
         let mut unread = self.items.range(self.read..);
         self.items.len() > self.batches
@@ -234,8 +236,8 @@ impl<B: Clone> Backlog<B> {
         self.batches > 0
     }
 
-    /// Drops batches that the index has. Keeps batches after the index's last one, and all of them if its position in
-    /// the backlog is unknown.
+    /// Drops batches that the index has applied. Keeps the batches after the index's last batch, or
+    /// all batches if the index's position cannot be located in the backlog.
     pub(super) fn trim(&mut self, applied: &Resume) {
         let batches_before = self.batches;
         self.trim_items(applied);
@@ -261,7 +263,8 @@ impl<B: Clone> Backlog<B> {
         };
         let verified = self.verified_in(applied);
         if let Some(verified) = verified.filter(|verified| verified.seq >= last) {
-            // That batch was received before, so another copy of it here is a duplicate.
+            // The index's last batch was already received, so any copy in the backlog is a
+            // duplicate.
             return self.trim_to(verified, last, applied.payload_digest);
         }
         let position = applied
@@ -298,8 +301,9 @@ impl<B: Clone> Backlog<B> {
             .map(|at| from + at)
     }
 
-    /// Drops batches that the index has when its last batch was not received here, but an earlier one was on the same
-    /// connection. The index has all batches with rising numbers from that one up to its last.
+    /// Drops applied batches when the index's last batch was not received here, but the earlier
+    /// batch `verified` arrived on the same connection. The index contains all batches with
+    /// increasing numbers from `verified` up to `last`.
     fn trim_to(&mut self, mut verified: VerifiedPosition, last: u64, digest: Option<u64>) {
         while let Some((BacklogItem::Batch(arrival), _)) = self.items.front() {
             let is_duplicate = (arrival.seq, arrival.digest) == (verified.seq, verified.digest);
@@ -321,7 +325,8 @@ impl<B: Clone> Backlog<B> {
             .filter(|verified| !self.origin_unclear && verified.generation == applied.generation)
     }
 
-    /// Returns the verified position if it proves that the first item belongs to the generation of `resume`.
+    /// Returns the verified position if it proves that the first item belongs to the generation of
+    /// `resume`.
     pub(super) fn verified_position(&self, resume: &Resume) -> Option<VerifiedPosition> {
         let last = resume.applied?.0;
         self.verified_in(resume)
@@ -344,7 +349,8 @@ impl<B: Clone> Backlog<B> {
         self.batches > LARGE_BATCHES || self.bytes > LARGE_BYTES
     }
 
-    /// Returns the arrival time of the oldest batch, including dropped ones that the index may lack.
+    /// Returns the arrival time of the oldest batch, including dropped ones that the index may
+    /// lack.
     pub(super) fn oldest_ms(&self) -> Option<u64> {
         self.received_ms(0)
     }

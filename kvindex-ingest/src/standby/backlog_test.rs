@@ -1,5 +1,5 @@
-//! What a stream buffers, for how long, and what the next leader receives of it, as sequences of inputs and expected
-//! results.
+//! What a stream buffers, for how long, and what the next leader receives of it, as sequences of
+//! inputs and expected results.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::BatchSeq;
@@ -69,8 +69,8 @@ impl BufferStory {
         self
     }
 
-    /// Checks which batch is requested from the engine, given the index's position and whether the node has applied all
-    /// committed entries.
+    /// Checks which batch is requested from the engine, given the index's position and whether the
+    /// node has applied all committed entries.
     fn probe(
         &mut self,
         applied: Option<Resume>,
@@ -269,7 +269,8 @@ fn batches_after_draining_belong_to_the_new_connection() {
     story.receive(&[batch(2, 1)]).read("gen1 1:a2.0 1:a2.1");
 }
 
-/// Regression test: on a busy machine, the second batch after a restart was taken for another restart.
+/// Regression test: on a busy machine, the second batch after a restart was taken for another
+/// restart.
 #[test]
 fn overlapping_connections_count_as_one_restart() {
     let mut story = BufferStory::new(WithoutReplay);
@@ -378,7 +379,8 @@ fn oldest_batches_are_dropped_first() {
         [Some(true), Some(true), Some(true), None]
     );
     assert_eq!(story.0.buffered_bytes(), 0);
-    // Batch 5 was found in the index in time, so the missing batches are a gap in the same generation.
+    // Batch 5 was found in the index in time, so the missing batches are a gap in the same
+    // generation.
     let mut proven = BufferStory::new(WithoutReplay);
     proven
         .receive(&[batch(1, 5)])
@@ -506,8 +508,8 @@ fn standby_probes_an_engine_without_received_batches() {
         .probe(at(0, batch(1, 4)), Stale, 1, None);
     story.probe(at(0, batch(1, 4)), Fresh, 2, Some(4));
     story.probe(at(0, batch(1, 4)), Fresh, 3, None);
-    // A reply of another engine run, an empty one, and one with more than the index has: the probe is repeated with
-    // growing delays.
+    // A reply of another engine run, an empty one, and one with more than the index has: the probe
+    // is repeated with growing delays.
     story
         .inconclusive_reply(&[batch(2, 4)], 10)
         .probe(at(0, batch(1, 4)), Fresh, 5_009, None);
@@ -579,8 +581,8 @@ fn replicated_batch_verifies_a_connected_engine() {
     first.standing(S + 2, SyncPhase::CaughtUp, None);
 }
 
-/// A node may be seconds behind, and commands may be in flight for seconds. Entries applied in that time may contain
-/// events from before a restart.
+/// A node may be seconds behind, and commands may be in flight for seconds. Entries applied in that
+/// time may contain events from before a restart.
 #[test]
 fn early_replicated_batches_do_not_verify_the_engine() {
     let mut story = BufferStory::new(WithoutReplay);
@@ -638,7 +640,8 @@ fn batches_of_an_earlier_connection_do_not_verify_the_engine() {
     first.standing(1, SyncPhase::CaughtUp, None);
 }
 
-/// Replayed batches are in no backlog. If a leader's commands were rejected, it knows of batches that the index lacks.
+/// Replayed batches are in no backlog. If a leader's commands were rejected, it knows of batches
+/// that the index lacks.
 #[test]
 fn former_leader_is_behind_until_rejected_batches_are_resolved() {
     let led = || {
@@ -671,7 +674,8 @@ fn former_leader_is_behind_until_rejected_batches_are_resolved() {
         .standing(1_000_005, SyncPhase::CatchingUp, None)
         .probe(at(0, batch(1, 5)), Fresh, 1_000_006, None);
     story.standing(1_000_007, SyncPhase::CaughtUp, None);
-    // Resolved when the engine confirms that there is no more, when it restarts, or when this node leads again.
+    // Resolved when the engine confirms that there is no more, when it restarts, or when this node
+    // leads again.
     let mut confirmed = led();
     confirmed
         .probe(at(0, batch(1, 4)), Fresh, 1_000_003, Some(4))

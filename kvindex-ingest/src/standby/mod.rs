@@ -1,7 +1,7 @@
-//! Buffers one stream between its subscription and its sequencer. All received batches go into a backlog and stay there
-//! until the index is known to have them. While this node *leads* the stream, a sequencer reads the backlog. On
-//! *standby* the batches are only kept, so that none is lost if this node becomes the leader. Pure like the sequencer:
-//! no clock, no sockets.
+//! Buffers one stream between its subscription and its sequencer. All received batches go into a
+//! backlog and stay there until the index is known to have them. While this node *leads* the
+//! stream, a sequencer reads the backlog. On *standby* the batches are only kept, so that none is
+//! lost if this node becomes the leader. Pure like the sequencer: no clock, no sockets.
 
 mod backlog;
 mod probe;
@@ -29,12 +29,13 @@ pub use probe::SETTLED_MS;
 /// Position of the index: its generation and the next batch.
 type NextPosition = (Generation, BatchSeq);
 
-/// Batches that this node decided on as the leader but the index rejected. Resolved when the index reaches that
-/// position, or moves at all: then another node leads and requests them from the engine.
+/// Batches that this node sequenced as the leader, but the index rejected. Cleared when the index
+/// reaches `target`, or moves at all, which means that another node leads and requests them from
+/// the engine.
 #[derive(Debug, Clone, Copy)]
 struct NotApplied {
     target: NextPosition,
-    /// Position of the index at the first check after that.
+    /// Position of the index at the first check after the rejection.
     from: Option<NextPosition>,
 }
 
@@ -42,13 +43,14 @@ struct NotApplied {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Overlap {
     None,
-    /// It did, and no batch was received since.
+    /// The connections overlap, and no batch has arrived since the new one began.
     WithoutBatches,
-    /// It did, and the batches received since may have come on either connection.
+    /// The connections overlap, and batches have arrived that may belong to either one.
     WithBatches,
 }
 
-/// The first batch of a connection on standby. Batches of any age may lie between the index and it.
+/// The first batch received on a connection while on standby. Batches of any age may be missing
+/// between the index's position and this batch.
 #[derive(Debug, Clone, Copy)]
 struct FirstBatch {
     seq: u64,
@@ -56,7 +58,8 @@ struct FirstBatch {
 }
 
 impl FirstBatch {
-    /// Returns true if the index needs this batch next, or has no batch that a missing one could undo.
+    /// Returns true if this batch directly follows the index's last batch, or if the index has
+    /// applied no batch that a missing one could undo.
     fn follows(self, applied: Option<Resume>) -> bool {
         let last = applied.and_then(|applied| applied.applied);
         last.is_none_or(|last| last.0.saturating_add(1) == self.seq)
@@ -71,27 +74,27 @@ pub(crate) struct StreamBuffer<B> {
     sequencer: Option<Sequencer<B>>,
     /// Whether the subscription is connected.
     connected: bool,
-    /// The connection was lost, and messages of it may still be unread.
+    /// Whether messages from a lost connection may still be unread.
     leftover: bool,
     overlap: Overlap,
-    /// This node has closed a connection, which loses the engine's last batches.
+    /// Whether this node has closed a connection, which loses the engine's last batches.
     was_cut: bool,
-    /// A batch was received that certainly came on the current connection.
+    /// Whether a batch is known to have arrived on the current connection.
     received_on_connection: bool,
-    /// The first such batch, until the index is known to have reached it.
+    /// The first batch of the current connection, until the index is known to have reached it.
     unreached: Option<FirstBatch>,
-    /// There was a connection before.
+    /// Whether the subscription has ever been connected.
     was_connected: bool,
-    /// Batches that were decided on but rejected.
+    /// Batches that this node sequenced, but the index rejected.
     not_applied: Option<NotApplied>,
-    /// Other evidence, on standby, that the engine is in the index's generation.
+    /// Verifies on standby that a silent engine is still in the index's generation.
     probe: LivenessProbe,
     /// Last known position of the index.
     applied: Option<Resume>,
     /// Arrival time of a batch that should have been applied by now, on standby.
     overdue_since_ms: Option<u64>,
-    /// Latest time passed to a sequencer. The sequencer needs a monotonic clock, although buffered batches arrived
-    /// earlier.
+    /// Latest time passed to a sequencer. The sequencer needs a monotonic clock, although buffered
+    /// batches arrived earlier.
     clock_ms: u64,
 }
 
@@ -123,8 +126,8 @@ impl<B: Clone> StreamBuffer<B> {
         self.sequencer.is_some()
     }
 
-    /// Starts to lead the stream: a new sequencer reads the backlog from the beginning. `resume` is the index's
-    /// position.
+    /// Starts to lead the stream: a new sequencer reads the backlog from the beginning. `resume` is
+    /// the index's position.
     pub(crate) fn lead(&mut self, resume: Option<Resume>) {
         self.probe.cancel();
         self.unreached = None;
@@ -141,8 +144,8 @@ impl<B: Clone> StreamBuffer<B> {
                 self.backlog.mark(LinkChange::Disconnected, 0);
             }
         } else if self.config.has_replay {
-            // The replay returns the current generation's batches. Batches of earlier connections are dropped, because
-            // their generation is unknown.
+            // The replay returns the current generation's batches. Batches of earlier connections
+            // are dropped, because their generation is unknown.
             if self.backlog.keep_newest_connection() {
                 sequencer = sequencer.holding_until_connected();
             }
@@ -160,17 +163,19 @@ impl<B: Clone> StreamBuffer<B> {
         self.sequencer = Some(sequencer);
     }
 
-    /// Tells the sequencer of a led stream when the index's last batch was received.
+    /// Sets the time at which the index's last batch was received. Does nothing on standby.
     pub(crate) fn set_alive_before_resume(&mut self, alive_ms: i64) {
         if let Some(sequencer) = &mut self.sequencer {
             sequencer.set_alive_before_resume(alive_ms);
         }
     }
 
-    /// Moves the stream to standby. Batches that the index is not known to have stay in the backlog.
+    /// Moves the stream to standby. Batches that the index is not known to have stay in the
+    /// backlog.
     pub(crate) fn stand_by(&mut self) {
-        // The engine stays verified if the stream was live and certain of its generation. Live alone is not enough:
-        // without a replay socket, the next number on a new connection is accepted without proof.
+        // The engine stays verified if the stream was live and certain of its generation. Live
+        // alone is not enough: without a replay socket, the next number on a new connection is
+        // accepted without proof.
         let was_verified =
             |led: Sequencer<B>| led.phase() == SyncPhase::CaughtUp && led.is_certain();
         if self.connected && self.sequencer.take().is_some_and(was_verified) {
@@ -181,8 +186,9 @@ impl<B: Clone> StreamBuffer<B> {
         self.overdue_since_ms = self.backlog.oldest_ms();
     }
 
-    /// Moves the stream to standby because its commands were rejected. The index lacks these batches, and replayed
-    /// ones are in no backlog. So the stream is unverified, and behind until the index has reached them.
+    /// Moves the stream to standby because its commands were rejected. The index lacks these
+    /// batches, and replayed ones are in no backlog. So the stream is unverified, and behind until
+    /// the index has reached them.
     pub(crate) fn fall_back(&mut self) {
         let not_applied = |led: Sequencer<B>| NotApplied {
             target: (led.generation(), led.next_seq()),
@@ -210,14 +216,16 @@ impl<B: Clone> StreamBuffer<B> {
         self.backlog.push(arrival, now_ms);
     }
 
-    /// Returns the size of the buffered batches in bytes, including those that the sequencer holds back.
+    /// Returns the size of the buffered batches in bytes, including those that the sequencer holds
+    /// back.
     #[must_use]
     pub(crate) fn buffered_bytes(&self) -> usize {
         self.backlog.bytes()
     }
 
-    /// Drops the oldest buffered batch. Returns true if it is lost, false if commands were already built from it, and
-    /// `None` if nothing is buffered. The sequencer detects the loss like any other gap.
+    /// Drops the oldest buffered batch. Returns true if it is lost, false if commands were already
+    /// built from it, and `None` if nothing is buffered. The sequencer detects the loss like any
+    /// other gap.
     pub(crate) fn drop_oldest(&mut self) -> Option<bool> {
         let changes = if self.is_led() {
             UnreadChanges::Keep
@@ -229,8 +237,9 @@ impl<B: Clone> StreamBuffer<B> {
         Some(self.sequencer.as_mut().is_some_and(held) || !dropped.was_read)
     }
 
-    /// Handles a new connection, or a change of the publishers that leaves at least one. The last `newer` batches were
-    /// read since the previous check, so they may have arrived after the change.
+    /// Handles a new connection, or a change of the publishers that leaves at least one. The last
+    /// `newer` batches were read since the previous check, so they may have arrived after the
+    /// change.
     pub(crate) fn on_connect(&mut self, newer: usize) {
         let has_leftover = self.connected || self.leftover;
         if self.connected {
@@ -258,7 +267,7 @@ impl<B: Clone> StreamBuffer<B> {
 
     /// Handles the loss of the connection. `newer` is as for [`on_connect`](Self::on_connect).
     pub(crate) fn on_disconnect(&mut self, newer: usize) {
-        // An overlap stays: the origin of unread messages is unclear until the next connection.
+        // Keep `overlap`: the origin of unread messages is unclear until the next connection.
         self.leftover |= self.connected;
         self.connected = false;
         self.received_on_connection = false;
@@ -274,13 +283,15 @@ impl<B: Clone> StreamBuffer<B> {
         self.backlog.mark(LinkChange::Replaced, 0);
     }
 
-    /// Records that this node has closed a connection. From then on, batches that are read together with those of an
-    /// earlier connection do not verify the current one: later batches may have been lost in between.
+    /// Records that this node has closed a connection. From then on, batches that are read together
+    /// with those of an earlier connection do not verify the current one: later batches may have
+    /// been lost in between.
     pub(super) fn mark_cut(&mut self) {
         self.was_cut = true;
     }
 
-    /// Call when no message of the subscription is unread. All later ones come from the current connection.
+    /// Records that the subscription has no unread messages, so all later messages come from the
+    /// current connection.
     pub(crate) fn drained(&mut self) {
         self.leftover = false;
         if !self.connected || self.overlap == Overlap::None {
@@ -288,8 +299,8 @@ impl<B: Clone> StreamBuffer<B> {
         }
         let received = self.overlap == Overlap::WithBatches;
         self.overlap = Overlap::None;
-        // A sequencer already has the connection event. It gets another one only if batches of the earlier connection
-        // may have followed.
+        // A sequencer has already seen the connection event. Repeat the event only if batches of
+        // the earlier connection may have followed it.
         if received || !self.is_led() {
             if received && self.was_cut {
                 self.backlog.mark(LinkChange::Disconnected, 0);
@@ -303,7 +314,8 @@ impl<B: Clone> StreamBuffer<B> {
         self.leftover || self.connected && self.overlap != Overlap::None
     }
 
-    /// Returns the sequencer's next input from the backlog and its arrival time, or `None` on standby.
+    /// Returns the sequencer's next input from the backlog and its arrival time, or `None` on
+    /// standby.
     pub(crate) fn next_input(&mut self) -> Option<(Input<B>, u64)> {
         self.sequencer.as_ref()?;
         Some(match self.backlog.next()? {
@@ -339,7 +351,8 @@ impl<B: Clone> StreamBuffer<B> {
         }
     }
 
-    /// Call when all of the sequencer's commands were accepted.
+    /// Drops the batches that were read, unless some are held back. Call this once the sink has
+    /// accepted all of the sequencer's commands.
     pub(crate) fn commands_accepted(&mut self) {
         if let Some(sequencer) = &self.sequencer
             && sequencer.holds_nothing_back()
@@ -348,7 +361,8 @@ impl<B: Clone> StreamBuffer<B> {
         }
     }
 
-    /// Returns true if the backlog of a stream on standby is so large that it should be trimmed soon.
+    /// Returns true if the backlog of a stream on standby is so large that it should be trimmed
+    /// soon.
     pub(super) fn is_large(&self) -> bool {
         self.sequencer.is_none() && self.backlog.is_large()
     }
@@ -358,7 +372,7 @@ impl<B: Clone> StreamBuffer<B> {
         self.sequencer.is_none() && !self.backlog.is_empty()
     }
 
-    /// Drops batches that the index has. For a stream on standby.
+    /// Drops the batches that the index has applied, if the stream is on standby.
     pub(crate) fn trim(&mut self, applied: Option<Resume>) {
         self.set_index_position(applied);
         if let (Some(applied), None) = (&applied, &self.sequencer) {
@@ -371,12 +385,14 @@ impl<B: Clone> StreamBuffer<B> {
         });
     }
 
-    /// Returns true if the connection's first batch waits for a [`trim`](Self::trim) that finds the index next to it.
+    /// Returns true until a [`trim`](Self::trim) finds that the index has reached the connection's
+    /// first batch.
     pub(super) fn awaits_index(&self) -> bool {
         self.received_on_connection && self.unreached.is_some()
     }
 
-    /// Returns true if the backlog holds all that the index lacks of the connected engine, so that its age is the lag.
+    /// Returns true if the backlog holds every batch from the connected engine that the index
+    /// lacks. The backlog's age then equals the lag.
     fn backlog_continues_index(&self) -> bool {
         self.received_on_connection
             && self
@@ -394,16 +410,16 @@ impl<B: Clone> StreamBuffer<B> {
         });
     }
 
-    /// Returns true if the engine is connected, but it is not verified that it is in the index's generation or that the
-    /// index has all its batches. For a stream on standby.
+    /// Returns true if the stream is on standby and connected, but has not verified that the engine
+    /// is in the index's generation and that the index has all of its batches.
     pub(super) fn needs_probe(&self) -> bool {
         let known =
             self.not_applied.is_none() && (self.received_on_connection || self.probe.is_verified());
         self.sequencer.is_none() && self.connected && !known
     }
 
-    /// Checks the index's position. Returns the number of a batch to request from the engine as a liveness probe, if
-    /// one is due. Pass the reply to [`StreamBuffer::probe_reply`].
+    /// Checks the index's position. Returns the number of a batch to request from the engine as a
+    /// liveness probe, if one is due. Pass the reply to [`StreamBuffer::probe_reply`].
     pub(super) fn next_probe(
         &mut self,
         applied: Option<Resume>,
@@ -432,7 +448,8 @@ impl<B: Clone> StreamBuffer<B> {
         }
     }
 
-    /// Updates the lag on standby: batches received more than `grace_ms` ago should have been applied by now.
+    /// Updates the lag on standby: batches received more than `grace_ms` ago should have been
+    /// applied by now.
     pub(super) fn update_lag(&mut self, now_ms: u64, grace_ms: u64) {
         let oldest = self.backlog.oldest_ms();
         self.overdue_since_ms = oldest.filter(|since| now_ms.saturating_sub(*since) > grace_ms);

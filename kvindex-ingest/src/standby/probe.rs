@@ -1,6 +1,6 @@
-//! Verifies on standby that an engine that has not published is still in the index's generation. There are two proofs:
-//! the engine returns the index's last batch (liveness probe), or the log brings new events of the stream while this
-//! node is connected, which the leader has just received.
+//! Verifies on standby that a silent engine is still in the index's generation. There are two
+//! proofs: the engine replays the index's last batch (liveness probe), or new events of the stream,
+//! which the leader has just received, arrive through the log while this node is connected.
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
@@ -10,9 +10,10 @@ use crate::sequencer::{ReplayOutcome, Resume};
 /// Longest interval between unsuccessful probes, in idle periods.
 const MAX_BACKOFF: u64 = 12;
 
-/// How long a node must have been connected to the engine and in sync with its cluster before new log entries count as
-/// proof, in milliseconds. Late entries may contain events from before a restart: commands are proposed for up to 5 s,
-/// and a node that is up to 3 s behind counts as fresh (checked by a test in `cluster/proposer`).
+/// How long a node must have been connected to the engine and in sync with its cluster before new
+/// log entries count as proof, in milliseconds. Late entries may contain events from before a
+/// restart: commands are proposed for up to 5 s, and a node that is up to 3 s behind counts as
+/// fresh (checked by a test in `cluster/proposer`).
 pub const SETTLED_MS: u64 = 8_000;
 
 /// Position of the index.
@@ -29,13 +30,13 @@ pub(crate) enum Freshness {
 #[derive(Debug, Default)]
 pub(super) struct LivenessProbe {
     verified: bool,
-    /// Time since when this node has been fresh without interruption, on this connection.
+    /// Start of this node's current period of uninterrupted freshness on this connection.
     fresh_since_ms: Option<u64>,
-    /// Position of the index once that had lasted for [`SETTLED_MS`].
+    /// Latest position of the index, recorded once the node has been fresh for [`SETTLED_MS`].
     settled_at: Option<IndexPosition>,
     /// Number and digest of the requested batch.
     requested: Option<(u64, u64)>,
-    /// The reply so far consists of exactly that batch.
+    /// Whether the reply so far consists of exactly the requested batch.
     reply_matches: bool,
     /// Earliest time of the next probe.
     next_probe_ms: u64,
@@ -43,7 +44,6 @@ pub(super) struct LivenessProbe {
 }
 
 impl LivenessProbe {
-    /// Returns true if the engine is verified.
     pub(super) fn is_verified(&self) -> bool {
         self.verified
     }
@@ -58,8 +58,8 @@ impl LivenessProbe {
         *self = Self::default();
     }
 
-    /// Updates the position of the index. Entries applied while catching up prove nothing about the engine's current
-    /// state.
+    /// Updates the position of the index. Entries applied while catching up prove nothing about the
+    /// engine's current state.
     pub(super) fn set_index_position(
         &mut self,
         applied: Option<&Resume>,
@@ -84,7 +84,7 @@ impl LivenessProbe {
         self.settled_at = settled.then_some(position);
     }
 
-    /// Returns the number of the batch to request, if a probe is due. None is due while another one is open.
+    /// Returns the sequence number to request if a probe is due. Only one probe runs at a time.
     pub(super) fn next_request(
         &mut self,
         applied: Option<&Resume>,
@@ -101,12 +101,14 @@ impl LivenessProbe {
 
     /// Handles a batch of the reply. Returns true if more of the reply should be read.
     pub(super) fn reply(&mut self, seq: u64, digest: u64) -> bool {
-        // The index lacks a later batch. The probe is repeated when the index has it.
+        // A second batch in the reply means that the index is behind. The probe is repeated once
+        // the index has caught up.
         self.reply_matches = !self.reply_matches && self.requested == Some((seq, digest));
         self.reply_matches
     }
 
-    /// Handles the end of the reply, or a failed probe. Returns true if it proves that the index has all batches.
+    /// Handles the end of the reply, or a failed probe. Returns true if it proves that the index
+    /// has all batches.
     pub(super) fn finish(
         &mut self,
         outcome: ReplayOutcome,

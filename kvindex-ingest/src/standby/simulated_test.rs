@@ -30,10 +30,12 @@ pub(super) struct Node {
     pub(super) last: Option<Content>,
     /// The connection is lost, so no published batch reaches the node.
     pub(super) cut_off: bool,
-    /// Batches received on the current connection, and the first batch of each engine run on its connection.
+    /// Batches received on the current connection, and the first batch of each engine run on its
+    /// connection.
     pub(super) received: BTreeSet<Content>,
     pub(super) firsts: BTreeSet<Content>,
-    /// Numbers that other leaders declared lost, or whose blocks were removed with those. The index is past them.
+    /// Numbers that other leaders declared lost, or whose blocks were removed with those. The index
+    /// is past them.
     pub(super) lost_by_others: BTreeSet<u64>,
 }
 

@@ -1,6 +1,6 @@
-//! Several nodes receive one engine's events over lossy connections, and one of them leads. The leader, the results of
-//! the sink, the connections and the engine's restarts are random. All nodes share one index, whose content is compared
-//! with the engine's batches.
+//! Several nodes receive one engine's events over lossy connections, and one of them leads. The
+//! leader, the results of the sink, the connections and the engine's restarts are random. All nodes
+//! share one index, whose content is compared with the engine's batches.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::VecDeque;
@@ -85,12 +85,14 @@ struct ClusterWorld {
     next: u64,
     buffer: VecDeque<Content>,
     answer: Option<VecDeque<Content>>,
-    /// By coincidence, the first number received from one engine run was the next one of another run.
+    /// By coincidence, the first number received from one engine run was the next one of another
+    /// run.
     mixed: bool,
     /// A replay failed, so engine runs that it would have distinguished may be treated as one.
     replay_died: bool,
-    /// Number of consecutive replays that failed because the engine restarted. After two, sequence numbers are trusted,
-    /// and unread batches of later connections may belong to another engine run.
+    /// Number of consecutive replays that failed because the engine restarted. After two, sequence
+    /// numbers are trusted, and unread batches of later connections may belong to another engine
+    /// run.
     died_with_engine: usize,
 }
 
@@ -131,8 +133,8 @@ impl ClusterWorld {
         reached.for_each(|(node, _)| node.wire.push_back(Wire::Batch(batch)));
     }
 
-    /// Runs a round of the leader: its sequencer reads the backlog and `inputs`, and the sink receives the
-    /// resulting commands.
+    /// Runs a round of the leader: its sequencer reads the backlog and `inputs`, and the sink
+    /// receives the resulting commands.
     fn turn(&mut self, inputs: Vec<Input<Content>>) {
         self.now_ms += 1;
         let Some(leader) = self.leader else { return };
@@ -229,8 +231,8 @@ impl ClusterWorld {
         }
     }
 
-    /// Two engine runs are never mixed in a generation. Without a replay socket, the first number received on a
-    /// connection may by coincidence continue the previous run.
+    /// Two engine runs are never mixed in a generation. Without a replay socket, the first number
+    /// received on a connection may by coincidence continue the previous run.
     fn check_engine_run(&mut self, leader: usize, batch: Content) {
         let mixed = self
             .index
@@ -342,7 +344,8 @@ impl ClusterWorld {
             ClusterStep::Lead(node) => self.lead(*node),
             ClusterStep::Crash(node) => {
                 self.nodes[*node] = Node::new(self.config);
-                // The node receives only batches published from now on, and may miss all earlier ones.
+                // The node receives only batches published from now on, and may miss all earlier
+                // ones.
                 self.nodes[*node].lost_by_others = (0..1_000).collect();
                 if self.leader == Some(*node) {
                     self.leader = None;
@@ -366,8 +369,9 @@ impl ClusterWorld {
         }
     }
 
-    /// Delivers all messages to a leader whose sink takes all commands, while more batches are published to every node.
-    /// If two engine runs were mixed by coincidence, this is detected when the engine reaches the index's last number.
+    /// Delivers all messages to a leader whose sink takes all commands, while more batches are
+    /// published to every node. If two engine runs were mixed by coincidence, this is detected when
+    /// the engine reaches the index's last number.
     fn settle(&mut self) -> usize {
         self.refuse = None;
         self.nodes
@@ -427,8 +431,8 @@ impl ClusterWorld {
                     .all(|batch| batch.run == self.engine_run)
             );
         }
-        // With a replay socket, all batches in the engine's buffer must be applied. Older ones may be lost if a new
-        // generation was started.
+        // With a replay socket, all batches in the engine's buffer must be applied. Older ones may
+        // be lost if a new generation was started.
         let own = |batch: &&Content| {
             let ours = batch.run == self.engine_run && !node.lost_by_others.contains(&batch.seq);
             ours && !self.config.has_replay && !self.mixed
@@ -461,8 +465,9 @@ impl ClusterWorld {
     }
 }
 
-/// Found by the random runs: a batch left over from a connection two restarts ago had the next number, and was accepted
-/// as current after two consecutive replays had failed because of restarts.
+/// Found by the random runs: a batch left over from a connection two restarts ago had the next
+/// number, and was accepted as current after two consecutive replays had failed because of
+/// restarts.
 #[test]
 fn leftover_batches_prove_nothing_after_failed_replays() {
     use ClusterStep::{Answer, Deliver, Lead, Publish, Restart};
@@ -490,8 +495,8 @@ fn leftover_batches_prove_nothing_after_failed_replays() {
     world.run(&[]);
 }
 
-/// Found by the random runs: batches of two engine runs were read at once, and the replay that would have distinguished
-/// them failed.
+/// Found by the random runs: batches of two engine runs were read at once, and the replay that
+/// would have distinguished them failed.
 #[test]
 fn engine_runs_are_not_mixed_when_the_replay_fails() {
     use ClusterStep::{Answer, Deliver, Lead, Publish, Refuse, Restart};
@@ -519,8 +524,9 @@ fn engine_runs_are_not_mixed_when_the_replay_fails() {
     ClusterWorld::new(WithReplay, 4).run(&steps);
 }
 
-/// Found by the random runs: without a replay socket, batches of an earlier engine run were accepted as the next ones,
-/// and a leader that knows the current run skipped its numbers up to the last of them.
+/// Found by the random runs: without a replay socket, batches of an earlier engine run were
+/// accepted as the next ones, and a leader that knows the current run skipped its numbers up to the
+/// last of them.
 #[test]
 fn mixed_engine_runs_are_separated_at_the_last_number() {
     use ClusterStep::{Deliver, Lead, Publish, Restart};

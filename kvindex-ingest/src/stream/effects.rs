@@ -51,11 +51,11 @@ impl StreamTask {
         if self.status.warnings.add(Warning::Unreadable) {
             tracing::warn!(stream = %self.source.stream, %seq, error, "event batch skipped; its events are lost");
         }
-        // The batch's number is used, so its events are recorded as a gap.
+        // The skipped batch still consumes its sequence number, so record it as a gap.
         self.record_gap(generation, seq..=seq);
     }
 
-    /// Decodes a payload and returns its index changes, with the time by the engine's clock.
+    /// Decodes a payload, and returns its index changes and the engine's timestamp.
     fn decode_changes(&mut self, payload: &[u8]) -> Result<(Changes, u64), DecodeError> {
         let decoded =
             decode(payload).inspect_err(|error| self.shared.counters.count_decode_error(error))?;
@@ -89,8 +89,8 @@ impl StreamTask {
         }
     }
 
-    /// Logs a warning if a block size differs from the registered one. For a model with several KV-cache groups, the
-    /// registered size is that of full attention.
+    /// Logs a warning if a block size differs from the registered one. For a model with several
+    /// KV-cache groups, the registered size is that of full attention.
     fn check_block_size(&self, batch: &EventBatch) {
         let Some(registered) = self.source.block_size else {
             return;
@@ -111,7 +111,8 @@ impl StreamTask {
         }
     }
 
-    /// Compares the batch's hashes with the hash profile. Needs the tokens, so it runs before the batch is hashed.
+    /// Compares the batch's hashes with the hash profile. Needs the tokens, so it runs before the
+    /// batch is hashed.
     fn check_hashes(&mut self, batch: &EventBatch) {
         if let Some(update) = self
             .check

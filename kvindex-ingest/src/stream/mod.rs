@@ -1,4 +1,5 @@
-//! One stream as one task: wait, receive, sequence, propose. It shares only the budget and the read tick with other streams.
+//! Runs each stream as one task that loops over four steps: wait, receive, sequence, propose.
+//! Streams share only the memory budget and the read tick.
 
 mod effects;
 mod probe;
@@ -40,14 +41,15 @@ const MIN_TICK_MS: u64 = 50;
 /// Longest interval between two checks of the idle timers, in milliseconds.
 const MAX_TICK_MS: u64 = 1_000;
 
-/// Whether the subscription had more messages when it was read last.
+/// Whether the last read may have left messages in the subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Inbox {
     Drained,
     MayHaveMore,
 }
 
-/// An order to a stream's task. It is executed between two proposals, and confirmed by dropping its sender.
+/// An order to a stream's task. It is executed between two proposals, and confirmed by dropping its
+/// sender.
 #[derive(Debug)]
 pub(crate) enum Order {
     /// Propose events from this position of the index on.
@@ -58,7 +60,7 @@ pub(crate) enum Order {
     Stop(oneshot::Sender<()>),
 }
 
-/// What all streams of an [`Ingest`](crate::Ingest) share.
+/// State shared by all streams of an [`Ingest`](crate::Ingest).
 pub(crate) struct Shared {
     pub(crate) environment: Box<dyn Environment>,
     pub(crate) counters: Arc<IngestCounters>,
@@ -88,14 +90,15 @@ pub(crate) struct StreamTask {
     arrival_rate: ArrivalRate,
     check: Option<ProfileCheck>,
     replay: Option<RunningReplay>,
-    /// Time spent waiting for the engine since the first of several consecutive replays was requested. The stream's own
-    /// work does not count, because a large replay may take long.
+    /// Time spent waiting for the engine since the first of several consecutive replays was
+    /// requested. The stream's own work does not count, because a large replay may take long.
     replays_waited_ms: Option<u64>,
     /// Number of the batch that a replay has just delivered.
     replayed_seq: Option<BatchSeq>,
     /// Whether the last order was to lead, and no proposal was rejected since. Survives a panic.
     must_lead: bool,
-    /// A socket failed since the last wait. It may stay ready, so the next wait is a pause.
+    /// Whether a socket failed since the last wait. A failed socket may stay ready, so the next
+    /// wait sleeps instead of polling.
     has_socket_error: bool,
     /// The result of the last read of the subscription.
     last_read: Inbox,
@@ -154,7 +157,8 @@ impl StreamTask {
         }
     }
 
-    /// Follows the engine until the stream is stopped. Returns the confirmation of the stop, if it was ordered.
+    /// Follows the engine until the stream is stopped. Returns the confirmation sender if an
+    /// `Order::Stop` ended it.
     async fn follow(
         &mut self,
         orders: &mut mpsc::UnboundedReceiver<Order>,
@@ -222,8 +226,8 @@ impl StreamTask {
         resumed.unwrap_or_else(|| StreamHasher::new(self.source.profile))
     }
 
-    /// Converts the time of the last applied batch to the stream's clock. It is negative if the batch is older than this
-    /// process. Returns `None` if the time is unknown, or lies ahead of the wall clock.
+    /// Converts the time of the last applied batch to the stream's clock. The result is negative if
+    /// the batch predates this process. Returns `None` if the time is unknown or in the future.
     fn alive_ms(&self, resume: &Resume) -> Option<i64> {
         if resume.applied_at_ms == 0 {
             return None;
@@ -236,7 +240,7 @@ impl StreamTask {
         Some(self.shared.clock.now_ms().cast_signed() - age_ms.cast_signed())
     }
 
-    /// Only buffers the stream's events from now on.
+    /// Moves the stream to standby, where events are only buffered.
     fn stand_by(&mut self) {
         self.must_lead = false;
         self.end_replay();
@@ -257,15 +261,15 @@ impl StreamTask {
         self.buffer.fall_back();
     }
 
-    /// Publishes the stream's progress, unless there are actions left to execute. Call it after the commands were
-    /// applied, so that the status never claims more than the index holds.
+    /// Publishes the stream's progress, unless there are actions left to execute. Call it after the
+    /// commands were applied, so that the status never claims more than the index holds.
     fn publish_status(&mut self) {
         if !self.pending_actions.is_empty() {
             return;
         }
         let mut progress = self.buffer.progress();
         if progress.led && self.last_read == Inbox::MayHaveMore {
-            // Batches wait in the socket too, and their age is not known.
+            // More batches of unknown age may be waiting in the socket.
             let since_ms = progress.behind_since_ms.unwrap_or(u64::MAX);
             progress.behind_since_ms = Some(since_ms.min(self.drained_ms));
         }

@@ -1,6 +1,6 @@
-//! Liveness probe on standby: requests the index's last batch from an engine that has not published on this connection.
-//! Without the probe, an idle engine would stay unverified forever. The reply is only compared with the index; nothing
-//! is applied.
+//! Liveness probe on standby: requests the index's last batch from an engine that has not published
+//! on this connection. Without the probe, an idle engine would stay unverified forever. The reply
+//! is only compared with the index; nothing is applied.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -31,7 +31,8 @@ impl StreamTask {
         }
     }
 
-    /// Reads the reply. Its first messages are sufficient: the end marker must directly follow the requested batch.
+    /// Reads the reply to a probe. The first messages suffice, because the end marker must directly
+    /// follow the requested batch.
     pub(super) fn read_probe_reply(&mut self) {
         for _ in 0..MESSAGES_PER_ROUND {
             let outcome = match self.next_replayed() {

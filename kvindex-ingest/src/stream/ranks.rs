@@ -1,5 +1,6 @@
-//! Selects the data-parallel rank that a stream follows. Each rank should publish on its own port. If several ranks
-//! share one, each with its own numbering, their batches are distinguished by the rank that they contain.
+//! Selects the data-parallel rank that a stream follows. Each rank should publish on its own port.
+//! If several ranks share one, each with its own numbering, their batches are distinguished by the
+//! rank that they contain.
 
 use kvindex_core::DpRank;
 
@@ -19,14 +20,15 @@ pub(super) struct RankFilter {
 pub(super) enum SourceRank {
     /// The followed rank.
     Followed,
-    /// The stream's own rank, after another one was followed until now.
+    /// The stream's own rank, which replaces the rank followed so far.
     SwitchedToOwn,
     /// A rank that is not followed.
     Other(DpRank),
 }
 
 impl StreamTask {
-    /// Returns true if a batch comes from the followed rank. Batches of other ranks are counted and must be skipped.
+    /// Returns true if a batch comes from the followed rank. Batches of other ranks are counted and
+    /// must be skipped.
     pub(super) fn is_followed(&mut self, payload: &[u8]) -> bool {
         let origin = self.ranks.origin(payload);
         let stream = &self.source.stream;
@@ -61,11 +63,11 @@ impl RankFilter {
         }
     }
 
-    /// Returns the rank that a batch comes from. A payload without a rank, or one that cannot be read, counts as the
-    /// followed rank's.
+    /// Returns the rank that a batch comes from. A payload without a rank, or one that cannot be
+    /// read, counts as the followed rank's.
     pub(super) fn origin(&mut self, payload: &[u8]) -> SourceRank {
-        // Fast path without skipping the events: the rank is the last field, and a rank below 256 is the last byte.
-        // 0xcd starts a longer one.
+        // Fast path that avoids scanning the events: the rank is the last field, so a rank below
+        // 256 is the last byte. The marker 0xcd starts a two-byte rank.
         if let (Some(DpRank(followed)), [.., marker, _, last]) = (self.followed, payload)
             && followed == u32::from(*last)
             && *marker != 0xcd
@@ -94,8 +96,8 @@ impl RankFilter {
         self.followed.filter(|followed| *followed != self.own)
     }
 
-    /// Forgets a rank that was followed instead of the stream's own, because the new connection may be to another
-    /// engine.
+    /// Forgets a rank that was followed instead of the stream's own, because the new connection may
+    /// be to another engine.
     pub(super) fn connection_changed(&mut self) {
         self.followed = self.followed.filter(|followed| *followed == self.own);
     }

@@ -1,4 +1,5 @@
-//! First step of a round: moves connection events and published batches from the link into the backlog.
+//! First step of a round: moves connection events and published batches from the link into the
+//! backlog.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -16,17 +17,19 @@ impl StreamTask {
     /// Reads the link, unless buffered batches wait for the sequencer.
     pub(super) fn receive(&mut self) -> Inbox {
         self.read_connection();
-        // A replay is read only after the subscription, and a busy stream always has buffered batches.
+        // Keep reading during a replay. The replay is read only once the subscription is drained,
+        // and a busy stream always has buffered batches.
         if self.replay.is_none() && self.has_unsequenced() {
             return Inbox::MayHaveMore;
         }
         self.read_subscription()
     }
 
-    /// Fills the backlog while the stream waits, with `in_flight` bytes of commands. Otherwise the engine would drop
-    /// batches.
+    /// Keeps filling the backlog while the stream waits, because the engine would otherwise drop
+    /// batches. `in_flight` is the size in bytes of the commands being proposed.
     pub(super) async fn keep_receiving(&mut self, in_flight: usize) -> Infallible {
-        // Most waits are short. A batch that is read during one would be proposed by itself, between two ticks.
+        // Sleep first, because most waits are short. A batch read during a short wait would be
+        // proposed alone, between two read ticks.
         let interval_ms = self.shared.read_tick.interval_ms();
         if interval_ms > 0 && self.waits_for_read_ticks() && !self.buffer.must_drain() {
             sleep(Duration::from_millis(interval_ms)).await;
@@ -49,7 +52,7 @@ impl StreamTask {
     fn read_connection(&mut self) {
         self.now_ms = self.shared.clock.now_ms();
         if self.buffer.is_led() && self.status.is_halted(self.now_ms) {
-            // The batches that have come meanwhile are not read yet.
+            // Batches that arrived while the task was halted are still unread.
             self.status.mark_behind(self.drained_ms);
         }
         self.status.mark_running(self.now_ms);
@@ -93,12 +96,13 @@ impl StreamTask {
             tracing::warn!(%stream, endpoint, publishers, "several engines connect to one stream's endpoint");
         }
         if has_joined {
-            // This may be another engine.
+            // The new publisher may be a different engine.
             self.replays_waited_ms = None;
             self.ranks.connection_changed();
             self.status.warnings.clear();
         }
-        // If one of several publishers left, their mixed batches must be checked against the remaining one.
+        // If one of several publishers left, their mixed batches must be checked against the
+        // remaining one.
         if publishers > 0 {
             self.buffer.on_connect(newer);
         } else {
@@ -116,7 +120,6 @@ impl StreamTask {
         }
     }
 
-    /// Reads the subscription.
     fn read_subscription(&mut self) -> Inbox {
         let was_unread = self.buffer.must_drain();
         let (received, inbox) = self.read_messages();
@@ -126,7 +129,8 @@ impl StreamTask {
         }
         if received > 0 {
             self.arrival_rate.record_batches(received, self.now_ms);
-            // Some of these may have arrived on a connection that was established meanwhile.
+            // Some of these batches may have arrived on a connection that was established during
+            // the read.
             self.read_events(received);
         }
         if inbox == Inbox::Drained && was_unread {
@@ -141,7 +145,8 @@ impl StreamTask {
         inbox
     }
 
-    /// Moves waiting messages into the backlog. Returns the number of batches, and whether more may wait.
+    /// Moves waiting messages into the backlog. Returns the number of batches, and whether more may
+    /// wait.
     fn read_messages(&mut self) -> (usize, Inbox) {
         let mut received = 0;
         for _ in 0..MESSAGES_PER_ROUND {

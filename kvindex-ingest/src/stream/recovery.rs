@@ -1,5 +1,5 @@
-//! A panic in a stream's task costs only that stream's backlog and connection. The stream is *halted* until it is
-//! reopened, and then continues from the index's position.
+//! Recovers from a panic in a stream's task. Only that stream's backlog and connection are lost.
+//! The stream is *halted* until it is reopened, and then continues from the index's position.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(crate) async fn run(mut stream: StreamTask, mut orders: UnboundedReceiver<Or
             .catch_unwind()
             .await
         {
-            // The link is closed before the stop is confirmed, so that its port is free then.
+            // Close the link before confirming the stop, so that the caller finds the port free.
             Ok(_confirmation) => return drop(stream),
             Err(panic) => panic,
         };
@@ -44,7 +44,8 @@ pub(crate) async fn run(mut stream: StreamTask, mut orders: UnboundedReceiver<Or
 }
 
 impl StreamTask {
-    /// Closes the link, and opens another one after `delay`. Returns `None` if the stream is stopped meanwhile.
+    /// Closes the link, and opens another one after `delay`. Returns `None` if the stream is
+    /// stopped meanwhile.
     async fn reopen(self, delay: Duration, orders: &mut UnboundedReceiver<Order>) -> Option<Self> {
         let Self {
             source,
@@ -84,8 +85,8 @@ impl StreamTask {
         }
     }
 
-    /// Leads a reopened stream again if it was led. The panic may have left a proposal in flight, so the index's
-    /// position is final only after another one.
+    /// Resumes leading a reopened stream if it was led before. The panic may have left a proposal
+    /// in flight, so the index's position is read only after an empty proposal completes.
     pub(super) async fn resume_after_panic(&mut self) {
         if self.must_lead && !self.buffer.is_led() {
             match self.sink.propose(&self.source.stream, Vec::new()).await {

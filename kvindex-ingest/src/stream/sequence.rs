@@ -1,5 +1,5 @@
-//! Second step of a round: passes the backlog, the replay and the idle timer to the sequencer, and executes its actions
-//! until the batcher is full.
+//! Second step of a round: passes the backlog, the replay and the idle timer to the sequencer, and
+//! executes its actions until the batcher is full.
 
 use kvindex_core::BatchSeq;
 
@@ -8,17 +8,16 @@ use crate::limits::MESSAGES_PER_ROUND;
 use crate::link::{Payload, ReplayMessage};
 use crate::sequencer::{Action, Input, ReplayOutcome};
 
-/// Maximum total time to wait for a replay, as a multiple of the replay timeout. Without this limit, a replay that
-/// returns a batch now and then would never end.
+/// Maximum total time to wait for a replay, as a multiple of the replay timeout. Without this
+/// limit, a replay that returns a batch now and then would never end.
 const MAX_REPLAY_WAITS: u64 = 10;
 
-/// A running replay.
 #[derive(Debug)]
 pub(super) struct RunningReplay {
     from: BatchSeq,
     /// Highest batch number received.
     newest: Option<u64>,
-    /// The replay fails unless a new batch arrives until then.
+    /// The replay fails unless a new batch arrives before this time.
     deadline_ms: u64,
 }
 
@@ -29,8 +28,9 @@ impl RunningReplay {
 }
 
 impl StreamTask {
-    /// The replay is read only if the subscription is drained, because messages waiting there were sent earlier and
-    /// may belong to an earlier generation.
+    /// Feeds the backlog, the replay and the idle timer to the sequencer. The replay is read only
+    /// once the subscription is drained, because messages waiting there were sent earlier and may
+    /// belong to an earlier generation.
     pub(super) fn sequence(&mut self, inbox: Inbox) {
         self.run_actions();
         self.feed_backlog();
@@ -40,7 +40,7 @@ impl StreamTask {
             } else {
                 self.read_probe_reply();
             }
-            // If the batcher is full, replies may be unread.
+            // Do not time out while the batcher is full, because replies may be waiting unread.
             let is_overdue = self
                 .replay
                 .as_ref()
@@ -56,7 +56,7 @@ impl StreamTask {
         }
     }
 
-    /// Returns true if actions or buffered batches wait.
+    /// Returns true if actions or buffered batches are pending.
     pub(super) fn has_unsequenced(&self) -> bool {
         !self.pending_actions.is_empty() || self.buffer.has_next()
     }
@@ -99,8 +99,8 @@ impl StreamTask {
         }
     }
 
-    /// Returns the replay's next batch of the followed rank, or its end. Handles its failures. A batch that was not
-    /// received before extends the deadline.
+    /// Returns the next replayed batch of the followed rank, or the end marker, and handles replay
+    /// failures. Each new batch extends the deadline.
     pub(super) fn next_replayed(&mut self) -> Option<ReplayMessage> {
         for _ in 0..MESSAGES_PER_ROUND {
             let replay = self.replay.as_mut()?;
@@ -123,7 +123,8 @@ impl StreamTask {
                     return Some(ReplayMessage::End);
                 }
                 Ok(ReplayMessage::Cut) => {
-                    // Other sockets may have used the budget, so an empty replay does not show that batches are lost.
+                    // Other sockets may have used the budget, so an empty replay does not show that
+                    // batches are lost.
                     let from = replay.from;
                     let is_empty = replay.newest.is_none();
                     if is_empty && self.buffer.is_led() && self.request_replay(from) {
@@ -143,7 +144,8 @@ impl StreamTask {
         None
     }
 
-    /// Checks the idle timers. On standby, batches received more than a tick ago should have been applied by now.
+    /// Checks the idle timers. On standby, batches received more than a tick ago should have been
+    /// applied by now.
     fn tick(&mut self) {
         let tick_ms = (self.shared.idle_poll_ms / 4).clamp(MIN_TICK_MS, MAX_TICK_MS);
         self.next_tick_ms = self.now_ms + tick_ms;
@@ -164,8 +166,9 @@ impl StreamTask {
         self.probe_engine();
     }
 
-    /// Passes one input to the sequencer, as of `at_ms`, and executes the resulting actions until the batcher is full.
-    /// Returns true if a new replay was requested, or may be.
+    /// Passes one input to the sequencer, as of `at_ms`, and executes the resulting actions until
+    /// the batcher is full. Returns true if a new replay was requested, or if a pending action may
+    /// request one.
     fn step(&mut self, input: Input<Payload>, at_ms: u64) -> bool {
         self.queue_actions(input, at_ms);
         self.run_actions() || !self.pending_actions.is_empty()
@@ -177,7 +180,8 @@ impl StreamTask {
         self.pending_actions.extend(actions);
     }
 
-    /// Executes the pending actions until the batcher is full. Returns true if a new replay was requested.
+    /// Executes the pending actions until the batcher is full. Returns true if a new replay was
+    /// requested.
     fn run_actions(&mut self) -> bool {
         let mut requested = false;
         while !self.is_full()
@@ -210,8 +214,9 @@ impl StreamTask {
         requested
     }
 
-    /// Requests the engine's batches from `from` on. Returns false if that is not possible, or if the previous replays
-    /// took too long: the sequencer then continues without the missing batches.
+    /// Requests the engine's batches from `from` on. Returns false if that is not possible, or if
+    /// the previous replays took too long: the sequencer then continues without the missing
+    /// batches.
     pub(super) fn request_replay(&mut self, from: BatchSeq) -> bool {
         self.end_replay();
         if self.replays_take_too_long() {

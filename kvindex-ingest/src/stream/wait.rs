@@ -1,4 +1,5 @@
-//! Between two rounds: executes orders, and waits until there is work and the budget allows another proposal.
+//! Between two rounds: executes orders, and waits until there is work and the budget allows another
+//! proposal.
 
 use std::future::poll_fn;
 use std::ops::ControlFlow;
@@ -13,8 +14,8 @@ use super::{Inbox, MIN_TICK_MS, Order, StreamTask};
 use crate::link::Interest;
 
 impl StreamTask {
-    /// Executes orders until the next round can begin. Breaks when the stream is stopped, with the confirmation if that
-    /// was ordered.
+    /// Executes orders until the next round can begin. Returns `Break` when the stream is stopped,
+    /// with the confirmation sender if an `Order::Stop` ended it.
     pub(super) async fn wait(
         &mut self,
         orders: &mut mpsc::UnboundedReceiver<Order>,
@@ -36,7 +37,8 @@ impl StreamTask {
         }
     }
 
-    /// Lets other tasks run, also if there is work.
+    /// Waits until there is work and the budget allows another proposal. Yields to other tasks even
+    /// if work is pending.
     async fn wait_for_round(&mut self, inbox: Inbox) {
         if inbox == Inbox::MayHaveMore || self.has_unsequenced() || self.buffer.must_drain() {
             tokio::task::yield_now().await;
@@ -71,19 +73,21 @@ impl StreamTask {
             let now_ms = self.shared.clock.now_ms();
             let tick_ms = self.shared.read_tick.next_ms(now_ms);
             if tick_ms > now_ms {
-                // With a duration, the streams' timers would be rounded to different milliseconds.
+                // Sleep until an absolute time. Relative timers would be rounded to different
+                // milliseconds for different streams.
                 sleep_until(self.shared.clock.instant_of(tick_ms)).await;
             }
         }
     }
 
-    /// Returns false if the stream has so much to read that it must read at once.
+    /// Returns true if reads can wait for the next read tick. A stream reads immediately during a
+    /// replay, or if its arrival rate is high.
     pub(super) fn waits_for_read_ticks(&self) -> bool {
         self.replay.is_none() && !self.arrival_rate.is_high(self.shared.clock.now_ms())
     }
 
-    /// Returns true when the link may have a message. Returns false when the budget must be enforced, or after
-    /// `timeout_ms`.
+    /// Returns true when the link may have a message. Returns false when the budget must be
+    /// enforced, or after `timeout_ms`.
     pub(super) async fn wait_for_link(&mut self, interest: Interest, timeout_ms: u64) -> bool {
         if std::mem::take(&mut self.has_socket_error) {
             sleep(Duration::from_millis(MIN_TICK_MS)).await;

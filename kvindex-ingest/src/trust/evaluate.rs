@@ -6,8 +6,9 @@
 //! | [`SyncPhase`] | the stream's task | Are there batches *after* that one, or may the engine have restarted? |
 //! | [`TrustState`] | this module | In which direction may a match be wrong? |
 //!
-//! The trust state follows from the other two and from the connection. The first row that applies decides. The rows
-//! that begin with "node" are the [`NodeConditions`], which an embedder never has.
+//! The trust state follows from the other two and from the connection. The first row that applies
+//! decides. The rows that begin with "node" are the [`NodeConditions`], which an embedder never
+//! has.
 //!
 //! | condition | trust state |
 //! |---|---|
@@ -27,7 +28,8 @@
 //! | *incomplete*: coverage is `Incomplete` | `Rebuilding`, until the engine restarts or clears its cache |
 //! | otherwise | `Live` |
 //!
-//! A node evaluates every stream of a model for some queries, so these functions can be inlined into its loops.
+//! These functions are `#[inline]` because a node evaluates every stream of a model for some
+//! queries.
 
 use std::time::Duration;
 
@@ -41,7 +43,8 @@ use crate::sequencer::SyncPhase;
 use crate::status::StreamStatus;
 use crate::warnings::{Warning, Warnings};
 
-/// Longest time for which a batch may wait before its stream is suspect. A change of leaders takes less.
+/// Maximum time that a batch may wait before its stream becomes suspect. A leader change takes less
+/// time.
 pub const MAX_DELAY: Duration = Duration::from_secs(3);
 
 /// How a stream's events reach the index.
@@ -51,7 +54,7 @@ pub enum EventSource {
     Followed(StreamStatus),
     /// The stream needs a subscription, and has none.
     NotFollowed,
-    /// Calls push the events, and each returns after its batch is applied.
+    /// Events are pushed through API calls, each of which returns after its batch is applied.
     Pushed,
 }
 
@@ -82,7 +85,8 @@ pub(super) const UP_TO_DATE: StreamStatus = StreamStatus {
 };
 
 impl EventSource {
-    /// Returns the stream's status, or one with the same meaning for trust.
+    /// Returns the stream's status. For a stream without a subscription, returns a fixed status
+    /// that is equivalent for trust evaluation.
     #[inline]
     #[must_use]
     pub fn status(&self) -> &StreamStatus {
@@ -97,30 +101,33 @@ impl EventSource {
 /// Where batches have waited for more than [`MAX_DELAY`], outside of the stream's own task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterDelay {
-    /// In the log of the stream's shard.
+    /// The batches are waiting in the log of the stream's shard.
     Log,
-    /// On other nodes, because they have not reached the shard's leader.
+    /// The batches are waiting on other nodes, because they have not reached the shard's leader.
     OtherNodes,
 }
 
-/// What only a node knows about a stream. The default has no condition that lowers the trust.
+/// Conditions that affect a stream's trust and are known only to a node. The default value does not
+/// lower the trust.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NodeConditions {
-    /// The node belongs to a cluster, but has no recent contact with a leader of the stream's shard.
+    /// The node belongs to a cluster, but has no recent contact with a leader of the stream's
+    /// shard.
     pub cut_off: bool,
     /// The node's digest of the stream's shard differs from a voter's, and no majority confirms it.
     pub diverged: bool,
     /// The node does not subscribe to the stream, because it has too few file descriptors.
     pub lacks_descriptors: bool,
-    /// After its registration, the engine has told a version that the index does not support.
+    /// The engine reported an unsupported version after it was registered.
     pub unsupported_engine: bool,
-    /// A pushed batch was refused because an earlier one is missing, and the stream has not gone on since.
+    /// A pushed batch was refused because an earlier one is missing, and the stream has not
+    /// advanced since.
     pub lacks_pushed_batch: bool,
     /// Where batches of the stream have waited for too long, if anywhere.
     pub delay: Option<ClusterDelay>,
 }
 
-/// Returns the trust of a stream that the index holds as `stamp` says. O(1), without allocation.
+/// Returns the trust of a stream whose state in the index is `stamp`. O(1), without allocation.
 #[inline]
 #[must_use]
 pub fn evaluate_trust(stamp: &StreamStamp, source: &EventSource, node: NodeConditions) -> Trust {
@@ -135,7 +142,8 @@ pub fn evaluate_trust(stamp: &StreamStamp, source: &EventSource, node: NodeCondi
     }
 }
 
-/// The worst condition decides: first those with matches too long or too short, then those with matches too short.
+/// Returns the state and reason for the worst condition that applies. Conditions that can make a
+/// match too long take precedence over those that can only make it too short.
 #[inline]
 fn state_and_reason(
     stamp: &StreamStamp,
@@ -169,8 +177,8 @@ fn is_behind(status: &StreamStatus) -> bool {
     status.phase == SyncPhase::CatchingUp || status.behind.is_some()
 }
 
-/// Returns true if the match was computed while the stream was still catching up. The status is read after the match,
-/// so it may no longer say so.
+/// Returns true if the match was computed while the stream was still catching up. The status is
+/// read after the match, so its phase may already be `CaughtUp`.
 #[inline]
 fn precedes_catching_up(stamp: &StreamStamp, status: &StreamStatus) -> bool {
     let lacks_batches = |applied: BatchSeq| applied.0.saturating_add(1) < status.caught_up_at.0;
@@ -195,7 +203,8 @@ fn pending_reason(status: &StreamStatus, node: NodeConditions) -> TrustReason {
     }
 }
 
-/// Returns why the matches of a stream with applied batches may be too long; `None` if they cannot be.
+/// Returns why the matches of a stream with applied batches may be too long; `None` if they cannot
+/// be.
 #[inline]
 fn suspect_reason(
     stamp: &StreamStamp,
@@ -204,7 +213,8 @@ fn suspect_reason(
 ) -> Option<TrustReason> {
     let kept_blocks = stamp.coverage == Coverage::Suspect;
     let has_wrong_frames = status.connected && status.warnings.has(Warning::Framing);
-    // A status is published after its commands are applied, so only an older match can have a lower generation.
+    // A status is published after its commands are applied, so only an older match can have a lower
+    // generation.
     let is_outdated = status.led && status.generation > stamp.generation;
     let reason = if node.lacks_descriptors {
         TrustReason::LacksDescriptors

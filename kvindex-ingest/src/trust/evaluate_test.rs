@@ -164,7 +164,8 @@ fn unreadable_messages_are_reported_as_the_reason() {
     for (applied, coverage, warning, state) in [
         (None, Complete, Warning::Framing, TrustState::Pending),
         (Some(0), Complete, Warning::Framing, TrustState::Suspect),
-        // An unreadable event may have been a removal. After an unreadable batch, the stream was purged.
+        // An unreadable event may have been a removal. After an unreadable batch, the stream was
+        // purged.
         (Some(0), Suspect, Warning::Unreadable, TrustState::Suspect),
         (
             Some(0),

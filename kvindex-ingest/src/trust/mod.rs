@@ -1,4 +1,5 @@
-//! Trust: in which direction a match may be wrong, and why. `evaluate.rs` has the rules, for embedders and nodes alike.
+//! Trust: in which direction a match may be wrong, and why. `evaluate.rs` has the rules, for
+//! embedders and nodes alike.
 
 pub(crate) mod evaluate;
 #[cfg(test)]
@@ -22,18 +23,20 @@ pub use reason::TrustReason;
 /// There will be no further states. New causes become variants of [`TrustReason`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum TrustState {
-    /// The engine is connected, and every batch since its start is applied. A match without doubts is exact.
+    /// The engine is connected, and every batch since its start is applied. A match without doubts
+    /// is exact.
     Live,
     /// A match may be too long or too short, for example because the engine is disconnected.
     Suspect,
-    /// A match may be too short. This state has two cases, which [`Trust::reason`] tells apart.
+    /// A match may be too short. This state has two cases, which [`Trust::reason`] distinguishes.
     ///
-    /// A stream that is [behind](TrustReason::Behind) catches up by itself. Its matches may lack the removals of the
-    /// last 3 s, as those of a live stream may lack the latest ones. With older batches waiting, it is suspect.
+    /// A stream that is [behind](TrustReason::Behind) catches up by itself. Its matches may lack
+    /// the removals of the last 3 s, as those of a live stream may lack the latest ones. With older
+    /// batches waiting, it is suspect.
     ///
-    /// An [incomplete](TrustReason::Incomplete) stream has lost batches, or blocks to the memory cap. Its matches are
-    /// never too long, and a lost block returns only if the engine announces it again, or if it is
-    /// [recovered](crate#engines-that-already-run) from a query.
+    /// An [incomplete](TrustReason::Incomplete) stream has lost batches, or blocks to the memory
+    /// cap. Its matches are never too long, and a lost block returns only if the engine announces
+    /// it again, or if it is [recovered](crate#engines-that-already-run) from a query.
     Rebuilding,
     /// No batch has been applied yet, so every match is empty.
     Pending,
@@ -75,12 +78,14 @@ pub struct Trust {
     pub generation: Generation,
     /// Last applied batch of that generation; `None` before the first.
     pub applied: Option<BatchSeq>,
-    /// Age of the oldest batch that is known to exist and is not applied yet; zero if there is none.
+    /// Age of the oldest batch that is known to exist and is not applied yet; zero if there is
+    /// none.
     pub lag: Duration,
 }
 
 impl Trust {
-    /// Returns the [reason](Self::reason) as a sentence for people, or an empty text if there is none.
+    /// Returns the [reason](Self::reason) as a human-readable sentence, or an empty string if there
+    /// is none.
     #[must_use]
     pub fn reason_text(&self) -> &'static str {
         self.reason.map_or("", TrustReason::as_str)
@@ -98,8 +103,8 @@ impl fmt::Display for Trust {
 
 /// The prefix of a prompt that one engine has cached, and how reliable that answer is.
 ///
-/// An engine with several data-parallel ranks has a match for each rank. A match is displayed as one line, such as
-/// `vllm-0/dp0: 32 tokens, live, exact`.
+/// An engine with several data-parallel ranks has a match for each rank. A match is displayed as
+/// one line, such as `vllm-0/dp0: 32 tokens, live, exact`.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct TrustedMatch {
@@ -124,20 +129,22 @@ impl TrustedMatch {
 
     /// Returns the length of the cached prefix in tokens, on all tiers together.
     ///
-    /// If the whole prompt is cached, the engine reports one block less as its `cached_tokens`, because it always
-    /// computes the last token.
+    /// If the whole prompt is cached, the engine reports one block less as its `cached_tokens`,
+    /// because it always computes the last token.
     #[must_use]
     pub fn tokens(&self) -> usize {
         self.matched.matched_tokens
     }
 
-    /// Returns true if the engine had exactly this prefix after its [last applied batch](Trust::applied), and no later
-    /// batch was waiting: the stream is [live](TrustState::Live), and the match has no [doubts](WorkerMatch::doubts).
+    /// Returns true if the engine had exactly this prefix after its [last applied
+    /// batch](Trust::applied), and no later batch was waiting: the stream is
+    /// [live](TrustState::Live), and the match has no [doubts](WorkerMatch::doubts).
     ///
-    /// Route by the [state](Trust::state) instead, because some useful matches are never exact. By default, hits at SGLang
-    /// and hits with a LoRA adapter have the doubt [`HiddenIdentity`](kvindex_core::Doubt::HiddenIdentity): events show
-    /// neither SGLang's `extra_key`, nor that vLLM has loaded an adapter's name from another path. If neither happens in
-    /// your fleet, declare that:
+    /// Route by the [state](Trust::state) instead, because some useful matches are never exact. By
+    /// default, hits at SGLang and hits with a LoRA adapter have the doubt
+    /// [`HiddenIdentity`](kvindex_core::Doubt::HiddenIdentity): events show neither SGLang's
+    /// `extra_key`, nor that vLLM has loaded an adapter's name from another path. If neither
+    /// happens in your fleet, declare that:
     ///
     /// ```
     /// use kvindex_ingest::kvindex_core::engine::HiddenIdentity;
@@ -170,8 +177,9 @@ impl fmt::Display for TrustedMatch {
 impl Ingest {
     /// Adds the trust state to a match from the index that this ingest feeds. O(1).
     ///
-    /// Call it directly after the query, because it reads the stream's present state. A stream that is not followed
-    /// counts as disconnected. [`FleetIndex::find`](crate::FleetIndex::find) does this for every match.
+    /// Call it directly after the query, because it reads the stream's present state. A stream that
+    /// is not followed counts as disconnected. [`FleetIndex::find`](crate::FleetIndex::find) does
+    /// this for every match.
     ///
     /// # Examples
     /// ```
@@ -199,7 +207,8 @@ impl Ingest {
         TrustedMatch { matched, trust }
     }
 
-    /// Returns a function that evaluates the trust of many streams. While it exists, following and unfollowing block.
+    /// Returns a function that evaluates the trust of many streams. While it exists, following and
+    /// unfollowing block.
     pub(crate) fn trust_lookup(&self) -> impl Fn(StreamRef<'_>, &StreamStamp) -> Trust {
         let status_of = self.table.lookup();
         move |stream, stamp| {

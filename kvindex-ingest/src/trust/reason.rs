@@ -2,28 +2,32 @@
 
 use std::fmt;
 
-/// Why a stream has its [`TrustState`](crate::TrustState). It is displayed as a sentence for people.
+/// Why a stream has its [`TrustState`](crate::TrustState). It is displayed as a human-readable
+/// sentence.
 ///
-/// The description of each reason begins with the state that it leads to. Some reasons occur only on a *node*, which is
-/// a kvindex server.
+/// The description of each reason begins with the state that it leads to. Some reasons occur only
+/// on a *node*, which is a kvindex server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum TrustReason {
     /// Pending: no connection to the engine exists. Check that the engine runs, and its address.
     NotConnected,
-    /// Pending: the endpoint is one to bind, such as `tcp://*:5557`, and no engine has connected to it.
+    /// Pending: the endpoint is one to bind, such as `tcp://*:5557`, and no engine has connected to
+    /// it.
     EngineHasNotConnected,
     /// Pending: messages arrive, but they are not KV events. Check the port.
     NoReadableMessage,
     /// Pending: the first replay is running.
     FetchingFirstBatches,
-    /// Pending: the engine is connected and has sent no batch. This is normal before its first request.
+    /// Pending: the engine is connected and has sent no batch. This is normal before its first
+    /// request.
     NothingAnnounced,
     /// Suspect: the stream's task has panicked, or its runtime is blocked or shut down.
     Halted,
     /// Suspect: the connection to the engine is lost. It is retried.
     Disconnected,
-    /// Suspect: the engine is connected again, but no batch or replay has shown yet whether it kept its cache.
+    /// Suspect: the engine is connected again, but no batch or replay has shown yet whether it kept
+    /// its cache.
     MayHaveRestarted,
     /// Suspect: the match is from an earlier generation of the engine's cache.
     RestartedSinceMatch,
@@ -33,7 +37,8 @@ pub enum TrustReason {
     KeptAfterGap,
     /// Suspect: a batch that is known to exist has not been applied for more than 3 s.
     Delayed,
-    /// Suspect if a removal may have been skipped, rebuilding if the stream's blocks were dropped instead.
+    /// Suspect if a removal may have been skipped, rebuilding if the stream's blocks were dropped
+    /// instead.
     UnreadableMessages,
     /// Rebuilding: batches are queued or being replayed. This ends by itself.
     Behind,
@@ -42,17 +47,22 @@ pub enum TrustReason {
     /// It lasts until the engine restarts or clears its cache. After lost batches, only a clear of
     /// [all tiers](kvindex_core::engine::ClearPolicy) counts. The usual causes are:
     ///
-    /// - The memory cap is too small. Raise [`FleetConfig::max_bytes`](crate::FleetConfig::max_bytes).
-    /// - The engine has no replay socket, so earlier and lost batches cannot be fetched. Start it with a
-    ///   `replay_endpoint`, and pass that to [`Engine::with_replay`](crate::Engine::with_replay).
+    /// - The memory cap is too small. Raise
+    ///   [`FleetConfig::max_bytes`](crate::FleetConfig::max_bytes).
+    /// - The engine has no replay socket, so earlier and lost batches cannot be fetched. Start it
+    ///   with a `replay_endpoint`, and pass that to
+    ///   [`Engine::with_replay`](crate::Engine::with_replay).
     /// - The replay port is wrong. Compare it with the engine's `replay_endpoint`.
     /// - The engine no longer has its first batches. Follow it from its start.
     Incomplete,
-    /// Rebuilding: both [`Incomplete`](Self::Incomplete) and [`HashesDiffer`](Self::HashesDiffer) apply.
+    /// Rebuilding: both [`Incomplete`](Self::Incomplete) and [`HashesDiffer`](Self::HashesDiffer)
+    /// apply.
     IncompleteAndHashesDiffer,
-    /// Live or rebuilding: further data-parallel ranks publish on the stream's port, and are skipped.
+    /// Live or rebuilding: further data-parallel ranks publish on the stream's port, and are
+    /// skipped.
     SeveralRanks,
-    /// Live: the match is right for the rank that publishes on this port, but that is not the intended one.
+    /// Live: the match is right for the rank that publishes on this port, but that is not the
+    /// intended one.
     AnotherRank,
     /// Live: events of unknown types were skipped.
     UnknownEvents,
@@ -75,7 +85,7 @@ pub enum TrustReason {
 }
 
 impl TrustReason {
-    /// Returns the reason as a sentence for people. The wording may change between releases.
+    /// Returns the reason as a human-readable sentence. The wording may change between releases.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

@@ -1,6 +1,6 @@
-//! Decides when to reconnect to an engine. libzmq reconnects by itself after a network error, and reports that. After a
-//! protocol error (wrong socket type, frame over the limit) it gives up without a report, and with a server that uses
-//! another protocol it may wait forever.
+//! Decides when to reconnect to an engine. libzmq reconnects by itself after a network error, and
+//! reports that. After a protocol error (wrong socket type, frame over the limit) it gives up
+//! without a report, and with a server that uses another protocol it may wait forever.
 
 use std::fmt;
 
@@ -16,7 +16,8 @@ const MAX_BACKOFF_MS: u64 = 5_000;
 /// How long a ZeroMQ handshake may take, in milliseconds.
 const HANDSHAKE_MS: u64 = 5_000;
 
-/// How long a publisher must have been connected for the delay and the reported failures to be reset, in milliseconds.
+/// Uptime after which a connection counts as stable, in milliseconds. A stable connection resets
+/// the backoff and the list of reported failures.
 const STABLE_MS: u64 = 10_000;
 
 /// libzmq's error number for a peer that requires another security mechanism,
@@ -63,9 +64,9 @@ impl fmt::Display for LinkFailure {
 enum LinkState {
     /// libzmq is connecting, and retries by itself.
     Connecting,
-    /// Connected since this time, but the handshake is not complete.
+    /// The connection opened at this time, but the handshake is not complete.
     Handshaking(u64),
-    /// A publisher is connected since this time.
+    /// A publisher has been connected since this time.
     Publishing(u64),
     /// The connection ended at this time, and libzmq has not reported that it reconnects.
     Ended(u64, LinkFailure),
@@ -133,7 +134,8 @@ impl ReconnectTracker {
                 self.backoff_ms = MIN_BACKOFF_MS;
                 self.reported = Vec::new();
             }
-            // An engine that shuts down looks the same until libzmq reconnects.
+            // A rejected frame is indistinguishable from an engine shutdown until libzmq
+            // reconnects.
             self.state = LinkState::Ended(now_ms, LinkFailure::Frame);
             return None;
         }
@@ -150,7 +152,7 @@ impl ReconnectTracker {
         Some(failure)
     }
 
-    /// Returns true if kvindex must reconnect, because libzmq gave up or waits in vain.
+    /// Returns true if kvindex must reconnect, because libzmq gave up or the handshake timed out.
     pub(super) fn is_due(&self, now_ms: u64) -> bool {
         match self.state {
             LinkState::Connecting | LinkState::Publishing(_) => false,
@@ -159,7 +161,8 @@ impl ReconnectTracker {
         }
     }
 
-    /// Records that a new connection is being made. Returns the previous one's failure if it was not reported yet.
+    /// Records that a new connection is being made. Returns the previous one's failure if it was
+    /// not reported yet.
     pub(super) fn reconnecting(&mut self) -> Option<LinkFailure> {
         let failure = match std::mem::replace(&mut self.state, LinkState::Connecting) {
             LinkState::Ended(_, failure) => failure,
@@ -212,7 +215,8 @@ mod tests {
             now += 1;
         }
         assert_eq!(pauses, [100, 200, 400, 800, 1600, 3200, 5000, 5000]);
-        // Another reason is reported, and after a stable connection the same one again.
+        // A different failure is reported. The same failure is reported again only after a stable
+        // connection.
         let password = [
             (CONNECTED, 1),
             (HANDSHAKE_FAILED_PROTOCOL, MECHANISM_MISMATCH),

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use super::watchdog::{MeteredContext, Watchdog};
 use crate::limits::MAX_STREAMS_PER_CONTEXT;
 
-/// File descriptors that libzmq needs for a context with one socket. With fewer, libzmq aborts the process.
+/// File descriptors that libzmq needs for a context with one socket. With fewer, libzmq aborts the
+/// process.
 const CONTEXT_DESCRIPTORS: usize = 16;
 
 /// ZeroMQ contexts. libzmq limits the sockets of a context, so the streams are spread over several.
 pub(super) struct ContextPool {
-    /// Each stream holds one reference.
+    /// The open contexts. Each stream holds one reference, so the reference count tracks the
+    /// streams per context.
     all: Vec<Arc<MeteredContext>>,
     watchdog: Arc<Watchdog>,
 }
@@ -28,7 +30,8 @@ impl ContextPool {
     /// Returns the context for one more stream.
     ///
     /// # Errors
-    /// If a new context is needed and the process or the machine has too few file descriptors left.
+    /// Returns an error if a new context is needed and the process or the machine has too few file
+    /// descriptors left.
     pub(super) fn acquire(&mut self) -> io::Result<Arc<MeteredContext>> {
         if let Some(context) = self
             .all

@@ -1,5 +1,5 @@
-//! One stream's sockets: the SUB socket, which connects to the engine or is bound for it, the monitor that reports its
-//! connections, and the socket of a replay.
+//! One stream's sockets: the SUB socket, which connects to the engine or is bound for it, the
+//! monitor that reports its connections, and the socket of a replay.
 
 use std::io;
 use std::net::SocketAddr;
@@ -30,7 +30,8 @@ use crate::subscription::Subscription;
 const MIN_RECONNECT_MS: i32 = 100;
 /// Longest pause between attempts to connect, in milliseconds.
 const MAX_RECONNECT_MS: i32 = 5_000;
-/// Idle seconds before the first TCP keep-alive probe. With the next two, a vanished node is detected within a minute.
+/// Idle seconds before the first TCP keep-alive probe. Together with the next two constants, this
+/// detects a dead host within a minute.
 const KEEPALIVE_IDLE_S: i32 = 30;
 /// Seconds between two keep-alive probes.
 const KEEPALIVE_INTERVAL_S: i32 = 10;
@@ -48,8 +49,8 @@ pub(super) struct ZeroMqLink {
     connection: ReconnectTracker,
     /// Bound address in ZeroMQ's form.
     bound: Option<String>,
-    /// Address that the subscription connects to, in ZeroMQ's form. `None` if it is bound, or until the engine's host
-    /// name is resolved.
+    /// Address that the subscription connects to, in ZeroMQ's form. `None` if it is bound, or until
+    /// the engine's host name is resolved.
     target: Option<String>,
     /// Resolved address of the engine, if its host is a name.
     resolved: Option<ResolvedEndpoint>,
@@ -59,7 +60,7 @@ pub(super) struct ZeroMqLink {
     owner: NameOwner,
 }
 
-/// How far a replay has come.
+/// Progress of a replay request.
 enum ReplayStage {
     /// The request waits for the address of the replay endpoint's host.
     Resolving {
@@ -122,14 +123,16 @@ impl ZeroMqLink {
         Ok(link)
     }
 
-    /// Starts a lookup of the engine's name if one is due, and connects to a new address that the last one has found.
+    /// Starts a DNS lookup of the engine's host if one is due, and reconnects if the last lookup
+    /// found a new address.
     fn resolve(&mut self, now_ms: u64, earlier: EarlierMessages) -> zmq::Result<()> {
         let Some(resolved) = &mut self.resolved else {
             return Ok(());
         };
         let found = match &self.lookup {
             Some(MaybeDone::Future(_)) => return Ok(()),
-            // Reconnecting would discard unread messages of the previous connection. The lookup will be repeated.
+            // Reconnecting would discard unread messages of the previous connection. The lookup
+            // will be repeated.
             Some(MaybeDone::Done(found)) if earlier == EarlierMessages::AllRead => *found,
             _ => None,
         };
@@ -148,13 +151,14 @@ impl ZeroMqLink {
     /// Connects to `target`, and disconnects from the previous target.
     fn connect(&mut self, target: &str) -> zmq::Result<()> {
         if let Some(before) = self.target.replace(target.to_owned()) {
-            // libzmq may have dropped it already.
+            // libzmq may already have dropped the connection.
             let _ = self.subscription.get().lock().disconnect(&before);
         }
         self.subscription.get().lock().connect(target)
     }
 
-    /// Reconnects if libzmq has given up or waits in vain. Returns the reason if it was not reported yet.
+    /// Reconnects if libzmq gave up or the handshake timed out. Returns the failure unless it was
+    /// already reported.
     fn reconnect_if_due(&mut self, now_ms: u64) -> zmq::Result<Option<LinkFailure>> {
         if !self.connection.is_due(now_ms) {
             return Ok(None);
@@ -190,7 +194,8 @@ impl ZeroMqLink {
             SocketEvent::CONNECTED => MonitorEvent::Connected(value),
             SocketEvent::CONNECT_RETRIED => MonitorEvent::Connecting,
             SocketEvent::ACCEPTED => MonitorEvent::Accepted(value),
-            // The handshake counts, not the TCP connection: a proxy accepts connections even if the engine is down.
+            // The handshake counts, not the TCP connection: a proxy accepts connections even if the
+            // engine is down.
             SocketEvent::HANDSHAKE_SUCCEEDED => MonitorEvent::HandshakeSucceeded,
             SocketEvent::DISCONNECTED => MonitorEvent::Closed(value),
             SocketEvent::CLOSED => return None, // a listener was closed
@@ -208,8 +213,8 @@ impl ZeroMqLink {
         }
     }
 
-    /// Releases the port and waits for it. ZeroMQ closes a listener asynchronously, but the port must be free when the
-    /// worker is registered again.
+    /// Unbinds the port and waits until it is released. ZeroMQ closes a listener asynchronously,
+    /// but the port must be free when the worker is registered again.
     fn unbind(&self, bound: &str) -> zmq::Result<()> {
         let socket = self.subscription.get();
         socket.lock().unbind(bound)?;
@@ -220,7 +225,7 @@ impl ZeroMqLink {
                 .iter()
                 .any(|(event, _)| *event == SocketEvent::CLOSED)
         {
-            // With a short timeout, because the watchdog may read the event first.
+            // Poll with a short timeout, because the watchdog may read the event first.
             zmq::poll(
                 &mut [zmq::PollItem::from_fd(socket.monitor_signal(), zmq::POLLIN)],
                 10,
@@ -281,7 +286,8 @@ impl EngineLink for ZeroMqLink {
             return Ok(LiveMessage::Malformed(frames.len()));
         };
         Ok(match sequence_frame::number(seq) {
-            // A copy, because a message keeps the properties of its peer's handshake alive, which may be large.
+            // Copy the payload, because a message keeps its peer's handshake properties alive, and
+            // those may be large.
             Some(seq) if seq != u64::MAX => LiveMessage::Batch(seq, Arc::from(&**payload)),
             _ => LiveMessage::Malformed(frames.len()),
         })
@@ -352,7 +358,8 @@ fn configure(subscription: &zmq::Socket, topic: &str) -> zmq::Result<()> {
     subscription.set_subscribe(topic.as_bytes())
 }
 
-/// Returns the events that [`ZeroMqLink::on_event`] handles, and the one that [`ZeroMqLink::unbind`] waits for.
+/// Returns the events that [`ZeroMqLink::on_event`] handles, and the one that
+/// [`ZeroMqLink::unbind`] waits for.
 fn monitor_events(endpoint: &Endpoint) -> Vec<SocketEvent> {
     let mut events = vec![
         SocketEvent::CONNECTED,
@@ -400,7 +407,7 @@ mod tests {
         }
     }
 
-    /// Has no timer, so it waits forever if a wake-up is lost.
+    /// Waits for a publisher to connect. There is no timer, so a lost wake-up hangs forever.
     async fn joined(link: &mut dyn EngineLink) {
         while !link.take_events(0).unwrap().contains(&LinkEvent::Joined(1)) {
             std::future::poll_fn(|context| link.poll_ready(context, Interest::Live)).await;
@@ -452,8 +459,8 @@ mod tests {
         wait::within_timeout("the replay is requested", requested).await;
     }
 
-    /// Regression test for a bug found by the soak test: after many engines had come and gone, a node received no
-    /// events any more.
+    /// Regression test for a bug found by the soak test: after many engines had come and gone, a
+    /// node received no events any more.
     #[tokio::test]
     async fn closing_engine_and_link_together_does_not_block_others() {
         let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();

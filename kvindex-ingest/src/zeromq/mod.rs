@@ -1,4 +1,4 @@
-//! Links to engines over ZeroMQ, and the checks before one is opened. Each error names the field.
+//! Validates and opens ZeroMQ links to engines. Each validation error names the invalid field.
 
 mod connection;
 mod contexts;
@@ -30,14 +30,15 @@ use readiness::AsyncSocket;
 use replay::open_dealer;
 use watchdog::Watchdog;
 
-/// Real sockets, a tokio runtime and the system's clock.
+/// The production environment: real sockets, a tokio runtime and the system clock.
 pub(crate) struct ZeroMq {
     runtime: Handle,
     contexts: Mutex<ContextPool>,
 }
 
 impl ZeroMq {
-    /// Starts the thread that keeps libzmq within what the streams leave of `budget` bytes.
+    /// Starts the watchdog thread, which limits libzmq to the part of `budget` (in bytes) that the
+    /// streams do not use.
     pub(crate) fn start(
         runtime: Handle,
         budget: usize,
@@ -65,7 +66,8 @@ impl Environment for ZeroMq {
                 .dns_address()
                 .is_none()
         {
-            // Opened once, to validate the endpoint. Not with a name, which libzmq would look up.
+            // Open a socket once to validate the endpoint. Host names are skipped, because libzmq
+            // would resolve them.
             let opened = catch_panic(|| open_dealer(&context, &source.stream, replay).map(drop));
             opened
                 .map_err(IngestError::System)?
@@ -101,7 +103,8 @@ impl Environment for ZeroMq {
     }
 }
 
-/// Panics if the runtime has no timers. Otherwise each stream's task would panic later, where the caller cannot see it.
+/// Panics if the runtime has no timers. Otherwise each stream's task would panic later, where the
+/// caller cannot see it.
 fn require_timers(runtime: &Handle) {
     let _runtime = runtime.enter();
     drop(tokio::time::sleep(Duration::ZERO));
@@ -124,8 +127,8 @@ fn socket_error(error: zmq::Error) -> IngestError {
     IngestError::System(error.into())
 }
 
-/// Returns true if a bind failed for a reason other than the address: no sockets are left, or the service is shutting
-/// down.
+/// Returns true if a bind failed for a reason other than the address: no sockets are left, or the
+/// service is shutting down.
 fn is_internal_error(error: zmq::Error) -> bool {
     matches!(
         error,
@@ -144,8 +147,8 @@ fn check_text(field: &'static str, text: &str) -> Result<(), IngestError> {
     }
 }
 
-/// Rejects endpoints that ZeroMQ accepts but that cannot belong to an engine (other transports), or whose errors ZeroMQ
-/// would detect only later and not report (invalid ports and host names).
+/// Rejects endpoints that ZeroMQ accepts but that cannot belong to an engine (other transports), or
+/// whose errors ZeroMQ would detect only later and not report (invalid ports and host names).
 fn check_endpoint(
     field: &'static str,
     endpoint: &str,

@@ -1,14 +1,15 @@
-//! Tracks the publishers of a subscription from its monitor's events. A connecting socket has at most one. A bound
-//! socket accepts every connection, so a port scanner must not be counted as an engine, nor its disconnect as the
-//! engine's.
+//! Tracks the publishers of a subscription from its monitor's events. A connecting socket has at
+//! most one. A bound socket accepts every connection, so a port scanner must not be counted as an
+//! engine, nor its disconnect as the engine's.
 
-/// A monitor event about one connection. ZeroMQ reports the connection's descriptor when it opens and closes, but not
-/// when its handshake ends.
+/// A monitor event about one connection. ZeroMQ reports the connection's descriptor when it opens
+/// and closes, but not when its handshake ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MonitorEvent {
     /// A connection was accepted. Its peer is not known yet.
     Accepted(u32),
-    /// A connecting socket has a connection. Its previous one is closed, even if that was not reported.
+    /// A connecting socket has a connection. Its previous one is closed, even if that was not
+    /// reported.
     Connected(u32),
     /// A connecting socket has no connection.
     Connecting,
@@ -64,8 +65,8 @@ impl PublisherTracker {
         }
     }
 
-    /// Marks the newest connection with an open handshake as a publisher. Handshakes are short, so it is the most
-    /// likely one.
+    /// Marks the newest connection with an open handshake as a publisher. Handshakes are short, so
+    /// it is the most likely one.
     fn mark_publisher(&mut self) {
         let waiting = self
             .connections
@@ -88,7 +89,8 @@ impl PublisherTracker {
         };
         let closed = self.connections.remove(at);
         if handshake_failed && closed.publisher {
-            // The closed peer was not a publisher: the successful handshake belonged to another connection.
+            // The closed peer was not a publisher: the successful handshake belonged to another
+            // connection.
             self.mark_publisher();
         }
     }

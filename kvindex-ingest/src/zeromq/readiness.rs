@@ -1,5 +1,5 @@
-//! Lets a tokio task wait for a ZeroMQ socket. Its descriptor signals only a *change*, and any call on the socket may
-//! consume the signal. So the socket's state is checked before each wait.
+//! Lets a tokio task wait for a ZeroMQ socket. Its descriptor signals only a *change*, and any call
+//! on the socket may consume the signal. So the socket's state is checked before each wait.
 #![allow(unsafe_code)] // libzmq owns the descriptors.
 
 use std::io;
@@ -14,7 +14,7 @@ use super::watchdog::MeteredSocket;
 
 /// A socket that is registered with the current runtime.
 pub(super) struct AsyncSocket {
-    // First, so that they are deregistered before libzmq closes the descriptors.
+    // Declared first, so that the descriptors are deregistered before libzmq closes them.
     signal: AsyncFd<RawFd>,
     monitor_signal: AsyncFd<RawFd>,
     socket: Arc<MeteredSocket>,
@@ -23,7 +23,8 @@ pub(super) struct AsyncSocket {
 impl AsyncSocket {
     pub(super) fn new(socket: Arc<MeteredSocket>) -> io::Result<Self> {
         let descriptor = socket.lock().get_fd()?;
-        // SAFETY: libzmq keeps both descriptors open until `socket` is dropped, which happens after their registrations.
+        // SAFETY: libzmq keeps both descriptors open until `socket` is dropped, which happens after
+        // their registrations.
         let register =
             |descriptor| unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE) };
         Ok(Self {
@@ -37,12 +38,12 @@ impl AsyncSocket {
         &self.socket
     }
 
-    /// Returns true if a message can be received. Otherwise the task is woken when one arrives, or when the watchdog has
-    /// used the socket.
+    /// Returns true if a message can be received. Otherwise the task is woken when one arrives, or
+    /// when the watchdog has used the socket.
     pub(super) fn has_message(&self, context: &mut Context<'_>) -> bool {
         self.socket.reader.register(context.waker());
         loop {
-            // The next read reports an error.
+            // Treat an error as readiness, so that the next read reports it.
             if !self
                 .socket
                 .lock()
@@ -57,15 +58,15 @@ impl AsyncSocket {
         }
     }
 
-    /// Returns true if the monitor may have events, which the caller must then take. Otherwise the task is woken when
-    /// it has.
+    /// Returns true if the monitor may have events, which the caller must then take. Otherwise the
+    /// task is woken when an event arrives.
     pub(super) fn has_events(&self, context: &mut Context<'_>) -> bool {
         self.socket.has_events() || take_signal(&self.monitor_signal, context)
     }
 }
 
 fn take_signal(signal: &AsyncFd<RawFd>, context: &mut Context<'_>) -> bool {
-    // An error means that the runtime shuts down.
+    // An error means that the runtime is shutting down.
     let Poll::Ready(Ok(mut ready)) = signal.poll_read_ready(context) else {
         return false;
     };

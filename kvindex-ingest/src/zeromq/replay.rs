@@ -1,6 +1,6 @@
-//! One replay: requests an engine's buffered batches from its ROUTER socket, starting at a sequence number. Each
-//! request uses a new DEALER socket, so that late replies to an earlier request cannot be mistaken for its own. (REQ
-//! does not work: in libzmq it accepts a single reply.)
+//! One replay: requests an engine's buffered batches from its ROUTER socket, starting at a sequence
+//! number. Each request uses a new DEALER socket, so that late replies to an earlier request cannot
+//! be mistaken for its own. (REQ does not work: in libzmq it accepts a single reply.)
 
 use std::io;
 use std::sync::Arc;
@@ -39,7 +39,8 @@ pub(super) fn next_message(socket: &MeteredSocket) -> zmq::Result<ReplayMessage>
             ReplayMessage::WouldBlock
         });
     };
-    // The empty delimiter is followed by 2 or 3 frames; the sequence number is always the last but one.
+    // The empty delimiter is followed by 2 or 3 frames; the sequence number is always the last but
+    // one.
     let ([delimiter, seq, payload] | [delimiter, _, seq, payload]) = &frames[..] else {
         return Ok(ReplayMessage::Invalid);
     };
@@ -51,8 +52,8 @@ pub(super) fn next_message(socket: &MeteredSocket) -> zmq::Result<ReplayMessage>
     })
 }
 
-/// Capacity of a replay's receive queue in messages, the same as the engine's send queue. Batches that the engine drops
-/// because both are full are requested again.
+/// Capacity of a replay's receive queue in messages, the same as the engine's send queue. Batches
+/// that the engine drops because both are full are requested again.
 const RECEIVE_HIGH_WATER_MARK: i32 = 1000;
 
 /// Opens a DEALER socket connected to `endpoint`.

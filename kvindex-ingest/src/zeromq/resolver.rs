@@ -1,8 +1,10 @@
-//! Resolves the host names of engine endpoints. libzmq tries only one address of a name, an IPv6 one if there is any,
-//! and never reaches an engine that listens on the other family. Here the addresses are tried in turn, and ZeroMQ
-//! gets the first one that accepts a connection. Parallel attempts would multiply a stream's descriptors.
+//! Resolves the host names of engine endpoints. libzmq tries only one address of a name, an IPv6
+//! one if there is any, and never reaches an engine that listens on the other family. Here the
+//! addresses are tried in turn, and ZeroMQ gets the first one that accepts a connection. Parallel
+//! attempts would multiply a stream's descriptors.
 //!
-//! libzmq never gets a name: it would look it up on an I/O thread, which many streams share.
+//! Host names are never passed to libzmq, which would resolve them on an I/O thread that many
+//! streams share.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,12 +17,15 @@ use kvindex_net::{HostPort, NameOwner, resolve};
 /// Time limit for resolving a name, and for trying all its addresses.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Shortest pause between two lookups for one engine, in milliseconds. Same as ZeroMQ's reconnect intervals.
+/// Shortest pause between two lookups for one engine, in milliseconds. Same as ZeroMQ's reconnect
+/// intervals.
 const MIN_BACKOFF_MS: u64 = 100;
-/// Longest pause between two lookups for one engine, in milliseconds. Same as ZeroMQ's reconnect intervals.
+/// Longest pause between two lookups for one engine, in milliseconds. Same as ZeroMQ's reconnect
+/// intervals.
 const MAX_BACKOFF_MS: u64 = 5_000;
 
-/// Returns the first address that accepts a TCP connection. The connection is closed without sending data.
+/// Returns the first address that accepts a TCP connection. The connection is closed without
+/// sending data.
 pub(super) async fn find_reachable(host: HostPort, owner: NameOwner) -> Option<SocketAddr> {
     let deadline = Instant::now() + LOOKUP_TIMEOUT;
     let targets = resolve(&host, &owner, deadline)
@@ -37,7 +42,7 @@ pub(super) async fn find_reachable(host: HostPort, owner: NameOwner) -> Option<S
     None
 }
 
-/// Repeats [`find_reachable`] until it has a result.
+/// Retries [`find_reachable`] with exponential backoff until it succeeds.
 pub(super) async fn until_reachable(host: HostPort, owner: NameOwner) -> SocketAddr {
     let mut backoff_ms = MIN_BACKOFF_MS;
     loop {
@@ -69,7 +74,8 @@ impl ResolvedEndpoint {
         }
     }
 
-    /// Call it while the engine is connected, so that the first lookup after a disconnect is immediate.
+    /// Resets the backoff, so that the first lookup after a disconnect is immediate. Call this
+    /// while the engine is connected.
     pub(super) fn reset_backoff(&mut self, now_ms: u64) {
         self.next_ms = now_ms;
         self.backoff_ms = MIN_BACKOFF_MS;
@@ -92,8 +98,8 @@ impl ResolvedEndpoint {
         Some(address)
     }
 
-    /// Returns the resolved address with the port of `other` if both have the same host name. Used for the replay
-    /// socket.
+    /// Returns the resolved address with the port of `other` if both have the same host name. Used
+    /// for the replay socket.
     pub(super) fn same_host_address(&self, other: &HostPort) -> Option<SocketAddr> {
         if other.host != self.host.host {
             return None;

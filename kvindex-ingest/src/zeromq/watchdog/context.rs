@@ -1,5 +1,5 @@
-//! A ZeroMQ context that copies received frames. By default, a frame of 100 bytes keeps libzmq's whole receive buffer
-//! of 18 KiB alive, so that a burst of small batches would exceed the budget.
+//! A ZeroMQ context that copies received frames. By default, a frame of 100 bytes keeps libzmq's
+//! whole receive buffer of 18 KiB alive, so that a burst of small batches would exceed the budget.
 #![allow(unsafe_code)] // `zmq::Context` has no setter for this option, and does not expose its pointer.
 
 use std::ffi::{c_int, c_void};
@@ -8,7 +8,8 @@ use std::ptr::NonNull;
 /// `ZMQ_ZERO_COPY_RECV` of `zmq_ctx_set`.
 const ZERO_COPY_RECV: c_int = 10;
 
-/// Dropping it blocks until its sockets are closed.
+/// A ZeroMQ context with zero-copy receive disabled. Dropping it blocks until its sockets are
+/// closed.
 pub(super) struct CopyingContext(NonNull<c_void>);
 
 // SAFETY: a ZeroMQ context is thread-safe.
@@ -38,7 +39,8 @@ impl CopyingContext {
         // SAFETY: the context is valid until it is dropped.
         let socket = unsafe { zmq_sys::zmq_socket(self.0.as_ptr(), kind.cast_signed()) };
         let socket = NonNull::new(socket).ok_or_else(last_error)?;
-        // SAFETY: the socket is new and has no other owner. libzmq keeps the context until the socket is closed.
+        // SAFETY: the socket is new and has no other owner. libzmq keeps the context until the
+        // socket is closed.
         Ok(unsafe { zmq::Socket::from_raw(socket.as_ptr()) })
     }
 }
@@ -52,7 +54,8 @@ impl Drop for CopyingContext {
     }
 }
 
-/// Panics on an error number that the `zmq` crate does not know, as all its calls do.
+/// Returns `errno` as a ZeroMQ error. Like every call of the `zmq` crate, panics on an error number
+/// that the crate does not know.
 fn last_error() -> zmq::Error {
     zmq::Error::from_raw(
         std::io::Error::last_os_error()

@@ -1,4 +1,5 @@
-//! Reads the kernel's counters for libzmq's connections and threads. Only Linux has them; elsewhere nothing is counted.
+//! Reads the kernel's counters for libzmq's connections and threads. Only Linux has them; elsewhere
+//! nothing is counted.
 
 use kvindex_os::{ReadCounter, ThreadMemory};
 use std::io;
@@ -6,8 +7,8 @@ use std::net::Shutdown;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The descriptor of one of libzmq's connections. libzmq may close it at any time, and the number is then reused, so
-/// each use compares the inode.
+/// The descriptor of one of libzmq's connections. libzmq may close it at any time, and the number
+/// is then reused, so each use compares the inode.
 pub(super) struct Descriptor {
     fd: BorrowedFd<'static>,
     inode: u64,
@@ -18,8 +19,9 @@ impl Descriptor {
     /// Returns `None` if the descriptor is closed already.
     #[allow(unsafe_code)] // libzmq owns the descriptor, and reports only its number.
     pub(super) fn new(fd: RawFd) -> Option<Self> {
-        // SAFETY: the number is not -1. If libzmq has closed it, the calls here fail or read counters of another file,
-        // which the inode reveals. `reset` verifies a copy before it changes anything.
+        // SAFETY: the number is not -1. If libzmq has closed it, the calls here fail or read
+        // counters of another file, which the inode reveals. `reset` verifies a copy before it
+        // changes anything.
         let fd = (fd >= 0).then(|| unsafe { BorrowedFd::borrow_raw(fd) })?;
         Some(Self {
             fd,
@@ -39,9 +41,11 @@ impl Descriptor {
         is_same_socket().then_some(read.unwrap_or(0))
     }
 
-    /// Ends the connection. libzmq sees a network error, frees an incomplete message and closes the descriptor.
+    /// Ends the connection. libzmq sees a network error, frees an incomplete message and closes the
+    /// descriptor.
     pub(super) fn reset(&self) {
-        // A copy cannot be reused after the comparison. But a peer must not escape by using up the descriptors.
+        // Duplicate the descriptor, so that its number cannot be reused after the inode check. Fall
+        // back to the original, so that a peer cannot avoid the reset by exhausting descriptors.
         let copy = self.fd.try_clone_to_owned();
         let fd = copy.as_ref().map_or(self.fd, AsFd::as_fd);
         if inode(fd) == Some(self.inode) {
@@ -55,7 +59,8 @@ fn inode(fd: BorrowedFd<'_>) -> Option<u64> {
     rustix::fs::fstat(fd).ok().map(|status| status.st_ino)
 }
 
-/// Calls `start` and returns the threads that it started. They are found by the name that they inherit.
+/// Calls `start` and returns the threads that it started. They are found by the name that they
+/// inherit.
 pub(super) fn threads_started_by(
     start: impl FnOnce() -> io::Result<()> + Send,
 ) -> io::Result<Vec<ThreadMemory>> {

@@ -1,6 +1,7 @@
-//! Keeps the memory that libzmq holds within the byte budget. libzmq limits a queue in messages, not in bytes, and does
-//! not limit the parts of one message. It also reads while the socket's reader is busy, so the check has a thread of
-//! its own. The design and its limits are in `docs/decisions/0034-memory-in-libzmq.md`.
+//! Keeps the memory that libzmq holds within the byte budget. libzmq limits a queue in messages,
+//! not in bytes, and does not limit the parts of one message. It also reads while the socket's
+//! reader is busy, so the check has a thread of its own. The design and its limits are in
+//! `docs/decisions/0034-memory-in-libzmq.md`.
 //!
 //! ```text
 //!   held = bytes that libzmq read from a connection − bytes that it delivered + its overhead for small parts
@@ -27,17 +28,19 @@ use crate::limits::MAX_PAYLOAD_BYTES;
 use context::CopyingContext;
 pub(super) use socket::MeteredSocket;
 
-/// Interval between two readings of the memory that libzmq's threads have touched. At 10 Gbit/s, 25 MB arrive in it.
+/// Interval at which the memory touched by libzmq's threads is sampled. At 10 Gbit/s, 25 MB arrive
+/// per interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The connections are checked when libzmq has touched this many new bytes. A check costs four system calls for each
-/// socket.
+/// The connections are checked when libzmq has touched this many new bytes. A check costs four
+/// system calls for each socket.
 const CHECK_AFTER_BYTES: u64 = 4 << 20;
 
 /// Longest interval between two checks of the connections.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Bytes that libzmq may hold even if the backlog uses the whole budget, so that the largest valid batch can arrive.
+/// Bytes that libzmq may hold even if the backlog uses the whole budget, so that the largest valid
+/// batch can arrive.
 const MIN_LIMIT_BYTES: u64 = MAX_PAYLOAD_BYTES as u64 + (1 << 20);
 
 /// Limits the memory of all sockets that were opened in its contexts.
@@ -55,7 +58,8 @@ pub(super) struct MeteredContext {
 }
 
 impl MeteredContext {
-    /// Creates a socket. `label` names it in the log; `events` are those that [`MeteredSocket::take_events`] returns.
+    /// Creates a socket. `label` names it in the log; `events` are those that
+    /// [`MeteredSocket::take_events`] returns.
     pub(super) fn socket(
         &self,
         kind: zmq::SocketType,
@@ -69,8 +73,8 @@ impl MeteredContext {
 }
 
 impl Watchdog {
-    /// Starts the thread, which ends when the watchdog and its contexts are dropped. libzmq shares `budget` bytes with
-    /// the backlog.
+    /// Starts the thread, which ends when the watchdog and its contexts are dropped. libzmq shares
+    /// `budget` bytes with the backlog.
     pub(super) fn start(budget: usize, counters: Arc<IngestCounters>) -> io::Result<Arc<Self>> {
         if !kvindex_os::CAN_MEASURE_SOCKETS {
             tracing::warn!(
@@ -104,8 +108,9 @@ impl Watchdog {
         })
     }
 
-    /// Measures all sockets and enforces the limit. `growth` is the new memory of libzmq's threads since the last
-    /// check, less the bytes that are known to explain it. Returns the bytes that were newly read and not delivered.
+    /// Measures all sockets and enforces the limit. `growth` is the new memory of libzmq's threads
+    /// since the last check, less the bytes that are known to explain it. Returns the bytes that
+    /// were newly read and not delivered.
     fn check(&self, growth: u64) -> u64 {
         let sockets = self.open_sockets();
         let samples: Vec<_> = sockets.iter().map(|socket| socket.sample()).collect();
@@ -169,7 +174,8 @@ fn run(watchdog: &Weak<Watchdog>) {
             continue;
         }
         let delivered = watchdog.counters.bytes.get();
-        // The sockets are sampled after the threads, so the last check may have seen bytes but not their page faults.
+        // The sockets are sampled after the threads, so the last check may have seen bytes but not
+        // their page faults.
         let growth = touched.saturating_sub(delivered - delivered_before + increase_before);
         increase_before = catch_panic(|| watchdog.check(growth)).unwrap_or_else(|error| {
             tracing::error!(%error, "check of ZeroMQ's memory panicked; retrying");

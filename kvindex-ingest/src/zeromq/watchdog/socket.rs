@@ -1,5 +1,5 @@
-//! A ZeroMQ socket that its reader shares with the watchdog. Both read its monitor, so the watchdog knows a new
-//! connection while the reader is busy.
+//! A ZeroMQ socket shared by its reader and the watchdog. Both read the socket's monitor, so the
+//! watchdog sees new connections even while the reader is busy.
 
 use std::cmp::Reverse;
 use std::os::fd::RawFd;
@@ -25,16 +25,17 @@ const CONNECTION_EVENTS: [SocketEvent; 4] = [
     SocketEvent::DISCONNECTED,
 ];
 
-/// Most monitor events that wait for the reader. Further ones wait in libzmq, which stops reading after 2,000.
+/// Maximum number of monitor events buffered for the reader. Further events queue up in libzmq,
+/// which stops reading after 2,000.
 const MAX_EVENTS: usize = 65_536;
 
-/// Frames of a message that are kept. No protocol here has that many.
+/// Maximum number of frames kept per message. No supported protocol uses that many.
 const KEPT_FRAMES: usize = 5;
 
 /// Shortest interval between two log lines about one socket.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Longest time for discarding the messages of one socket, because new peers may keep sending.
+/// Time limit for discarding the messages of one socket, because new peers may keep sending.
 const DISCARD_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Makes the monitors' addresses unique.
@@ -47,23 +48,24 @@ pub(crate) struct MeteredSocket {
     monitor_address: String,
     monitor_signal: RawFd,
     label: String,
-    /// Woken when the watchdog has taken a signal that the reader waits for.
+    /// The reader's waker. Woken when the watchdog consumes a signal that the reader is waiting
+    /// for.
     pub(crate) reader: AtomicWaker,
-    /// Last, so that it is dropped after the sockets.
+    /// Declared last, so that the context is dropped after the sockets.
     _context: Arc<CopyingContext>,
 }
 
 struct Meter {
     monitor: zmq::Socket,
-    /// Events that the reader wants.
+    /// Event types that are passed on to the reader.
     wanted: Vec<SocketEvent>,
     events: Vec<(SocketEvent, u32)>,
     connections: Vec<MeteredConnection>,
-    /// Whether connections are accepted, so that there can be several.
+    /// Whether the socket accepts incoming connections, and can therefore have several.
     accepts: bool,
-    /// Counts opened connections and delivered messages, to order them.
+    /// Logical clock that orders opened connections and delivered messages.
     clock: u64,
-    /// Bytes of ended connections. Their complete messages stay in the queue.
+    /// Bytes still held for closed connections, whose complete messages stay in the queue.
     ended_bytes: u64,
     /// A connection ended since the last check, so its last bytes were not counted.
     has_uncounted_bytes: bool,
@@ -75,9 +77,9 @@ struct Meter {
 struct MeteredConnection {
     descriptor: Descriptor,
     usage: ConnectionUsage,
-    /// When it was opened, by [`Meter::clock`].
+    /// Value of [`Meter::clock`] when the connection opened.
     opened_at: u64,
-    /// When its last message was delivered, by the same clock.
+    /// Value of `Meter::clock` when the connection's last message was delivered.
     delivered_at: Option<u64>,
 }
 
@@ -128,7 +130,8 @@ impl MeteredSocket {
         })
     }
 
-    /// Returns the socket, to configure, connect or poll it. Read it with [`MeteredSocket::receive`] only.
+    /// Returns the socket, to configure, connect or poll it. Read it with
+    /// [`MeteredSocket::receive`] only.
     pub(crate) fn lock(&self) -> MutexGuard<'_, zmq::Socket> {
         self.socket.lock()
     }
@@ -158,12 +161,14 @@ impl MeteredSocket {
         Ok(events)
     }
 
-    /// Returns a descriptor that is readable when the monitor has new events. See also [`MeteredSocket::has_events`].
+    /// Returns a descriptor that is readable when the monitor has new events. See also
+    /// [`MeteredSocket::has_events`].
     pub(crate) fn monitor_signal(&self) -> RawFd {
         self.monitor_signal
     }
 
-    /// Returns true if events wait that the descriptor does not report, because the watchdog has read them.
+    /// Returns true if monitor events are buffered. The descriptor does not signal these, because
+    /// the watchdog has already read them.
     pub(crate) fn has_events(&self) -> bool {
         !self.meter.lock().events.is_empty()
     }
@@ -173,7 +178,8 @@ impl MeteredSocket {
         self.meter.lock().cut_at.is_some()
     }
 
-    /// Returns true if the watchdog has discarded messages, so that later ones do not continue the earlier ones.
+    /// Returns true if the watchdog has discarded messages, which leaves a gap before any later
+    /// message.
     pub(crate) fn has_discarded(&self) -> bool {
         self.meter.lock().has_discarded
     }
@@ -215,7 +221,8 @@ impl MeteredSocket {
         meter.held()
     }
 
-    /// Closes the connections that hold most, until they held `excess` bytes together. Returns their number.
+    /// Closes the connections that hold the most memory, until their total reaches `excess` bytes.
+    /// Returns the number of closed connections.
     pub(super) fn close_largest(&self, mut excess: u64) -> u64 {
         let mut meter = self.meter.lock();
         meter
@@ -233,8 +240,8 @@ impl MeteredSocket {
         closed
     }
 
-    /// Closes all connections, and discards the unread messages unless the reader is using the socket. Returns the
-    /// number of closed connections.
+    /// Closes all connections, and discards the unread messages unless the reader is using the
+    /// socket. Returns the number of closed connections.
     pub(super) fn discard(&self) -> u64 {
         let mut meter = self.meter.lock();
         // Without a disconnect, the loss of the last messages would go unnoticed.
@@ -252,11 +259,13 @@ impl MeteredSocket {
 }
 
 impl Drop for MeteredSocket {
-    /// Stops the monitor while its reader still exists. Otherwise, if an engine disconnects while its socket is being
-    /// closed, ZeroMQ's I/O thread waits forever for a reader and blocks all other engines of the context.
+    /// Stops the monitor while its reader still exists. Otherwise, if an engine disconnects while
+    /// its socket is being closed, ZeroMQ's I/O thread waits forever for a reader and blocks all
+    /// other engines of the context.
     fn drop(&mut self) {
         let stopped = catch_panic(|| {
-            // Read the pending events first: they could block an event that is being sent at this moment.
+            // Read the pending events first: they could block an event that is being sent at this
+            // moment.
             self.take_events()?;
             // Replace the monitor by one without events.
             self.lock().monitor(&self.monitor_address, 0)
@@ -277,8 +286,9 @@ impl Meter {
                 .sum::<u64>()
     }
 
-    /// Updates the connections from the monitor. libzmq reports a disconnect before it closes the descriptor, so a
-    /// descriptor that was reused before its first event was read here is removed by the same call.
+    /// Updates the connections from the monitor. libzmq reports a disconnect before it closes the
+    /// descriptor, so a descriptor that was reused before its first event was read here is removed
+    /// by the same call.
     fn read_monitor(&mut self) -> zmq::Result<()> {
         while self.events.len() < MAX_EVENTS
             && let Some((frames, _)) = receive(&self.monitor)?
@@ -288,7 +298,8 @@ impl Meter {
             };
             let fd = value.cast_signed();
             match event {
-                // A connecting socket has one connection at most, and does not report an end that kvindex requested.
+                // A connecting socket has at most one connection, and does not report a disconnect
+                // that kvindex requested.
                 SocketEvent::CONNECTED | SocketEvent::CONNECT_RETRIED => {
                     self.end_connections(|_| true);
                 }
@@ -318,8 +329,8 @@ impl Meter {
         Ok(())
     }
 
-    /// Closes the connection that has been silent for longest, if a bound socket has as many as it may have. libzmq
-    /// accepts any number, so idle ones could use up the node's descriptors.
+    /// Closes the longest-idle connection if a bound socket is at its connection limit. libzmq
+    /// accepts any number of connections, so idle ones could exhaust the node's descriptors.
     fn make_space_for_connection(&mut self) {
         if self.connections.len() < MAX_PEERS_OF_BOUND_SOCKET {
             return;
@@ -340,7 +351,8 @@ impl Meter {
         }
     }
 
-    /// Closes the connections for whose held bytes `closes` returns true. Returns their number.
+    /// Closes each connection for which `closes(held_bytes)` returns true. Returns the number of
+    /// closed connections.
     fn close(&mut self, mut closes: impl FnMut(u64) -> bool) -> u64 {
         let before = self.connections.len();
         self.end_connections(|connection| {
@@ -370,7 +382,8 @@ impl Meter {
         if self.connections.is_empty() {
             self.read_monitor()?;
         }
-        // libzmq sets this property for `ZMQ_SRCFD`, and a peer cannot replace it. ZMTP 1 and 2 have no properties.
+        // libzmq sets this property for `ZMQ_SRCFD`, and a peer cannot replace it. ZMTP 1 and 2
+        // have no properties.
         let source = |frame: Option<&mut zmq::Message>| frame?.gets("__fd")?.parse::<RawFd>().ok();
         let fd = self.accepts.then(|| source(frame).unwrap_or(-1));
         let is_source = |connection: &MeteredConnection| {
@@ -411,7 +424,8 @@ fn parse_event(frame: &[u8]) -> Option<(SocketEvent, u32)> {
     ))
 }
 
-/// Returns the first frames of the next message without blocking, and the bytes that all its frames had on the wire.
+/// Returns the first frames of the next message without blocking, and the bytes that all its frames
+/// had on the wire.
 fn receive(socket: &zmq::Socket) -> zmq::Result<Option<(Vec<zmq::Message>, u64)>> {
     let mut frames = Vec::with_capacity(KEPT_FRAMES);
     let mut bytes = 0;

@@ -1,21 +1,24 @@
 //! Calculates how much memory libzmq holds for one connection. Pure: the counters are its input.
 
-/// Bytes of a connection that are not counted, because they are the handshake.
+/// Allowance for a connection's handshake. These bytes are not counted.
 const HANDSHAKE_BYTES: u64 = 256;
 
-/// Number of deliveries that can reveal bytes of the handshake: a sample may have seen only its beginning.
+/// Maximum number of deliveries whose skipped bytes are attributed to the handshake. One is not
+/// enough, because a sample may have seen only the start of the handshake.
 const HANDSHAKE_SKIPS: u8 = 2;
 
 /// Largest ZMTP heartbeat, rounded up. libzmq answers a heartbeat and does not store it.
 const HEARTBEAT_BYTES: u64 = 32;
 
-/// Most memory that libzmq needs for one received byte, with a margin. An empty part has 2 bytes and needs 64.
+/// Upper bound on libzmq's memory per received byte, with a margin. An empty part takes 2 bytes on
+/// the wire and 64 in memory.
 const MAX_OVERHEAD_PER_BYTE: u64 = 64;
 
-/// Overhead of a connection that is not counted, because its buffers need that much at their first use.
+/// Allowance for the memory that a connection's buffers need on first use. This overhead is not
+/// counted.
 const FIXED_OVERHEAD_BYTES: u64 = 32 << 10;
 
-/// Returns the least number of bytes that a frame has on the wire.
+/// Returns the minimum size of a frame on the wire, in bytes.
 pub(super) fn wire_bytes(frame_len: usize) -> u64 {
     frame_len as u64 + if frame_len <= 255 { 2 } else { 9 }
 }
@@ -27,7 +30,8 @@ pub(super) struct ConnectionUsage {
     read: u64,
     /// Bytes that libzmq has delivered or dropped.
     released: u64,
-    /// Bytes before the first message. They are never released, because libzmq keeps the handshake's properties.
+    /// Bytes before the first message. They are never released, because libzmq keeps the
+    /// handshake's properties.
     handshake: u64,
     /// Number of deliveries that have added to `handshake`.
     handshake_skips: u8,
@@ -43,8 +47,9 @@ pub(super) struct ConnectionUsage {
 impl ConnectionUsage {
     /// Records a delivered message.
     pub(super) fn deliver(&mut self, wire_bytes: u64) {
-        // This message ends after all bytes that were read when the queue was empty. So bytes that libzmq drops
-        // (heartbeats, other topics) do not add up.
+        // This message ends after all bytes that had been read when the queue was last empty.
+        // Account for those bytes too, so that data that libzmq drops (heartbeats, other topics)
+        // does not accumulate.
         self.released += wire_bytes;
         let skipped = self
             .read_when_drained
@@ -85,7 +90,7 @@ impl ConnectionUsage {
         self.increase.saturating_sub(HEARTBEAT_BYTES) * MAX_OVERHEAD_PER_BYTE
     }
 
-    /// Adds overhead, as far as the bytes of the last sample can have caused it.
+    /// Adds `overhead`, capped at the amount that the last sample's bytes could have caused.
     pub(super) fn charge(&mut self, overhead: u64) {
         self.overhead += overhead.min(self.max_overhead());
     }
@@ -96,17 +101,18 @@ impl ConnectionUsage {
     }
 }
 
-/// What a connection or a socket has received since the last sample and not delivered.
+/// Data that a connection or socket received since the last sample and has not delivered yet.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Reading {
     /// Bytes on the wire.
     pub(super) increase: u64,
-    /// Most memory that libzmq can need for them in addition.
+    /// Upper bound on the extra memory that libzmq needs for these bytes.
     pub(super) max_overhead: u64,
 }
 
-/// Returns the overhead of each sample: the `growth` of libzmq's memory that their bytes do not explain, in equal
-/// shares. The kernel counts bytes and not parts, so only this growth reveals very many small parts.
+/// Returns the overhead of each sample: an equal share of the `growth` in libzmq's memory that the
+/// received bytes do not explain. The kernel counts bytes, not message parts, so only this growth
+/// reveals a flood of small parts.
 pub(super) fn share_overhead(growth: u64, samples: &[Reading]) -> Vec<u64> {
     let mut rest = growth.saturating_sub(samples.iter().map(|sample| sample.increase).sum());
     let mut order: Vec<_> = (0..samples.len())
