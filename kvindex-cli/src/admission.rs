@@ -2,7 +2,8 @@
 
 use kvindex_client::v1;
 
-/// Returns the admitted and the waiting conversations as a sentence without its subject and its full stop.
+/// Describes how many conversations are admitted and waiting. The caller adds the sentence's
+/// subject and full stop.
 pub(crate) fn describe(admission: &v1::ModelAdmission) -> String {
     let state = if admission.hold_ms == 0 {
         "holds nothing back at present".into()

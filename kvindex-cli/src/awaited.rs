@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::printable;
 
-/// Maximum number of engines that one line names.
+/// Maximum number of engines listed on one line.
 const MAX_NAMED: usize = 3;
 
 /// Returns one line for each reason, such as `waiting for a:1, b:1: cannot connect to the engine`.
@@ -21,7 +21,7 @@ pub(crate) fn lines(workers: &[v1::AwaitedWorker]) -> Vec<String> {
         .collect()
 }
 
-/// Returns the first few ids, and the number of the others.
+/// Formats the first few ids, followed by `and N more` for the rest.
 pub(crate) fn names(ids: &[&str]) -> String {
     let named: Vec<_> = ids
         .iter()

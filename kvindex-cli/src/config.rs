@@ -20,7 +20,7 @@ pub(crate) struct ConfigArgs {
 
 #[derive(Debug, Subcommand)]
 enum ConfigCommand {
-    /// Print the value in effect of each key, and its source
+    /// Print each key's effective value and its source
     Show(ShowArgs),
     /// Check the configuration; prints only errors and warnings
     Check(ReadArgs),
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &ConfigArgs, output: Output) -> anyhow::Result<ExitCode>
 
 fn show(args: &ShowArgs, output: Output) -> anyhow::Result<()> {
     let settings = args.read.load()?.settings;
-    // The section may be left out.
+    // A key also matches without its section prefix.
     let is_named = |setting: &Setting, name: &str| {
         setting.key == name
             || setting
@@ -127,7 +127,8 @@ fn schema() -> serde_json::Value {
     json!({"$schema": "http://json-schema.org/draft-07/schema#", "type": "object", "properties": sections})
 }
 
-/// Returns the reference page of all keys. It is generated from their definitions, so that it cannot differ from them.
+/// Returns the settings reference page. It is generated from the keys' definitions, so it cannot go
+/// out of date.
 fn keys() -> String {
     let mut page = String::from(
         "# Settings\n\n\

@@ -19,7 +19,7 @@ const TOKEN_VARIABLE: &str = "KVINDEX_TOKEN";
 /// Connection to a node.
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// Node to query, or several nodes of a cluster with commas
+    /// Node to query, or comma-separated nodes of one cluster
     #[arg(
         long,
         alias = "index",
@@ -79,7 +79,8 @@ pub(crate) struct ServerArgs {
 }
 
 impl ServerArgs {
-    /// Returns the complete URL of the node. An invalid address is reported when the client connects.
+    /// Returns the complete URL of the node. An invalid address is reported when the client
+    /// connects.
     pub(crate) fn url(&self) -> String {
         server_url(&self.server, self.default_scheme()).unwrap_or_default()
     }
@@ -92,7 +93,8 @@ impl ServerArgs {
         }
     }
 
-    /// Replaces the error of a call with one that names the server, if that is no node.
+    /// Checks whether a failed call reached something other than a kvindex node. If so, replaces
+    /// the error with one that identifies that server.
     pub(crate) async fn diagnose(&self, error: anyhow::Error) -> anyhow::Error {
         let Some(symptom) = error.downcast_ref().and_then(Failure::symptom) else {
             return error;
@@ -126,8 +128,8 @@ pub(crate) fn client(server: &ServerArgs) -> anyhow::Result<Client> {
     Client::connect(config(server)?).map_err(|error| failure::usage(format!("--server: {error}")))
 }
 
-/// Returns the token from `file`, or else from the environment. There is no flag for the token itself, because other
-/// users of the machine can see the flags of a process.
+/// Returns the token from `file`, or else from the environment. There is no flag for the token
+/// itself, because other users of the machine can see the flags of a process.
 pub(crate) fn token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
     let Some(path) = file else {
         let variable = std::env::var_os(TOKEN_VARIABLE).filter(|token| !token.is_empty());
@@ -151,7 +153,7 @@ pub(crate) fn token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
     Ok(Some(text))
 }
 
-/// Returns the client configuration for a list of addresses with commas.
+/// Returns the client configuration for a comma-separated list of addresses.
 pub(crate) fn nodes(addresses: &str) -> ClientConfig {
     ClientConfig::of(addresses.split(',').map(str::trim))
 }

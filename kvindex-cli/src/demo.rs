@@ -1,4 +1,5 @@
-//! `kvindex demo`: checks a cluster against recorded engines, and compares round robin with cache-aware routing.
+//! `kvindex demo`: checks a cluster against recorded engines, and compares round robin with
+//! cache-aware routing.
 
 use kvindex_demo::check::{AfterCheck, RecordingCheck};
 use kvindex_demo::comparison::SimulatedComparison;
@@ -14,20 +15,21 @@ pub(crate) struct DemoArgs {
     /// Recording to play, as a path without suffix, such as `cases/conv-a` [default: a bundled one]
     #[arg(long, value_name = "CASE")]
     recording: Option<PathBuf>,
-    /// Keep the node and the engines running until Ctrl-C, with simulated requests, to try the status page, `kvindex top` and `kvindex explain`
+    /// Keep the node and the engines running until Ctrl-C, with simulated requests, to try the
+    /// status page, `kvindex top` and `kvindex explain`
     #[arg(long)]
     stay: bool,
     /// Address of the node [default: a free port on 127.0.0.1]
     #[arg(long, value_name = "ADDR")]
     listen: Option<SocketAddr>,
-    /// Number of nodes; with more than one, they form a cluster, and one is killed and restarted during the replay
-    /// [default: 3, or 1 with --recording, --stay or --listen]
+    /// Number of nodes; with more than one, they form a cluster, and one is killed and restarted
+    /// during the replay [default: 3, or 1 with --recording, --stay or --listen]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9),
           conflicts_with_all = ["stay", "listen"])]
     nodes: Option<u16>,
 }
 
-/// The end of the output for a first-time user.
+/// Suggested next steps, printed at the end of the demo for first-time users.
 const NEXT_COMMANDS: &str = "\
 Next:
   kvindex demo --stay            keep a node running, and query it yourself
@@ -36,8 +38,8 @@ Next:
   kvindex match --text TEXT        see how much of a prompt it has cached
   kvindex bench HOST:PORT...     measure the router's TTFT on your engines";
 
-/// Plays the recording and compares the answers. Returns exit code 1 if an answer is wrong without being flagged as
-/// uncertain, or if more answers differ than in the reference model.
+/// Plays the recording and compares the answers. Returns exit code 1 if an answer is wrong without
+/// being flagged as uncertain, or if more answers differ than in the reference model.
 pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
     let is_plain = args.recording.is_none() && !args.stay && args.listen.is_none();
     let nodes = args.nodes.unwrap_or(if is_plain { 3 } else { 1 });

@@ -1,5 +1,5 @@
-//! `kvindex discover`: shows which pods Kubernetes discovery accepts as engines, and why it rejects others. It queries
-//! the API server directly and needs no node.
+//! `kvindex discover`: shows which pods Kubernetes discovery accepts as engines, and why it rejects
+//! others. It queries the API server directly and needs no node.
 
 use anyhow::Context;
 use clap::Args;
@@ -19,8 +19,8 @@ use crate::{output, tables};
 /// Show which pods Kubernetes discovery accepts as engines.
 #[derive(Debug, Args)]
 pub(crate) struct DiscoverArgs {
-    /// Configuration file of a node, to read the keys of section discovery from; KVINDEX_DISCOVERY_* variables and flags
-    /// override it
+    /// Node configuration file to read the discovery section from; KVINDEX_DISCOVERY_* variables
+    /// and flags override it
     #[arg(long, value_name = "PATH", env = "KVINDEX_CONFIG")]
     config: Option<PathBuf>,
     /// Show all pods, with the selector term or label that excludes each rejected one
@@ -66,7 +66,7 @@ fn survey_error(error: SurveyError) -> anyhow::Error {
     }
 }
 
-/// Which pods get a row.
+/// Which pods the table lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShownPods {
     Engines,

@@ -1,10 +1,10 @@
-//! Reads the address of an engine as users write it.
+//! Parses engine addresses given on the command line.
 
 use kvindex_core::command::GapPolicy;
 use kvindex_engines::EngineAddress;
 use kvindex_engines::workers::RawWorker;
 
-/// Parses `HOST:PORT`, or the base URL that a client of the engine has, such as `http://10.0.0.7:8000/v1`.
+/// Parses `HOST:PORT`, or an API base URL such as `http://10.0.0.7:8000/v1`.
 pub(crate) fn parse(text: &str) -> Result<EngineAddress, String> {
     let url = text.trim_end_matches('/');
     let url = url.strip_suffix("/v1").unwrap_or(url);
@@ -22,7 +22,8 @@ pub(crate) fn parse(text: &str) -> Result<EngineAddress, String> {
     Ok(address)
 }
 
-/// Returns the port of a URL's scheme. A bare host has none, because its engine is more likely at port 8000 than at 80.
+/// Returns the default port of a URL's scheme. Returns `None` for a bare host, because an engine is
+/// more likely to listen on port 8000 than on 80.
 fn default_port(url: &str) -> Option<u16> {
     match url.split_once("://")? {
         ("https", _) => Some(443),
@@ -31,7 +32,7 @@ fn default_port(url: &str) -> Option<u16> {
     }
 }
 
-/// Returns the address as a worker's definition has it: with a scheme only if that is `https`.
+/// Formats the address for a worker definition, which includes the scheme only for `https`.
 pub(crate) fn for_worker(address: &EngineAddress) -> String {
     if address.is_https {
         address.to_string()

@@ -5,19 +5,20 @@ use kvindex_client::v1;
 
 #[derive(Debug, Args)]
 pub(crate) struct EngineArgs {
-    /// KV-cache group of a hybrid model, as GROUP:KIND:BLOCK_SIZE or GROUP:KIND:BLOCK_SIZE:WINDOW, where KIND is
-    /// full_attention, sliding_window or mamba; needed for vLLM 0.20 and 0.21, whose events do not contain the kind;
-    /// repeatable
+    /// KV-cache group of a hybrid model, as GROUP:KIND:BLOCK_SIZE or GROUP:KIND:BLOCK_SIZE:WINDOW,
+    /// where KIND is full_attention, sliding_window or mamba; needed for vLLM 0.20 and 0.21, whose
+    /// events do not contain the kind; repeatable
     #[arg(long = "kv-group", value_name = "GROUP", value_parser = parse_group)]
     groups: Vec<v1::KvCacheGroup>,
     /// Tiers that an AllBlocksCleared event clears: device or all_tiers [default: device]
     #[arg(long, value_name = "POLICY")]
     cleared: Option<v1::ClearPolicy>,
-    /// Whether requests may use inputs that the events do not contain, such as SGLang's extra_key: possible or unused
-    /// [default: possible]
+    /// Whether requests may use inputs that the events do not contain, such as SGLang's extra_key:
+    /// possible or unused [default: possible]
     #[arg(long, value_name = "WORD")]
     hidden_identity: Option<v1::HiddenIdentity>,
-    /// Number of blocks that the offload tier handles as one unit [default: learned from the events]
+    /// Number of blocks that the offload tier handles as one unit [default: learned from the
+    /// events]
     #[arg(long, value_name = "BLOCKS")]
     offload_chunk: Option<u32>,
 }

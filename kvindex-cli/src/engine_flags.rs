@@ -1,13 +1,14 @@
-//! The advice on engine flags that the router's first lines and `doctor` share.
+//! Advice on engine flags, shared by the router's startup output and `doctor`.
 
 use kvindex_client::v1;
 use kvindex_core::EngineKind;
 use kvindex_engines::engine_command;
 
-/// Stands for the model in the engine command. An engine tells the name that it serves, not the path that it has loaded.
+/// Placeholder for the model in the engine command. An engine reports its served model name, not
+/// the path that it loaded.
 const MODEL: &str = "MODEL";
 
-/// Returns the kind of a worker's engine.
+/// Converts the API's engine kind, which defaults to vLLM.
 pub(crate) fn kind_of(engine: v1::EngineKind) -> EngineKind {
     match engine {
         v1::EngineKind::Unspecified | v1::EngineKind::Vllm => EngineKind::Vllm,
@@ -16,7 +17,7 @@ pub(crate) fn kind_of(engine: v1::EngineKind) -> EngineKind {
     }
 }
 
-/// Returns a sentence, and below it the indented engine command.
+/// Returns a line of advice, followed by the indented command that launches the engine.
 pub(crate) fn command_advice(kind: EngineKind) -> String {
     let command = engine_command(kind, MODEL).replace('\n', "\n  ");
     format!(
@@ -33,7 +34,8 @@ mod tests {
     /// The model of the documentation's examples.
     const EXAMPLE_MODEL: &str = "Qwen/Qwen3-8B";
 
-    /// Returns the commands in a page's blocks of code that start an engine with KV events, without their indentation.
+    /// Extracts the commands that start an engine with KV events from a page's code blocks, without
+    /// their indentation.
     fn commands_in(page: &str, program: &str) -> Vec<String> {
         let mut commands = Vec::new();
         for block in page.split("```").skip(1).step_by(2) {

@@ -16,9 +16,10 @@ pub(crate) enum Failure {
     Usage(String),
     /// The server is unreachable or does not respond: exit code 3.
     Unreachable { server: String, reason: String },
-    /// Another kind of server listens at the node's address: exit code 3. The further lines are the remedy.
+    /// A different kind of server listens at the node's address: exit code 3. The lines after the
+    /// first give the remedy.
     WrongServer(String),
-    /// The server has refused a call: exit code 1.
+    /// The server refused a call: exit code 1.
     Refused {
         server: String,
         code: Code,
@@ -59,7 +60,8 @@ impl fmt::Display for Failure {
 impl std::error::Error for Failure {}
 
 impl Failure {
-    /// Returns how a call has failed, if another server in place of the node could be the cause.
+    /// Returns the symptom of a failed call if it suggests that the server may not be a kvindex
+    /// node.
     pub(crate) fn symptom(&self) -> Option<Symptom> {
         match self {
             Self::Unreachable { .. } => Some(Symptom::NoAnswer),
@@ -81,7 +83,7 @@ pub(crate) fn check_no_match(no_match: Option<v1::NoMatch>) -> anyhow::Result<Ex
     })
 }
 
-/// Creates the error of a failed admin call to `server`.
+/// Converts a failed admin call to `server` into a CLI error.
 #[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
     match error {
@@ -100,7 +102,7 @@ pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
     }
 }
 
-/// Creates the error of a failed routing call to `server`.
+/// Converts a failed routing call to `server` into a CLI error.
 #[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn from_unknown(server: &str, reason: &UnknownReason) -> anyhow::Error {
     match reason {
@@ -121,7 +123,7 @@ pub(crate) fn from_unknown(server: &str, reason: &UnknownReason) -> anyhow::Erro
     }
 }
 
-/// Returns the next step for a rejected call, by its status code.
+/// Returns the suggested remedy for a rejected call's status code.
 fn next_step(code: Code) -> &'static str {
     match code {
         Code::Unauthenticated => {
@@ -141,7 +143,8 @@ fn next_step(code: Code) -> &'static str {
     }
 }
 
-/// Joins an error and its causes. Many errors already contain the text of their cause, which is not repeated.
+/// Joins an error and its causes. Many errors already contain the text of their cause, which is not
+/// repeated.
 pub(crate) fn message(error: &anyhow::Error) -> String {
     let causes = error.chain().skip(1).map(ToString::to_string);
     causes.fold(error.to_string(), |text, cause| {

@@ -1,12 +1,13 @@
-//! Flags of `register` for how an engine hashes blocks. The node checks them against the engine's events.
+//! Flags of `register` for how an engine hashes blocks. The node checks them against the engine's
+//! events.
 
 use clap::Args;
 use kvindex_client::v1;
 
 #[derive(Debug, Args)]
 pub(crate) struct HashArgs {
-    /// Hash algorithm of the engine, checked against its events: sha256, sha256_cbor, xxhash, xxhash_cbor, sglang or
-    /// sglang_dynamo [default: not checked]
+    /// Hash algorithm of the engine, checked against its events: sha256, sha256_cbor, xxhash,
+    /// xxhash_cbor, sglang or sglang_dynamo [default: not checked]
     #[arg(long, value_name = "ALGORITHM")]
     hash_algorithm: Option<String>,
     /// The engine's PYTHONHASHSEED [default: the fixed seed of vLLM 0.29 and later]

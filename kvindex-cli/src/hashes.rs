@@ -1,4 +1,5 @@
-//! The notation of block hashes on the command line: 16 hexadecimal digits, such as `2d7d9303707b5a37`.
+//! The notation of block hashes on the command line: 16 hexadecimal digits, such as
+//! `2d7d9303707b5a37`.
 
 const DIGITS: usize = 16;
 
@@ -7,7 +8,8 @@ pub(crate) fn format(hash: u64) -> String {
     format!("{hash:0DIGITS$x}")
 }
 
-/// Parses a list of hashes. They may also be numbers as in the API's JSON: decimal, or with `0x`.
+/// Parses a list of hashes. Also accepts the notations of the JSON API: decimal, or hexadecimal
+/// with a `0x` prefix.
 ///
 /// The notation is chosen for the whole list, because one decimal hash in 2,000 has 16 digits too.
 pub(crate) fn parse_list(words: &[&str]) -> Result<Vec<u64>, String> {
@@ -39,7 +41,8 @@ mod tests {
 
     #[test]
     fn printed_hashes_and_json_numbers_are_read_back() {
-        // The last one has only decimal digits in hexadecimal, and the one before has 16 digits in decimal.
+        // The last two hashes are ambiguous: one has 16 digits in decimal, and the other uses only
+        // the digits 0-9 in hexadecimal.
         let hashes = [0, u64::MAX, 1_234_567_890_123_456, 0x1234_5678_9012_3456];
         let notations: [fn(u64) -> String; 3] =
             [format, |hash| hash.to_string(), |hash| format!("{hash:#x}")];

@@ -1,4 +1,5 @@
-//! Layout of the help: the sections of the command list, the flags that `-h` leaves out, and examples.
+//! Layout of the help: the sections of the command list, the flags that `-h` leaves out, and
+//! examples.
 
 use clap::{Arg, Args, Command, CommandFactory};
 use kvindex_server::config::Flags;
@@ -280,7 +281,8 @@ fn hide_settings(command: Command) -> Command {
     })
 }
 
-/// Returns the list of commands in sections, which clap does not support, and the heading of the options.
+/// Returns the list of commands in sections, which clap does not support, and the heading of the
+/// options.
 fn sections(command: &Command) -> String {
     let header = command.get_styles().get_header();
     let literal = command.get_styles().get_literal();

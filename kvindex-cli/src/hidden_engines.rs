@@ -1,7 +1,9 @@
-//! Finds addresses that probably hide several engines, such as the name of a Kubernetes Service.
+//! Detects addresses that probably have several engines behind them, such as the name of a
+//! Kubernetes Service.
 //!
-//! kvindex treats one address as one engine. Behind a name with several addresses, the first engine that accepts a
-//! connection gets all requests. Behind a load balancer, the matches are those of an arbitrary engine.
+//! kvindex treats one address as one engine. If a name resolves to several addresses, the first
+//! engine that accepts a connection receives all requests. Behind a load balancer, the matches
+//! describe an arbitrary engine.
 
 use futures_util::future::join_all;
 use kvindex_client::v1;
@@ -17,8 +19,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) const REMEDY: &str = "list each engine by its own address; on Kubernetes, select the pods with --discovery-pod-selector in place of their Service";
 
-/// Returns a warning if the name of an engine has several addresses. Uses this machine's resolver, and skips the names
-/// that it cannot resolve.
+/// Returns a warning if an engine's host name resolves to several addresses. Uses the local
+/// resolver, and skips names that do not resolve.
 pub(crate) async fn check_names(workers: &[&v1::Worker]) -> Option<String> {
     let deadline = Instant::now() + LOOKUP_TIMEOUT;
     let lookups = workers.iter().map(|worker| async move {
@@ -35,7 +37,8 @@ pub(crate) async fn check_names(workers: &[&v1::Worker]) -> Option<String> {
     })
 }
 
-/// Returns true if two addresses have the same family. One host may have an address of each.
+/// Returns true if two addresses belong to the same IP family. A single host may have both an IPv4
+/// and an IPv6 address.
 fn has_several_hosts(addresses: &[SocketAddr]) -> bool {
     let ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
     ipv4 > 1 || addresses.len() - ipv4 > 1

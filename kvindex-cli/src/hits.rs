@@ -1,4 +1,4 @@
-//! `kvindex hits`.
+//! `kvindex hits`: explains the cache hit rate of each model.
 
 use clap::Args;
 use kvindex_client::v1;
@@ -12,7 +12,7 @@ use crate::tables::{cell, lines, table};
 use crate::wrap::wrapped;
 use crate::{admission, losses, output, printable, units};
 
-/// Columns of a bar for all tokens.
+/// Width of a 100% bar, in columns.
 const BAR_WIDTH: f64 = 24.0;
 
 #[derive(Debug, Args)]
@@ -51,7 +51,8 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
             minutes,
         };
         let hits = client.hits(request).await.map_err(failed)?;
-        // The hit rate is of use without the schedulers, for example during an election.
+        // Ignore errors: the hit rate is still useful while the schedulers are unavailable, for
+        // example during an election.
         let schedules = client.schedule_status(selection).await.unwrap_or_default();
         Ok((hits, schedules.models))
     })?;
@@ -189,7 +190,8 @@ fn curve(hits: &v1::ModelHits) -> comfy_table::Table {
     curve
 }
 
-/// Returns the requests by how much of them was queried; an empty table if all were matched.
+/// Returns a table that groups requests by how much of their prompt was queried. The table is empty
+/// if all requests were matched.
 fn requests(hits: &v1::ModelHits) -> comfy_table::Table {
     let mut groups = table(&["requests", ">number", ">share", ">share of tokens"]);
     if hits

@@ -1,5 +1,5 @@
-//! Writes log lines to standard error, with a filter that can change at runtime, and sends spans of calls to a
-//! collector. OpenTelemetry's standard variables configure the traces.
+//! Writes log lines to standard error, with a filter that can change at runtime, and exports call
+//! spans to a collector. Tracing is configured by the standard OpenTelemetry environment variables.
 
 use anyhow::{Context, ensure};
 use kvindex_net::trace::CALL_TARGET;
@@ -19,20 +19,23 @@ use tracing_subscriber::{EnvFilter, Layer, Registry, reload};
 
 use crate::failure;
 
-/// Share of requests that start a trace, without `OTEL_TRACES_SAMPLER`. Tracing all costs more than it is worth.
+/// Fraction of requests that start a trace if `OTEL_TRACES_SAMPLER` is unset. Tracing every request
+/// is not worth the cost.
 const DEFAULT_TRACED_SHARE: f64 = 0.01;
 
-/// Lines that wait for a slow reader: about 8 MB, or the access log of 16 s at 1,000 requests a second.
+/// Maximum number of lines queued for a slow reader: about 8 MB, or 16 s of access log at 1,000
+/// requests per second.
 const QUEUED_LINES: usize = 16_384;
-/// Time for which an ending process waits until its last lines are read.
+/// How long an exiting process waits for its last lines to be flushed.
 const FLUSH_TIME: Duration = Duration::from_secs(2);
 
-/// An output that never blocks its writers. A thread of its own writes the lines, and a full queue drops new ones.
+/// An output that never blocks its writers. A dedicated thread writes the lines, and new lines are
+/// dropped while the queue is full.
 ///
 /// A pager, a stopped terminal or a stalled log driver would otherwise stop every thread that logs.
 pub(crate) struct QueuedOutput {
     writer: NonBlocking,
-    /// `None` only while this value is dropped.
+    /// Flushes the queue when dropped. `None` only during `drop`.
     flush_guard: Option<WorkerGuard>,
 }
 
@@ -52,7 +55,8 @@ impl QueuedOutput {
 }
 
 impl Drop for QueuedOutput {
-    /// Writes the last lines. That needs another thread: if the queue is full, the guard prints an error, which blocks.
+    /// Flushes the remaining lines on a separate thread. If the queue is full, the guard prints an
+    /// error, which would block this thread.
     fn drop(&mut self) {
         let flush_guard = self.flush_guard.take();
         let (flushing, flushed) = mpsc::sync_channel::<()>(0);
@@ -72,7 +76,8 @@ pub(crate) struct Logs {
 }
 
 impl Logs {
-    /// Sets up logs and traces for the process. Call it inside the async runtime, which sends the spans.
+    /// Sets up logs and traces for the process. Call it inside the async runtime, which sends the
+    /// spans.
     pub(crate) fn start(service: &'static str, config: &LogConfig) -> anyhow::Result<Self> {
         let (filter, handle) = reload::Layer::new(parse(&config.filter)?);
         let stderr = QueuedOutput::start(std::io::stderr());
@@ -87,7 +92,8 @@ impl Logs {
         };
         let provider = provider(service);
         let traces = provider.as_ref().ok().cloned().flatten();
-        // A `Vec`, because an absent layer would enable the spans of all calls.
+        // Collect the layers in a `Vec`, because a `None` layer would enable the spans of all
+        // calls.
         let mut layers = vec![lines];
         layers.extend(traces.as_ref().map(|traces| {
             let spans = tracing_opentelemetry::layer().with_tracer(traces.tracer("kvindex"));
@@ -96,7 +102,8 @@ impl Logs {
                 .boxed()
         }));
         tracing_subscriber::registry().with(layers).init();
-        // Platforms set these variables for all pods, so they must not stop the program.
+        // Platforms set the `OTEL_*` variables for all pods, so an unsupported value must not be
+        // fatal.
         if let Err(error) = provider {
             tracing::warn!("traces are off: {error:#}");
         }
@@ -126,8 +133,8 @@ impl Drop for Logs {
     }
 }
 
-/// Parses a log filter. Spans of calls are off unless the filter names them: in log lines they would repeat what
-/// metrics count.
+/// Parses a log filter. Call spans are disabled unless the filter names them, because logging them
+/// would duplicate the metrics.
 pub(crate) fn parse(filter: &str) -> anyhow::Result<EnvFilter> {
     let parsed = EnvFilter::try_new(filter).map_err(|error| {
         failure::usage(format!(
@@ -141,7 +148,8 @@ pub(crate) fn parse(filter: &str) -> anyhow::Result<EnvFilter> {
     Ok(parsed.add_directive(silent.parse().context("invalid log filter directive")?))
 }
 
-/// Returns `None` unless the environment names a collector.
+/// Creates the tracer provider. Returns `None` if the environment names no collector or disables
+/// tracing.
 fn provider(service: &'static str) -> anyhow::Result<Option<SdkTracerProvider>> {
     let variable = |name: &str| {
         std::env::var(format!("OTEL_{name}"))

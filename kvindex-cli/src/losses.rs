@@ -1,4 +1,4 @@
-//! The part of `kvindex hits` that ranks what has broken the cache.
+//! The section of `kvindex hits` that ranks the causes of lost prefixes.
 
 use kvindex_client::v1;
 
@@ -6,7 +6,7 @@ use crate::printable;
 use crate::wrap::wrapped;
 
 const TITLE: &str = "What broke the cache, largest loss first:";
-/// The indent of a cause's lines, which is the width of its number.
+/// Indentation of the lines below a cause, as wide as its list number.
 const INDENT: &str = "   ";
 
 /// Returns the causes with their sources and remedies; `None` if no turn has lost its prefix.
@@ -25,7 +25,7 @@ pub(crate) fn section(hits: &v1::ModelHits, width: usize) -> Option<String> {
     Some(lines.join("\n"))
 }
 
-/// Returns a text after a marker. Its further lines begin below its first word.
+/// Formats a list item: `marker`, then `text` wrapped with a hanging indent.
 fn item(marker: &str, text: &str, width: usize) -> String {
     let lines = wrapped(&printable::name(text), width.saturating_sub(marker.len()));
     let separator = format!("\n{}", " ".repeat(marker.len()));

@@ -1,4 +1,5 @@
-//! `kvindex man` and `kvindex completions`: generate manual pages and scripts from the definition of the command line.
+//! `kvindex man` and `kvindex completions`: generate manual pages and scripts from the definition
+//! of the command line.
 
 use anyhow::Context;
 use clap::{Args, Command};
@@ -11,7 +12,8 @@ use crate::output;
 /// Generate the manual pages.
 #[derive(Debug, Args)]
 pub(crate) struct ManArgs {
-    /// Write a page for each command to this folder, created if missing; without it, print the page of `kvindex` itself
+    /// Write a page for each command to this directory, creating it if needed; by default, print
+    /// the main page
     #[arg(long, value_name = "PATH")]
     dir: Option<PathBuf>,
 }

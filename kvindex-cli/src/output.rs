@@ -1,5 +1,5 @@
-//! Writes to standard output. Unlike `println!`, these functions return an error if the pipe is closed. Control
-//! characters in text from other parties are escaped.
+//! Writes to standard output. Unlike `println!`, these functions return an error if the pipe is
+//! closed. Control characters in untrusted text are escaped.
 
 use serde::Serialize;
 use std::io::{self, Write};
@@ -29,7 +29,7 @@ pub(crate) fn line(text: &str) -> anyhow::Result<()> {
     write(format!("{}\n", printable::lines(text)).as_bytes())
 }
 
-/// Writes a text with colour codes and a newline. The caller must have escaped text from other parties.
+/// Writes text with colour codes, and a newline. The caller must escape any untrusted text first.
 pub(crate) fn coloured(text: &str) -> anyhow::Result<()> {
     write(format!("{text}\n").as_bytes())
 }

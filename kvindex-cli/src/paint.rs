@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 
 use ratatui::crossterm::terminal;
 
-/// Width used if it is unknown.
+/// Fallback for an unknown terminal width.
 const DEFAULT_WIDTH: u16 = 80;
 
 /// Limits of the width, for readable output.
@@ -22,7 +22,7 @@ pub(crate) enum Colour {
     Bold,
 }
 
-/// Properties of the output.
+/// Width and colour support of the output.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OutputStyle {
     /// Width in columns.
@@ -32,7 +32,7 @@ pub(crate) struct OutputStyle {
 }
 
 impl OutputStyle {
-    /// Returns the properties of standard output.
+    /// Detects the width and colour support of standard output.
     pub(crate) fn of_stdout() -> Self {
         let is_terminal = std::io::stdout().is_terminal();
         let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
@@ -45,7 +45,7 @@ impl OutputStyle {
         }
     }
 
-    /// Returns the text in a colour, or unchanged without colours.
+    /// Wraps `text` in ANSI colour codes, or returns it unchanged if colours are disabled.
     pub(crate) fn coloured(&self, colour: Colour, text: &str) -> String {
         if !self.colours || text.is_empty() {
             return text.to_owned();

@@ -26,8 +26,8 @@ pub(crate) struct PoolArgs {
 enum PoolCommand {
     /// Find a prompt's keys in the pool, and show which settings differ
     ///
-    /// Send the prompt to an engine first, without salt, adapter and images. This command connects to the pool's
-    /// master; it needs a node only to tokenize text.
+    /// First send the prompt to an engine, without a salt, adapter or images. This command connects
+    /// to the pool's master; it needs a node only to tokenize text.
     Check(PoolCheckArgs),
 }
 

@@ -1,4 +1,5 @@
-//! `kvindex prefixes`: lists the most queried prefixes with their holders, and the duplication of the caches.
+//! `kvindex prefixes`: lists the most queried prefixes with their holders, and the duplication of
+//! the caches.
 
 use clap::Args;
 use kvindex_client::{Answer, Client, v1};
@@ -10,7 +11,7 @@ use crate::output::{self, Output};
 use crate::tables::{cell, lines, percentage, table};
 use crate::{failure, hashes};
 
-/// Holders that the table names. JSON has all.
+/// Maximum number of holders listed in the table. JSON output lists all of them.
 const NAMED_HOLDERS: usize = 3;
 
 /// Arguments of `kvindex prefixes`.
@@ -29,7 +30,7 @@ pub(crate) struct PrefixesArgs {
     server: ServerArgs,
 }
 
-/// The output; also its JSON form.
+/// The command's result, which is also serialized as its JSON output.
 #[derive(Debug, Serialize)]
 struct PrefixListing {
     prefixes: Vec<PrefixRow>,
@@ -48,7 +49,8 @@ struct PrefixRow {
     queries_per_s: f64,
     /// Number of streams that held the prefix at its last sampled query.
     held_by: u64,
-    /// The streams that hold it now; `None` if the node has not kept the prefix's blocks.
+    /// The streams that currently hold the prefix, or `None` if the node did not keep the prefix's
+    /// block hashes.
     holders: Option<Vec<Holder>>,
 }
 
@@ -113,7 +115,8 @@ async fn list(args: &PrefixesArgs, client: &Client) -> anyhow::Result<PrefixList
     })
 }
 
-/// Returns the streams that hold a whole prefix; `None` if the node has not kept the prefix's blocks.
+/// Returns the streams that hold a whole prefix; `None` if the node has not kept the prefix's
+/// blocks.
 async fn holders(
     client: &Client,
     server: &str,

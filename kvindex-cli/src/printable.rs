@@ -1,5 +1,5 @@
-//! Escapes control characters in text from other parties, such as worker IDs, labels and a node's messages. On a
-//! terminal they could move the cursor, forge a line or set the title.
+//! Escapes control characters in untrusted text, such as worker IDs, labels and a node's messages.
+//! On a terminal they could move the cursor, forge a line or set the title.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,8 @@ pub(crate) fn name(text: &str) -> Cow<'_, str> {
     escape(text, is_harmful)
 }
 
-/// Escapes a name and shortens it to `width` characters. Removes the middle, because names of pods differ at the end.
+/// Escapes a name and shortens it to `width` characters. Removes the middle, because names of pods
+/// differ at the end.
 pub(crate) fn shortened(text: &str, width: usize) -> String {
     let mut chars: Vec<char> = name(text).chars().collect();
     if chars.len() > width.max(1) {
@@ -18,12 +19,13 @@ pub(crate) fn shortened(text: &str, width: usize) -> String {
     chars.into_iter().collect()
 }
 
-/// Escapes a text of several lines.
+/// Escapes multi-line text, keeping its newlines.
 pub(crate) fn lines(text: &str) -> Cow<'_, str> {
     escape(text, |c| c != '\n' && is_harmful(c))
 }
 
-/// Escapes characters that are valid in JSON strings but have an effect on a terminal. The JSON value stays the same.
+/// Escapes characters that are valid in JSON strings but have an effect on a terminal. The JSON
+/// value stays the same.
 pub(crate) fn json(text: &str) -> Cow<'_, str> {
     if !text.contains(is_harmful) {
         return Cow::Borrowed(text);
@@ -31,7 +33,7 @@ pub(crate) fn json(text: &str) -> Cow<'_, str> {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         if is_harmful(c) {
-            // All of them fit into 16 bits.
+            // Every harmful character fits in 16 bits.
             escaped += &format!("\\u{:04x}", u32::from(c));
         } else {
             escaped.push(c);
@@ -55,7 +57,8 @@ fn escape(text: &str, harmful: impl Fn(char) -> bool) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
-/// Returns true for control characters, line and paragraph separators, and characters that change the text direction.
+/// Returns true for control characters, line and paragraph separators, and characters that change
+/// the text direction.
 fn is_harmful(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')

@@ -45,21 +45,23 @@ pub(crate) struct PromptArgs {
     text_file: Option<String>,
     /// File with the JSON body of a request for an engine; - for standard input
     ///
-    /// Chat, completions, Responses, Messages or a generate call. An engine renders it. Its model, adapter, cache
-    /// salt and images apply, unless a flag replaces them.
+    /// Accepts chat, completions, Responses, Messages and generate requests. An engine renders the
+    /// prompt. Flags override the request's model, adapter, cache salt and images.
     #[arg(long, value_name = "PATH")]
     request: Option<String>,
-    /// API of the request; needed only for Messages without `system`, which look like a chat
+    /// Request API; needed only for Messages requests without `system`, which look like chat
     #[arg(long, value_name = "NAME", value_parser = api_parser(),
         conflicts_with_all = ["tokens", "tokens_file", "text", "text_file", "prefix", "sequence_hashes", "engine_hashes"])]
     pub(crate) api: Option<Api>,
     /// A hot prefix, by the hash that `kvindex prefixes` or `kvindex top` prints
     #[arg(long, value_name = "HASH", value_parser = hashes::parse)]
     prefix: Option<u64>,
-    /// Prompt as the sequence hashes of all its blocks, each 16 hexadecimal digits or decimal; requires --block-size
+    /// Prompt as the sequence hashes of all its blocks, each 16 hexadecimal digits or decimal;
+    /// requires --block-size
     #[arg(long, value_name = "HASHES", requires = "block_size")]
     sequence_hashes: Option<String>,
-    /// Prompt as the engine's own block hashes, each 16 hexadecimal digits or decimal; requires --block-size
+    /// Prompt as the engine's own block hashes, each 16 hexadecimal digits or decimal; requires
+    /// --block-size
     #[arg(long, value_name = "HASHES", requires = "block_size")]
     engine_hashes: Option<String>,
     /// Model name; optional if the request has one, or the workers serve only one
@@ -74,8 +76,8 @@ pub(crate) struct PromptArgs {
     /// Cache salt of the request
     #[arg(long, conflicts_with_all = ["prefix", "sequence_hashes", "engine_hashes"])]
     salt: Option<String>,
-    /// Multimodal item: content hash, position of the first placeholder token, and number of placeholder tokens;
-    /// repeatable
+    /// Multimodal item: content hash, position of the first placeholder token, and number of
+    /// placeholder tokens; repeatable
     #[arg(long = "item", value_name = "ID:OFFSET:LENGTH", value_parser = parse_item,
         conflicts_with_all = ["prefix", "sequence_hashes", "engine_hashes"])]
     items: Vec<PromptItem>,
@@ -107,8 +109,8 @@ pub(crate) struct FilterArgs {
     /// Show only the best N workers
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) top: Option<u32>,
-    /// Read consistency: local for the state of the queried node; lease or linearizable to include all writes
-    /// acknowledged before the query [default: local]
+    /// Read consistency: local for the state of the queried node; lease or linearizable to include
+    /// all writes acknowledged before the query [default: local]
     #[arg(long, value_name = "LEVEL", help_heading = "Filter")]
     pub(crate) consistency: Option<v1::Consistency>,
 }
@@ -132,7 +134,8 @@ pub(crate) enum PromptInput {
 }
 
 impl PromptInput {
-    /// Parses an array of token IDs, a string, or a request. Only the node looks into a request.
+    /// Parses an array of token IDs, a string, or a request. A request is passed to the node
+    /// unparsed.
     pub(crate) fn from_json(json: &str) -> anyhow::Result<Self> {
         let parsed = match json.trim_start().chars().next() {
             Some('{') => Ok(Self::Request(json.into())),
@@ -150,7 +153,7 @@ impl PromptInput {
 /// The prompt for a query.
 pub(crate) struct QueryPrompt {
     pub(crate) prompt: v1::Prompt,
-    /// The reason, if it stands only for a part of the request.
+    /// Why the prompt is an estimate, if it covers only part of the request.
     pub(crate) estimate: Option<String>,
 }
 
@@ -166,7 +169,7 @@ pub(crate) struct WithEstimate<'a, T> {
 /// Converts prompts to request messages.
 pub(crate) struct PromptConverter<'a> {
     args: &'a PromptArgs,
-    /// The tenant's only model, once a prompt has needed it.
+    /// The tenant's only model, fetched on first use.
     only_model: OnceCell<String>,
     client: &'a Client,
     server: &'a str,
@@ -177,7 +180,7 @@ impl PromptArgs {
         self.tenant.as_deref().unwrap_or(DEFAULT_TENANT)
     }
 
-    /// Returns the prompt for a query. Prints a warning if it stands only for a part of the request.
+    /// Returns the prompt for a query. Prints a warning if it covers only part of the request.
     pub(crate) async fn message(
         &self,
         client: &Client,
@@ -262,7 +265,7 @@ impl PromptArgs {
         }
     }
 
-    /// Reads the prompt that the flags give.
+    /// Reads the prompt specified by the flags.
     pub(crate) fn input(&self) -> anyhow::Result<PromptInput> {
         let text = |flag: &str, text: String| match text.as_str() {
             "" => Err(failure::usage(format!("{flag}: the text is empty"))),
@@ -289,7 +292,7 @@ impl PromptArgs {
 }
 
 impl PromptConverter<'_> {
-    /// Like [`Self::message`], and prints a warning if the prompt stands only for a part of the request.
+    /// Like [`Self::message`], but prints a warning if the prompt covers only part of the request.
     pub(crate) async fn message_with_warning(
         &self,
         input: PromptInput,
@@ -319,7 +322,8 @@ impl PromptConverter<'_> {
                 return found.ok_or_else(|| unresolved_hash(hash));
             }
             PromptInput::SequenceHashes(hashes) => {
-                // A single hash is usually pasted from a list of hot prefixes, and then stands for the whole prefix.
+                // A single hash is usually pasted from a list of hot prefixes, and then stands for
+                // the whole prefix.
                 if let [hash] = hashes[..]
                     && let Some(prefix) = self.hot_prefix(hash).await?
                 {
@@ -347,7 +351,8 @@ impl PromptConverter<'_> {
         Ok(QueryPrompt { prompt, estimate })
     }
 
-    /// Returns the hot prefix that ends with a block; `None` if the node does not know its blocks.
+    /// Returns the hot prefix whose last block has this hash, or `None` if the node does not know
+    /// the prefix's blocks.
     async fn hot_prefix(&self, hash: u64) -> anyhow::Result<Option<QueryPrompt>> {
         let request = v1::HotPrefixesRequest {
             model: self.args.model.clone(),
@@ -357,7 +362,8 @@ impl PromptConverter<'_> {
         };
         let listed = self.client.hot_prefixes(request).await;
         let listed = listed.map_err(|error| failure::from_call(self.server, error))?;
-        // Adapters and tenants share hashes. Without flags, the base model and the default tenant go first.
+        // The same hash can occur under several adapters and tenants. Unless flags select one,
+        // prefer the default tenant and the base model.
         let lora = &self.args.lora;
         let candidates = listed.prefixes.into_iter();
         let prefix = candidates
@@ -377,7 +383,8 @@ impl PromptConverter<'_> {
         }))
     }
 
-    /// Returns the model of a prompt that the node does not render.
+    /// Returns `--model`, or else the tenant's only model. Used for prompts that the node does not
+    /// render.
     async fn model(&self) -> anyhow::Result<&str> {
         if let Some(model) = &self.args.model {
             return Ok(model);
@@ -397,7 +404,7 @@ impl PromptConverter<'_> {
         .await
     }
 
-    /// Returns the text of token IDs of a model.
+    /// Decodes a model's token IDs into text.
     pub(crate) async fn text_of_tokens(&self, model: &str, ids: &[u32]) -> anyhow::Result<String> {
         if ids.is_empty() {
             return Ok(String::new());
@@ -417,7 +424,7 @@ impl PromptConverter<'_> {
         response.text.context("the node has returned no text")
     }
 
-    /// Returns the call's fields that the flags give.
+    /// Returns a `TokenizeRequest` with the model, tenant and API from the flags.
     fn request_from_flags(&self) -> v1::TokenizeRequest {
         let api = self
             .args
@@ -475,7 +482,8 @@ impl PromptConverter<'_> {
     }
 }
 
-/// Returns the error for a sequence hash that identifies neither a hot prefix nor the first block of a prompt.
+/// Returns the error for a sequence hash that identifies neither a hot prefix nor the first block
+/// of a prompt.
 pub(crate) fn unresolved_hash(hash: u64) -> anyhow::Error {
     let hash = hashes::format(hash);
     Failure::NoMatch(format!(

@@ -24,7 +24,7 @@ use crate::{engine_address, failure, units};
 /// Longest time between Ctrl-C and the end of the recording.
 const POLL_TIME: Duration = Duration::from_millis(100);
 
-/// An engine answers a replay from the thread that publishes, within a tenth of a second.
+/// Time limit for a replay. An engine answers from its publisher thread, normally within 100 ms.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments of `kvindex record`.
@@ -36,13 +36,13 @@ pub(crate) struct RecordArgs {
     /// File to create; the suffix .kvrec.gz is added if it is missing
     #[arg(long, value_name = "PATH", default_value = "events.kvrec.gz")]
     file: PathBuf,
-    /// Stop at this size of the events before compression, up to 2GiB; the file is smaller
+    /// Stop when the uncompressed events reach this size, up to 2GiB; the file is smaller
     #[arg(long, value_name = "SIZE", default_value = "100MiB", value_parser = parse_max_size)]
     max_size: usize,
     /// Stop after this time; 0s records only the replay buffer [default: until Ctrl-C]
     #[arg(long, value_name = "DURATION", value_parser = units::wait)]
     duration: Option<Duration>,
-    /// ZeroMQ PUB endpoint of rank 0, as tcp://host:port [default: what the engine reports]
+    /// ZeroMQ PUB endpoint of rank 0, as tcp://host:port [default: reported by the engine]
     #[arg(long, help_heading = "Engine")]
     endpoint: Option<String>,
     /// ZeroMQ ROUTER endpoint of rank 0, which has the replay buffer
@@ -61,10 +61,10 @@ pub(crate) struct RecordArgs {
         help_heading = "Engine"
     )]
     data_parallel_size: Option<u32>,
-    /// Engine version, such as 0.33.0 [default: what the engine reports]
+    /// Engine version, such as 0.33.0 [default: reported by the engine]
     #[arg(long, value_name = "VERSION", help_heading = "Engine")]
     engine_version: Option<String>,
-    /// File with the API key of the engine
+    /// File with the engine's API key
     #[arg(long, value_name = "PATH", help_heading = "Engine")]
     engine_key_file: Option<PathBuf>,
 }
@@ -89,14 +89,15 @@ pub(crate) fn run(args: &RecordArgs, format: Output) -> anyhow::Result<ExitCode>
     let mut signals = runtime.block_on(listen_for_signals())?;
     let mut recorder = Recorder::start(options)?;
     let recorded = record_until_stopped(&mut recorder, args.duration, &mut signals);
-    // Also after an error, so that the batches before it can be replayed.
+    // Finish the file even after an error, so that the batches recorded so far can be replayed.
     let stats = recorder.finish()?;
     recorded?;
     print_summary(&path, stats, format)?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Handles Ctrl-C, SIGTERM and a closed terminal, each of which would otherwise leave a truncated file.
+/// Handles Ctrl-C, SIGTERM and a closed terminal, each of which would otherwise leave a truncated
+/// file.
 async fn listen_for_signals() -> anyhow::Result<Vec<Signal>> {
     let kinds = [
         SignalKind::interrupt(),
@@ -131,7 +132,7 @@ async fn describe_engine(args: &RecordArgs) -> anyhow::Result<WorkerDefinition> 
         ..Config::defaults()
     };
     let described = Engines::open(&config)?.complete(&stated, None).await;
-    // `register` has a way around an engine that does not answer, which this command lacks.
+    // Remove the advice for an unresponsive engine, because it applies only to `register`.
     let without_flags = |message: &str| message.replace(", or give --model and --endpoint", "");
     described.map_err(|error| anyhow::anyhow!(without_flags(&error.message)))
 }

@@ -1,4 +1,5 @@
-//! `kvindex replay`: publishes a recording over ZeroMQ, as live engines would, with faults on request.
+//! `kvindex replay`: publishes a recording over ZeroMQ, as live engines would, with optional fault
+//! injection.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -20,7 +21,8 @@ use crate::units;
 /// Arguments of `kvindex replay`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReplayArgs {
-    /// Recording to play, such as a file from `kvindex record`; the suffix .kvrec.gz may be left out
+    /// Recording to play, such as a file from `kvindex record`; the suffix .kvrec.gz may be left
+    /// out
     #[arg(value_name = "PATH")]
     case: PathBuf,
     #[command(flatten)]
@@ -59,7 +61,8 @@ struct PlayArgs {
     speed: Option<f64>,
     #[command(flatten)]
     faults: FaultArgs,
-    /// Frames per replay response: 2 for vLLM before 0.26 and SGLang before 0.5.22, 3 for later versions
+    /// Frames per replay response: 2 for vLLM before 0.26 and SGLang before 0.5.22, 3 for later
+    /// versions
     #[arg(long, value_name = "2|3", default_value_t = 3, value_parser = clap::value_parser!(u8).range(2..=3))]
     replay_frames: u8,
 }

@@ -93,7 +93,7 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
     text
 }
 
-/// Returns a further line about the pool's prefix, or nothing if the model has no pool.
+/// Returns an extra line describing the pool's match, or an empty string if the model has no pool.
 pub(crate) fn pool_line(pool: Option<&v1::PoolMatch>) -> String {
     let Some(v1::PoolMatch {
         pool_id,
@@ -192,7 +192,7 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
         ">batch",
         ">blocks",
         "hash check",
-        // Last, because its reason can be a long sentence.
+        // Keep this column last, because the trust reason can be a long sentence.
         "trust",
     ]);
     for worker in &response.workers {
@@ -242,7 +242,7 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
     lines(&rows) + note
 }
 
-/// Returns the word for where the events of a row without an endpoint come from.
+/// Returns the "events from" text for a row without an endpoint.
 fn events_source(worker: &v1::Worker, stream: Option<&v1::WorkerStream>) -> &'static str {
     if !worker.ranks.is_empty() && stream.is_none() {
         "no events"
@@ -253,7 +253,7 @@ fn events_source(worker: &v1::Worker, stream: Option<&v1::WorkerStream>) -> &'st
 
 const DRAINED_NOTE: &str = " (drained)";
 
-/// Returns a worker's model, with the numbers of its engine's other names and adapters.
+/// Returns a worker's model name, followed by the counts of its aliases and adapters.
 fn model_names(worker: &v1::Worker) -> String {
     let Some(served) = &worker.served else {
         return worker.model.clone();
@@ -295,8 +295,8 @@ pub(crate) fn percentage(part: u64, whole: u64) -> String {
     }
 }
 
-/// Formats the blocks on each tier. The prefix that this tier and all faster ones form together is added if it has
-/// another length.
+/// Formats the block count of each tier. If the prefix formed by a tier and all faster tiers has a
+/// different length, that length is shown too.
 pub(crate) fn tiers(worker: &v1::WorkerMatch) -> String {
     let tier = |tier: &v1::TierMatch| {
         if tier.blocks == tier.prefix_blocks {

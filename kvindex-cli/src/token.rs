@@ -1,4 +1,5 @@
-//! `kvindex token new`: creates a token and its entry for the access file, which contains only a digest of the token.
+//! `kvindex token new`: creates a token and its entry for the access file, which contains only a
+//! digest of the token.
 
 use clap::{Args, Subcommand};
 use kvindex_server::{NewToken, check_access};
@@ -27,7 +28,8 @@ struct NewArgs {
     /// Name of the token, shown in metrics and error messages
     #[arg(long, value_name = "NAME")]
     name: String,
-    /// Rights of the token: read, schedule, publish, admin, metrics; a router needs read and schedule
+    /// Rights of the token: read, schedule, publish, admin, metrics; a router needs read and
+    /// schedule
     #[arg(
         long,
         value_name = "LIST",
@@ -41,7 +43,7 @@ struct NewArgs {
     /// Maximum queries per second [default: no limit]
     #[arg(long, value_name = "N")]
     queries_per_s: Option<u64>,
-    /// Maximum queries at once [default: the value of --queries-per-s]
+    /// Maximum query burst [default: the value of --queries-per-s]
     #[arg(long, value_name = "N", requires = "queries_per_s")]
     burst: Option<u64>,
     /// Time at which the token expires, such as 2027-01-31T00:00:00Z [default: never]

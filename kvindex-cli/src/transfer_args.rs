@@ -1,4 +1,4 @@
-//! Flags of `register` and `router` for the facts about transfers that an engine may not tell.
+//! Flags of `register` and `router` for KV transfer settings that an engine may not report.
 
 use clap::Args;
 use kvindex_client::v1;
@@ -7,22 +7,24 @@ use std::num::NonZeroU16;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub(crate) struct KvTransferArgs {
-    /// Label for the engines' weights, such as v1; engines pull KV only from engines with the same label [default: none;
-    /// they then pull only if they tell what their weights are]
+    /// Label for the engines' weights, such as v1; engines pull KV only from engines with the same
+    /// label [default: none; engines then pull only if they report their weights]
     #[arg(long, value_name = "LABEL")]
     weights: Option<String>,
-    /// Name for the store that the engines share, such as the folder of their file tier; each engine is then matched with
-    /// the blocks that the others have written there [default: none]
+    /// Name of the store that the engines share, such as their file tier's directory; each engine's
+    /// matches then include blocks that the others wrote there [default: none]
     #[arg(long, value_name = "NAME")]
     shared_store: Option<String>,
-    /// Port of the engines' p2p tier, usually 5710; rank n listens on port + n [default: what the engine tells]
+    /// Port of the engines' p2p tier, usually 5710; rank n listens on port + n [default: reported
+    /// by the engine]
     #[arg(long, value_name = "PORT")]
     peer_port: Option<NonZeroU16>,
-    /// KV connector of prefill and decode engines: nixl, mooncake, offloading, sglang, shared_store or other [default:
-    /// what the engine tells]
+    /// KV connector of prefill and decode engines: nixl, mooncake, offloading, sglang, shared_store
+    /// or other [default: reported by the engine]
     #[arg(long, value_name = "NAME")]
     connector: Option<v1::KvConnector>,
-    /// Port of a prefill engine's bootstrap server, for SGLang and Mooncake [default: what the engine tells, or 8998]
+    /// Port of a prefill engine's bootstrap server, for SGLang and Mooncake [default: reported by
+    /// the engine, or 8998]
     #[arg(long, value_name = "PORT")]
     bootstrap_port: Option<NonZeroU16>,
 }
@@ -51,7 +53,7 @@ impl KvTransferArgs {
     }
 }
 
-/// Returns 0 for a flag that is not given.
+/// Converts an optional port to its API field, where 0 means unset.
 fn port_field(port: Option<NonZeroU16>) -> u32 {
     port.map_or(0, |port| port.get().into())
 }

@@ -1,4 +1,4 @@
-//! Flags with durations and sizes. They have units, as in the configuration file.
+//! Parsers for duration and size flags. Values take units, as in the configuration file.
 
 use kvindex_server::config::{parse_duration, parse_size};
 use std::time::Duration;

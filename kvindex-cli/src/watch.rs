@@ -1,4 +1,4 @@
-//! `kvindex watch`: prints changes of the index as they happen, one per line.
+//! `kvindex watch`: prints changes to the index as they happen, one per line.
 
 use anyhow::Context;
 use clap::Args;
@@ -11,7 +11,7 @@ use crate::failure::{self, Failure};
 use crate::output;
 use crate::output::Output;
 
-/// Print changes of the index as they happen.
+/// Print changes to the index as they happen.
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
     /// Show only this worker, by ID or address; repeatable
@@ -38,7 +38,8 @@ pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
             .watch(request)
             .await
             .map_err(|error| failure::from_call(server, error))?;
-        // Printed once the watch is active, and to standard error, because standard output is for data.
+        // Printed once the watch is active, and to standard error, because standard output is for
+        // data.
         eprintln!("watching {server}; press Ctrl-C to stop");
         let mut left = args.count;
         while left != Some(0) {
@@ -68,7 +69,7 @@ pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the ids of the workers with these ids or addresses. Fails for a name that no worker has.
+/// Resolves worker ids or addresses to ids. Fails if a name matches no worker.
 async fn worker_ids(
     client: &Client,
     server: &str,
@@ -99,7 +100,8 @@ async fn worker_ids(
     Ok(ids)
 }
 
-/// Returns the time of a change in UTC, as in the logs. A change without one gets the current time.
+/// Formats the time of a change in UTC, as in the logs. Uses the current time if the change has no
+/// timestamp.
 fn time(event: &v1::WatchResponse) -> String {
     let time = match i64::try_from(event.at_ms) {
         Ok(at_ms @ 1..) => Timestamp::from_millisecond(at_ms).ok(),

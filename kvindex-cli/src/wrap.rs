@@ -2,8 +2,8 @@
 
 use unicode_width::UnicodeWidthStr;
 
-/// Wraps a text to lines of at most `max_width` columns. Longer words are split. A command in backticks stays on one
-/// line if it fits, and so does a number with its percent sign.
+/// Wraps a text to lines of at most `max_width` columns. Longer words are split. A command in
+/// backticks stays on one line if it fits, and so does a number with its percent sign.
 pub(crate) fn wrapped(text: &str, max_width: usize) -> Vec<String> {
     let max_width = max_width.max(8);
     let mut lines = vec![String::new()];
@@ -27,7 +27,8 @@ pub(crate) fn wrapped(text: &str, max_width: usize) -> Vec<String> {
     lines
 }
 
-/// Splits a text at white space, except before a percent sign and within a command of at most `max_width` columns.
+/// Splits a text at white space, except before a percent sign and within a command of at most
+/// `max_width` columns.
 fn words(text: &str, max_width: usize) -> Vec<&str> {
     let word_end = |text: &str| text.find(char::is_whitespace).unwrap_or(text.len());
     let mut words = Vec::new();
@@ -51,7 +52,7 @@ fn words(text: &str, max_width: usize) -> Vec<&str> {
     words
 }
 
-/// Returns the length in bytes of the longest start of the text that fits, at least one character.
+/// Returns the length in bytes of the longest prefix that fits, which is at least one character.
 fn fitting_len(text: &str, max_width: usize) -> usize {
     let mut end = 0;
     for (at, c) in text.char_indices() {

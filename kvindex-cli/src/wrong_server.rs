@@ -1,7 +1,8 @@
-//! Finds out what listens at `--server` if it does not answer as a node.
+//! Identifies the server at `--server` when it does not respond like a node.
 //!
-//! A router, an engine and a node all have a port, and gRPC's errors for the wrong one mean nothing to a user. So after
-//! such an error, a few GET requests identify the server. They have no token, and so may accept any certificate.
+//! The ports of routers, engines and nodes are easy to confuse, and the resulting gRPC errors mean
+//! nothing to a user. After such an error, a few GET requests identify the server. They carry no
+//! token, so they can safely accept any certificate.
 
 use http::{Response, StatusCode};
 use kvindex_client::internal::{Scheme, server_url};
@@ -9,31 +10,33 @@ use kvindex_net::{HttpClient, HttpClientOptions, HttpError, ServerTrust};
 use std::time::Duration;
 use tonic::Code;
 
-/// Size limit of a response. A router's page of metrics is the largest one.
+/// Size limit of a response. The largest is a scrape of a router's metrics.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// A route of every node. No model has this name, so the answer is short.
+/// A route that every node serves. No model is named `-`, so the response is short.
 const NODE_PATH: &str = "/v1/workers?model=-";
-/// Texts in a node's response to [`NODE_PATH`]: of its list, of any of its errors, and of its port with TLS.
+/// Substrings that identify a node's response to [`NODE_PATH`]: a worker list, an API error, or the
+/// notice that the port requires TLS.
 const NODE_TEXTS: [&str; 3] = [r#""list_version""#, r#""field":"#, "this port requires TLS"];
-/// A text in a router's response to a route that it does not forward.
+/// Substring that identifies a router's response to a route that it does not forward.
 const ROUTER_TEXT: &str = "the router forwards only";
 
-/// How the call to a node has failed.
+/// How the call to a node failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Symptom {
-    /// The connection has failed, or the time limit has passed.
+    /// The connection failed, or the call timed out.
     NoAnswer,
-    /// The server speaks gRPC, but lacks the call.
+    /// The server speaks gRPC, but does not implement the method.
     UnknownCall,
     /// The answer is not valid gRPC.
     OtherProtocol,
 }
 
 impl Symptom {
-    /// Returns the symptom of a refusal; `None` if only a node refuses in this way.
+    /// Classifies a refused call. Returns `None` if only a node would return this error.
     pub(crate) fn of_refusal(code: Code, message: &str) -> Option<Self> {
-        // tonic derives a code from the status of a response that is not gRPC, and says so.
+        // For a non-gRPC response, tonic derives the code from the HTTP status and notes that in
+        // the message.
         let is_http = ["protocol error", "HTTP status code"]
             .iter()
             .any(|text| message.contains(text));
@@ -46,11 +49,12 @@ impl Symptom {
     }
 }
 
-/// What listens at an address.
+/// The kind of server that listens at an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Listener {
     Node,
-    /// A node behind a proxy that requires TLS. A node's own port says that itself.
+    /// A node behind a proxy that requires TLS. A node's own TLS port reports that requirement
+    /// itself.
     NodeBehindTls,
     Router,
     /// The admin port of a router or a picker, or a node's separate port for metrics.
@@ -58,16 +62,17 @@ enum Listener {
     Engine,
     OtherHttp(StatusCode),
     OtherHttps(StatusCode),
-    /// It answers HTTP/1 with an error of gRPC, as a picker does.
+    /// A server that answers HTTP/1 with a gRPC error, as a picker does.
     OtherGrpc,
-    /// It completes a TLS handshake, but does not answer HTTP/1.
+    /// A server that completes a TLS handshake, but does not answer HTTP/1.
     OtherTls,
-    /// It accepts connections, but answers neither HTTP/1 nor TLS.
+    /// A server that accepts connections, but speaks neither HTTP/1 nor TLS.
     OtherTcp,
 }
 
-/// Returns a message that names the server at `addresses`, and the remedy. Returns `None` if one of them may be a node,
-/// or if nothing is known beyond the call's own error. `timeout` applies to each request.
+/// Returns a message that names the server at `addresses`, and the remedy. Returns `None` if one of
+/// them may be a node, or if nothing is known beyond the call's own error. `timeout` applies to
+/// each request.
 pub(crate) async fn describe(
     addresses: &str,
     scheme: Scheme,
@@ -82,7 +87,8 @@ pub(crate) async fn describe(
         let Some(listener) = probe.identify(authority).await else {
             continue;
         };
-        // A proxy in front of a node may pass only gRPC, and the call's error names what is wrong with a certificate.
+        // Keep the original error for a possible proxy: a proxy in front of a node may forward only
+        // gRPC, and that error already describes any certificate problem.
         let may_be_proxy = matches!(
             listener,
             Listener::OtherHttp(_)
@@ -100,7 +106,8 @@ pub(crate) async fn describe(
     first_message
 }
 
-/// Returns `None` for a node that the call should have reached.
+/// Describes the listener and the remedy. Returns `None` for a node that the call should have
+/// reached.
 fn message(listener: Listener, address: &str, symptom: Symptom) -> Option<String> {
     let found = match listener {
         Listener::Node => return None,
@@ -150,7 +157,8 @@ impl Probe {
         Self { client, timeout }
     }
 
-    /// Returns `None` if nothing accepts a connection, or the server is silent, as a stalled node is.
+    /// Identifies the server at `authority`. Returns `None` if the connection fails, or if the
+    /// server stays silent, as a stalled node does.
     async fn identify(&self, authority: &str) -> Option<Listener> {
         let plain = match self.classify(&format!("http://{authority}")).await {
             Err(HttpError::Unreachable(_) | HttpError::TimedOut(_)) => return None,

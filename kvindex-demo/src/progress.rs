@@ -18,7 +18,8 @@ pub fn progress_bar(total: u64, unit: &str) -> ProgressBar {
     }
 }
 
-/// Returns a spinner with the elapsed time and a message, for work of unknown length. It is visible only on a terminal.
+/// Returns a spinner with the elapsed time and a message, for work of unknown length. It is visible
+/// only on a terminal.
 pub fn spinner() -> ProgressBar {
     let style = ProgressStyle::with_template("{spinner} {elapsed}  {msg}");
     ProgressBar::new_spinner()

@@ -75,7 +75,7 @@ pub struct Testbed {
     pub engines: Vec<(&'static str, Engine)>,
     /// The router.
     pub router: Arc<Router>,
-    /// Where requests are sent.
+    /// The base URL for requests.
     pub url: String,
     model: String,
 }
@@ -144,8 +144,8 @@ pub fn registration(id: &str, options: &EngineOptions, engine: &Engine) -> v1::R
     }
 }
 
-/// Returns options with which a busy machine does not change the routing, even tiny prompts are matched, and responses
-/// explain the choice.
+/// Returns gateway options for tests and demos: a long timeout so that a busy machine does not
+/// change the routing, matching of even tiny prompts, and explanation headers.
 #[must_use]
 pub fn gateway_options() -> GatewayOptions {
     GatewayOptions {
@@ -157,7 +157,8 @@ pub fn gateway_options() -> GatewayOptions {
 }
 
 impl Testbed {
-    /// Starts everything, and waits until the index is connected to every engine and the router knows them.
+    /// Starts everything, and waits until the index is connected to every engine and the router
+    /// knows them.
     ///
     /// # Errors
     /// If a component does not start in time.
@@ -327,8 +328,8 @@ impl Testbed {
             .map(|index| format!("http://{}", index.local_addr()))
     }
 
-    /// Waits until the index reports at least `min_tokens` cached tokens of a prompt for a worker, and returns the
-    /// number.
+    /// Waits until the index reports at least `min_tokens` cached tokens of a prompt for a worker,
+    /// and returns the number.
     ///
     /// # Errors
     /// If that does not happen in time.

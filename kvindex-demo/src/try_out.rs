@@ -1,4 +1,5 @@
-//! The demo of the picker: two requests with a common prefix, sent through Envoy to simulated engines.
+//! The demo of the picker: two requests with a common prefix, sent through Envoy to simulated
+//! engines.
 
 use anyhow::{Context, ensure};
 use futures_util::future::BoxFuture;
@@ -18,12 +19,13 @@ const DOCUMENT: &str = "Once upon a time there was a cache that knew where it wa
 const DOCUMENT_REPEATS: usize = 40;
 const QUESTIONS: [&str; 2] = ["Summarize it.", "Who is the hero?"];
 
-/// About 9,000 prompt tokens per second.
+/// Slowdown factor that gives about 9,000 prompt tokens per second.
 const SLOWNESS: f64 = 2.0;
 
 const TWO_ENGINES: [EngineSpec; 2] = [EngineSpec::new("engine-0"), EngineSpec::new("engine-1")];
 
-/// Runs the demo with the program `envoy` and a picker in front of two engines, and returns its output.
+/// Runs the demo with the program `envoy` and a picker in front of two engines, and returns its
+/// output.
 ///
 /// # Errors
 /// If a component does not start, or a response is not as expected.
@@ -133,7 +135,8 @@ async fn ask_questions(mut testbed: Testbed) -> anyhow::Result<String> {
             " {question:<16}  {worker:<9}  {tokens:>6}  {cached:>6}  {first_ms:>8} ms"
         )?;
         saved = 100 * cached / tokens;
-        // The engine sends its events after its response. The next request is to find them in the index.
+        // The engine publishes its events after responding. Wait until they are indexed, so that
+        // the next request matches.
         testbed
             .wait_cached(
                 worker,

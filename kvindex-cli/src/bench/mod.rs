@@ -23,7 +23,7 @@ use crate::wrap::wrapped;
 use crate::{engine_address, failure, printable, units};
 use engines::BenchedEngines;
 
-/// The exit code of a program that SIGINT has ended.
+/// Exit code of a process terminated by SIGINT.
 const INTERRUPTED: u8 = 130;
 const TEXT_WIDTH: usize = 80;
 
@@ -33,28 +33,29 @@ pub(crate) struct BenchArgs {
     /// Engines that serve the same model, such as 10.0.0.7:8000
     #[arg(value_name = "HOST:PORT", required = true, value_parser = engine_address::parse)]
     engines: Vec<EngineAddress>,
-    /// Also compare the router that you have today, in front of the same engines; repeatable
+    /// Also benchmark your current router, in front of the same engines; repeatable
     #[arg(long, value_name = "URL", value_parser = engine_address::parse)]
     against: Vec<EngineAddress>,
-    /// Model name for the requests [default: that of the engines]
+    /// Model name for the requests [default: the engines' model]
     #[arg(long, value_name = "NAME")]
     model: Option<String>,
-    /// File with the API key of the engines, and of --against. Over HTTPS it is sent only to a verified server: engines
-    /// need `-- --engine-ca`, and --against needs an authority of the system, or of SSL_CERT_FILE
+    /// File with the API key for the engines and --against. Over HTTPS, the key is sent only to
+    /// verified servers: engines need `-- --engine-ca`, and --against needs a system CA or one in
+    /// SSL_CERT_FILE
     #[arg(long, value_name = "PATH")]
     engine_key_file: Option<PathBuf>,
-    /// Time for which the load is sized; longer runs have less spread
+    /// Target duration of the benchmark; longer runs vary less
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = units::duration::<1000, 7_200_000>)]
     duration: Duration,
-    /// Requests of each conversation; with 1, prompts share only the system prompt
+    /// Requests per conversation; with 1, prompts share only the system prompt
     #[arg(long, value_name = "N", default_value_t = ConversationKind::DEFAULT.turns,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     turns: u32,
-    /// Part of each first prompt that is a shared system prompt, in percent
+    /// Percentage of each first prompt that is a shared system prompt
     #[arg(long, value_name = "PERCENT", default_value_t = (100.0 * ConversationKind::DEFAULT.shared) as u8,
           value_parser = clap::value_parser!(u8).range(..=95))]
     shared: u8,
-    /// Replay a trace in Mooncake's format in place of generated conversations
+    /// Replay a trace in Mooncake's format instead of generating conversations
     #[arg(long, value_name = "PATH", conflicts_with_all = ["turns", "shared"])]
     trace: Option<PathBuf>,
     /// Short for --output json
@@ -143,7 +144,7 @@ impl BenchArgs {
         arguments
     }
 
-    /// Asks and probes the engines, sizes the load, and says what will be sent.
+    /// Queries and probes the engines, sizes the load, and prints the plan.
     async fn prepare(
         &self,
         router: &EmbeddedRouter,
@@ -210,14 +211,15 @@ impl BenchArgs {
     }
 }
 
-/// Returns the authorities of the operating system, or those in `SSL_CERT_FILE`.
+/// Returns the operating system's CA certificates, or those in `SSL_CERT_FILE`.
 fn system_trust() -> ServerTrust {
     let mut authorities = RootCertStore::empty();
     authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     ServerTrust::Authorities(authorities)
 }
 
-/// Prints a paragraph. With JSON, standard output has only the report.
+/// Prints a paragraph. In JSON mode it is written to stderr, so that stdout contains only the
+/// report.
 fn say(format: Output, text: &str) -> anyhow::Result<()> {
     let lines = wrapped(text, TEXT_WIDTH).join("\n");
     match format {

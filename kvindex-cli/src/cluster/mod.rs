@@ -1,4 +1,5 @@
-//! `kvindex cluster`: shows the status of a cluster and changes its nodes. Changes show their effect first.
+//! `kvindex cluster`: shows the status of a cluster and changes its membership. Each change is
+//! previewed before it is applied.
 
 mod plan;
 mod recover;
@@ -35,19 +36,20 @@ enum ClusterCommand {
     Promote(NodeArgs),
     /// Make a voter a learner; it still follows the log and answers queries
     Demote(NodeArgs),
-    /// Transfer the leadership of a shard; later the cluster spreads its leaders evenly again
+    /// Transfer the leadership of a shard; the cluster rebalances its leaders later
     Transfer(TransferArgs),
-    /// Make a cluster of one from a stopped node's data, after the majority is lost
+    /// Create a single-node cluster from a stopped node's data after quorum loss
     ///
-    /// Keeps everything that this node has stored, and shows what may be lost before it changes anything. The cluster
-    /// gets a new ID, so its former nodes can only join with empty data directories. Run it on one node only, as the
-    /// user that runs the node.
+    /// Keeps everything that this node has stored, and shows what may be lost before it changes
+    /// anything. The cluster gets a new ID, so its former nodes can only join with empty data
+    /// directories. Run it on one node only, as the user that runs the node.
     Recover(recover::RecoverArgs),
 }
 
 #[derive(Debug, Args)]
 struct StatusArgs {
-    /// Also show a digest of each shard's index, which is equal on nodes that applied the same entries
+    /// Also show a digest of each shard's index, which is equal on nodes that applied the same
+    /// entries
     #[arg(long)]
     digests: bool,
     #[command(flatten)]
@@ -67,7 +69,7 @@ struct NodeArgs {
 
 #[derive(Debug, Args)]
 struct TransferArgs {
-    /// Number of the shard
+    /// Shard number
     #[arg(value_name = "SHARD", value_parser = clap::value_parser!(u32).range(0..=i64::from(u16::MAX)))]
     shard: u32,
     /// ID of the new leader
@@ -120,7 +122,8 @@ pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode>
     }
 }
 
-/// Returns the cluster's status if nodes are down. Returns `None` if the token may not see the cluster.
+/// Returns the cluster's status if any node is down. Returns `None` if the token lacks permission
+/// to read the status.
 pub(crate) async fn outage(client: &kvindex_client::Client) -> Option<v1::ClusterStatusResponse> {
     client
         .probe_cluster(Digests::Skip)
@@ -129,7 +132,7 @@ pub(crate) async fn outage(client: &kvindex_client::Client) -> Option<v1::Cluste
         .filter(|status| !status.warning.is_empty())
 }
 
-/// Returns true if half of the voters or more are down.
+/// Returns true if at least half of the voters are down.
 pub(crate) fn lacks_quorum(status: &v1::ClusterStatusResponse) -> bool {
     let voters = || status.nodes.iter().filter(|node| node.voter);
     2 * voters().filter(|node| node.down).count() >= voters().count().max(1)
@@ -187,7 +190,7 @@ fn plan_and_apply(
     })
 }
 
-/// Describes what the success of a change means.
+/// Returns the message to print after a change succeeds.
 fn outcome(change: Change) -> &'static str {
     match change {
         Change::Remove { .. } => "complete in all shards; stop its process for good",
@@ -205,7 +208,8 @@ async fn apply(client: &Client, change: Change) -> Result<(), kvindex_client::Ca
     }
 }
 
-/// Shows the plan and asks for confirmation, on standard error because standard output is for the result.
+/// Shows the plan and asks for confirmation, on standard error because standard output is for the
+/// result.
 fn confirm(plan: &str) -> anyhow::Result<bool> {
     let stdin = std::io::stdin();
     if !stdin.is_terminal() {

@@ -1,5 +1,5 @@
-//! Predicts the effect of a change on each shard: how many voters remain, and whether enough of them respond. The node
-//! makes the actual decision.
+//! Predicts the effect of a change on each shard: how many voters remain, and whether enough of
+//! them respond. The node makes the actual decision.
 
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::view::ClusterView;
 use crate::tables::{self, cell};
 
-/// A change of the cluster.
+/// A change to the cluster's membership or leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     Remove { node: u64 },
@@ -25,7 +25,7 @@ pub(super) struct Plan {
     pub(super) writable: bool,
     /// The affected shards.
     pub(super) shards: Vec<ShardPlan>,
-    /// Further information.
+    /// Remarks printed below the table.
     pub(super) notes: Vec<String>,
 }
 
@@ -34,13 +34,13 @@ pub(super) struct Plan {
 pub(super) struct ShardPlan {
     shard: u32,
     leader: u64,
-    /// Number of voters now.
+    /// Current number of voters.
     voters: usize,
     /// Number of voters after the change.
     voters_after: usize,
-    /// How many of these voters respond now.
+    /// Number of voters after the change that currently respond.
     answering_after: usize,
-    /// How many of them must respond.
+    /// Quorum size after the change.
     quorum_after: usize,
     writable: bool,
 }
@@ -57,7 +57,8 @@ impl Plan {
     }
 
     fn removal(node: u64, view: &ClusterView) -> Result<Self, String> {
-        // The command may be a repetition. Only the node can tell a removed id from one that never existed.
+        // Accept an unlisted id, because the command may be a retry. Only the node can distinguish
+        // a removed id from one that never existed.
         let address = node_address(node, view).unwrap_or("not listed");
         let mut after = voters(view);
         after.remove(&node);
@@ -287,8 +288,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns a view of nodes 1 to `nodes`. Those up to `voters` are voters, and those in `answering` respond. Node 1
-    /// leads the only shard.
+    /// Returns a view of nodes 1 to `nodes`. Those up to `voters` are voters, and those in
+    /// `answering` respond. Node 1 leads the only shard.
     fn view(nodes: u64, voters: u64, answering: &[u64]) -> ClusterView {
         let node = |id: u64| v1::ClusterNode {
             node_id: id,

@@ -1,4 +1,5 @@
-//! `kvindex cluster recover`: makes a cluster of one from the data directory of a stopped node.
+//! `kvindex cluster recover`: creates a single-node cluster from the data directory of a stopped
+//! node.
 
 use clap::Args;
 use kvindex_server::cluster::{Recovery, Survivor};
@@ -39,7 +40,8 @@ pub(super) fn run(args: &RecoverArgs, format: Output) -> anyhow::Result<ExitCode
     }
     let runtime = tokio::runtime::Runtime::new()?;
     let _context = runtime.enter();
-    // A dropped torn write, for example, is only logged.
+    // Enable logging, because some problems, such as a discarded torn write, are reported only
+    // there.
     let warnings = LogConfig {
         filter: "warn".into(),
         ..LogConfig::default()
@@ -71,7 +73,7 @@ pub(super) fn run(args: &RecoverArgs, format: Output) -> anyhow::Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns what the directory holds, and what may be lost.
+/// Describes the contents of the data directory, and the data that recovery may lose.
 fn describe(path: &Path, survivor: &Survivor) -> String {
     let identity = survivor.identity;
     let other_nodes: Vec<u64> = survivor.other_nodes.iter().map(|node| node.0).collect();

@@ -1,5 +1,5 @@
-//! Status of a cluster, collected from all its nodes. Only the leader of a shard knows how far its followers are, and
-//! only nodes that respond count for a quorum.
+//! Status of a cluster, collected from all its nodes. Only a shard's leader knows its followers'
+//! progress, and only nodes that respond count towards a quorum.
 
 use kvindex_client::internal::with_server;
 use kvindex_client::{Client, ClientConfig, Digests, v1};
@@ -101,6 +101,6 @@ async fn status_of(
         .ok()?
         .cluster_status(Digests::Skip)
         .await;
-    // Another node may use this address now. It must not count as this one.
+    // Check the id, because a different node may now use this address.
     answer.ok().filter(|answer| answer.node_id == node.node_id)
 }

@@ -1,5 +1,5 @@
-//! Checks that the index's memory and shards suffice once the engines' caches are full, by the capacities that the
-//! engines report.
+//! Checks that the index has enough memory and shards for full engine caches, based on the
+//! capacities that the engines report.
 
 use kvindex_client::v1;
 use kvindex_server::config::{MAX_SHARDS, PlannedMemory};
@@ -8,11 +8,12 @@ use kvindex_server::preflight::Finding;
 const CHECK: &str = "index size";
 const MIB: u64 = 1 << 20;
 
-/// The fleet from which `docs/sizing.md` advises more than the default of three shards.
+/// Fleet size at which `docs/sizing.md` recommends more than the default three shards.
 const STREAMS_PER_THREE_SHARDS: u64 = 1000;
 const ENTRIES_PER_THREE_SHARDS: u64 = 100_000_000;
 
-/// Returns `None` if no engine with events reports its capacity.
+/// Checks that the engines' full caches fit within the index's memory cap. Returns `None` if no
+/// engine with KV events reports its capacity.
 pub(super) fn check(listed: &v1::ListWorkersResponse) -> Option<Finding> {
     let entries = listed.workers.iter().filter_map(entries_when_full);
     let entries = entries.reduce(u64::saturating_add)?;
@@ -65,7 +66,7 @@ pub(super) fn check_shards(listed: &v1::ListWorkersResponse, shards: usize) -> O
     Some(Finding::warning("shards", what, next))
 }
 
-/// Returns the blocks that a worker's device and host tiers hold.
+/// Returns the number of index entries that a worker needs when its device and host tiers are full.
 fn entries_when_full(worker: &v1::Worker) -> Option<u64> {
     let served = worker.served.as_ref()?;
     let transfer = worker.transfer.as_ref();
@@ -82,7 +83,8 @@ mod tests {
     use super::*;
     use kvindex_server::preflight::CheckStatus;
 
-    /// Returns the finding for 50 engines with two ranks, each with 4 million tokens on device and host.
+    /// Returns the finding for 50 engines with two ranks, each with 4 million tokens on device and
+    /// host.
     fn finding(block_size: u32, max_index_bytes: u64) -> Finding {
         let worker = v1::Worker {
             served: Some(v1::Served {

@@ -1,5 +1,5 @@
-//! `kvindex doctor`: checks everything that a node depends on, and reports problems with the next step. It leaves
-//! nothing changed.
+//! `kvindex doctor`: checks everything that a node depends on, and reports each problem with a
+//! remedy. It makes no lasting changes.
 
 mod capacity;
 mod pulls;
@@ -38,7 +38,7 @@ pub(crate) struct DoctorArgs {
     /// Configuration file in TOML, as for `serve`
     #[arg(long, value_name = "PATH", env = "KVINDEX_CONFIG")]
     config: Option<PathBuf>,
-    /// Show every check, also those that passed or were skipped
+    /// Show all checks, including passed and skipped ones
     #[arg(long)]
     all: bool,
     /// Check only what a node needs to start; use this before the node runs
@@ -85,7 +85,8 @@ fn has_failed(finding: &Finding) -> bool {
     finding.verdict == CheckStatus::Failed
 }
 
-/// Returns the finding for a node that cannot be called. It has the same cause and remedy as in other commands.
+/// Returns the finding for a failed call to the node, with the same cause and remedy that other
+/// commands print.
 fn node_failure(error: &anyhow::Error) -> Finding {
     let message = failure::message(error);
     let (cause, remedy) = message

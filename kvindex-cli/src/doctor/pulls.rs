@@ -1,4 +1,4 @@
-//! Says for each model whether its engines pull prefixes from each other, and if not, why.
+//! Reports for each model whether its engines pull prefixes from each other, and if not, why.
 
 use kvindex_client::v1;
 use kvindex_server::preflight::Finding;
@@ -31,7 +31,8 @@ impl<'a> PeerEngine<'a> {
     }
 }
 
-/// Returns the findings about every model, and about the problems of connecting their engines.
+/// Returns the pull findings for each model, followed by the problems with connecting engines to
+/// their peers.
 pub(super) fn of_fleet(workers: &[v1::Worker], schedules: &[v1::ModelSchedule]) -> Vec<Finding> {
     let problems = schedules.iter().flat_map(|model| &model.pull_problems);
     let problems = Vec::from_iter(problems.cloned());
@@ -54,7 +55,8 @@ pub(super) fn of_fleet(workers: &[v1::Worker], schedules: &[v1::ModelSchedule]) 
     findings
 }
 
-/// Returns the finding about engines whose settings allow pulls. Only their counters show that pulls work.
+/// Returns the finding for engines that are configured for pulls. Only the engines' counters can
+/// confirm that pulls work.
 fn of_pulling_engines(subject: &str, engines: &str, pulls: v1::ModelPulls) -> Finding {
     let tried = pulls.done + pulls.slow + pulls.failed + pulls.unknown;
     if pulls.proven {
@@ -76,7 +78,8 @@ fn of_pulling_engines(subject: &str, engines: &str, pulls: v1::ModelPulls) -> Fi
     }
 }
 
-/// Returns the findings about engines that the node cannot connect to their peers, one for each cause.
+/// Returns the findings about engines that the node cannot connect to their peers, one for each
+/// cause.
 fn of_connections(problems: &[v1::PullProblem]) -> Vec<Finding> {
     let mut affected: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
     for problem in problems {
@@ -102,7 +105,7 @@ fn of_model(
         .filter_map(|worker| PeerEngine::of(worker))
         .collect();
     if peers.is_empty() {
-        // Most fleets have none, so this is no warning.
+        // Most fleets have no peer tier, so this is not a warning.
         let what = format!(
             "{subject}: pulls are off, because no engine has shown a peer tier; to get them, start vLLM with the \
              OffloadingConnector and a p2p tier"
@@ -153,7 +156,7 @@ fn of_model(
     findings
 }
 
-/// Returns the finding for a group whose key differs from that of `reference`.
+/// Returns the finding for a group of engines whose pull key differs from that of `reference`.
 fn difference(subject: &str, reference: PeerEngine<'_>, group: &[PeerEngine<'_>]) -> Finding {
     let cause = first_difference(reference.transfer, group[0].transfer);
     let cause = cause.unwrap_or_else(|| "their keys differ".to_owned());
@@ -167,8 +170,8 @@ fn difference(subject: &str, reference: PeerEngine<'_>, group: &[PeerEngine<'_>]
     Finding::warning(PULLS_CHECK, what, next)
 }
 
-/// Returns how to give a host tier to the engines of a model whose conversations do not fit their caches; `None` if all
-/// have one, or none of those without one is vLLM.
+/// Returns advice on adding a host tier, for a model whose conversations do not fit in the engines'
+/// caches. Returns `None` unless a vLLM engine of the model lacks a host tier.
 pub(super) fn host_tier_advice(hits: &v1::ModelHits, workers: &[v1::Worker]) -> Option<String> {
     let lacks_host_tier = |worker: &v1::Worker| {
         let is_of_model = worker.tenant == hits.tenant && worker.model == hits.model;
@@ -202,7 +205,7 @@ mod tests {
         }
     }
 
-    /// Returns a worker whose revision is also its key.
+    /// Returns a worker that uses its revision as its pull key.
     fn peer(id: &str, revision: &str) -> v1::Worker {
         v1::Worker {
             transfer: Some(v1::WorkerTransfer {

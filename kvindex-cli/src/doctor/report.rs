@@ -1,4 +1,5 @@
-//! Formats the findings of `kvindex doctor`: first whether requests can be served, then the problems by severity.
+//! Formats the findings of `kvindex doctor`: first whether requests can be served, then the
+//! problems by severity.
 
 use kvindex_server::preflight::{CheckStatus, Finding};
 use std::collections::HashMap;
@@ -7,22 +8,23 @@ use super::{ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SERVING_CHECK};
 use crate::printable;
 use crate::wrap::wrapped;
 
-/// Longer lines are hard to read, also on a wide terminal.
+/// Maximum line width. Longer lines are hard to read, even on a wide terminal.
 const MAX_WIDTH: usize = 100;
-/// Columns left of the texts: the longest label and two spaces.
+/// Width of the label column: the longest label plus two spaces.
 const MARGIN: usize = 9;
-/// Findings of one check with the same remedy that are shown. A fleet may have one for each of its streams.
+/// Maximum number of findings shown per check and remedy. A fleet may produce one for every stream.
 const MAX_ALIKE: usize = 3;
 
 /// Which findings are shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Detail {
-    /// Failures and warnings, whether engines can serve, and whether those with a peer tier pull.
+    /// Show failures and warnings, whether engines can serve, and the state of pulls and admission
+    /// where they are enabled.
     Problems,
     All,
 }
 
-/// Returns the report, in lines of at most `width` columns. Only the lines of a command may be longer.
+/// Formats the report, wrapped to `width` columns. Only shell commands may exceed that width.
 pub(super) fn text(findings: &[Finding], detail: Detail, width: usize) -> String {
     let width = width.min(MAX_WIDTH);
     let mut shown: Vec<&Finding> = findings
@@ -59,7 +61,7 @@ fn is_always_shown(finding: &Finding) -> bool {
     is_headline(finding) || is_problem(finding) || is_option_on
 }
 
-/// Returns true if the finding tells whether requests can be served.
+/// Returns true if the finding reports whether requests can be served.
 fn is_headline(finding: &Finding) -> bool {
     finding.check == SERVING_CHECK || finding.check == NODE_CHECK && is_problem(finding)
 }
@@ -91,7 +93,8 @@ fn paragraph(finding: &Finding, width: usize) -> String {
     )
 }
 
-/// Returns a line of a command. A JSON argument that does not fit gets a line for each field, which a shell accepts.
+/// Wraps one line of a shell command. An overlong JSON argument is split into one field per line,
+/// which is still valid shell syntax.
 fn command_lines(line: &str, width: usize) -> Vec<String> {
     if line.len() <= width || !line.contains("'{") {
         return vec![line.to_owned()];

@@ -1,5 +1,5 @@
-//! Checks a running node: its cluster, its engines, the trust state and hashes of its streams, their hit rate, and its
-//! clock.
+//! Checks a running node: its cluster, its engines, the trust state and hashes of its streams,
+//! their hit rate, and its clock.
 
 use http::Response;
 use kvindex_client::v1::{self, TrustState};
@@ -17,17 +17,17 @@ use crate::connect::{self, ServerArgs};
 use crate::failure::{self, Failure};
 use crate::{engine_flags, hidden_engines};
 
-/// Maximum difference between the clocks. More makes timestamps in logs and `explain` misleading; answers do not depend
-/// on it.
+/// Maximum tolerated clock skew. A larger skew makes timestamps in logs and `explain` misleading,
+/// but does not affect query results.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// Size limit of the response to a probe, which is a few lines.
 const MAX_PROBE_BYTES: usize = 1 << 20;
 
-/// The cause of the finding of `Hits` that says that conversations do not fit the engines' caches.
+/// The `cause` of the `Hits` finding for conversations that do not fit in the engines' caches.
 const EVICTED_CAUSE: &str = "evicted";
 
-/// The cause of the finding of `Hits` that repeats a problem of the workers.
+/// The `cause` of the `Hits` finding that duplicates a problem already reported for the workers.
 const UNPLACED_CAUSE: &str = "unplaced_blocks";
 
 /// Advice for a node that is not ready. The node's own reason names the remedy.
@@ -37,7 +37,7 @@ const NOT_READY: &str =
 /// Adds the findings about the node at `server`.
 ///
 /// # Errors
-/// If the server flags are wrong, or no node answers.
+/// Returns an error if the server flags are invalid or no node responds.
 pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> anyhow::Result<()> {
     let client = connect::client(server)?;
     let listed = match client.list_workers(v1::ListWorkersRequest::default()).await {
@@ -208,7 +208,8 @@ fn diverged_shards(status: &v1::ClusterStatusResponse) -> Vec<Finding> {
     diverged.map(finding).collect()
 }
 
-/// Returns the node's response to a request without a token, or `None` if there is none or the node uses TLS.
+/// Sends an unauthenticated GET request to the node. Returns `None` if the request fails or the
+/// node uses TLS.
 async fn http_get(server: &ServerArgs, path: &str) -> Option<Response<String>> {
     let url = format!("{}{path}", server.url());
     if !url.starts_with("http://") {
@@ -265,7 +266,8 @@ async fn hits(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Findin
     }
 }
 
-/// Reports what the node has found by asking the engines. Workers with the same problem share a finding.
+/// Reports the problems that the node found by polling the engines. Workers with the same problem
+/// share a finding.
 fn engines(workers: &[v1::Worker], findings: &mut Vec<Finding>) {
     let mut affected: BTreeMap<_, Vec<&str>> = BTreeMap::new();
     // A terminating pod needs no action, and its engine may already have stopped answering.
@@ -307,7 +309,8 @@ fn engines(workers: &[v1::Worker], findings: &mut Vec<Finding>) {
     }
 }
 
-/// Returns the engine command for each kind of engine that lacks flags, so that one restart is enough.
+/// Returns a finding with the complete launch command for each kind of engine that lacks flags, so
+/// that one restart adds them all.
 fn engine_commands(workers: &[v1::Worker]) -> Vec<Finding> {
     let mut lacking: BTreeMap<v1::EngineKind, usize> = BTreeMap::new();
     for worker in workers {
@@ -341,7 +344,7 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 Finding::ok("streams", format!("{subject} is live"))
             }
             TrustState::Live => Finding::warning("streams", what, "correct the engine's settings that the message names"),
-            // The connection shows that events are on.
+            // A connected stream proves that KV events are enabled.
             TrustState::Pending if serving::is_connected(stream) => {
                 Finding::warning("streams", what, "send a request to the engine; an idle engine publishes no events")
             }

@@ -1,4 +1,4 @@
-//! Checks that the engines serve requests. An engine without KV events can.
+//! Checks that the engines can serve requests. Serving does not require KV events.
 
 use kvindex_client::Client;
 use kvindex_client::v1::{self, EngineStatus, TrustState};
@@ -13,16 +13,19 @@ use super::workers::named;
 use super::{SERVING_CHECK, has_failed};
 use crate::awaited;
 
-/// Time within which a node has called a new engine: its interval of 1 s and its time limit of 3 s.
+/// Maximum time for a node's first poll of a new engine: the 1 s poll interval plus the 3 s
+/// timeout.
 const FIRST_CALL_TIME: Duration = Duration::from_secs(4);
-/// Time between two questions for the result of that call.
+/// Interval between status requests while waiting for the node's first poll of an engine.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The time for which an engine's errors count. An ejected engine gets a request at least twice a minute.
+/// Window over which an engine's errors are counted. Even an ejected engine receives a request at
+/// least twice a minute.
 const RECENT_MINUTES: u32 = 3;
-/// Fewer errors of an engine may be chance.
+/// Minimum number of errors for an engine to be reported. Fewer may be due to chance.
 const MIN_ERRORS: u64 = 3;
-/// A shorter stall may be a slow prefill, so it is only a warning.
+/// Minimum stall that fails the check. A shorter stall may be a slow prefill, so it is only a
+/// warning.
 const MIN_FAILING_STALL: Duration = Duration::from_secs(5);
 
 /// The status and the recent requests of each worker's engine, by worker id.
@@ -71,8 +74,8 @@ impl Obstacle {
     }
 }
 
-/// Returns whether the workers can serve, a warning for each model that none of them can serve, and why the awaited ones
-/// are not ready.
+/// Checks whether the workers can serve. Also warns about each model that no worker can serve, and
+/// explains why configured workers are not registered yet.
 pub(super) async fn check(client: &Client, listed: &v1::ListWorkersResponse) -> Vec<Finding> {
     let mut findings = ask(client, listed).await;
     let lines = awaited::lines(&listed.awaited_workers).into_iter();
@@ -82,7 +85,8 @@ pub(super) async fn check(client: &Client, listed: &v1::ListWorkersResponse) -> 
     findings
 }
 
-/// Returns the findings for the statuses that the node reports, once it has called each new engine.
+/// Fetches the engine statuses from the node and returns their findings. Waits up to
+/// `FIRST_CALL_TIME` for the node to poll new engines.
 async fn ask(client: &Client, listed: &v1::ListWorkersResponse) -> Vec<Finding> {
     let workers = &listed.workers;
     let awaited = listed.awaited_workers.len();
@@ -91,7 +95,7 @@ async fn ask(client: &Client, listed: &v1::ListWorkersResponse) -> Vec<Finding> 
         let statuses = match statuses(client).await {
             Ok(statuses) => statuses,
             Err(error) => {
-                // The list alone can prove that no engine serves, but not that one does.
+                // The worker list alone can prove that no engine serves, but not that one does.
                 let mut proven = findings(workers, awaited, &Statuses::new());
                 proven.retain(has_failed);
                 let what = format!("the node does not report the state of its engines: {error}");
@@ -132,7 +136,7 @@ async fn statuses(client: &Client) -> Result<Statuses, kvindex_client::CallError
         .collect())
 }
 
-/// Returns a finding if a rank does not compute its prompts.
+/// Returns a finding if a rank's prefill is stalled.
 pub(super) fn stalled_rank(rank: &v1::EngineSchedule) -> Option<Finding> {
     let stalled = Duration::from_millis(rank.stalled_ms?);
     let what = format!(
@@ -148,7 +152,8 @@ pub(super) fn stalled_rank(rank: &v1::EngineSchedule) -> Option<Finding> {
     Some(Finding::failed(SERVING_CHECK, what, next))
 }
 
-/// Returns a finding if an engine refuses its clients.
+/// Returns a finding if an engine rejects requests that other engines serve, or fails most of its
+/// requests.
 fn refusal(engine: &v1::EngineTraffic) -> Option<Finding> {
     let v1::EngineTraffic {
         worker_id,
@@ -169,7 +174,8 @@ fn refusal(engine: &v1::EngineTraffic) -> Option<Finding> {
     Some(Finding::failed(SERVING_CHECK, what, next))
 }
 
-/// `awaited` is the number of configured workers that are not registered yet.
+/// Reports how many engines can serve, and which models have no such engine. `awaited` is the
+/// number of configured workers that are not registered yet.
 fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<Finding> {
     let mut obstacles: BTreeMap<Obstacle, usize> = BTreeMap::new();
     if awaited > 0 {
@@ -249,14 +255,14 @@ fn obstacle(worker: &v1::Worker, status: EngineStatus) -> Option<Obstacle> {
     }
 }
 
-/// Returns true if the engine has stopped answering, or if the node has never reached it in any way. A firewall may allow
-/// the node only the events.
+/// Returns true if the engine has stopped responding, or if the node has never reached it. A
+/// connected event stream counts as reached, because a firewall may let only the events through.
 fn is_unreachable(worker: &v1::Worker, status: EngineStatus) -> bool {
     let subscriptions = || {
         let streams = worker.streams.iter();
         streams.filter(|stream| stream.endpoint.is_some())
     };
-    // A frozen engine keeps its connections.
+    // Ignore the streams here, because a frozen engine keeps its connections open.
     if status == EngineStatus::Unreachable && worker.served.is_some() {
         return true;
     }
@@ -328,7 +334,7 @@ mod tests {
         worker
     }
 
-    /// The id of a worker decides the status of its engine.
+    /// Returns the verdicts for `workers`. Each worker's id selects its engine's status.
     fn verdicts(workers: &[v1::Worker]) -> Vec<CheckStatus> {
         let with_status = |(id, status): (&str, EngineStatus)| {
             let mut engine = v1::EngineTraffic::default();

@@ -1,4 +1,5 @@
-//! Checks the stores that engines share: whether the operator has named them, and whether their engines are equal.
+//! Checks that shared KV stores are named, and that the engines sharing a store have the same
+//! weights and KV format.
 
 use kvindex_client::v1;
 use kvindex_server::preflight::Finding;
@@ -33,7 +34,7 @@ pub(super) fn check(listed: &v1::ListWorkersResponse) -> Vec<Finding> {
         .collect()
 }
 
-/// Returns the finding about the engines of one model that have one `name` for their store, which may be empty.
+/// Checks the engines of one model that use the store `name`, which is empty for an unnamed store.
 fn of_store(name: &str, engines: &[(&str, &v1::WorkerTransfer)]) -> Option<Finding> {
     let [(first_id, first), others @ ..] = engines else {
         return None;
@@ -68,7 +69,8 @@ mod tests {
     use super::*;
     use kvindex_server::preflight::CheckStatus;
 
-    /// Returns the findings about engines with a file tier, each given as its store's name and its KV cache type.
+    /// Returns the findings about engines with a file tier, each given as its store's name and its
+    /// KV cache type.
     fn findings(engines: &[(&str, &str)]) -> Vec<Finding> {
         let worker = |(number, (name, cache_type)): (usize, &(&str, &str))| v1::Worker {
             worker_id: format!("w{number}"),

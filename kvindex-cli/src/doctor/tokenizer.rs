@@ -1,7 +1,7 @@
 //! Measures how much of the time to first token the engines spend on tokenizing.
 //!
-//! An engine tokenizes the whole prompt of each turn, even if its KV is cached. No metric shows that time, so this check
-//! has an engine tokenize a text of the usual length.
+//! An engine tokenizes the whole prompt on every turn, even if its KV is cached. No metric exposes
+//! that time, so this check asks an engine to tokenize a text of typical length.
 
 use kvindex_client::{Client, v1};
 use kvindex_demo::comparison::fresh_text;
@@ -10,19 +10,21 @@ use kvindex_traffic::{time_text, whole_percent};
 use std::time::Instant;
 
 const CHECK: &str = "tokenizer";
-/// A model whose mean prompt is shorter is not measured.
+/// Minimum mean prompt length for a model to be measured.
 const MIN_PROMPT_TOKENS: u32 = 2000;
-/// The time for a text of this length is the overhead of a call, which is subtracted.
+/// Length of the short text used to measure the call overhead, which is subtracted from the result.
 const SHORT_TOKENS: u32 = 8;
-/// Keeps the check cheap for the engine.
+/// Maximum length of the test prompt, which keeps the check cheap for the engine.
 const MAX_PROMPT_TOKENS: u32 = 100_000;
-/// Tokenizing is worth a warning from this time and from this share of the median TTFT. A fast tokenizer stays below.
+/// Warning thresholds for tokenization: its duration and its share of the median TTFT. Both must be
+/// reached; a fast tokenizer stays below them.
 const MIN_TIME_MS: f64 = 50.0;
 const MIN_SHARE: f64 = 0.2;
-/// The fastest of this many calls counts, because the engine is busy with requests.
+/// Number of calls per measurement. The fastest one is used, because the engine is also serving
+/// requests.
 const CALLS: usize = 2;
 
-/// What tokenizing costs the usual request of a model.
+/// Tokenization cost of a model's typical request.
 #[derive(Debug, Clone, Copy)]
 struct TokenizingTime {
     tokens: usize,
@@ -30,7 +32,8 @@ struct TokenizingTime {
     ttft_ms: f64,
 }
 
-/// Returns a finding for each model that has had long, streamed prompts, and whose engines tokenize for the node.
+/// Returns a finding for each model that has served streaming requests with long prompts, if the
+/// node can tokenize through its engines.
 pub(super) async fn check(
     client: &Client,
     models: &[v1::ModelHits],
@@ -52,7 +55,8 @@ pub(super) async fn check(
     findings
 }
 
-/// Sources: `tokenizers/fastokens.py` of vLLM 0.36, and `tokenizer_backend` of SGLang 1.0.
+/// Returns the setting that enables an engine's fast tokenizer. Sources: `tokenizers/fastokens.py`
+/// of vLLM 0.36, and `tokenizer_backend` of SGLang 1.0.
 fn fast_tokenizer_setting(engine: v1::EngineKind) -> Option<&'static str> {
     match engine {
         v1::EngineKind::Vllm => Some("VLLM_USE_FASTOKENS=1 (vLLM 0.36 has it)"),
@@ -89,7 +93,8 @@ async fn measure(
     })
 }
 
-/// Returns the tokens of a text of about this length, and the milliseconds that a call for them takes.
+/// Tokenizes a text of about `length` tokens. Returns the actual token count, and the duration of
+/// the fastest call in milliseconds.
 async fn tokenize(client: &Client, hits: &v1::ModelHits, length: u32) -> Option<(usize, f64)> {
     let mut tokens = 0;
     let mut fastest_ms = f64::INFINITY;

@@ -1,4 +1,4 @@
-//! Describes workers in the findings of several checks.
+//! Helpers for describing workers in findings, shared by several checks.
 
 use kvindex_client::v1;
 
@@ -11,7 +11,8 @@ pub(super) fn named(ids: &[&str]) -> String {
     }
 }
 
-/// Describes a property of the weights or the KV format in which two engines differ, if there is one.
+/// Describes a property of the weights or the KV format in which two engines differ, if there is
+/// one.
 pub(super) fn first_difference(
     one: &v1::WorkerTransfer,
     other: &v1::WorkerTransfer,

@@ -12,15 +12,15 @@ pub(super) fn letter(tier: &str) -> (char, Colour) {
     match tier {
         "device" => ('D', Colour::Green),
         "host" => ('H', Colour::Yellow),
-        // D stands for device.
+        // `D` is already taken by the device tier.
         "disk" => ('K', Colour::Blue),
         "external" => ('E', Colour::Magenta),
         _ => ('+', Colour::Bold),
     }
 }
 
-/// Draws a match as a bar of `cells` characters, which represents the whole prompt. Each part shows the slowest tier
-/// that is needed to match up to there.
+/// Draws a match as a bar of `cells` characters, which represents the whole prompt. Each part shows
+/// the slowest tier that is needed to match up to there.
 pub(super) fn bar(
     matched: &v1::WorkerMatch,
     prompt_tokens: u64,
@@ -43,7 +43,8 @@ pub(super) fn bar(
     bar
 }
 
-/// Returns the number of cells for `tokens`: at least one for any tokens, and all only for the whole prompt.
+/// Returns the number of cells that represent `tokens`. Any nonzero count fills at least one cell,
+/// and only the whole prompt fills all cells.
 fn cells_until(tokens: u64, whole: u64, cells: usize) -> usize {
     if tokens == 0 || whole == 0 || cells == 0 {
         return 0;
@@ -85,7 +86,7 @@ mod tests {
             bar(&held(60, &[("device", 20), ("host", 60)]), 100, 10, &PLAIN),
             "DDHHHH...."
         );
-        // A tier that does not extend the prefix has no part in the bar.
+        // A tier that does not extend the prefix is not drawn.
         assert_eq!(
             bar(&held(60, &[("device", 60), ("disk", 60)]), 100, 10, &PLAIN),
             "DDDDDD...."

@@ -1,5 +1,6 @@
-//! Compares the fields of two requests, without a node or an engine. The parts and their order are those of
-//! `kvindex hits`; within a changed part, the comparison goes on to the first text that differs.
+//! Compares the fields of two requests, without a node or an engine. Requests are split into the
+//! same parts, in the same order, as for `kvindex hits`. A changed part is then narrowed down to
+//! the first text that differs.
 
 use kvindex_core::EngineKind;
 use kvindex_engines::fields::CACHE_MARKER;
@@ -11,41 +12,45 @@ use super::json::{Json, field_path};
 use super::quote::{self, CONTEXT_CHARS, common_prefix};
 use crate::printable;
 
-/// What a changed billing line costs depends on the engine, which this comparison does not ask.
+/// Note printed for a changed billing line. Its cost depends on the engine, which this comparison
+/// does not contact.
 const BILLING_NOTE: &str =
     "vLLM removes this line. SGLang keeps it, and computes all after it again.";
-/// Characters of a tool's name that are printed. The APIs allow 64.
+/// Maximum number of characters printed for a tool name. The APIs allow 64.
 const MAX_NAME_CHARS: usize = 64;
 
 /// A request with its parts.
 pub(super) struct ComparedRequest {
     body: RequestBody,
-    /// As vLLM reads them.
+    /// The request's parts as vLLM reads them.
     parts: Arc<[RequestPart]>,
-    /// As SGLang reads them, which keeps Claude Code's billing line.
+    /// The request's parts as SGLang reads them, including Claude Code's billing line.
     parts_with_billing: Arc<[RequestPart]>,
 }
 
 /// The first difference in the settings, the tools, the system prompt or the messages.
 #[derive(Debug, Serialize)]
 pub(super) struct FieldChange {
-    /// The path in the request; that of a removed field is from the previous request.
+    /// Path of the field in the current request, or in the previous request if the field was
+    /// removed.
     field: String,
     /// `changed`, `added`, `removed` or `reordered`.
     edit: &'static str,
-    /// The name of the tool that has the field.
+    /// Name of the tool that contains the field.
     tool: Option<String>,
-    /// The text before the difference, which both requests have.
+    /// The text that precedes the difference in both requests.
     before: String,
-    /// The text from the difference on, in the previous request; `None` if that lacks the field.
+    /// The previous request's text, starting at the difference. `None` if that request lacks the
+    /// field.
     previous: Option<String>,
-    /// The same in the request.
+    /// The current request's text, starting at the difference. `None` if that request lacks the
+    /// field.
     now: Option<String>,
-    /// Set if only some engines see the change.
+    /// An explanation, if the change affects only some engines.
     note: Option<&'static str>,
 }
 
-/// The two values of a field.
+/// The previous and current values of a field.
 struct Difference<'a> {
     path: String,
     previous: Option<&'a Json>,
@@ -53,9 +58,9 @@ struct Difference<'a> {
 }
 
 impl ComparedRequest {
-    /// Reads a request. Without `api`, its fields decide.
+    /// Parses a request. If `api` is `None`, the API is inferred from the request's fields.
     pub(super) fn read(json: &str, api: Option<Api>) -> Result<Self, String> {
-        // Two files may differ in white space and escapes.
+        // Normalize the JSON, because the two files may differ in whitespace and escapes.
         let json = Json::parse(json).map_err(|error| format!("is not valid JSON: {error}"))?;
         let body =
             RequestBody::parse(&json.to_string().into()).map_err(|error| error.to_string())?;
@@ -84,7 +89,8 @@ impl ComparedRequest {
     }
 }
 
-/// Returns the first change in each section: settings, tools, system prompt, messages. Appended messages are no change.
+/// Returns the first change in each section: settings, tools, system prompt, messages. Appended
+/// messages do not count as a change.
 pub(super) fn between(previous: &ComparedRequest, now: &ComparedRequest) -> Vec<FieldChange> {
     let changes = kvindex_engines::changes(&previous.parts, &now.parts);
     let describe = |change: &PartChange| {
@@ -105,11 +111,11 @@ pub(super) fn between(previous: &ComparedRequest, now: &ComparedRequest) -> Vec<
 }
 
 impl FieldChange {
-    /// `old` and `new` are the two parts at the position of the change.
+    /// Describes a change, given the `old` and `new` values of the part at its position.
     fn new(change: &PartChange, old: Option<&Json>, new: Option<&Json>) -> Self {
         let mut edit = change.edit;
         let field_of = |part: Option<RequestPart>| part.map(|part| part.path.field());
-        // One setting in place of another.
+        // A different setting now occupies this position, so report it as added.
         if edit == Edit::Changed && field_of(change.previous) != field_of(change.next) {
             edit = Edit::Added;
         }
@@ -196,7 +202,8 @@ fn in_items<'a>(path: &str, old: &'a [Json], new: &'a [Json]) -> Option<Differen
     })
 }
 
-/// Returns `None` also if the first difference is the order of the fields, which only the whole object shows.
+/// Returns the first field that differs between two objects. Returns `None` if there is none, or if
+/// the first difference is the field order, which is visible only in the whole object.
 fn in_fields<'a>(
     path: &str,
     old: &'a [(String, Json)],
@@ -253,7 +260,8 @@ fn text_of(value: &Json) -> String {
     }
 }
 
-/// Returns the name of a tool. A chat has it in `function`, and the other APIs in the tool itself.
+/// Returns a tool's name. The chat API nests it under `function`; the other APIs put it at the
+/// tool's top level.
 fn tool_name(tool: &Json) -> Option<String> {
     let definition = tool.field("function").unwrap_or(tool);
     definition.field("name").map(text_of)
@@ -273,7 +281,7 @@ mod tests {
         Vec::from_iter(lines).join("\n")
     }
 
-    /// Returns a chat with a tool for each character.
+    /// Returns a chat request with one tool for each character of `tools`.
     fn chat(tools: &str) -> String {
         let tool = |name: char| format!(r#"{{"function": {{"name": "{name}"}}}}"#);
         let tools = Vec::from_iter(tools.chars().map(tool)).join(",");

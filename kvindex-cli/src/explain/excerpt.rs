@@ -1,4 +1,5 @@
-//! The text of some tokens of a request's prompt, and the fields that it comes from. The engine decodes the tokens.
+//! Maps a token range of a prompt to its text, and to the request fields that it comes from. The
+//! engine decodes the tokens.
 
 use kvindex_client::v1;
 use kvindex_core::query::Tokens;
@@ -11,14 +12,16 @@ use crate::prompt::PromptConverter;
 use crate::wrap::wrapped;
 use crate::{failure, printable};
 
-/// Tokens that are decoded after the excerpt. Most have at least two characters, so they fill [`CONTEXT_CHARS`].
+/// Number of context tokens decoded after the excerpt. Most tokens have at least two characters, so
+/// this fills [`CONTEXT_CHARS`].
 const CONTEXT_TOKENS: usize = 64;
-/// Characters of the excerpt that are printed. A block of 16 tokens has about 70, but hybrid models have larger blocks.
+/// Maximum number of characters printed for an excerpt. A block of 16 tokens has about 70, but
+/// hybrid models use larger blocks.
 const MAX_PRINTED_CHARS: usize = 400;
-/// Fields that a sentence names.
+/// Maximum number of fields listed in one sentence.
 const MAX_NAMED_FIELDS: usize = 4;
 
-/// Some tokens of a prompt.
+/// A token range of a prompt, with its text and its location in the request.
 #[derive(Debug, Serialize)]
 pub(super) struct Excerpt {
     first_token: usize,
@@ -29,7 +32,7 @@ pub(super) struct Excerpt {
     problem: Option<String>,
 }
 
-/// The text of an excerpt, and that around it.
+/// The text of an excerpt, with its surrounding context.
 #[derive(Debug, Serialize)]
 struct ExcerptText {
     before: String,
@@ -37,15 +40,15 @@ struct ExcerptText {
     after: String,
 }
 
-/// The text of a prompt, up to a little after an excerpt.
+/// The text of a prompt, decoded from its start to slightly past the excerpt.
 struct DecodedPrompt {
     text: String,
     excerpt: Range<usize>,
 }
 
 impl Excerpt {
-    /// Returns the `tokens` of `prompt`, which is the rendered `request`. Takes four calls to an engine. If one fails,
-    /// the excerpt has the reason.
+    /// Fetches the excerpt for the range `tokens` of `prompt`, which is the rendered `request`.
+    /// Makes four calls to an engine. If one fails, `problem` holds the reason.
     pub(super) async fn fetch(
         converter: &PromptConverter<'_>,
         request: &str,
@@ -86,7 +89,8 @@ impl Excerpt {
         format!("tokens {} to {last}", self.first_token)
     }
 
-    /// Returns the lines to print: `lead` continued by the place, and then the text, whose middle line has `label`.
+    /// Returns the lines to print: `lead` followed by the excerpt's location, then the excerpt,
+    /// marked with `label`, between two lines of context.
     pub(super) fn lines(&self, lead: &str, label: &str, width: usize) -> Vec<String> {
         let place = self.place.as_ref().map(place_text).unwrap_or_default();
         let mut lines = wrapped(&format!("{lead}{place}."), width);
@@ -103,7 +107,7 @@ impl Excerpt {
     }
 }
 
-/// Returns the place as the end of a sentence.
+/// Formats an excerpt's location as a clause that ends a sentence.
 fn place_text(place: &Place) -> String {
     let named = place.fields.iter().take(MAX_NAMED_FIELDS);
     let mut sources = Vec::from_iter(named.map(|path| quote::path(path)));
@@ -132,7 +136,8 @@ fn place_text(place: &Place) -> String {
     )
 }
 
-/// Decodes three beginnings of the prompt. A piece from its middle could begin within a character, or lose a space.
+/// Finds the text of `tokens` by decoding three prefixes of the prompt. A slice from the middle
+/// could start inside a character, or lose a space.
 async fn decode(
     converter: &PromptConverter<'_>,
     prompt: &v1::Prompt,
@@ -149,14 +154,14 @@ async fn decode(
     let start = common_prefix(&before, &text);
     let mut end = common_prefix(&through, &text).max(start);
     if end < through.len() {
-        // The last token has only a part of a character.
+        // The last token ends inside a character, so include the whole character.
         end += text[end..].chars().next().map_or(0, char::len_utf8);
     }
     let excerpt = start..end;
     Ok(DecodedPrompt { text, excerpt })
 }
 
-/// Returns the place of the excerpt, or why it is not known.
+/// Locates the excerpt in the request, or returns the reason why that failed.
 async fn locate(
     converter: &PromptConverter<'_>,
     request: &str,

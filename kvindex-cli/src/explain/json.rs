@@ -1,11 +1,11 @@
-//! A JSON value that keeps the order of its fields. Chat templates print tools as JSON, so the order is part of a prompt.
+//! A JSON value that keeps the order of its fields. Chat templates print tools as JSON, so the
+//! order is part of a prompt.
 
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 use std::fmt;
 
-/// A JSON value.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Json {
     /// Null, a boolean or a number.
@@ -16,7 +16,7 @@ pub(super) enum Json {
 }
 
 impl Json {
-    /// Parses a text. serde limits the depth to 128, so functions on the value may recurse.
+    /// Parses JSON. serde limits the nesting depth to 128, so it is safe to recurse on the value.
     pub(super) fn parse(text: &str) -> serde_json::Result<Self> {
         serde_json::from_str(text)
     }

@@ -1,7 +1,7 @@
 //! Finds the fields of a request in its rendered prompt, without knowing the chat template.
 //!
-//! A search for a field's text fails if the text is repeated, or if the template escapes it. So the engine renders a copy
-//! of the request, in which each text stands between two numbered marks:
+//! Searching for a field's text fails if the text is repeated, or if the template escapes it. So
+//! the engine renders a copy of the request in which each text is wrapped in two numbered marks:
 //!
 //! ```text
 //! request   {"messages": [{"role": "user", "content": "user"}]}
@@ -9,7 +9,8 @@
 //! copy      <|im_start|>user\n kvx0x0b user kvx0x0e <|im_end|>      (without the spaces)
 //! ```
 //!
-//! Without its marks, the copy must be the prompt. The marks then give each field's position in it.
+//! With the marks removed, the rendered copy must equal the prompt. The marks then give each
+//! field's position in the prompt.
 
 use kvindex_engines::fields::{BILLING_LINE, has_message_text, has_prompt};
 use serde::Serialize;
@@ -18,11 +19,11 @@ use std::ops::Range;
 use super::json::{Json, field_path};
 use super::quote::{common_prefix, common_suffix};
 
-/// The settings that templates print as text, beside the prompt.
+/// Request settings that chat templates render as text, in addition to the prompt fields.
 const PRINTED_SETTINGS: [&str; 2] = ["tools", "documents"];
-/// The fields that have free text, besides those of prompts and messages.
+/// Additional free-text fields, besides those of prompts and messages.
 const FURTHER_TEXT_FIELDS: [&str; 2] = ["description", "refusal"];
-/// The last letters of the marks before and after a text.
+/// Suffixes of the opening and closing marks.
 const BEGIN: char = 'b';
 const END: char = 'e';
 
@@ -34,36 +35,39 @@ pub(super) struct MarkedRequest {
     marker: Marker,
 }
 
-/// Where a piece of the prompt comes from.
+/// The location in the request that a range of the prompt comes from.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Place {
-    /// The paths of the fields whose text it contains, in the prompt's order.
+    /// Paths of the fields whose text overlaps the range, in prompt order.
     pub(super) fields: Vec<String>,
-    /// Whether it has other text: the template's own, or the keys, types and roles that the template prints.
+    /// Whether the range also contains template text, including the keys, types and roles that the
+    /// template prints.
     pub(super) has_template_text: bool,
-    /// The last field that ends before it.
+    /// The last field that ends before the range.
     pub(super) previous_field: Option<String>,
-    /// The first field that begins after it.
+    /// The first field that begins after the range.
     pub(super) next_field: Option<String>,
 }
 
-/// Which strings below a value get marks.
+/// Which strings inside a JSON value are marked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
-    /// Free texts, and the arguments of tool calls.
+    /// Mark free text and the arguments of tool calls.
     Messages,
-    /// Free texts, and names.
+    /// Mark free text and names.
     Tools,
-    /// Only free texts, because `tool_choice` refers to a name.
+    /// Mark only free text, because `tool_choice` refers to a tool by name.
     ToolsWithChoice,
-    /// All strings.
+    /// Mark all strings.
     Arguments,
 }
 
-/// Adds marks, and remembers the fields. A mark is the tag, the field's number, and [`BEGIN`] or [`END`].
+/// Adds marks, and remembers the fields. A mark is the tag, the field's number, and [`BEGIN`] or
+/// [`END`].
 #[derive(Debug)]
 struct Marker {
-    /// Letters and digits, which no template escapes. The request does not contain it.
+    /// Prefix of every mark, chosen so that it does not occur in the request. It is alphanumeric,
+    /// so no template escapes it.
     tag: String,
     fields: Vec<MarkedField>,
 }
@@ -94,11 +98,13 @@ struct Piece<'a> {
 #[derive(Debug)]
 struct Span<'a> {
     path: &'a str,
-    /// An end beyond the part of the prompt that equals the copy is [`usize::MAX`].
+    /// Byte range in the prompt. A bound is [`usize::MAX`] if it lies beyond the part of the prompt
+    /// that matches the copy.
     bytes: Range<usize>,
 }
 
-/// Returns false for a field in which a mark could make the request invalid, such as a role or a type.
+/// Returns false for a field in which a mark could make the request invalid, such as a role or a
+/// type.
 fn has_free_text(name: &str) -> bool {
     has_prompt(name) || has_message_text(name) || FURTHER_TEXT_FIELDS.contains(&name)
 }
@@ -137,8 +143,9 @@ impl MarkedRequest {
         Some(Self { json, marker })
     }
 
-    /// Returns where the `bytes` of `prompt` come from. `prompt` may end anywhere after them, and `copy` is the rendered
-    /// copy. Returns `None` if the marks have changed the prompt before the end of `bytes`.
+    /// Returns where the `bytes` of `prompt` come from. `prompt` may end anywhere after them, and
+    /// `copy` is the rendered copy. Returns `None` if the marks have changed the prompt before the
+    /// end of `bytes`.
     pub(super) fn locate(&self, prompt: &str, copy: &str, bytes: &Range<usize>) -> Option<Place> {
         let spans = self.spans(prompt, copy, bytes.end)?;
         let is_text = |gap: Range<usize>| prompt.get(gap).is_some_and(|gap| !gap.trim().is_empty());
@@ -186,11 +193,11 @@ impl MarkedRequest {
         Some(pieces)
     }
 
-    /// Returns the fields' texts in the prompt's order; `None` unless `copy` without its marks equals the first `needed`
-    /// bytes of `prompt`.
+    /// Returns the span of each field, in prompt order. Returns `None` unless `copy` without its
+    /// marks matches the first `needed` bytes of `prompt`.
     ///
-    /// A template may print only a part of a text, such as an answer without its thoughts. One mark is then missing, and
-    /// the span reaches as far as the copy equals the text.
+    /// A template may print only part of a text, such as an answer without its reasoning. One mark
+    /// is then missing, and the span extends as far as the copy matches the field's text.
     fn spans(&self, prompt: &str, copy: &str, needed: usize) -> Option<Vec<Span<'_>>> {
         let mut alignment = Alignment::new(prompt);
         let mut spans = Vec::new();
@@ -232,7 +239,8 @@ impl Marker {
         match value {
             Json::Scalar(_) => {}
             Json::Text(text) if scope == Scope::Messages && name == "arguments" => {
-                // An engine parses them, so the marks must be inside their strings.
+                // The engine parses the arguments as JSON, so the marks must go inside their string
+                // values.
                 if let Ok(mut arguments) = Json::parse(text) {
                     self.mark(&mut arguments, name, path, Scope::Arguments);
                     *text = arguments.to_string();
@@ -265,10 +273,11 @@ impl Marker {
         }
     }
 
-    /// Puts the marks inside the white space at the text's ends, because many templates remove that.
+    /// Wraps `text` in marks. Leading and trailing whitespace stays outside the marks, because many
+    /// templates trim it.
     fn enclose(&mut self, text: &mut String, path: &str) {
         let mut kept = text.as_str();
-        // vLLM would keep this line after a mark.
+        // Skip the billing line, because vLLM would not remove it if a mark preceded it.
         if kept.starts_with(BILLING_LINE) {
             kept = kept.split_once('\n').map_or("", |(_, rest)| rest);
         }
@@ -287,11 +296,12 @@ impl Marker {
     }
 }
 
-/// Follows the prompt while the copy equals it. White space may differ, because tokenizers add some after special tokens.
+/// Aligns the rendered copy with the prompt, up to their first difference. Whitespace may differ,
+/// because tokenizers add some after special tokens.
 #[derive(Debug)]
 struct Alignment<'a> {
     prompt: &'a str,
-    /// Bytes of the prompt that the copy has equalled.
+    /// Number of prompt bytes matched so far.
     equal_bytes: usize,
     has_ended: bool,
 }
@@ -305,7 +315,8 @@ impl<'a> Alignment<'a> {
         }
     }
 
-    /// Returns the position in the prompt; [`usize::MAX`] after a difference or after the prompt's end.
+    /// Returns the position in the prompt; [`usize::MAX`] after a difference or after the prompt's
+    /// end.
     fn offset(&self) -> usize {
         if self.has_ended {
             usize::MAX
@@ -314,7 +325,8 @@ impl<'a> Alignment<'a> {
         }
     }
 
-    /// Follows the next piece of the copy, which is the text of `field`, and returns where the prompt has it.
+    /// Consumes the next piece of the copy, which is the text of `field`, and returns its span in
+    /// the prompt.
     fn span<'f>(&mut self, field: &'f MarkedField, piece: &str) -> Span<'f> {
         let start = self.offset();
         self.advance(piece);
@@ -324,7 +336,7 @@ impl<'a> Alignment<'a> {
         }
     }
 
-    /// Follows the next piece of the copy.
+    /// Matches the next piece of the copy against the prompt.
     fn advance(&mut self, mut piece: &str) {
         while !self.has_ended && !piece.is_empty() {
             let rest = &self.prompt[self.equal_bytes..];
@@ -350,7 +362,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the place of the `nth` occurrence of `needle` in the prompt that `template` renders.
+    /// Locates the `nth` occurrence of `needle` in the prompt that `template` renders.
     fn place(
         request: &Value,
         template: fn(&Value) -> String,
@@ -368,7 +380,7 @@ mod tests {
         whole
     }
 
-    /// Prints the messages and then the tools, trims texts, and drops thoughts.
+    /// A template that prints the messages and then the tools, trims texts, and drops reasoning.
     fn tools_last(request: &Value) -> String {
         let mut prompt = String::new();
         for message in request["messages"].as_array().unwrap() {

@@ -28,7 +28,7 @@ use crate::{failure, output, tables};
 use excerpt::Excerpt;
 use summary::Summary;
 
-/// Longer sentences are hard to read, also on a wide terminal.
+/// Maximum width of wrapped text. Longer lines are hard to read, even on a wide terminal.
 const MAX_TEXT_WIDTH: usize = 100;
 
 /// Show where each worker's match ends, and why.
@@ -39,14 +39,16 @@ pub(crate) struct ExplainArgs {
     table: bool,
     #[command(flatten)]
     prompt: PromptArgs,
-    /// File with an earlier request, to show what --request has changed
+    /// File with an earlier request to compare --request against
     ///
-    /// Needs no node. With a node and an engine, it also shows the first token that differs, and how many are lost.
+    /// Works offline. With a node and an engine, also shows the first differing token and how many
+    /// tokens are lost.
     #[arg(long, value_name = "PATH", requires = "request", conflicts_with_all = ["table", "prompts"])]
     previous: Option<String>,
-    /// File with one prompt per line, to print a summary of all
+    /// Summarize the prompts in this file, one per line
     ///
-    /// Each line is JSON: an array of token IDs, a string, or a request as for --request. - for standard input.
+    /// Each line is JSON: an array of token IDs, a string, or a request as for --request. - for
+    /// standard input.
     #[arg(long, value_name = "PATH", group = "by", conflicts_with = "table")]
     prompts: Option<String>,
     #[command(flatten)]
@@ -60,7 +62,7 @@ pub(crate) struct ExplainArgs {
 struct Explanation<'a> {
     #[serde(flatten)]
     answer: WithEstimate<'a, v1::ExplainResponse>,
-    /// For a request: the block at which the longest match ends.
+    /// The block at which the longest match ends. Only set if the prompt was given as a request.
     #[serde(skip_serializing_if = "Option::is_none")]
     missing_block: Option<&'a Excerpt>,
 }
@@ -87,7 +89,7 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
         let converter = args.prompt.converter(&client, &args.server);
         let QueryPrompt { prompt, estimate } = converter.message_with_warning(input).await?;
         let response = explain(args, &client, prompt.clone()).await?;
-        // A hash that was resolved as a hot prefix has brought its earlier blocks along.
+        // A hash that resolved to a hot prefix was expanded to all of the prefix's blocks.
         if let Some(hash) = single_hash
             && prompt.sequence_hashes == [hash]
             && is_first_block_unknown(&response)
@@ -108,7 +110,8 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
             },
             missing_block: block.as_ref(),
         })?,
-        // The workers' reasons show whether another adapter has the prompt.
+        // Still print the workers for an unknown adapter: their reasons show whether the prompt is
+        // cached under another one.
         Output::Table
             if response
                 .no_match
@@ -125,8 +128,8 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
     failure::check_no_match(response.no_match)
 }
 
-/// Returns true if no worker holds a prompt's first block, or is known to have lost it. A hash from the middle of a
-/// prompt looks the same, so "never stored" could be wrong.
+/// Returns true if no worker holds the prompt's first block and none is known to have lost it. A
+/// hash from the middle of a prompt gives the same result, so "never stored" could be wrong.
 fn is_first_block_unknown(response: &v1::ExplainResponse) -> bool {
     use v1::EndReason::{BeforeJournal, LostInGap, NeverStored, NoEvents};
     let is_unknown = |worker: &v1::WorkerExplanation| {
@@ -140,7 +143,8 @@ fn is_first_block_unknown(response: &v1::ExplainResponse) -> bool {
     can_match && response.workers.iter().all(is_unknown)
 }
 
-/// Returns the worker with the longest match. On a tie, the most recent removal explains most.
+/// Returns the worker with the longest match. Ties go to the most recent removal, which is the most
+/// informative.
 fn best_worker(response: &v1::ExplainResponse) -> Option<&v1::WorkerExplanation> {
     response.workers.iter().max_by_key(|worker| {
         let matched = worker.matched.as_ref();
@@ -148,7 +152,8 @@ fn best_worker(response: &v1::ExplainResponse) -> Option<&v1::WorkerExplanation>
     })
 }
 
-/// Returns the block at which the longest match ends; `None` if no block is missing, or its size is not known.
+/// Returns the block at which the longest match ends; `None` if no block is missing, or its size is
+/// not known.
 async fn missing_block(
     converter: &PromptConverter<'_>,
     request: &str,

@@ -1,4 +1,5 @@
-//! `explain --previous`: shows what has changed between two requests, and how many cached tokens that costs.
+//! `explain --previous`: shows what has changed between two requests, and how many cached tokens
+//! that costs.
 
 use kvindex_client::v1;
 use kvindex_core::query::Tokens;
@@ -18,26 +19,28 @@ use crate::{failure, output, printable};
 #[derive(Debug, Serialize)]
 struct Comparison {
     changes: Vec<FieldChange>,
-    /// `None` if no engine has rendered both requests.
+    /// The token-level comparison, or `None` unless an engine rendered both requests.
     prompts: Option<PromptComparison>,
     /// Why `prompts` is missing.
     problem: Option<String>,
 }
 
-/// The two rendered prompts, in tokens.
+/// A token-level comparison of the two rendered prompts.
 #[derive(Debug, Serialize)]
 struct PromptComparison {
     previous_tokens: usize,
     tokens: usize,
-    /// The tokens with which both begin, and so the position of the first difference. 0 if their caches differ.
+    /// Length of the common prefix, which is also the position of the first difference. 0 if the
+    /// requests use different caches.
     common_tokens: usize,
-    /// The tokens from there to the end of the shorter prompt, which an unchanged request would have found cached.
+    /// Number of tokens from the first difference to the end of the shorter prompt. An unchanged
+    /// request would have found them cached.
     lost_tokens: usize,
     /// Whether the model, the adapter or the cache salt differs.
     has_other_cache: bool,
-    /// The first token that differs, in the request.
+    /// The first differing token of the current request.
     difference: Option<Excerpt>,
-    /// The reason, if only a part of a request was rendered.
+    /// Why the result is an estimate, if only part of a request was rendered.
     estimate: Option<String>,
 }
 
@@ -113,7 +116,8 @@ async fn compare_prompts(
     })
 }
 
-/// Returns the position of the first item that only one prompt has. Different images have the same tokens.
+/// Returns the token offset of the first multimodal item that differs between the prompts. Token
+/// IDs cannot show this, because different images use the same placeholder tokens.
 fn first_other_item(old: &[v1::PromptItem], new: &[v1::PromptItem]) -> Option<usize> {
     let common = old
         .iter()

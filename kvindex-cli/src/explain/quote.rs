@@ -2,19 +2,20 @@
 
 use crate::printable;
 
-/// Characters that are shown on each side of a position. With a label, they fit a line of 80 columns.
+/// Number of context characters shown on each side of a position. With a label, they fit in 80
+/// columns.
 pub(super) const CONTEXT_CHARS: usize = 60;
-/// Characters of a path that are shown. The keys of a tool's schema may have any length.
+/// Maximum number of characters shown for a path. Keys in a tool's schema can be arbitrarily long.
 const MAX_PATH_CHARS: usize = 100;
 
-/// Returns the length in bytes of the characters with which both texts begin.
+/// Returns the length in bytes of the longest common prefix.
 pub(super) fn common_prefix(one: &str, other: &str) -> usize {
     let pairs = one.chars().zip(other.chars());
     let equal = pairs.take_while(|(one, other)| one == other);
     equal.map(|(letter, _)| letter.len_utf8()).sum()
 }
 
-/// Returns the length in bytes of the characters with which both texts end.
+/// Returns the length in bytes of the longest common suffix.
 pub(super) fn common_suffix(one: &str, other: &str) -> usize {
     let pairs = one.chars().rev().zip(other.chars().rev());
     let equal = pairs.take_while(|(one, other)| one == other);
@@ -37,13 +38,14 @@ pub(super) fn ending(text: &str, count: usize) -> String {
     }
 }
 
-/// Returns a line with a label and a text. The quotes show white space at the text's ends.
+/// Formats a label and a quoted text on one line. The quotes make leading and trailing whitespace
+/// visible.
 pub(super) fn labelled(label: &str, text: &str) -> String {
     let one_line = text.replace('\n', "\\n").replace('\t', "\\t");
     format!("{label:<11}\"{}\"", printable::name(&one_line))
 }
 
-/// Returns a field's path for a sentence.
+/// Formats a field's path in backticks, shortening it if necessary.
 pub(super) fn path(path: &str) -> String {
     format!("`{}`", printable::shortened(path, MAX_PATH_CHARS))
 }

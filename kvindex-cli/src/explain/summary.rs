@@ -1,4 +1,5 @@
-//! `explain --prompts`: sums up, over many prompts, what the best worker has cached and why the rest is missing.
+//! `explain --prompts`: sums up, over many prompts, what the best worker has cached and why the
+//! rest is missing.
 
 use kvindex_client::v1;
 use kvindex_core::hash::{HashScheme, ItemForm};
@@ -10,7 +11,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use crate::tables::{cell, lines, percentage, table};
 
-/// Where the tokens of many prompts are. Each token is counted once, as cached or as missing.
+/// Token totals over many prompts. Each token is counted once, as cached or as missing.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Summary {
     pub(super) prompts: u64,
@@ -18,19 +19,22 @@ pub(super) struct Summary {
     pub(super) no_match: u64,
     tokens: u64,
     cached_tokens: u64,
-    /// By the reason for the first missing block. All later blocks count for it too.
+    /// Missing tokens, grouped by the reason for each prompt's first missing block. All later
+    /// blocks are attributed to the same reason.
     missing_tokens: BTreeMap<MissingReason, u64>,
-    /// Tokens in blocks with which an earlier prompt also begins. A prompt that was already sent finds its own blocks
-    /// in the caches, so only this shows what it could reuse.
+    /// Tokens in prefix blocks shared with an earlier prompt. A prompt that was already sent
+    /// matches its own cached blocks, so only this count shows how much it could reuse.
     repeated_tokens: u64,
     #[serde(skip)]
     seen_blocks: HashSet<SequenceHash>,
-    /// By the position from which prompts differ from all earlier ones: their tokens from there on, and their lines.
+    /// Maps each position at which prompts diverge from all earlier prompts to their total tokens
+    /// after that position, and their line numbers.
     #[serde(skip)]
     new_from: BTreeMap<u64, (u64, Vec<u64>)>,
 }
 
-/// Returns the hashes of a prompt's tokens and items. Different images have the same tokens.
+/// Returns a prompt's block hashes. They include multimodal items, because different images use the
+/// same placeholder tokens.
 fn block_hashes(prompt: &v1::Prompt, block_size: u32) -> Vec<SequenceHash> {
     let mut items = Vec::new();
     for item in &prompt.items {
@@ -44,7 +48,7 @@ fn block_hashes(prompt: &v1::Prompt, block_size: u32) -> Vec<SequenceHash> {
 }
 
 impl Summary {
-    /// Adds the prompt in `line`, which has packed token IDs.
+    /// Adds the prompt from line number `line`. Its token IDs must be packed in `token_ids_le`.
     pub(super) fn add(&mut self, line: u64, prompt: &v1::Prompt, response: &v1::ExplainResponse) {
         self.prompts += 1;
         self.tokens += response.prompt_tokens;
@@ -146,7 +150,7 @@ impl Summary {
     }
 }
 
-/// Why tokens are not cached. JSON has the name, and the table has the description.
+/// Why tokens are not cached. JSON output uses `name`, and the table uses `description`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(transparent)]
 struct MissingReason {

@@ -1,5 +1,5 @@
-//! Draws the response to `explain` as a tree. The trunk is the prompt, from its start at the bottom to its end at the
-//! top. Each worker branches off where its match ends, with the reason.
+//! Draws the response to `explain` as a tree. The trunk is the prompt, from its start at the bottom
+//! to its end at the top. Each worker branches off where its match ends, with the reason.
 
 use kvindex_client::v1::{self, TrustState};
 use unicode_width::UnicodeWidthStr;
@@ -13,7 +13,6 @@ use crate::wrap::wrapped;
 /// Maximum lines with worker names per branch. Further workers are only counted.
 const NAME_LINES: usize = 4;
 
-/// Draws the tree.
 pub(super) fn draw(response: &v1::ExplainResponse, paint: &OutputStyle) -> String {
     let summary = format!(
         "prompt of {} tokens{}",
@@ -53,7 +52,7 @@ fn branches(workers: &[v1::WorkerExplanation]) -> Vec<Branch<'_>> {
     let mut branches: Vec<Branch<'_>> = Vec::new();
     for worker in sorted {
         let depth = tokens_of(worker);
-        // Workers are sorted by depth, so only the last branches can have the same.
+        // Workers are sorted by depth, so only the last branches can have the same depth.
         let same = branches
             .iter_mut()
             .rev()
@@ -118,7 +117,7 @@ fn tokens_of(worker: &v1::WorkerExplanation) -> u64 {
         .map_or(0, |matched| matched.matched_tokens)
 }
 
-/// Values that all branches share.
+/// Drawing parameters shared by all branches.
 struct Tree<'a> {
     prompt: u64,
     paint: &'a OutputStyle,
@@ -145,7 +144,7 @@ impl Tree<'_> {
         format!("{:width$} │  {text}", "", width = self.margin())
     }
 
-    /// Returns the legend, with the tiers that occur.
+    /// Returns the legend for the tiers that appear in the response.
     fn legend(&self, response: &v1::ExplainResponse) -> String {
         let mut tiers: Vec<&str> = Vec::new();
         for tier in response

@@ -1,7 +1,9 @@
-//! Tells the user of `kvindex router HOST:PORT...` which engines are ready, and what their missing flags would gain.
+//! Prints which engines of `kvindex router HOST:PORT...` are ready, and how they would benefit from
+//! their missing flags.
 //!
-//! An engine is announced when it has described itself, and again when it restarts with other settings. Equal engines
-//! share their lines, and each flag is explained once, so a hundred engines do not fill the terminal.
+//! An engine is announced once it has reported its settings, and again if it restarts with
+//! different ones. Identically configured engines are grouped, and each flag is explained once, so
+//! a hundred engines do not flood the terminal.
 
 use kvindex_client::{Client, v1};
 use kvindex_core::EngineKind;
@@ -16,7 +18,8 @@ use tracing_appender::non_blocking::NonBlocking;
 use crate::awaited::names;
 use crate::{engine_flags, hidden_engines, printable};
 
-/// Time between two looks at the workers. Engines that become ready within it share their lines.
+/// Interval between polls of the worker list. Engines that become ready in the same interval are
+/// announced together.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// The facts about an engine that are announced.
@@ -69,21 +72,21 @@ impl EngineSetup {
     }
 }
 
-/// Remembers what has been printed.
+/// Announces changes to the engines, and tracks what it has already printed.
 #[derive(Debug, Default)]
 pub(super) struct Announcer {
-    /// The workers that were not ready at the last look.
+    /// The workers that were not ready at the last poll.
     awaited: Vec<String>,
     announced: BTreeMap<String, EngineSetup>,
     explained: BTreeSet<(v1::EngineKind, EngineFlag)>,
 }
 
 impl Announcer {
-    /// Prints the news of a node's workers. Never returns.
+    /// Polls the node's workers and prints any changes. Never returns.
     pub(super) async fn run(mut self, client: Client, fleet: Arc<Fleet>, stdout: NonBlocking) {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            // The router logs it if the node does not answer.
+            // The router already logs an unresponsive node.
             let Ok(listed) = client.list_workers(v1::ListWorkersRequest::default()).await else {
                 continue;
             };
@@ -97,7 +100,8 @@ impl Announcer {
             } else if !newcomers.is_empty() && self.awaited.is_empty() {
                 news.extend(hidden_engines::check_ranks(&listed.workers));
             }
-            // An engine that is called ready must get requests from then on.
+            // Refresh the router's engine list first, so that an engine receives requests as soon
+            // as it is announced as ready.
             if !news.is_empty()
                 && let Err(error) = fleet.refresh().await
             {
@@ -134,8 +138,8 @@ impl Announcer {
         paragraphs
     }
 
-    /// Returns the line about the engines that have never been ready, if they are others than at the last look. So a
-    /// mistyped address is still the last line when all others are ready.
+    /// Returns a line listing the engines that have never been ready, if that set changed since the
+    /// last poll. This keeps a mistyped address on the last line once all other engines are ready.
     fn waiting_line(&mut self, listed: &v1::ListWorkersResponse) -> Option<String> {
         let unregistered = listed.awaited_workers.iter();
         let unregistered = unregistered.map(|worker| worker.worker_id.as_str());
@@ -159,7 +163,7 @@ impl Announcer {
             return Vec::new();
         }
         let kind = engine_flags::kind_of(setup.engine);
-        // The last flag gains the most.
+        // Reverse the order, because the most beneficial flag sorts last.
         let missing = setup.missing_flags.iter().rev().copied();
         let is_explained = |flag| self.explained.contains(&(setup.engine, flag));
         if missing.clone().all(is_explained) {
@@ -173,7 +177,8 @@ impl Announcer {
             self.explained.insert((setup.engine, flag));
             lines.push(format!("  {}\n    {}", label(flag, kind), flag.gain()));
         }
-        // The engines must restart anyway, and a second restart for a forgotten flag is what this advice avoids.
+        // Also list the flags that the engine does not report. It must restart anyway, and this
+        // avoids a second restart for a forgotten flag.
         for flag in EngineFlag::ALL {
             if flag.is_never_told(kind) {
                 let label = label(flag, kind);
@@ -197,7 +202,7 @@ fn label(flag: EngineFlag, kind: EngineKind) -> String {
     }
 }
 
-/// Prints a text. The router goes on if its output is closed or full.
+/// Prints a line of text. The router keeps running even if its output is closed or full.
 pub(super) fn print(mut stdout: NonBlocking, text: &str) {
     // Writing to the queue cannot fail.
     let _ = stdout.write_all(format!("{text}\n").as_bytes());

@@ -1,4 +1,5 @@
-//! The router of `kvindex router HOST:PORT...` on ports of its own and without output, for `kvindex bench`.
+//! Runs the router of `kvindex router HOST:PORT...` for `kvindex bench`, on ephemeral ports and
+//! without output.
 
 use anyhow::Context;
 use clap::{Args, Command, FromArgMatches};
@@ -19,25 +20,25 @@ use crate::output::Output;
 use crate::{awaited, tips};
 
 const ANY_LOOPBACK_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-/// Time in which a running engine describes itself.
+/// How long to wait for running engines to report their settings.
 const DESCRIBE_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct EmbeddedRouter {
     pub(crate) address: EngineAddress,
-    /// The key of `--engine-key-file`.
+    /// The API key from `--engine-key-file`.
     pub(crate) key: ProbeKey,
-    /// The engines that `--engine-ca` accepts.
+    /// How the engines' certificates are verified, as set by `--engine-ca`.
     pub(crate) engine_trust: ServerTrust,
     client: Client,
     router: Arc<Router>,
-    /// `None` only while it is dropped.
+    /// The embedded node and its runtime. `None` only during `drop`.
     node: Option<(InnerNode, Runtime)>,
 }
 
 impl EmbeddedRouter {
-    /// Starts a router with the arguments of `kvindex router`, which must list engines. `check` can refuse the options
-    /// before any engine is called.
+    /// Starts a router with the arguments of `kvindex router`, which must list engines. `check` can
+    /// refuse the options before any engine is called.
     pub(crate) fn start(
         mut arguments: Vec<OsString>,
         runtime: &Runtime,
@@ -79,7 +80,8 @@ impl EmbeddedRouter {
         })
     }
 
-    /// Returns the workers when all engines have described themselves, and the router uses them.
+    /// Waits until all engines have reported their settings and the router can use them, and
+    /// returns the workers.
     pub(crate) async fn described_workers(&self) -> anyhow::Result<Vec<v1::Worker>> {
         let deadline = Instant::now() + DESCRIBE_TIME;
         loop {
@@ -109,7 +111,8 @@ impl EmbeddedRouter {
 
 impl Drop for EmbeddedRouter {
     fn drop(&mut self) {
-        // The node keeps nothing, and a thread of its runtime may be waiting for an engine.
+        // Do not wait for the runtime: the node persists nothing, and one of its threads may be
+        // blocked on an engine.
         if let Some((_node, runtime)) = self.node.take() {
             runtime.shutdown_background();
         }

@@ -1,7 +1,7 @@
-//! Takes the router's calls to the node inside it, without a socket.
+//! An in-process transport that carries the router's calls to its embedded node without a socket.
 //!
-//! The calls are the same encoded messages, and pass the same guard and handlers as those of other clients. They run in
-//! the caller's task, which saves a quarter of a short request's CPU time.
+//! The calls are the same encoded messages, and pass the same guard and handlers as those of other
+//! clients. They run in the caller's task, which saves a quarter of a short request's CPU time.
 
 use futures_util::FutureExt;
 use kvindex_client::http::{Request, Version};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use super::GatewayArgs;
 use crate::connect;
 
-/// Only names the node in logs and errors.
+/// Placeholder URL, used only to identify the node in logs and errors.
 const NODE_URL: &str = "http://127.0.0.1";
 
 /// The node sees the router as a client on its own machine.
@@ -53,7 +53,8 @@ impl Transport for InProcess {
         request.extensions_mut().insert(CONNECTION);
         let node = Arc::clone(&self.0);
         Box::pin(async move {
-            // A panic must fail only the call, as it does over a socket. The router then chooses by itself.
+            // A panic must fail only this call, as it does over a socket. The router then falls
+            // back to its local scheduler.
             match AssertUnwindSafe(node.handle(request)).catch_unwind().await {
                 Ok(response) => Ok(response.map(Body::new)),
                 Err(panic) => Err(panic_message(&*panic).into()),

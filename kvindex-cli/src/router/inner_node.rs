@@ -1,5 +1,6 @@
-//! The node inside `kvindex router HOST:PORT...`. It is the node of `kvindex serve`, with the engines as its static
-//! workers, and its port serves the status page and commands such as `kvindex hits`.
+//! The node embedded in `kvindex router HOST:PORT...`. It is the same node that `kvindex serve`
+//! runs, with the listed engines as static workers. Its port serves the status page and commands
+//! such as `kvindex hits`.
 
 use anyhow::Context;
 use kvindex_client::Client;
@@ -26,19 +27,20 @@ use crate::{connect, engine_address, failure};
 const LISTEN_KEY: &str = "server.listen";
 const CONNECTIONS_KEY: &str = "limits.max_connections";
 
-/// The flags that put a node into the router's process.
+/// The flags that embed a node in the router's process.
 #[derive(Debug, clap::Args)]
 pub(super) struct InnerNodeArgs {
     /// Engines to route to, such as 10.0.0.7:8000; they may still be loading
     #[arg(value_name = "HOST:PORT", value_parser = engine_address::parse)]
     engines: Vec<EngineAddress>,
-    /// Further engines, as other routers take them
+    /// More engines, in the style of other routers
     #[arg(long, value_name = "URL", num_args = 1.., value_parser = engine_address::parse)]
     worker_urls: Vec<EngineAddress>,
-    /// Address of the status page, and for commands such as `kvindex hits` [default: 127.0.0.1:9590, or a free port]
+    /// Address for the status page and commands such as `kvindex hits` [default: 127.0.0.1:9590, or
+    /// a free port]
     #[arg(long, value_name = "ADDR")]
     node_listen: Option<SocketAddr>,
-    /// Configuration file of the node inside, as for `kvindex serve`; it may list further engines
+    /// Configuration file for the embedded node, as for `kvindex serve`; it may list more engines
     #[arg(long, value_name = "PATH")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -52,7 +54,8 @@ impl InnerNodeArgs {
         self.engines.iter().chain(&self.worker_urls)
     }
 
-    /// Keeps the node from reading settings. They may be those of a real node, with its data directory and its engines.
+    /// Rejects `--config` and makes the node ignore the environment. Either could point it at a
+    /// real node's data directory and engines.
     pub(super) fn make_temporary(&mut self) -> anyhow::Result<()> {
         if self.config.is_some() {
             return Err(failure::usage(
@@ -67,7 +70,7 @@ impl InnerNodeArgs {
         self.engines().next().is_some() || self.node_listen.is_some() || self.config.is_some()
     }
 
-    /// Returns an error if flags describe engines, and the command line lists none.
+    /// Returns an error if KV transfer flags are given without any engine on the command line.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         if self.engines().next().is_none() && self.transfer != KvTransferArgs::default() {
             return Err(failure::usage(
@@ -101,7 +104,8 @@ impl InnerNodeArgs {
             }
             flags.add_engine(self.transfer.worker_at(engine_address::for_worker(engine)));
         }
-        // The index's default cap follows from the memory that the router leaves.
+        // Subtract the router's budget, because the index's default cap is derived from the
+        // available memory.
         let mut memory = MemoryLimit::of_this_process();
         memory.bytes = memory.bytes.saturating_sub(gateway.memory_budget as u64);
         ConfigSource {
@@ -116,13 +120,13 @@ impl InnerNodeArgs {
 pub(super) struct InnerNode {
     running: RunningApp,
     source: ConfigSource,
-    /// The default address, if the node has another because that was in use.
+    /// The default listen address, if it was in use and the node fell back to a free port.
     pub(super) taken_address: Option<SocketAddr>,
 }
 
 impl InnerNode {
-    /// Starts the node, and points `--server` at it. Returns the node's own runtime too: its threads apply KV events,
-    /// and must not delay the responses that the router relays.
+    /// Starts the node, and points `--server` at it. Returns the node's own runtime too: its
+    /// threads apply KV events, and must not delay the responses that the router relays.
     pub(super) fn start(
         args: &InnerNodeArgs,
         gateway: &mut GatewayArgs,
@@ -138,7 +142,8 @@ impl InnerNode {
         check_credentials(&config, gateway)?;
         share_descriptors(&mut config, gateway.memory_budget);
         if has_default_connections {
-            // The default is meant for a node of many routers, so accepting fewer is worth no warning.
+            // The default limit is sized for a node that serves many routers, so lower it without a
+            // warning.
             let connections = DescriptorBudget::of(&config).public_connections;
             config.net.max_connections = connections;
             source.flags.set(CONNECTIONS_KEY, connections.to_string());
@@ -181,13 +186,15 @@ impl InnerNode {
         in_process::connect(gateway, self.running.request_handler())
     }
 
-    /// Serves until `shutdown` resolves or the node fails, and reloads the configuration file if there is one.
+    /// Serves until `shutdown` resolves or the node fails, and reloads the configuration file if
+    /// there is one.
     pub(super) async fn run_until(
         self,
         logs: &Logs,
         shutdown: impl Future<Output = ()> + Send,
     ) -> anyhow::Result<()> {
-        // Without a file, SIGHUP keeps its meaning: the terminal has closed, and the process ends.
+        // Without a file to reload, leave SIGHUP unhandled, so that closing the terminal ends the
+        // process.
         if self.source.file.is_none() {
             return Ok(self.running.run_until(Box::pin(shutdown)).await?);
         }
@@ -236,7 +243,8 @@ fn check_credentials(config: &Config, gateway: &GatewayArgs) -> anyhow::Result<(
     Ok(())
 }
 
-/// Leaves the router the descriptors that it needs, but at most half of the process's. The node divides the others.
+/// Reserves the file descriptors that the router needs, up to half of the process's limit. The node
+/// budgets the rest.
 fn share_descriptors(config: &mut Config, memory_budget_bytes: usize) {
     let open_files = config.limits.open_files;
     let needed = Router::descriptors_for(memory_budget_bytes);
@@ -252,7 +260,8 @@ fn share_descriptors(config: &mut Config, memory_budget_bytes: usize) {
     }
 }
 
-/// Replaces `--server`, which the environment may have set for another node. The router prints it.
+/// Points `--server` at the embedded node, overriding any value from the environment. The router
+/// prints this address.
 fn point_at(gateway: &mut GatewayArgs, config: &Config, mut address: SocketAddr) {
     if address.ip().is_unspecified() {
         // A node on `[::]` accepts IPv4 too.

@@ -1,4 +1,5 @@
-//! `kvindex router`: runs the router, also as `router serve`. `router engine` runs a simulated engine for it.
+//! `kvindex router`: runs the router, also as `router serve`. `router engine` runs a simulated
+//! engine for it.
 
 mod announcer;
 mod embedded;
@@ -30,8 +31,9 @@ use crate::{connect, failure, units};
 pub(crate) use embedded::EmbeddedRouter;
 use serving::RouterServeArgs;
 
-/// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is current. Readiness does
-/// not show the lag: a node stays ready while it is cut off from its cluster.
+/// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is
+/// current. Readiness does not show the lag: a node stays ready while it is cut off from its
+/// cluster.
 const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
 
 /// Flags that picker and router share.
@@ -40,79 +42,85 @@ pub(crate) struct GatewayArgs {
     /// How engines are chosen: cost (by cache and load), round_robin, random or length_buckets
     #[arg(long, value_name = "NAME", default_value = "cost")]
     policy: Policy,
-    /// Keep the throughput up when agents exceed the caches
+    /// Sustain throughput when agents outgrow the caches
     ///
     /// A conversation then waits until it fits into an engine's cache, which may take minutes.
     #[arg(long)]
     admission: bool,
-    /// Time after which a waiting request goes to a busy engine; with 0 none waits. A stream waits
-    /// at most 25s. Requests below the highest --objective have no limit, except for streams at a
-    /// picker. If set together with --admission, every request gets 429 after this time instead
+    /// Maximum wait before a request is sent to a busy engine; 0 disables queueing. Streaming
+    /// requests wait at most 25s. Requests below the highest --objective have no limit, except
+    /// streams at a picker. If set with --admission, every request gets 429 after this time instead
     /// [default: 30s, and no limit while admission holds a request]
     #[arg(long, value_name = "DURATION", value_parser = units::duration::<0, 3_600_000>)]
     queue_timeout: Option<Duration>,
-    /// Priority of the requests whose header x-gateway-inference-objective has this name; repeatable. Higher goes
-    /// first, and other requests have 0. With a negative one, a request gets 429 if it would have to wait long
+    /// Priority of requests whose x-gateway-inference-objective header is NAME; repeatable. Higher
+    /// priorities go first, and the default is 0. Requests with a negative priority get 429 instead
+    /// of a long wait
     #[arg(long, value_name = "NAME=PRIORITY", value_parser = parse_objective)]
     objective: Vec<Objective>,
     /// Short for --objective NAME=-1; repeatable
     #[arg(long, value_name = "NAME")]
     sheddable: Vec<String>,
-    /// Let the field `priority` of a request also pass the requests of other flows; only for clients that you trust
+    /// Let a request's `priority` field also move it ahead of other flows; only for trusted clients
     #[arg(long)]
     trust_body_priority: bool,
-    /// Send even short prompts through a prefill engine, for decode engines or proxies that need one
+    /// Send even short prompts through a prefill engine, for decode engines or proxies that need
+    /// one
     #[arg(long)]
     always_split: bool,
-    /// Never let an engine pull a prefix from a peer's host tier [default: engines with a peer tier and equal weights
-    /// pull if that is faster]
+    /// Never let an engine pull a prefix from a peer's host tier [default: engines with a peer tier
+    /// and equal weights pull if that is faster]
     #[arg(long)]
     no_pulls: bool,
-    /// A further key of kv_transfer_params that clients may set; repeatable. A final * stands for any rest of a key. The
-    /// options of LMCache and of vLLM's offloading pass by default
+    /// Extra kv_transfer_params key that clients may set; repeatable. A trailing * matches any
+    /// suffix. LMCache and vLLM offloading options are allowed by default
     #[arg(long, value_name = "KEY")]
     transfer_option: Vec<String>,
-    /// A key of kv_transfer_params that clients may not set, although it is a known or listed option; repeatable. A
-    /// final * stands for any rest of a key
+    /// A kv_transfer_params key that clients may not set, even if otherwise allowed; repeatable. A
+    /// trailing * matches any suffix
     #[arg(long, value_name = "KEY")]
     deny_transfer_option: Vec<String>,
-    /// Time for which a prompt waits for its token IDs; 10 ms more for each 1,000 tokens
+    /// Time limit for tokenizing a prompt, plus 10 ms per 1,000 tokens
     #[arg(long, value_name = "DURATION", default_value = "150ms", value_parser = units::duration::<1, 60_000>)]
     tokenize_timeout: Duration,
-    /// A prompt with less text is routed without token IDs, and so without a match. Lower it for slow engines, such as
-    /// those on CPUs; 0B matches every prompt
+    /// Prompts below this size are routed without tokenizing or cache matching. Lower it for slow
+    /// engines, such as those on CPUs; 0B matches every prompt
     #[arg(long, value_name = "SIZE", default_value = "2KiB", value_parser = units::text_size)]
     short_prompt: usize,
-    /// Time for which a request waits for the index; a long prompt waits a quarter of its prefill time, up to 500ms
+    /// Time limit for querying the index; a long prompt waits a quarter of its prefill time, up to
+    /// 500ms
     #[arg(long, value_name = "DURATION", default_value = "20ms", value_parser = units::duration::<1, 60_000>)]
     match_timeout: Duration,
     /// Service that renders requests in place of the engines, such as `vllm launch render`
     #[arg(long, value_name = "HOST:PORT", value_parser = EngineAddress::parse)]
     render_service: Option<EngineAddress>,
-    /// Allow response headers that explain a pick. They show clients the engines and which prefixes are cached
+    /// Allow response headers that explain each pick. They reveal the engines and cached prefixes
+    /// to clients
     #[arg(long)]
     explain_headers: bool,
     /// Memory for connections, requests and unread responses; when it is full, new requests get 429
     #[arg(long, alias = "max-held", value_name = "SIZE", default_value = "256MiB", value_parser = units::memory)]
     memory_budget: usize,
-    /// Certificate for the port of --listen, in PEM format; reloaded when it changes [default: no TLS for the router,
-    /// self-signed for the picker]
+    /// TLS certificate for --listen, in PEM format; reloaded when it changes [default: no TLS for
+    /// the router, self-signed for the picker]
     #[arg(long, value_name = "PATH", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
     /// Private key of --tls-cert, in PEM format
     #[arg(long, value_name = "PATH", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// CA certificates to verify engines with, in PEM format. All calls of this process to engines then use TLS, and a
-    /// certificate must contain the address that is called [default: any certificate is accepted]
+    /// CA certificates to verify engines with, in PEM format. This process then uses TLS for all
+    /// engine calls, and each certificate must match the engine's address [default: any certificate
+    /// is accepted]
     #[arg(long, value_name = "PATH")]
     engine_ca: Option<PathBuf>,
-    /// Name that the engines' certificates must contain in place of the called address, such as that of their Service
+    /// Name to expect in the engines' certificates instead of their address, such as their Service
+    /// name
     #[arg(long, value_name = "NAME", requires = "engine_ca", value_parser = parse_server_name)]
     engine_server_name: Option<ServerName<'static>>,
-    /// File with the API key of the engines (their --api-key)
+    /// File with the engines' API key (their --api-key)
     ///
-    /// It is for probes of doubtful engines, and for the questions of a node inside the router. Requests keep their
-    /// clients' keys.
+    /// Used for health probes and for the embedded node's calls to engines. Client requests keep
+    /// their own keys.
     #[arg(long, value_name = "PATH")]
     engine_key_file: Option<PathBuf>,
     /// Log level; info logs every request. `--output json` selects JSON logs
@@ -171,7 +179,7 @@ impl GatewayArgs {
         priorities
     }
 
-    /// Returns the files of `--tls-cert` and `--tls-key`, or an error if they cannot be served.
+    /// Returns the files of `--tls-cert` and `--tls-key`, or an error if they are unusable.
     pub(crate) fn certificate(&self) -> anyhow::Result<Option<TlsFiles>> {
         let (Some(cert), Some(key)) = (&self.tls_cert, &self.tls_key) else {
             return Ok(None);
@@ -238,7 +246,8 @@ impl GatewayArgs {
         })
     }
 
-    /// Returns a client that uses every address of its names and avoids nodes that are behind.
+    /// Returns a client that uses every address that `--server` resolves to, and avoids lagging
+    /// nodes.
     pub(crate) fn connect(&self) -> anyhow::Result<Client> {
         let config = self.for_routing(connect::config(&self.server)?.every_address());
         Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))
@@ -250,7 +259,7 @@ impl GatewayArgs {
             .max_age(MAX_ANSWER_AGE)
             .routing_timeout(self.match_timeout);
         match &self.server.token_file {
-            // Reloaded when it changes.
+            // The client reloads the token file when it changes.
             Some(path) => config.token_file(path),
             None => config,
         }
@@ -280,7 +289,7 @@ pub(crate) struct RouterArgs {
 
 #[derive(Debug, Subcommand)]
 enum RouterCommand {
-    /// Run the router; the same as without a command
+    /// Run the router (the default subcommand)
     Serve(Box<RouterServeArgs>),
     /// Run a simulated engine and register it in an index
     Engine(Box<SimulatedEngineArgs>),
@@ -297,10 +306,11 @@ struct SimulatedEngineArgs {
         default_value = "http://127.0.0.1:9590"
     )]
     index: String,
-    /// Worker id. Without it, the engine does not register, as in a pod that discovery finds
+    /// Worker ID; omit it to skip registration, for example in a pod found by discovery
     #[arg(long)]
     id: Option<String>,
-    /// Publish at the `endpoint` and `replay_endpoint` of this JSON object, like vLLM; for an engine without --id
+    /// Publish at the `endpoint` and `replay_endpoint` of this JSON object, like vLLM; for an
+    /// engine without --id
     #[arg(long, value_name = "JSON", value_parser = parse_event_endpoints,
         conflicts_with_all = ["id", "role", "group", "ranks"])]
     kv_events_config: Option<EventEndpoints>,

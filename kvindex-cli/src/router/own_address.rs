@@ -1,11 +1,13 @@
-//! Finds an engine whose address is the router's own. The router would forward requests to itself without end.
+//! Detects an engine address that points to the router itself, which would forward requests in an
+//! endless loop.
 
 use kvindex_engines::EngineAddress;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Time for which the start waits for names. A name that takes longer is assumed to be another machine's.
+/// Time limit for DNS lookups at startup. A name that takes longer is assumed to belong to another
+/// machine.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns one of `engines` whose calls would arrive at `router`.
@@ -34,7 +36,8 @@ pub(super) async fn find(engines: Vec<EngineAddress>, router: SocketAddr) -> Opt
     tokio::time::timeout(LOOKUP_TIMEOUT, first).await.ok()?
 }
 
-/// Returns true if a connection to `target` arrives at a socket that listens on `listening`, with the same port.
+/// Returns true if a connection to `target` arrives at a socket that listens on `listening`, with
+/// the same port.
 fn reaches(target: SocketAddr, listening: IpAddr) -> bool {
     if !listening.is_unspecified() {
         return target.ip() == listening
@@ -49,8 +52,8 @@ fn is_of_this_machine(target: SocketAddr) -> bool {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    // Connecting a UDP socket sends nothing. The system chooses its source address, and for one of its own addresses
-    // that is the same one.
+    // Connecting a UDP socket sends nothing, but makes the OS choose a source address. For a local
+    // target, the source equals the target.
     let source = UdpSocket::bind((any, 0)).and_then(|socket| {
         socket.connect(target)?;
         socket.local_addr()

@@ -1,4 +1,5 @@
-//! Runs the router until a signal stops it, with a node inside or with the node at `--server`.
+//! Runs the router until a signal stops it, using either an embedded node or the node at
+//! `--server`.
 
 use anyhow::Context;
 use clap::parser::ValueSource;
@@ -24,13 +25,14 @@ use crate::{failure, units};
 const DEFAULT_HOST: &str = "127.0.0.1";
 const DEFAULT_PORT: u16 = 8080;
 
-/// Log directives that leave out what a node inside, its client and their libraries report about their normal work.
+/// Log directives that silence routine messages from the embedded node, its client and their
+/// libraries.
 const QUIET_NODE: &str = "openraft=error,kube_runtime=error,kube_client=off,kvindex_server::cluster=warn,\
     kvindex_server::app=warn,kvindex_ingest::stream=warn,kvindex_client::balancer::resolve=warn";
 
 #[derive(Debug, Args)]
 pub(super) struct RouterServeArgs {
-    // Before `gateway`, which takes --server out of the parsed arguments.
+    // Must precede `gateway`, which removes --server from the parsed arguments.
     #[command(flatten)]
     server_source: ServerSource,
     #[command(flatten)]
@@ -38,54 +40,60 @@ pub(super) struct RouterServeArgs {
     /// Address for clients; --host and --port work too
     #[arg(long, value_name = "ADDR", default_value_t = format!("{DEFAULT_HOST}:{DEFAULT_PORT}"))]
     listen: String,
-    /// The host of --listen, as vLLM and other routers take it
+    /// Host to listen on, as in vLLM and other routers
     #[arg(long, value_name = "HOST", conflicts_with = "listen")]
     host: Option<String>,
-    /// The port of --listen
+    /// Port to listen on
     #[arg(long, value_name = "PORT", conflicts_with = "listen")]
     port: Option<u16>,
     /// Address for health checks, metrics and this replica's last picks [default: none]
     #[arg(long, value_name = "ADDR")]
     admin_listen: Option<SocketAddr>,
-    /// InferNex's proxy, for P/D groups in which discovery has found none; it gets the chosen pair in
-    /// headers. Without a proxy the router calls both engines itself
+    /// InferNex proxy for P/D groups without a discovered one; it receives the chosen pair in
+    /// headers. Without a proxy, the router calls both engines itself
     #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
     proxy: Option<HostPort>,
-    /// Maximum time until an engine's first token, or its whole answer if that is not streamed; after it, the request
-    /// fails without a retry [default: no limit while the engine works]
+    /// Time limit for the first token, or for the whole response if not streaming; the request then
+    /// fails without a retry [default: no limit while the engine makes progress]
     #[arg(long, value_name = "DURATION", value_parser = units::time_limit)]
     answer_timeout: Option<Duration>,
-    /// Believe the headers x-gateway-inference-objective and x-gateway-inference-fairness-id; only behind a gateway that
-    /// sets them. Without it, a client can only lower its priority, and its flow is its credential
+    /// Trust the x-gateway-inference-objective and x-gateway-inference-fairness-id headers; only
+    /// behind a gateway that sets them. Otherwise clients can only lower their priority, and flows
+    /// are keyed by credential
     #[arg(long)]
     trust_gateway_headers: bool,
-    /// Origins of the web pages that may call the router from a browser (CORS), with commas; * for all, or none
+    /// Comma-separated origins that may call the router from a browser (CORS); * for all, or none
     #[arg(long, value_name = "ORIGINS", default_value = "none")]
     allow_origins: AllowedOrigins,
-    /// Public host names that requests on a loopback address may have, such as that of a reverse proxy, with commas
+    /// Comma-separated public host names to accept on a loopback address, such as a reverse proxy's
+    /// name
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     allow_hosts: Vec<String>,
-    /// Time for which an engine may generate nothing while its peers work, before its begun answers are given up
+    /// Abort an engine's started responses if it generates nothing for this long while its peers
+    /// make progress
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = units::time_limit)]
     stall_timeout: Duration,
-    /// File that keeps the last list of engines, so that the router can restart while no node answers [default: none]
+    /// File that caches the engine list, so that the router can restart while no node is reachable
+    /// [default: none]
     #[arg(long, value_name = "PATH")]
     engines_file: Option<PathBuf>,
-    /// Time to keep accepting requests after SIGTERM or Ctrl-C while /readyz fails, so that load balancers notice
+    /// Time to keep accepting requests after SIGTERM or Ctrl-C while /readyz fails, so that load
+    /// balancers notice
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = units::wait)]
     drain_delay: Duration,
-    /// Maximum time to finish open responses after --drain-delay; a second signal stops the router immediately
+    /// Maximum time to finish open responses after --drain-delay; a second signal stops the router
+    /// immediately
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = units::wait)]
     drain: Duration,
     #[command(flatten)]
     pub(super) gateway: GatewayArgs,
 }
 
-/// Where the value of `--server` comes from. It adds no argument.
+/// The source of the value of `--server`. This type implements `Args`, but adds no argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ServerSource {
     Flag,
-    /// `KVINDEX_SERVER`, which a shell may have for other commands.
+    /// The value comes from `KVINDEX_SERVER`, which may be set for other commands.
     Environment,
     Default,
 }
@@ -191,7 +199,7 @@ impl Ports {
         Ok(Self { clients, admin })
     }
 
-    /// Returns the lines with the addresses that the user needs. Scripts wait for the first.
+    /// Returns the addresses to print at startup, one per line. Scripts wait for the first line.
     fn addresses(&self, gateway: &GatewayArgs) -> anyhow::Result<String> {
         let scheme = if gateway.tls_cert.is_some() {
             "https"
@@ -232,12 +240,12 @@ pub(super) fn run(
     args.check()?;
     let mut log = args.gateway.log_config(format);
     if log.filter.split(',').any(|directive| directive == "info") {
-        // First, so that the user's own directives replace them.
+        // Prepend the defaults, so that the user's own directives override them.
         log.filter = format!("{QUIET_NODE},{}", log.filter);
     }
     let logs = runtime.block_on(async { Logs::start("kvindex-router", &log) })?;
     let mut signals = runtime.block_on(async { ShutdownSignals::listen() })?;
-    // Before any port is bound, so that an unusable file is reported first.
+    // Load the options before binding any port, so that an unusable file is reported first.
     let mut options = args.options()?;
     let ports = runtime.block_on(Ports::bind(&args))?;
     let stdout = QueuedOutput::start(io::stdout());
@@ -252,7 +260,7 @@ pub(super) fn run(
     let url_of_commands = args.gateway.server.url();
     let address = ports.clients.local_addr()?;
     let (node, node_runtime) = InnerNode::start(&args.node, &mut args.gateway, &log, address)?;
-    // The node's configuration file may have named the key.
+    // Read the key again, because the node's configuration may have set the key file.
     options.gateway.probe_key = args.gateway.probe_key()?;
     let served = runtime.block_on(async {
         let client = node.connect(&args.gateway)?;
@@ -278,12 +286,12 @@ pub(super) fn run(
         )
         .await
     });
-    // After a failure, a thread may never return.
+    // Do not wait for the node's threads, because one may hang after a failure.
     node_runtime.shutdown_background();
     served
 }
 
-/// Returns a hint if commands without `--server` would not reach the node inside.
+/// Returns a hint if other commands need `--server` to reach the embedded node.
 fn server_hint(args: &RouterServeArgs, node: &InnerNode, url_of_commands: &str) -> Option<String> {
     let url = args.gateway.server.url();
     let cause = if url == url_of_commands {
@@ -300,15 +308,16 @@ fn server_hint(args: &RouterServeArgs, node: &InnerNode, url_of_commands: &str) 
     ))
 }
 
-/// Runs one half of the process, and then tells the other half to stop.
+/// Runs one half of the process (router or node), and then notifies the other half to stop.
 async fn ending<T>(half: impl Future<Output = T>, other_half: &Notify) -> T {
     let result = half.await;
     other_half.notify_one();
     result
 }
 
-/// Waits for both halves. The node outlasts the router, whose open responses still need it. If the node fails, the router
-/// finishes its open responses, and the process exits with the node's error, so that its supervisor restarts it.
+/// Waits for both halves. The node outlasts the router, whose open responses still need it. If the
+/// node fails, the router finishes its open responses, and the process exits with the node's error,
+/// so that its supervisor restarts it.
 async fn both(
     router: impl Future<Output = anyhow::Result<()>>,
     node: impl Future<Output = anyhow::Result<()>>,

@@ -16,7 +16,7 @@ use crate::logs::Logs;
 use crate::{failure, output};
 pub(crate) use reload::Reload;
 
-/// Longest wait for the threads of a node that has stopped.
+/// How long to wait for a stopped node's threads to exit.
 const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Run a node: index the KV events of engines and answer queries of routers.
@@ -53,9 +53,10 @@ impl ConfigSource {
     }
 }
 
-/// Returns the runtime of a node.
+/// Builds the tokio runtime for a node.
 pub(crate) fn runtime(config: &Config) -> anyhow::Result<Runtime> {
-    // One thread for each query. One more would take over all sockets, and then wait for a core while queries run.
+    // Use one thread per concurrent query. An extra thread would take over all sockets, and then
+    // wait for a core while queries run.
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.access.running_queries)
         .enable_all()
@@ -85,7 +86,7 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     }
     let runtime = runtime(&loaded.config)?;
     let served = runtime.block_on(serve(&source, loaded));
-    // After a failure or an interrupted start, a thread may never return.
+    // Limit the wait, because a thread may hang after a failure or an interrupted start.
     runtime.shutdown_timeout(THREAD_EXIT_TIMEOUT);
     served.map(|()| ExitCode::SUCCESS)
 }
@@ -99,13 +100,15 @@ async fn serve(source: &ConfigSource, loaded: LoadedConfig) -> anyhow::Result<()
     } else {
         "http"
     };
-    // Set up before the node starts, so that an early signal closes the log too.
+    // Install the signal handlers before the node starts, so that an early signal also closes the
+    // log.
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for SIGINT")?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
     let hang_up = signal(SignalKind::hangup()).context("cannot wait for SIGHUP")?;
     let running = tokio::select! {
         running = App::start(loaded.config, listeners) => running?,
-        // A large index loads for minutes. The node has served no call yet, so it has nothing to finish.
+        // Loading a large index takes minutes. The node has served no calls yet, so it can exit
+        // immediately.
         () = wait(&mut interrupt, &mut terminate) => return Ok(()),
     };
     // Printed once the node accepts connections, because scripts wait for this line.

@@ -1,5 +1,5 @@
-//! Reloads the configuration file on SIGHUP and when its content changes. If the file is invalid, the error is logged
-//! and the node keeps its configuration.
+//! Reloads the configuration file on SIGHUP and when its content changes. If the file is invalid,
+//! the error is logged and the node keeps its configuration.
 
 use kvindex_net::FileWatcher;
 use kvindex_server::RunningApp;
@@ -37,7 +37,8 @@ impl<'a> Reload<'a> {
         loop {
             tokio::select! {
                 Some(()) = hang_up.recv() => seen = read().or(seen),
-                // A partly written file may be valid, and would unregister the missing workers.
+                // Wait until the file is stable. A partly written file may be valid, and would
+                // unregister the missing workers.
                 now = watcher.changed_and_stable() => {
                     // The file is being replaced, or was loaded already on SIGHUP.
                     if now.is_none() || now == seen {
@@ -53,7 +54,7 @@ impl<'a> Reload<'a> {
     fn reload(&self) {
         let loaded = self.source.load().map_err(anyhow::Error::new);
         let result = loaded.and_then(|loaded| {
-            // Checked first, so that no later step fails.
+            // Validate the log filter first, so that no later step can fail.
             logs::parse(&loaded.config.log.filter)?;
             let changes = self.live.apply(&loaded.config, &loaded.settings);
             self.logs.set_filter(&loaded.config.log.filter)?;

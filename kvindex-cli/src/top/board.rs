@@ -1,4 +1,5 @@
-//! Content of the screen, from two samples of the node: counts of the later one, and rates of the time between them.
+//! Builds the screen's content from two samples of the node: counts from the later sample, and
+//! rates from the difference between them.
 
 use kvindex_client::v1::{self, TrustState};
 use serde::{Serialize, Serializer};
@@ -12,7 +13,7 @@ use crate::{awaited, hashes};
 /// Everything on the screen.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct Dashboard {
-    /// The last minutes of requests, and the engines; `None` if the node has not returned them.
+    /// Recent traffic and engine statistics, or `None` if the node did not return them.
     pub(super) traffic: Option<v1::TrafficResponse>,
     pub(super) node: NodeLine,
     pub(super) workers: Vec<WorkerRow>,
@@ -21,16 +22,16 @@ pub(super) struct Dashboard {
     /// The engines that are being scheduled, longest backlog first.
     pub(super) schedule: Vec<ScheduleRow>,
     pub(super) queues: QueueTotals,
-    /// `None` if no engine has a peer tier.
+    /// Pull statistics, or `None` if no engine has a peer tier.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) pulls: Option<PullTotals>,
     /// Data that is missing, and why.
     pub(super) notes: Vec<String>,
-    /// Nodes that are down, and what one more loss would mean.
+    /// A warning about nodes that are down, and the effect of losing another one.
     pub(super) warning: Option<String>,
 }
 
-/// The node as a whole.
+/// Summary statistics of the node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct NodeLine {
     pub(super) server: String,
@@ -61,7 +62,7 @@ pub(super) struct WorkerRow {
     pub(super) tenant: String,
     pub(super) engine: String,
     pub(super) events_from: String,
-    /// Whether its engine has no KV events, and so no trust state.
+    /// Whether the engine lacks KV events, and therefore has no trust state.
     pub(super) without_events: bool,
     #[serde(serialize_with = "serialize_trust")]
     pub(super) trust: TrustState,
@@ -70,7 +71,8 @@ pub(super) struct WorkerRow {
     pub(super) generation: u64,
     pub(super) applied_seq: Option<u64>,
     pub(super) blocks: u64,
-    /// `None` without an earlier sample, or if the engine restarted since.
+    /// Rate of applied batches. `None` if there is no earlier sample, or if the engine has
+    /// restarted since then.
     pub(super) batches_per_s: Option<f64>,
 }
 
@@ -125,11 +127,12 @@ pub(super) struct HotRow {
 pub(super) struct ScheduleRow {
     #[serde(flatten)]
     pub(super) engine: v1::EngineSchedule,
-    /// Why it got its last request; `None` if that is not among the model's last decisions.
+    /// Why the engine was chosen for its last request, or `None` if that request is not among the
+    /// model's recent decisions.
     pub(super) last_reason: Option<String>,
 }
 
-/// The sums over the queues of all models. The counts are since their schedulers have started.
+/// Queue totals across all models. The counters are cumulative since each scheduler started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(super) struct QueueTotals {
     pub(super) bytes: u64,
@@ -179,7 +182,7 @@ impl Dashboard {
         let seconds = before.map_or(0.0, |before| {
             now.at.saturating_duration_since(before.at).as_secs_f64()
         });
-        // Two samples of the same moment give no rates.
+        // Rates need a nonzero interval between the samples.
         let before = match before {
             Some(sample) if seconds > 0.0 => Some(EarlierSample { sample, seconds }),
             _ => None,
@@ -275,8 +278,9 @@ fn node_line(
             .filter(|shard| shard.leader == cluster.node_id)
             .count();
     }
-    // The node's own count is of the last minute, and leaves out tenants that never had a block in the index. The count
-    // of calls includes those, but counts a batch once.
+    // Use the larger of two query rates. The node's own rate covers the last minute, but omits
+    // tenants that never had a block in the index. The call rate includes those tenants, but counts
+    // a batch as one query.
     line.queries_per_s = now.hot.as_ref().map(|hot| hot.queries_per_s);
     let Ok(page) = &now.page else { return line };
     line.version = page.version.clone();
@@ -335,7 +339,7 @@ fn applied(sample: &Sample) -> StreamPositions<'_> {
     streams
         .filter_map(|(worker, stream)| {
             let trust = stream.trust.as_ref()?;
-            // The next sequence number, so that the first batch counts as one.
+            // Use the next sequence number, so that batch 0 is counted too.
             let next = trust.applied_seq.map_or(0, |seq| seq.saturating_add(1));
             Some((
                 (worker.worker_id.as_str(), stream.dp_rank),

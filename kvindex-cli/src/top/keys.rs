@@ -78,7 +78,7 @@ fn edit_filter(code: KeyCode, view: &mut View) {
         KeyCode::Backspace => {
             view.filter.pop();
         }
-        // Names of workers, models and tenants are not longer.
+        // Worker, model and tenant names cannot exceed this length.
         KeyCode::Char(c) if view.filter.len() < kvindex_core::limits::MAX_NAME_BYTES => {
             view.filter.push(c);
         }

@@ -1,4 +1,5 @@
-//! Event loop of the live screen: requests data, handles keys, draws, and restores the terminal at the end.
+//! Event loop of the live screen: requests data, handles keys, draws, and restores the terminal at
+//! the end.
 
 use anyhow::Context;
 use kvindex_client::CallError;
@@ -26,7 +27,8 @@ const KEY_QUEUE_LEN: usize = 64;
 const TERMINATED: u8 = 128 + 15;
 const INTERRUPTED: u8 = 128 + 2;
 
-/// The terminal in full-screen mode. It is restored on drop, and on a panic before its message is printed.
+/// The terminal in full-screen mode. It is restored on drop, and on a panic before its message is
+/// printed.
 struct Screen(DefaultTerminal);
 
 impl Screen {
@@ -51,7 +53,7 @@ struct State {
     view: View,
     board: Dashboard,
     last: Sample,
-    /// Since when the node has not responded, and the error.
+    /// Start time and latest error of the current outage, if the node is not responding.
     outage: Option<(Instant, String)>,
 }
 
@@ -87,7 +89,8 @@ impl State {
     }
 }
 
-/// Shows the screen until a key or a signal ends it. The first request is made before: if it fails, nothing is drawn.
+/// Shows the screen until a key or a signal ends it. The first sample is taken before the screen
+/// opens, so nothing is drawn if it fails.
 pub(super) async fn run(
     sampler: Sampler,
     view: View,
@@ -149,7 +152,8 @@ async fn join_pending<T>(
     }
 }
 
-/// Starts a thread that reads keys and resizes, because reading blocks. It ends when the receiver is dropped.
+/// Starts a thread that reads keys and resizes, because reading blocks. It ends when the receiver
+/// is dropped.
 fn spawn_input_thread() -> mpsc::Receiver<Event> {
     let (send, receive) = mpsc::channel(KEY_QUEUE_LEN);
     std::thread::spawn(move || {

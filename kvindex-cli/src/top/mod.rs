@@ -1,5 +1,5 @@
-//! `kvindex top`: shows the last minutes of requests, the engines, and the node's index. It requests them once per
-//! interval, and not while it is paused.
+//! `kvindex top`: shows recent traffic, the engines, and the node's index. It polls the node once
+//! per interval unless paused.
 
 mod board;
 mod draw;
@@ -33,15 +33,16 @@ pub(crate) struct TopArgs {
     /// Time between updates
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = units::duration::<200, 3_600_000>)]
     interval: Duration,
-    /// Minutes that the figures and their plots cover
+    /// Minutes covered by the statistics and plots
     #[arg(long, value_name = "N", default_value_t = MAX_MINUTES,
           value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_MINUTES)))]
     minutes: u32,
-    /// Print the statistics once and exit, after one interval to measure rates; in a pipe, COLUMNS sets the width
+    /// Print the statistics once and exit, after one interval to measure rates; in a pipe, COLUMNS
+    /// sets the width
     #[arg(long)]
     once: bool,
-    /// URL of the node's metrics, which contain its query rate and latency; the token is sent only to the host of
-    /// --server [default: /metrics of --server]
+    /// URL of the node's metrics, which contain its query rate and latency; the token is sent only
+    /// to the host of --server [default: /metrics of --server]
     #[arg(long, value_name = "URL")]
     metrics: Option<String>,
     /// Column to sort the workers by

@@ -1,4 +1,4 @@
-//! Reads the values that the screen shows from a metrics page.
+//! Extracts the values that the screen shows from a metrics scrape.
 
 use kvindex_net::metric_samples;
 use std::collections::BTreeMap;
@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 /// Methods that answer queries. Queries on streams are not counted as calls.
 const METHODS: [&str; 3] = ["match", "match_batch", "schedule"];
 
-/// Values of a metrics page.
+/// The values from one metrics scrape.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct MetricsPage {
     pub(super) version: Option<String>,
     pub(super) bytes: Option<f64>,
     pub(super) max_bytes: Option<f64>,
     pub(super) cpu_seconds: Option<f64>,
-    /// Calls since the node started, by histogram bucket. The key is the bucket's upper bound in seconds, as on the
-    /// page.
+    /// Calls since the node started, by histogram bucket. The key is the bucket's `le` label: its
+    /// upper bound in seconds.
     pub(super) call_buckets: BTreeMap<String, f64>,
 }
 
@@ -48,7 +48,8 @@ impl MetricsPage {
         page
     }
 
-    /// Returns the queries between two pages and their latency, or `None` if the node restarted between them.
+    /// Returns the count and latency of the queries between two scrapes, or `None` if the node
+    /// restarted in between.
     pub(super) fn since(&self, before: &Self) -> Option<QueryStats> {
         let mut buckets = Vec::new();
         for (bound, calls) in &self.call_buckets {
@@ -86,7 +87,8 @@ impl MetricsPage {
     }
 }
 
-/// Queries between two samples. Quantiles are in seconds; `None` without queries, or above the last bucket's bound.
+/// Queries between two samples. Quantiles are in seconds; `None` without queries, or above the last
+/// bucket's bound.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct QueryStats {
     pub(super) calls: f64,

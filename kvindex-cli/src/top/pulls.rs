@@ -1,4 +1,4 @@
-//! The pulls of all models together, and the line of the screen that shows them.
+//! Aggregates pull statistics across all models, and formats them for the screen.
 
 use kvindex_client::v1;
 use kvindex_traffic::time_text;
@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::format::count;
 use crate::printable;
 
-/// The sums over all models, since their schedulers have started.
+/// Pull totals across all models, cumulative since each scheduler started.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct PullTotals {
     done: u64,
@@ -15,14 +15,15 @@ pub(super) struct PullTotals {
     failed: u64,
     unknown: u64,
     pulled_tokens: u64,
-    /// An estimate; `None` if no pull was timed.
+    /// Estimated mean duration of a pull, or `None` if no pull was timed.
     mean_ms: Option<f64>,
-    /// The workers that are no sources at the moment, because a pull from them has failed or was slow.
+    /// Workers that are temporarily not used as sources, because a pull from them failed or was
+    /// slow.
     in_cooldown: Vec<String>,
 }
 
 impl PullTotals {
-    /// Returns `None` if no model has engines with a peer tier.
+    /// Sums the pulls of all models. Returns `None` if no model has engines with a peer tier.
     pub(super) fn of(models: &[v1::ModelSchedule]) -> Option<Self> {
         let all = Vec::from_iter(models.iter().filter_map(|model| model.pulls.as_ref()));
         if all.is_empty() {
@@ -46,7 +47,7 @@ impl PullTotals {
                 totals.in_cooldown.push(engine.worker_id.clone());
             }
         }
-        // The ranks of a worker follow each other.
+        // A worker's ranks are adjacent, so `dedup` needs no sort.
         totals.in_cooldown.dedup();
         Some(totals)
     }

@@ -1,5 +1,5 @@
-//! Takes samples of a node: traffic, workers, cluster status, hot prefixes and metrics page. Only the list of workers is
-//! required, because a token may lack the rights for the others.
+//! Samples a node's traffic, workers, cluster status, hot prefixes and metrics. Only the worker
+//! list is required, because the token may lack the rights for the rest.
 
 use http::{Request, StatusCode, Uri, header};
 use kvindex_client::v1;
@@ -11,10 +11,10 @@ use super::page::MetricsPage;
 use crate::connect::ServerArgs;
 use crate::{connect, failure};
 
-/// Time limit for the metrics page. If it takes longer, the sample has none.
+/// Time limit for a metrics scrape. After a timeout, the sample has no metrics.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Size limit of the metrics page, which has a few hundred bytes per stream.
+/// Size limit of a metrics scrape, which takes a few hundred bytes per stream.
 const MAX_PAGE_BYTES: usize = 64 << 20;
 
 /// Number of hot prefixes to request. The screen shows fewer.
@@ -26,12 +26,12 @@ pub(super) struct Sample {
     pub(super) at: Instant,
     pub(super) workers: Vec<v1::Worker>,
     pub(super) awaited_workers: Vec<v1::AwaitedWorker>,
-    /// The last minutes of requests, or why they are missing.
+    /// Recent traffic, or the reason why it is missing.
     pub(super) traffic: Result<v1::TrafficResponse, String>,
     /// The cluster's status, or why it is missing.
     pub(super) cluster: Result<v1::ClusterStatusResponse, String>,
     pub(super) page: Result<MetricsPage, String>,
-    /// `None` if the node is too old to support the call.
+    /// The hot prefixes, or `None` if the call failed, for example because the node is too old.
     pub(super) hot: Option<v1::HotPrefixesResponse>,
     pub(super) schedule: Vec<v1::ModelSchedule>,
 }
@@ -43,11 +43,11 @@ pub(super) struct Sampler {
     server: String,
     traffic: v1::TrafficRequest,
     http: HttpClient,
-    /// The URL of the metrics page, or why it cannot be read.
+    /// The URL of the metrics endpoint, or the reason why it cannot be scraped.
     page_url: Result<String, String>,
-    /// Token for the metrics page.
+    /// Token for the metrics endpoint.
     token: Option<String>,
-    /// Whether there is a token that must not be sent to the host of the metrics page.
+    /// Whether a token is configured, but must not be sent to the host of the metrics endpoint.
     token_withheld: bool,
 }
 
@@ -107,7 +107,7 @@ impl Sampler {
             ..v1::HotPrefixesRequest::default()
         };
         let ((workers, at), traffic, cluster, hot, schedule, page) = tokio::join!(
-            // Rates are computed between the times of these responses.
+            // Timestamp this response, because rates are computed between consecutive worker lists.
             async {
                 (
                     self.client
@@ -155,14 +155,14 @@ impl Sampler {
         if !response.status().is_success() {
             return Err(format!("no metrics: {}", self.explain(response.status())));
         }
-        // A large page would delay the keys and the screen.
+        // Parse on a blocking thread, because a large scrape would delay key handling and drawing.
         let parse = move || MetricsPage::parse(&String::from_utf8_lossy(response.body()));
         tokio::task::spawn_blocking(parse)
             .await
             .map_err(|error| error.to_string())
     }
 
-    /// Returns what an error status of the metrics page means.
+    /// Explains an error status from the metrics endpoint.
     fn explain(&self, status: StatusCode) -> String {
         match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if self.token_withheld => {
@@ -177,8 +177,8 @@ impl Sampler {
     }
 }
 
-/// Returns true if the metrics page is at the node's host, at any port, and both use plain HTTP. Only then may the
-/// token be sent with the request for the page.
+/// Returns true if the metrics endpoint is on the node's host, at any port, and both use plain
+/// HTTP. Only then may a scrape carry the token.
 fn is_same_host(page: &str, server: &str) -> bool {
     let host = |url: &str| {
         let uri: Uri = url.parse().ok()?;

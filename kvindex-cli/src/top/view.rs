@@ -26,7 +26,7 @@ pub(super) enum Column {
 }
 
 impl Column {
-    /// Returns the next column, and the first one after the last.
+    /// Returns the next column, wrapping around after the last.
     pub(super) fn next(self) -> Self {
         let all = Self::value_variants();
         let at = all.iter().position(|column| *column == self).unwrap_or(0);

@@ -30,12 +30,14 @@ pub(crate) struct WorkersArgs {
 /// Register workers.
 #[derive(Debug, Args)]
 pub(crate) struct RegisterArgs {
-    /// Addresses of the engines' APIs, also as `https://HOST:PORT`; or a unique ID of one worker, with --address or --model
+    /// Engine API addresses (`https://HOST:PORT` for TLS), or a single unique worker ID with
+    /// --address or --model
     #[arg(value_name = "HOST:PORT", required_unless_present = "file")]
     workers: Vec<String>,
-    /// Restore the workers in a file from `kvindex workers --output json`; - for standard input
+    /// Restore workers saved with `kvindex workers --output json`; - for standard input
     ///
-    /// Skips the workers that a configuration or discovery had registered. Checks the whole file first, and can be repeated.
+    /// Skips workers that came from a configuration file or discovery. Validates the whole file
+    /// first, and is safe to rerun.
     #[arg(long, value_name = "PATH", conflicts_with_all = [
         "workers", "model", "tenant", "engine", "engine_version", "address", "service", "role", "group", "labels", "copies",
         "gap_policy", "endpoint", "peer_host", "KvTransferArgs", "EngineArgs", "HashArgs",
@@ -47,13 +49,13 @@ pub(crate) struct RegisterArgs {
     /// Tenant of the worker [default: default]
     #[arg(long)]
     tenant: Option<String>,
-    /// Engine type: vllm or sglang [default: what the engine tells, or vllm]
+    /// Engine type: vllm or sglang [default: reported by the engine, or vllm]
     #[arg(long)]
     engine: Option<v1::EngineKind>,
-    /// Engine version, such as 0.33.0 [default: what the engine tells]
+    /// Engine version, such as 0.33.0 [default: reported by the engine]
     #[arg(long, value_name = "VERSION")]
     engine_version: Option<String>,
-    /// Address of the engine's API, for a worker with an ID of its own
+    /// Address of the engine's API, for a worker with a custom ID
     #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
     /// Kubernetes Service of the engine, or a similar name
@@ -68,15 +70,17 @@ pub(crate) struct RegisterArgs {
     /// Label that queries can filter by; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
-    /// How to count repeated stores of a block: count (each adds a copy) or set (one copy at most) [default: count]
+    /// How to count repeated stores of a block: count (each adds a copy) or set (one copy at most)
+    /// [default: count]
     #[arg(long)]
     copies: Option<v1::CopyPolicy>,
-    /// What to do with the worker's blocks when lost events cannot be recovered: purge or keep_as_suspect [default: the
-    /// node's setting]
+    /// What to do with the worker's blocks when lost events cannot be recovered: purge or
+    /// keep_as_suspect [default: the node's setting]
     #[arg(long, value_name = "POLICY")]
     gap_policy: Option<v1::GapPolicy>,
-    /// ZeroMQ PUB endpoint of rank 0, as tcp://host:port, or as tcp://*:port if the engine connects to kvindex
-    /// [default: what the engine tells; for a worker with an ID and --model, events are sent with the Publish call]
+    /// ZeroMQ PUB endpoint of rank 0, as tcp://host:port, or tcp://*:port if the engine connects to
+    /// kvindex [default: reported by the engine; for a worker with an ID and --model, events are
+    /// sent with the Publish call]
     #[arg(long)]
     endpoint: Option<String>,
     /// ZeroMQ ROUTER endpoint of rank 0, used to request lost batches
@@ -92,7 +96,7 @@ pub(crate) struct RegisterArgs {
     /// Replace an existing registration that differs
     #[arg(long)]
     replace: bool,
-    /// Host of the engine's p2p tier [default: what the engine tells, or the host of its address]
+    /// Host of the engine's p2p tier [default: reported by the engine, or its API host]
     #[arg(long, value_name = "HOST")]
     peer_host: Option<String>,
     #[command(flatten)]
@@ -182,7 +186,7 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
             };
             match client.register(request).await {
                 Ok(response) => print_registration(&response, format)?,
-                // The fault may be this engine's, so the others are still registered.
+                // The error may be specific to this engine, so continue with the others.
                 Err(error @ CallError::Refused { .. }) if total > 1 => {
                     let error = failure::from_call(&args.server.server, error);
                     errors.push(format!("{}: {error}", worker.written));
@@ -195,7 +199,8 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
     summarize_errors(errors, total)
 }
 
-/// Returns one error for all the workers that are not registered, of `total`.
+/// Combines the errors of the failed registrations, out of `total`, into one. Succeeds if there are
+/// none.
 fn summarize_errors(mut errors: Vec<String>, total: usize) -> anyhow::Result<ExitCode> {
     if errors.is_empty() {
         return Ok(ExitCode::SUCCESS);
@@ -231,12 +236,12 @@ fn print_registration(response: &v1::RegisterResponse, format: Output) -> anyhow
 #[derive(Debug)]
 struct NamedWorker {
     written: String,
-    /// Empty if the node chooses it.
+    /// The worker id, or empty to let the node choose one.
     id: String,
     address: Option<String>,
 }
 
-/// Reads each argument of `register` as an address if it is one, and otherwise as an id.
+/// Parses each argument of `register` as an address if possible, and otherwise as an id.
 fn named_workers(args: &RegisterArgs) -> anyhow::Result<Vec<NamedWorker>> {
     if args.workers.len() > 1 && (args.address.is_some() || args.endpoint.is_some()) {
         return Err(failure::usage(

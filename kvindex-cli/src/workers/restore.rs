@@ -1,4 +1,5 @@
-//! `kvindex register --file`: registers the workers of a backup, which is the output of `kvindex workers --output json`.
+//! `kvindex register --file`: registers the workers of a backup, which is the output of
+//! `kvindex workers --output json`.
 
 use anyhow::Context;
 use kvindex_client::{CallError, Client, v1};
@@ -23,7 +24,7 @@ struct SavedWorker {
     is_drained: bool,
 }
 
-/// Checks the whole file, and then registers its workers. `replace` is the flag of that name.
+/// Validates the whole file, and then registers its workers. `replace` is the value of `--replace`.
 pub(super) fn run(
     path: &str,
     replace: bool,
@@ -51,7 +52,7 @@ pub(super) fn run(
         for worker in &saved {
             match worker.restore(&client).await {
                 Ok(response) => print_registration(&response, format)?,
-                // The fault may be this engine's, so the others are still registered.
+                // The error may be specific to this engine, so continue with the others.
                 Err(error @ CallError::Refused { .. }) => {
                     let error = failure::from_call(&server.server, error);
                     errors.push(format!("{}: {error}", worker.id));
@@ -67,7 +68,8 @@ pub(super) fn run(
     summarize_errors(errors, saved.len())
 }
 
-/// Returns the workers of a backup, or the first entry and field that a node would refuse.
+/// Parses the workers in a backup. The error names the first entry and field that a node would
+/// reject.
 fn parse_backup(text: &str) -> Result<Vec<v1::Worker>, String> {
     let file: Value = serde_json::from_str(text).map_err(|error| format!("not JSON: {error}"))?;
     let Some(entries) = file["workers"].as_array() else {
@@ -91,7 +93,7 @@ fn parse_backup(text: &str) -> Result<Vec<v1::Worker>, String> {
 fn parse_entry(entry: &Value) -> Result<v1::Worker, String> {
     let worker: v1::Worker =
         serde_path_to_error::deserialize(entry).map_err(|error| error.to_string())?;
-    // The type ignores unknown fields, but here a misspelt one would lose a setting.
+    // Reject unknown fields. `v1::Worker` ignores them, so a typo would silently drop a setting.
     let known_fields = serde_json::to_value(&worker).map_err(|error| error.to_string())?;
     let mut fields = entry.as_object().into_iter().flat_map(|entry| entry.keys());
     if let Some(unknown) = fields.find(|field| known_fields.get(field).is_none()) {
@@ -128,14 +130,14 @@ impl SavedWorker {
     }
 }
 
-/// Returns the call that has registered a worker.
+/// Reconstructs the request that registered a worker.
 fn registration(worker: &v1::Worker) -> v1::RegisterRequest {
     let worker = worker.clone();
     let scheme = if worker.https { "https://" } else { "" };
     let streams = worker.streams.into_iter().filter_map(|stream| {
         Some(v1::StreamSource {
             dp_rank: stream.dp_rank,
-            // A pushed stream has no endpoint, and no part in the registration.
+            // Skip pushed streams, which have no endpoint and are not part of the registration.
             endpoint: stream.endpoint?,
             replay_endpoint: stream.replay_endpoint.unwrap_or_default(),
             topic: stream.topic,
@@ -181,10 +183,12 @@ fn registration(worker: &v1::Worker) -> v1::RegisterRequest {
     request
 }
 
-/// Empties the fields that came from the engine, so that they follow its restarts again.
+/// Clears the fields that the engine reported, so that the node refreshes them again after each
+/// engine restart.
 fn leave_to_engine(request: &mut v1::RegisterRequest, engine_fields: &[String]) {
     let is_from_engine = |field: EngineField| engine_fields.contains(&field.to_string());
-    // A node asks the engine only if the model or the id is empty. With a stated model, the id was the default one.
+    // A node queries the engine only if the model or the id is empty. If the model was set
+    // explicitly, the id must have been the default, so clear the id instead.
     if is_from_engine(EngineField::Model) {
         request.model.clear();
     } else if engine_fields.is_empty() {

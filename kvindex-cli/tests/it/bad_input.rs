@@ -1,4 +1,5 @@
-//! Tests of errors: wrong usage exits with 2 and names the flag and its valid values; an unreachable server gives 3.
+//! Tests of errors: wrong usage exits with 2 and names the flag and its valid values; an
+//! unreachable server gives 3.
 
 use kvindex_testkit_node::Finished;
 

@@ -1,4 +1,5 @@
-//! Tests of `kvindex cluster` with a cluster of one node, and its errors before a cluster is formed.
+//! Tests of `kvindex cluster` with a cluster of one node, and its errors before a cluster is
+//! formed.
 
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{Finished, ServerProcess};

@@ -65,8 +65,8 @@ fn cluster_gives_equal_answers_and_the_router_hits_more_than_round_robin() {
     );
 }
 
-/// Cases whose events leave some answers open, with the expected last line and the doubts that flag the differences. In
-/// all other cases all answers are equal.
+/// Cases whose events leave some answers open, with the expected last line and the doubts that flag
+/// the differences. In all other cases all answers are equal.
 const OPEN: [(&str, &str, &[&str]); 22] = [
     (
         "basic",
@@ -270,7 +270,8 @@ fn one_wrong_answer_fails_the_demo() {
     // The answer is compared twice, by tokens and by hashes.
     assert_eq!((code, last_line(&out)), (1, DP), "{out}");
     assert!(out.contains("tokens cached, the node reports"), "{out}");
-    // The reference model has no differences by hashes, and by tokens only the two that the events leave open.
+    // The reference model has no differences by hashes, and by tokens only the two that the events
+    // leave open.
     let (code, out) = demo(&tampered("basic", &folder));
     let summary =
         "3876 of 3880 equal, 2 wrong, 2 flagged as uncertain, 2 more than in the reference model";

@@ -1,5 +1,5 @@
-//! Test of `kvindex demo --nodes 3`: the node that leads most shards is killed during ingest and restarted, and all
-//! answers must be equal to the engines' own. `kvindex-faults` tests all faults.
+//! Test of `kvindex demo --nodes 3`: the node that leads most shards is killed during ingest and
+//! restarted, and all answers must be equal to the engines' own. `kvindex-faults` tests all faults.
 
 use kvindex_testkit_node::Finished;
 use serde_json::Value;

@@ -1,4 +1,5 @@
-//! Tests of `kvindex replay` into `kvindex serve`, with losses and a restart, and of `kvindex dump` on the result.
+//! Tests of `kvindex replay` into `kvindex serve`, with losses and a restart, and of `kvindex dump`
+//! on the result.
 
 use kvindex_emulator::recording::{Checkpoint, Recording, Truth};
 use kvindex_testkit::wait;
@@ -8,8 +9,8 @@ use serde_json::Value;
 use crate::demo_cases::case;
 use crate::node::{Folder, KVINDEX, kvindex, run, run_with_input};
 
-/// Plays a case into a node. Returns after the last batch is published, with the line that reports it.
-/// The process keeps answering replay requests until it is dropped.
+/// Plays a case into a node. Returns after the last batch is published, with the line that reports
+/// it. The process keeps answering replay requests until it is dropped.
 fn replay(node: &ServerProcess, name: &str, flags: &[&str]) -> (Process, Value) {
     let path = case(name);
     let basic = [

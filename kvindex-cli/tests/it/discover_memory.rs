@@ -12,7 +12,8 @@ const NAMESPACE: &str = "ai-inference";
 const ROUNDS: usize = 100;
 /// Pods per round. The node opens a socket for each.
 const PODS: u16 = 100;
-/// Rounds before the measurement, which fill pools that are never freed: thread arenas, tables and connections.
+/// Rounds before the measurement, which fill pools that are never freed: thread arenas, tables and
+/// connections.
 const WARM: usize = 10;
 
 fn fleet() -> Manifest {

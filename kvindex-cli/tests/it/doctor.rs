@@ -100,7 +100,8 @@ fn answering(bytes: &'static [u8], speaks: Speaks) -> std::net::SocketAddr {
     address
 }
 
-/// A port that does not respond to connection attempts because its queue is full, as behind a firewall.
+/// A port that does not respond to connection attempts because its queue is full, as behind a
+/// firewall.
 pub(crate) struct Dropping {
     pub(crate) address: std::net::SocketAddr,
     _open: (

@@ -1,4 +1,5 @@
-//! `kvindex hits` on a simulated fleet with planted faults. Each fault has its own model on one real node.
+//! `kvindex hits` on a simulated fleet with planted faults. Each fault has its own model on one
+//! real node.
 
 use kvindex_client::{Client, ClientConfig, v1};
 use kvindex_emulator::model::BlockCache;
@@ -84,7 +85,8 @@ fn text(seed: u64, tokens: u64) -> impl Iterator<Item = u32> {
     (0..tokens).map(move |at| (splitmix64(seed << 32 | at) % 100_000) as u32)
 }
 
-/// Sends conversations with a common system prompt. Returns the queried tokens and those that engines reused.
+/// Sends conversations with a common system prompt. Returns the queried tokens and those that
+/// engines reused.
 async fn run_fleet(client: &Client, fault: &str) -> (u64, u64) {
     let empty_cache = || BlockCache::new(if fault == "small cache" { 100 } else { 10_000 });
     let mut engines = [(); WORKERS].map(|()| Engine {

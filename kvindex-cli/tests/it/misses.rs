@@ -1,4 +1,5 @@
-//! Tests of the commands that show why prompts miss: queries that cannot match, `explain --prompts`, text, and `clear`.
+//! Tests of the commands that show why prompts miss: queries that cannot match,
+//! `explain --prompts`, text, and `clear`.
 
 use kvindex_demo::engine::EngineOptions;
 use kvindex_demo::testbed::{EngineSpec, Testbed};

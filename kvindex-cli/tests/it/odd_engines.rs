@@ -1,4 +1,5 @@
-//! Test of engines that send unexpected messages: `kvindex workers` shows the reason, and the log has one line for it.
+//! Test of engines that send unexpected messages: `kvindex workers` shows the reason, and the log
+//! has one line for it.
 
 use kvindex_testkit::engine::EventSocket;
 use kvindex_testkit::wait;

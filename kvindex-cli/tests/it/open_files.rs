@@ -103,7 +103,8 @@ fn idle_connections_to_a_bound_endpoint_are_closed() {
     assert_eq!(response.status, 200, "{response:?}");
     wait::until_blocking("the endpoint is bound", || TcpStream::connect(&address));
 
-    // With the greeting of ZeroMQ's first protocol, so that libzmq's time limit for handshakes does not close them.
+    // With the greeting of ZeroMQ's first protocol, so that libzmq's time limit for handshakes does
+    // not close them.
     let mut idle = connect_idle(&address, 64);
     for stream in &mut idle {
         let _ = std::io::Write::write_all(stream, &[1, 0]);

@@ -1,4 +1,5 @@
-//! Tests of looking into an index that another router queries: `prefixes`, the hashes that commands print, and `top`.
+//! Tests of looking into an index that another router queries: `prefixes`, the hashes that commands
+//! print, and `top`.
 
 use kvindex_testkit::http::Request;
 use kvindex_testkit::wait;
@@ -8,7 +9,8 @@ use serde_json::json;
 use crate::node::unwrapped;
 use crate::round_trip::{filled, tokens};
 
-/// Starts a node on which `a` has 3 blocks and `b` has the first of them. A router has queried prompts of 1 and 4 blocks.
+/// Starts a node on which `a` has 3 blocks and `b` has the first of them. A router has queried
+/// prompts of 1 and 4 blocks.
 fn queried() -> ServerProcess {
     let node = filled(&[]);
     let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -103,7 +103,8 @@ fn bad_file_is_refused_by_entry_and_field_before_anything_changes() {
     );
 }
 
-/// A restore must not make a tenant's worker the operator's, because the node would then send it the engines' API key.
+/// A restore must not make a tenant's worker the operator's, because the node would then send it
+/// the engines' API key.
 #[test]
 fn worker_of_a_tenant_stays_one_when_the_operator_restores_it() {
     let folder = Folder::new("restore-tenant");

@@ -264,7 +264,8 @@ in the bars: D device, . not cached
 #[test]
 fn harmful_characters_in_names_are_escaped() {
     let node = KVINDEX.serve(&[]);
-    // A node rejects control characters in names, but not characters that change the text direction.
+    // A node rejects control characters in names, but not characters that change the text
+    // direction.
     let evil = "w\u{202e}evil";
     node.ok(&["register", evil, "--model", "llama"]);
     for command in [

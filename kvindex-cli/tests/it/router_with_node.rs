@@ -111,7 +111,8 @@ fn router_serves_engines_as_they_are_and_as_they_become_ready() {
 
 #[test]
 fn unknown_model_gets_503_until_every_listed_engine_has_answered() {
-    // The router tries an unknown name at the engines of a single model, and refuses it itself beside two models.
+    // The router tries an unknown name at the engines of a single model, and refuses it itself
+    // beside two models.
     for models in [&["a", "late"][..], &["a", "b", "late"]] {
         let engines: Vec<_> = models.iter().copied().map(plain_engine).collect();
         let (late, ready) = engines.split_last().unwrap();

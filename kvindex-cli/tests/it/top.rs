@@ -37,8 +37,8 @@ fn once_prints_the_workers_and_their_numbers() {
     assert_eq!(board["workers"].as_array().unwrap().len(), 2, "{board}");
 }
 
-/// Starts `kvindex top`, which prints a line of JSON for each interval. A stall can fill one interval, or exceed the
-/// timeout of the metrics page, so tests wait for the line that they need.
+/// Starts `kvindex top`, which prints a line of JSON for each interval. A stall can fill one
+/// interval, or exceed the timeout of the metrics page, so tests wait for the line that they need.
 fn start_top(node: &ServerProcess, flags: &[&str]) -> Process {
     Process::start(
         node.command(&["top", "--output", "json", "--interval", "0.2s"])

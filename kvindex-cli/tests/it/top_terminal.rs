@@ -1,5 +1,5 @@
-//! Tests of `kvindex top` on a pseudo-terminal, which `script` of util-linux creates. A terminal emulator interprets
-//! the output.
+//! Tests of `kvindex top` on a pseudo-terminal, which `script` of util-linux creates. A terminal
+//! emulator interprets the output.
 
 use std::io::{Read, Write};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -169,8 +169,9 @@ fn top_handles_keys_and_restores_the_terminal() {
     terminal.ended("0");
 }
 
-/// Writes the picture of the documentation. Run it with `cargo test --test it -- --ignored picture_of_top`,
-/// and set `TOP_PICTURE_OF` to the address of a node with workers and queries.
+/// Writes the picture of the documentation. Run it with
+/// `cargo test --test it -- --ignored picture_of_top`, and set `TOP_PICTURE_OF` to the address of a
+/// node with workers and queries.
 #[test]
 #[ignore = "makes docs/images/top.svg"]
 fn picture_of_top() {

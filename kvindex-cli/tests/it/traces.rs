@@ -1,4 +1,5 @@
-//! Test of spans: they reach a collector by OTLP as part of the caller's trace, and contain nothing of a prompt.
+//! Test of spans: they reach a collector by OTLP as part of the caller's trace, and contain nothing
+//! of a prompt.
 
 use kvindex_demo::engine::{Engine, EngineOptions};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{

@@ -1,4 +1,5 @@
-//! Turns a recorded query into requests to the node, and extracts its answers for comparison with the engines' own.
+//! Turns a recorded query into requests to the node, and extracts its answers for comparison with
+//! the engines' own.
 
 use std::collections::BTreeMap;
 
@@ -23,11 +24,11 @@ const SGLANG_LORA_NAME_SINCE: Version = Version {
 /// How a query identifies the prompt, and which tier it is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::VariantArray)]
 pub enum QueryMode {
-    /// By token IDs, for device memory.
+    /// Queries the device tier by token IDs.
     Tokens,
-    /// By the engines' own block hashes, for device memory.
+    /// Queries the device tier by the engines' own block hashes.
     Hashes,
-    /// By the engines' own block hashes, for the host tier of engines that have one.
+    /// Queries the host tier, on engines that have one, by the engines' own block hashes.
     Host,
 }
 
@@ -50,7 +51,7 @@ impl QueryMode {
         }
     }
 
-    /// Returns the tier to query. Engines with one tier are queried without it, as by a router.
+    /// Returns the tier to query; `None` for engines with a single tier, as a router would send.
     fn tier(self, query: &Query) -> Option<String> {
         let has_host_tier = query
             .engines
@@ -62,8 +63,8 @@ impl QueryMode {
         }
     }
 
-    /// Returns the number of tokens that the engine itself has cached. From the host tier it can load only a prefix of
-    /// the prompt.
+    /// Returns the number of tokens that the engine itself has cached. From the host tier it can
+    /// load only a prefix of the prompt.
     pub fn engine_tokens(self, answer: &Answer, engine: &EngineHeader) -> u64 {
         match self {
             Self::Tokens | Self::Hashes => answer.expected_tokens(),
@@ -75,7 +76,7 @@ impl QueryMode {
 /// A request whose response is compared with one or more engines.
 #[derive(Debug)]
 pub struct DemoQuery {
-    /// How it identifies the prompt.
+    /// How the request identifies the prompt.
     pub mode: QueryMode,
     /// Index of the query in its checkpoint.
     pub query: usize,
@@ -85,9 +86,11 @@ pub struct DemoQuery {
     pub request: Option<v1::MatchRequest>,
 }
 
-/// Returns the requests that cover a query for all engines: by tokens, and by hashes if there are any, for each tier.
+/// Returns the requests that cover a query for all engines: by tokens, and by hashes if there are
+/// any, for each tier.
 pub fn build_queries(header: &Header, query_index: usize, query: &Query) -> Vec<DemoQuery> {
-    // Adapter names and hash block sizes can differ between engines. Engines with the same share a request.
+    // Adapter names and hash block sizes can differ between engines. Engines with equal values
+    // share a request.
     let mut by_lora: BTreeMap<Option<&str>, Vec<usize>> = BTreeMap::new();
     let mut by_block_size: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
     for (index, engine) in header.engines.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! Fills the screens of `--stay`: simulated clients talk to simulated engines through a router, without end.
+//! Generates traffic for the status displays of `--stay`: simulated clients continuously chat with
+//! simulated engines through a router.
 
 use anyhow::Context;
 use futures_util::future::join_all;
@@ -15,7 +16,8 @@ use crate::engine::{Engine, EngineOptions};
 use crate::testbed::{STEP_TIMEOUT, gateway_options, post, registration};
 
 const ENGINES: [&str; 3] = ["simulated-0", "simulated-1", "simulated-2"];
-/// Each holds one conversation after another. Together they send about three requests a second.
+/// Number of clients, each running one conversation at a time. Together they send about three
+/// requests a second.
 const CLIENTS: u32 = 7;
 /// A conversation has 4 to 8 turns, so that the clients do not begin new ones all at once.
 const MIN_TURNS: u32 = 4;
@@ -23,7 +25,8 @@ const TURN_CHOICES: u32 = 5;
 /// Tokens of a conversation's first message, and of each later one.
 const DOCUMENT_TOKENS: usize = 3000;
 const MESSAGE_TOKENS: usize = 150;
-/// Takes a second, so that an engine's metrics show running requests.
+/// Output tokens per response. Generating them takes a second, so that an engine's metrics show
+/// running requests.
 const ANSWER_TOKENS: u32 = 40;
 const TOKEN_TIME: Duration = Duration::from_millis(25);
 /// Time between an answer and the next turn.
@@ -61,7 +64,7 @@ pub(super) async fn converse(node: SocketAddr) -> anyhow::Result<()> {
     }
 }
 
-/// Never returns.
+/// Runs one client's conversations forever.
 async fn talk(url: &str, model: &str, client: u32) {
     sleep(THINKING_TIME * client / CLIENTS).await;
     let mut conversation = client;
@@ -75,7 +78,7 @@ async fn talk(url: &str, model: &str, client: u32) {
                 "stream_options": {"include_usage": true},
                 "max_tokens": ANSWER_TOKENS,
             });
-            // The screens show an error.
+            // Ignore errors, because the status displays show them.
             let _ = post(url, &[], &chat).await;
             sleep(THINKING_TIME).await;
         }

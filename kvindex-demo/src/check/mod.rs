@@ -1,4 +1,5 @@
-//! Plays recorded engines over real ZeroMQ sockets into a node, and compares every answer with the engines' own.
+//! Plays recorded engines over real ZeroMQ sockets into a node, and compares every answer with the
+//! engines' own.
 
 pub mod ask;
 mod conversations;
@@ -26,7 +27,8 @@ pub use source::without_suffix;
 /// Model name of the demo's workers.
 pub const MODEL: &str = "demo-model";
 
-/// A recording, and the nodes that follow its engines. Its methods block; do not call them inside a runtime.
+/// A recording, and the nodes that follow its engines. Its methods block; do not call them inside a
+/// runtime.
 pub struct RecordingCheck {
     case: Case,
     setup: DemoSetup,
@@ -36,29 +38,30 @@ pub struct RecordingCheck {
 /// What the nodes do after a [`RecordingCheck`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterCheck {
-    /// They stop.
+    /// The nodes stop.
     Stop,
-    /// They keep running, so the report has commands to try.
+    /// The nodes keep running, and the report includes commands to try.
     Stay,
 }
 
 /// The result of a [`RecordingCheck`].
 #[derive(Debug)]
 pub struct CheckReport {
-    /// False if an answer is wrong without being flagged as uncertain, or if more answers differ than in the reference
-    /// model.
+    /// False if an answer is wrong without being flagged as uncertain, or if more answers differ
+    /// than in the reference model.
     pub is_good: bool,
-    /// A short text for a first-time user: one prompt's matches, one miss, and the number of equal answers.
+    /// A short text for a first-time user: one prompt's matches, one miss, and the number of equal
+    /// answers.
     pub tour: String,
     /// Sample answers and differences. The last line is the summary.
     pub text: String,
-    /// The same for programs.
+    /// The report in machine-readable form.
     pub json: serde_json::Value,
 }
 
 impl RecordingCheck {
-    /// Opens a recording, or the bundled one. Starts one node in this process, or a cluster of several as child processes
-    /// of the running program, which must be `kvindex`.
+    /// Opens a recording, or the bundled one. Starts one node in this process, or a cluster of
+    /// several as child processes of the running program, which must be `kvindex`.
     ///
     /// # Errors
     /// Returns an error if the recording cannot be read, or a node does not start.
@@ -117,7 +120,7 @@ impl RecordingCheck {
         })
     }
 
-    /// Serves until Ctrl-C, with simulated conversations for the screens.
+    /// Serves until Ctrl-C, with simulated conversations that fill the status displays.
     ///
     /// # Errors
     /// Returns an error if the signal cannot be handled, or the conversations cannot start.

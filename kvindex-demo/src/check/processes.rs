@@ -1,4 +1,5 @@
-//! The demo's cluster: child processes of this program on loopback, one of which is killed and restarted.
+//! The demo's cluster: child processes of this program on loopback, one of which is killed and
+//! restarted.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ use super::source::temporary_folder;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// One node.
+/// The ports and the child process of one node.
 #[derive(Debug)]
 struct Process {
     listen: ReservedPort,
@@ -106,7 +107,7 @@ impl Processes {
         Ok(())
     }
 
-    /// Returns the address for clients of a node.
+    /// Returns the address on which a node serves clients.
     pub(super) fn address(&self, number: usize) -> Option<SocketAddr> {
         self.nodes.get(number).map(|node| node.listen.address())
     }
@@ -122,7 +123,8 @@ impl Processes {
     pub(super) async fn wait_ready(&mut self, number: usize) -> anyhow::Result<()> {
         let started = Instant::now();
         while !self.is_ready(number).await {
-            // A node that has exited also keeps the others from becoming ready, and its log has the cause.
+            // A node that has exited also keeps the others from becoming ready, and its log has the
+            // cause.
             let exited = self.nodes.iter_mut().position(|node| {
                 node.child
                     .as_mut()

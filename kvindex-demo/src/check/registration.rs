@@ -8,7 +8,8 @@ use kvindex_emulator::recording::{
 };
 use tonic::transport::Channel;
 
-/// Registers every engine of a recording and returns the worker IDs. Repeating a registration is not an error.
+/// Registers every engine of a recording and returns the worker IDs. Repeating a registration is
+/// not an error.
 pub async fn register(
     channel: Channel,
     header: &Header,
@@ -57,7 +58,8 @@ fn registration(
     }
 }
 
-/// Returns the KV-cache groups as an operator would configure them, or none if the events contain them.
+/// Returns the KV-cache groups as an operator would configure them, or none if the events contain
+/// them.
 fn groups(header: &Header, recorded: &EngineHeader) -> Vec<v1::KvCacheGroup> {
     let group = |(group_idx, group): (u32, &GroupHeader)| v1::KvCacheGroup {
         group_idx,

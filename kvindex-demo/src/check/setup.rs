@@ -1,4 +1,5 @@
-//! The demo's engines and its node or cluster: starts them, waits until events are applied, and stops them.
+//! The demo's engines and its node or cluster: starts them, waits until events are applied, and
+//! stops them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,14 +30,15 @@ const MAX_ANSWER_BYTES: usize = 64 << 20;
 
 /// A node or a cluster, and the recorded engines that it subscribes to.
 pub(super) struct DemoSetup {
-    /// Declared before the runtime to be dropped first: its sockets do not need the runtime.
+    /// The publisher of the recorded events. Declared before the runtime to be dropped first: its
+    /// sockets do not need the runtime.
     pub(super) publisher: Publisher,
     topology: Topology,
     clients: Vec<QueryServiceClient<Channel>>,
     runtime: Runtime,
 }
 
-/// The nodes.
+/// How the demo runs its nodes.
 enum Topology {
     /// One node, in this process.
     InProcess(Box<RunningApp>),
@@ -44,20 +46,21 @@ enum Topology {
     Cluster(Box<ClusterRun>),
 }
 
-/// A cluster, with its failure and the comparison of its nodes.
+/// A running cluster, its injected failure, and the results of comparing its nodes.
 struct ClusterRun {
     processes: Processes,
     /// Number of the killed node, and the record before which it was killed.
     killed: Option<(usize, usize)>,
-    /// The record before which it was restarted.
+    /// The record before which the killed node was restarted.
     restarted_at: Option<usize>,
-    /// Answers of other nodes that were compared with the first one's. `different` counts those that differ.
+    /// Answers of other nodes that were compared with the first one's. `different` counts those
+    /// that differ.
     compared: u64,
     different: u64,
     shards: usize,
 }
 
-/// Results of a cluster.
+/// The results of a cluster run.
 pub(super) struct ClusterVerdict {
     nodes: usize,
     shards: usize,
@@ -98,7 +101,8 @@ pub(super) struct ExpectedPosition {
 }
 
 impl DemoSetup {
-    /// Starts the engines and the node or cluster, registers the engines, and waits until all have a subscriber.
+    /// Starts the engines and the node or cluster, registers the engines, and waits until all have
+    /// a subscriber.
     pub(super) fn start(case: &Case, listen: SocketAddr, nodes: u16) -> anyhow::Result<Self> {
         let publisher = Publisher::start(Arc::clone(&case.recording), PublisherOptions::default())?;
         let runtime = Runtime::new().context("cannot start the async runtime")?;
@@ -177,8 +181,8 @@ impl DemoSetup {
         }
     }
 
-    /// Plays up to a record. In a cluster, a node is killed halfway through the recording, while events arrive, and
-    /// restarted after three quarters.
+    /// Plays up to a record. In a cluster, a node is killed halfway through the recording, while
+    /// events arrive, and restarted after three quarters.
     pub(super) fn play_until(
         &mut self,
         end: usize,
@@ -215,7 +219,7 @@ impl DemoSetup {
             return Ok(());
         };
         let status = self.runtime.block_on(run.processes.status(0))?;
-        // The loss of the node that leads most shards has the largest effect.
+        // Kill the node that leads the most shards, because its loss has the largest effect.
         let led = |id: u64| {
             status
                 .shards
@@ -263,8 +267,8 @@ impl DemoSetup {
         }
     }
 
-    /// Sends many queries in one call. Returns an error if the node rejects one. In a cluster all nodes are queried,
-    /// and answers that differ between them are counted.
+    /// Sends many queries in one call. Returns an error if the node rejects one. In a cluster all
+    /// nodes are queried, and answers that differ between them are counted.
     pub(super) fn query_all_nodes(
         &mut self,
         requests: &[v1::MatchRequest],
@@ -317,8 +321,8 @@ impl DemoSetup {
         results.into_iter().map(answered).collect()
     }
 
-    /// Waits until all streams have applied the played events on all nodes. Returns an error with the name of a stream
-    /// if there is no progress.
+    /// Waits until all streams have applied the played events on all nodes. Returns an error with
+    /// the name of a stream if there is no progress.
     pub(super) fn wait_applied(&mut self, expected: &[ExpectedPosition]) -> anyhow::Result<()> {
         for number in self.alive() {
             if let Topology::Cluster(run) = &mut self.topology {
@@ -385,7 +389,7 @@ impl DemoSetup {
     ) -> anyhow::Result<()> {
         self.runtime.block_on(async {
             tokio::select! {
-                // First, so that the signal is handled before the work begins.
+                // Poll the signal first, so that its handler is installed before the work begins.
                 biased;
                 signal = tokio::signal::ctrl_c() => signal.context("cannot wait for Ctrl-C"),
                 ended = work => ended,

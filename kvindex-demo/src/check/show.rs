@@ -1,4 +1,4 @@
-//! Output of the demo: what it plays, then a table of answers and the verdict, or JSON.
+//! Formats the demo's output: an introduction, then a table of answers and the verdict, or JSON.
 
 use comfy_table::{CellAlignment, Table, presets};
 use kvindex_client::v1;
@@ -12,7 +12,7 @@ use super::stay::SampleCommands;
 use super::tally::{Comparison, Count, DoubtMismatches};
 use super::verdict::Verdict;
 
-/// Returns what is played.
+/// Returns a sentence that describes the recording and the nodes.
 pub(super) fn intro(case: &Case, setup: &DemoSetup) -> String {
     let header = case.header();
     format!(

@@ -22,7 +22,6 @@ const BUNDLED_FILES: [(&str, &[u8]); 2] = [
 
 /// A recording with the engines' own answers.
 pub(super) struct Case {
-    /// The recorded event batches.
     pub(super) recording: Arc<Recording>,
     /// The engines' answers, in the order of their positions in the recording.
     pub(super) checkpoints: Box<dyn Iterator<Item = Result<Checkpoint, TruthError>>>,
@@ -50,7 +49,8 @@ impl Case {
         })
     }
 
-    /// Reads the whole bundled case, which is small, so that its temporary files can be removed at once.
+    /// Reads the whole bundled case, which is small, so that its temporary files can be removed at
+    /// once.
     fn bundled() -> anyhow::Result<Self> {
         let folder = temporary_folder()?;
         for (name, content) in BUNDLED_FILES {
@@ -66,7 +66,8 @@ impl Case {
     }
 }
 
-/// Returns the path of the case that a file belongs to. Completion by a shell yields file names with suffix.
+/// Returns the path of the case that a file belongs to, by stripping the suffix that shell
+/// completion adds.
 pub fn without_suffix(path: &Path) -> PathBuf {
     let text = path.to_string_lossy();
     let suffixes = [".kvrec.gz", ".truth.jsonl.gz", ".requests.jsonl.gz"];

@@ -68,7 +68,7 @@ impl SampleCommands {
     }
 
     fn commands(&self) -> Vec<String> {
-        // The whole path, so that the commands work in any folder.
+        // Use the absolute path, so that the commands work in any directory.
         let program = std::env::current_exe()
             .map_or_else(|_| "kvindex".into(), |path| path.display().to_string());
         let program = if program.contains(' ') {

@@ -1,4 +1,5 @@
-//! Counts the answers that equal the engines' own, those that differ, and those that are flagged as uncertain.
+//! Counts the answers that equal the engines' own, those that differ, and those that are flagged as
+//! uncertain.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ const MAX_SHOWN: usize = 10;
 /// Number of differences to show for each doubt.
 const MAX_SHOWN_PER_DOUBT: usize = 3;
 
-/// Counts for one way to query.
+/// Answer counts for one query mode.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Count {
     /// Answers compared.
@@ -32,7 +33,7 @@ impl Count {
     }
 }
 
-/// An answer and the engine's own.
+/// The node's answer and the engine's own, for one query.
 #[derive(Debug, Clone)]
 pub struct Comparison {
     /// How the prompt was identified.
@@ -111,7 +112,7 @@ impl Tally {
         }
     }
 
-    /// Returns the counts for one way to query.
+    /// Returns the counts for one query mode.
     pub fn of(&self, mode: QueryMode) -> Count {
         self.counts.get(&mode).cloned().unwrap_or_default()
     }

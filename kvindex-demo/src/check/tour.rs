@@ -8,10 +8,10 @@ use super::show::{engine_answer, state};
 use super::source::Case;
 use super::verdict::Verdict;
 
-/// Workers whose match is shown.
+/// Number of workers whose match is shown.
 const SHOWN_WORKERS: usize = 3;
 
-/// Returns what is about to happen.
+/// Returns the introduction, which describes the nodes and the recording.
 pub(super) fn intro(case: &Case, nodes: usize) -> String {
     let header = case.header();
     let followers = match nodes {
@@ -27,7 +27,8 @@ pub(super) fn intro(case: &Case, nodes: usize) -> String {
     )
 }
 
-/// Returns one prompt's matches, one explained miss, and the number of answers that equal the engines' own.
+/// Returns one prompt's matches, one explained miss, and the number of answers that equal the
+/// engines' own.
 pub(super) fn text(
     case: &Case,
     setup: &mut DemoSetup,
@@ -36,7 +37,7 @@ pub(super) fn text(
     cluster: Option<&ClusterVerdict>,
 ) -> anyhow::Result<String> {
     let mut paragraphs = Vec::new();
-    // The failure directly follows the introduction.
+    // The sentence about the killed node directly follows the introduction.
     paragraphs.push(cluster.map_or_else(String::new, |cluster| cluster.killed.clone()));
     paragraphs.extend(checked.samples.first().map(|sample| matches(case, sample)));
     paragraphs.extend(explained_miss(setup, &checked.samples)?);
@@ -72,7 +73,8 @@ fn matches(case: &Case, sample: &SampleQuery) -> String {
     lines.join("\n")
 }
 
-/// Explains the first miss for which the engine has evicted the blocks, or else the first miss of any kind.
+/// Explains the first miss for which the engine has evicted the blocks, or else the first miss of
+/// any kind.
 fn explained_miss(
     setup: &mut DemoSetup,
     samples: &[SampleQuery],

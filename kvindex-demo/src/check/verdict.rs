@@ -1,5 +1,6 @@
-//! Judges the differences. The engines' events leave some answers open. These must be flagged as uncertain, and there
-//! may be no more of them than in the reference model of the recordings.
+//! Decides whether the differences are acceptable. The engines' events leave some answers
+//! ambiguous. These must be flagged as uncertain, and must not outnumber those in the recordings'
+//! reference model.
 
 use strum::VariantArray;
 
@@ -11,7 +12,7 @@ use super::tally::{Count, Tally};
 /// Result of the comparison.
 #[derive(Debug, Default)]
 pub struct Verdict {
-    /// A line for each way to query.
+    /// A summary line for each query mode.
     pub lines: Vec<String>,
     /// Answers compared.
     pub answers: u64,
@@ -23,7 +24,7 @@ pub struct Verdict {
     pub excess: u64,
 }
 
-/// Returns the number of differences in the reference model, for one way to query.
+/// Returns the number of differences in the reference model, for one query mode.
 fn allowed(mode: QueryMode, baseline: Option<Baseline>) -> Option<u64> {
     let line = |line: Option<BaselineCounts>| line.map(|line| line.mismatches);
     match mode {
@@ -34,7 +35,8 @@ fn allowed(mode: QueryMode, baseline: Option<Baseline>) -> Option<u64> {
 }
 
 impl Verdict {
-    /// Judges the counts. Without a baseline, only differences that are not flagged count as failures.
+    /// Judges the counts. Without a baseline, only differences that are not flagged count as
+    /// failures.
     pub fn of(tally: &Tally, baseline: Option<Baseline>) -> Self {
         let mut verdict = Self::default();
         for &mode in QueryMode::VARIANTS {
@@ -91,7 +93,8 @@ impl Verdict {
         ));
     }
 
-    /// Returns true if all differences are flagged as uncertain, and there are not more than in the reference model.
+    /// Returns true if all differences are flagged as uncertain, and there are not more than in the
+    /// reference model.
     pub fn is_good(&self) -> bool {
         self.wrong == 0 && self.excess == 0
     }
@@ -124,7 +127,7 @@ mod tests {
     use super::*;
     use crate::check::ReportedDoubt;
 
-    /// Explains a difference in both directions.
+    /// An unknown doubt, which explains a difference in either direction.
     const UNKNOWN_DOUBT: ReportedDoubt = ReportedDoubt(99);
 
     fn tally(mode: QueryMode, answers: &[(u64, u64, bool)]) -> Tally {

@@ -1,4 +1,4 @@
-//! Sends streamed chat requests, and times their first token.
+//! Sends streamed chat requests, and measures their TTFT.
 
 use anyhow::{Context, bail, ensure};
 use axum::http::HeaderMap;
@@ -13,13 +13,13 @@ use tokio::time::{Instant, timeout};
 use super::text::TextWriter;
 
 const CHAT_PATH: &str = "/v1/chat/completions";
-/// A request that takes longer ends the comparison.
+/// Timeout of one request. Exceeding it aborts the comparison.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most bytes that are read of an error's body, and the most characters that are shown.
+/// Maximum bytes to read from an error body, and maximum characters to show.
 const MAX_ERROR_BYTES: usize = 1 << 20;
 const SHOWN_ERROR_CHARS: usize = 300;
-/// The tokens of the first request to each address.
+/// Prompt tokens of the warm-up request to each address.
 pub(super) const GREETING_TOKENS: u32 = 16;
 /// The fields of a chunk's `delta` that contain generated text.
 const TEXT_FIELDS: [&str; 3] = ["content", "reasoning", "reasoning_content"];
@@ -34,7 +34,7 @@ pub struct ChatClient {
     pub(super) answer_timeout: Duration,
 }
 
-/// What a client has seen of one response.
+/// The timings and token counts of one response, as the client observed them.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct TimedAnswer {
     pub(super) ttft: Duration,
@@ -82,7 +82,8 @@ impl ChatClient {
         }
     }
 
-    /// Returns a copy that calls only the servers in `trust`. With authorities, every call uses TLS.
+    /// Returns a copy that calls only the servers in `trust`. If `trust` contains CAs, every call
+    /// uses TLS.
     #[must_use]
     pub fn with_trust(&self, trust: &ServerTrust) -> Self {
         Self {
@@ -92,8 +93,8 @@ impl ChatClient {
         }
     }
 
-    /// Sends a short request to each address. That finds a wrong model or key early, and the first request of an engine
-    /// is often slow.
+    /// Sends a short warm-up request to each address, because an engine's first request is often
+    /// slow. This also detects a wrong model or key early.
     pub(super) async fn greet(&self, addresses: &[EngineAddress]) -> anyhow::Result<()> {
         let greet = |address| self.ask(address, TextWriter::fresh_chat(GREETING_TOKENS, 1.0), 2);
         try_join_all(addresses.iter().map(greet)).await?;
@@ -110,7 +111,7 @@ impl ChatClient {
             "model": self.model,
             "messages": messages,
             "max_tokens": answer_tokens,
-            // A model would end its answers to different texts at different lengths.
+            // Force a fixed output length, which would otherwise vary with the prompt.
             "ignore_eos": true,
             "stream": true,
             "stream_options": {"include_usage": true},
@@ -147,7 +148,7 @@ impl ChatClient {
         stream.finish(began.elapsed())
     }
 
-    /// Returns the sums of the engines' own counters; `None` unless all engines have them.
+    /// Scrapes and sums the engines' prompt token counters; `None` unless all engines report them.
     pub(super) async fn counted_tokens(&self, engines: &[EngineAddress]) -> Option<PromptTotals> {
         let read = async |address: &EngineAddress| {
             let engine = AskedEngine {
@@ -169,8 +170,8 @@ impl ChatClient {
 
 /// Reads the events of a chat's stream.
 ///
-/// The gateway's `ResponseReader` takes the first event for the first token. That would favour another router which
-/// sends an empty chunk before its engine has answered.
+/// The gateway's `ResponseReader` is not used, because it treats the first event as the first
+/// token. That would favour a router that sends an empty chunk before its engine responds.
 #[derive(Debug, Default)]
 struct AnswerStream {
     /// The bytes after the last complete line.
@@ -233,7 +234,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Reads one piece in each second.
+    /// Parses `pieces` as if they arrived one second apart.
     fn answer_of(pieces: &[&str]) -> anyhow::Result<TimedAnswer> {
         let mut stream = AnswerStream::default();
         for (piece, second) in pieces.iter().zip(0..) {

@@ -1,7 +1,7 @@
-//! The requests of a comparison without their texts, and the generated conversations.
+//! Plans the requests of a comparison, without their texts, and generates synthetic conversations.
 //!
-//! Each client holds one conversation after another. A conversation begins with the system prompt that all share, and
-//! with a document of its own. Each later turn adds an answer and a short question.
+//! Each client runs one conversation at a time. A conversation begins with a shared system prompt
+//! and a unique document. Each later turn adds an answer and a short question.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,20 +9,21 @@ use std::time::Duration;
 use super::ROUNDS;
 use super::sizing::{EngineSpeed, FleetSize, MAX_PROMPT_TOKENS};
 
-/// On slow engines, a comparison takes longer rather than having shorter prompts.
+/// Minimum length of a first prompt. On slow engines, a comparison runs longer instead of going
+/// below it.
 const MIN_PROMPT_TOKENS: u32 = 256;
-/// A question is one such part of the first prompt.
+/// Ratio of the first prompt's length to a question's length.
 const QUESTION_PARTS: u32 = 25;
-/// What a chat template adds to each turn.
+/// Tokens that a chat template adds to each turn.
 const TEMPLATE_TOKENS: u32 = 12;
-/// The time for generating one answer. It is short, because a cache hit shortens only the prefill.
+/// Target time to generate one answer. It is short, because a cache hit shortens only the prefill.
 const ANSWER_TIME: Duration = Duration::from_millis(250);
 const MAX_ANSWER_TOKENS: u32 = 32;
 /// The open conversations fill at most this share of the caches.
 const CACHE_SHARE: f64 = 0.6;
-/// A round takes this many times longer than its clients would on idle engines.
+/// Expected slowdown of a round due to queueing, relative to idle engines.
 const WAITING_FACTOR: f64 = 1.3;
-/// Keeps the number of requests bounded if engines answer at once.
+/// Minimum time per turn, which bounds the number of requests if engines respond instantly.
 const MIN_TURN_TIME: Duration = Duration::from_millis(20);
 
 /// A piece of text. Within a contestant's requests, equal ids have equal texts.
@@ -49,7 +50,7 @@ impl Message {
 
 #[derive(Debug, Clone)]
 pub(super) struct PlannedChat {
-    /// The time from the client's previous answer, or from the start of the round.
+    /// Delay after the client's previous response, or after the start of the round.
     pub(super) pause: Duration,
     pub(super) messages: Vec<Message>,
     pub(super) answer_tokens: u32,
@@ -58,7 +59,7 @@ pub(super) struct PlannedChat {
 /// The requests of one client in one round.
 pub(super) type Script = Vec<PlannedChat>;
 
-/// The requests that each contestant gets. Its text form describes them.
+/// The requests that are sent through each contestant. `Display` prints a summary.
 #[derive(Debug)]
 pub struct ComparedLoad {
     pub(super) rounds: Vec<Vec<Script>>,
@@ -70,10 +71,10 @@ pub struct ComparedLoad {
     pub(super) duration: Duration,
 }
 
-/// What a user may choose about the generated conversations.
+/// User-configurable parameters of the generated conversations.
 #[derive(Debug, Clone, Copy)]
 pub struct ConversationKind {
-    /// The requests of a conversation; at least 1.
+    /// Number of requests per conversation; at least 1.
     pub turns: u32,
     /// The part of a first prompt that is the system prompt, from 0 to below 1.
     pub shared: f64,
@@ -87,7 +88,7 @@ impl ConversationKind {
     };
 }
 
-/// The lengths in tokens and the times of a generated conversation.
+/// The lengths, in tokens, and the timing of a generated conversation.
 #[derive(Debug, Clone, Copy)]
 struct ConversationShape {
     turns: u32,
@@ -96,7 +97,7 @@ struct ConversationShape {
     document: u32,
     question: u32,
     answer: u32,
-    /// The time of a conversation with round robin, without pauses and without waiting for other clients.
+    /// Duration of a conversation under round robin, excluding pauses and queueing.
     busy_time: Duration,
     /// The time in which the fleet serves one conversation of each client, at the planned rate.
     cycle: Duration,
@@ -105,14 +106,16 @@ struct ConversationShape {
 impl ConversationShape {
     fn new(kind: ConversationKind, prompt: u32, fleet: FleetSize, speed: EngineSpeed) -> Self {
         let turns = kind.turns;
-        // With a multiple of the engines, round robin could keep each conversation on its engine by accident.
+        // If the number of clients were a multiple of the number of engines, round robin could keep
+        // each conversation on one engine by accident.
         let clients = 2 * fleet.ranks + 1;
         let system_prompt = (kind.shared * f64::from(prompt)) as u32;
         let document = prompt - system_prompt;
         let question = prompt / QUESTION_PARTS;
         let answer = speed.tokens_in(ANSWER_TIME).clamp(2, MAX_ANSWER_TOKENS);
 
-        // With round robin, each engine that gets a turn computes the document, and the turns that it has missed.
+        // With round robin, each engine that serves a turn computes the document and the turns that
+        // it missed.
         let later_turns = (turns - 1) * (answer + question + TEMPLATE_TOKENS);
         let computed = f64::from(turns.min(fleet.ranks)) * f64::from(document + later_turns);
         let prefill_time = Duration::from_secs_f64(computed / speed.prefill_rate);
@@ -131,7 +134,8 @@ impl ConversationShape {
         }
     }
 
-    /// Returns the shape with the longest prompts that fit the engines, and of which a round has time for one.
+    /// Returns the shape with the longest prompts that fit the engines and let each client finish
+    /// one conversation per round.
     fn longest(
         kind: ConversationKind,
         round_time: Duration,
@@ -173,7 +177,7 @@ impl ConversationShape {
         if self.system_prompt > 0 {
             opening.push(new_message("system", self.system_prompt, random));
         }
-        // The clients begin one after the other, or each round would begin with a burst of new documents.
+        // Stagger the clients' starts, or each round would begin with a burst of new documents.
         let ramp = self.cycle / self.turns.min(2);
         let idle_time = (self.cycle - ramp / conversations).saturating_sub(self.busy_time);
         let mean_pause = idle_time / self.turns;
@@ -201,7 +205,8 @@ impl ConversationShape {
                 messages: messages.clone(),
                 answer_tokens: self.answer,
             });
-            // The model's real answers would give the contestants different lengths.
+            // Use a synthetic answer, because the model's real answers would give the contestants
+            // different prompt lengths.
             messages.push(new_message("assistant", self.answer, random));
             messages.push(new_message("user", self.question, random));
         }
@@ -214,7 +219,8 @@ fn new_message(role: &'static str, tokens: u32, random: &mut fastrand::Rng) -> M
 }
 
 impl ComparedLoad {
-    /// Generates conversations for which one contestant needs about `time`, or longer on slow engines.
+    /// Generates conversations for which one contestant needs about `time`, or longer on slow
+    /// engines.
     ///
     /// # Errors
     /// Returns an error if even the shortest conversation is too long for the engines.
@@ -256,7 +262,7 @@ impl ComparedLoad {
         })
     }
 
-    /// Returns the number of requests that each contestant gets.
+    /// Returns the number of requests per contestant.
     #[must_use]
     pub fn requests(&self) -> usize {
         self.rounds.iter().flatten().map(Vec::len).sum()

@@ -1,8 +1,10 @@
-//! Sends the same load through several ways of routing to the same engines, for `kvindex bench` and `kvindex demo`.
+//! Compares routing methods by sending the same load through each to the same engines, for
+//! `kvindex bench` and `kvindex demo`.
 //!
-//! The engines may have other clients, so no cache is reset. Instead, each *contestant* gets texts of its own, with the
-//! same lengths and pauses. The contestants take turns in [`ROUNDS`] rounds, so that a drift of the engines favours none,
-//! and the differences between the rounds show the noise.
+//! The engines may have other clients, so caches are never reset. Instead, each routing method, or
+//! *contestant*, uses its own texts with the same lengths and pauses. The contestants take turns
+//! over [`ROUNDS`] rounds, so that drift in engine performance favours none, and the variation
+//! between rounds measures the noise.
 
 mod chat;
 mod load;
@@ -33,7 +35,7 @@ use text::TextWriter;
 pub use text::fresh_text;
 pub use trace::RequestTrace;
 
-/// Even, so that each of two contestants goes first equally often.
+/// Number of rounds. It is even, so that each of two contestants goes first equally often.
 pub const ROUNDS: usize = 4;
 
 /// The name of the contestant with which all others are compared.
@@ -47,7 +49,7 @@ pub struct Contestant {
     /// Requests go to these addresses in turn.
     addresses: Vec<EngineAddress>,
     sent: AtomicUsize,
-    /// Makes its texts differ from all earlier ones.
+    /// Random seed that makes this contestant's texts differ from all earlier ones.
     salt: u64,
     rounds: Vec<RoundResult>,
 }
@@ -71,13 +73,13 @@ impl Contestant {
         Self::new(router.authority.clone(), client, vec![router])
     }
 
-    /// Returns its name in the report.
+    /// Returns the contestant's name in the report.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Sends a short request to each of its addresses.
+    /// Sends a short warm-up request to each of the contestant's addresses.
     ///
     /// # Errors
     /// Returns an error with the address if a request fails.
@@ -111,7 +113,8 @@ pub struct RoutingComparison {
 }
 
 impl RoutingComparison {
-    /// Creates a comparison. All contestants must route to `engines`, whose counters `client` reads.
+    /// Creates a comparison. All contestants must route to `engines`, whose counters `client`
+    /// reads.
     #[must_use]
     pub fn new(
         client: ChatClient,
@@ -127,19 +130,20 @@ impl RoutingComparison {
         }
     }
 
-    /// Runs all rounds, with a progress bar on a terminal. A round with a failed request is the last. Dropping the future
-    /// closes the open requests, and keeps the finished rounds.
+    /// Runs all rounds, with a progress bar on a terminal. A round with a failed request is the
+    /// last. Dropping the future closes the open requests, and keeps the finished rounds.
     ///
     /// # Errors
-    /// Returns an error as soon as a request times out, because each further request at a frozen engine would take as
-    /// long. The finished rounds are kept.
+    /// Returns an error as soon as a request times out, because each further request at a frozen
+    /// engine would take as long. The finished rounds are kept.
     pub fn run(&mut self) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
             let count = self.contestants.len();
             let bar = progress_bar((count * self.load.requests()) as u64, "requests");
             bar.enable_steady_tick(Duration::from_secs(1));
             for round in 0..ROUNDS {
-                // If rounds reuse earlier prompts, all contestants need equally long gaps between their turns.
+                // If rounds reuse earlier prompts, all contestants need equally long gaps between
+                // their turns.
                 let first = if self.load.reuses_rounds { 0 } else { round };
                 for position in (0..count).map(|turn| (first + turn) % count) {
                     let contestant = &self.contestants[position];
@@ -158,7 +162,8 @@ impl RoutingComparison {
         })
     }
 
-    /// Returns the results of the rounds that all contestants have finished; `None` if there are none.
+    /// Returns the results of the rounds that all contestants have finished; `None` if there are
+    /// none.
     #[must_use]
     pub fn report(&self) -> Option<ComparisonReport> {
         let finished = self.contestants.iter().map(|one| one.rounds.len()).min()?;

@@ -1,4 +1,4 @@
-//! The figures of a comparison, as a table and as JSON.
+//! The results of a comparison, as a table and as JSON.
 
 use serde::Serialize;
 use std::fmt;
@@ -8,15 +8,15 @@ use super::chat::{PromptTotals, TimedAnswer};
 use super::{KVINDEX, ROUNDS};
 use kvindex_traffic::{NOT_MEASURED, time_text, whole_percent};
 
-/// The factors of Student's t for an interval of 95 %, for 2 to [`ROUNDS`] rounds.
+/// Critical values of Student's t for a 95 % confidence interval, for 2 to [`ROUNDS`] rounds.
 const T_FACTORS: [f64; ROUNDS - 1] = [12.71, 4.30, 3.18];
 
-/// What one contestant has got in one round.
+/// One contestant's results in one round.
 #[derive(Debug)]
 pub(super) struct RoundResult {
     pub(super) answers: Vec<Result<TimedAnswer, String>>,
     pub(super) duration: Duration,
-    /// By the engines' counters, which also have the requests of other clients.
+    /// Token totals from the engines' counters, which include the requests of other clients.
     pub(super) counted: Option<PromptTotals>,
 }
 
@@ -28,7 +28,7 @@ pub struct ComparisonReport {
     ratios: Vec<RoutingRatios>,
 }
 
-/// The figures of one contestant. Times leave out failed requests, and are absent if all have failed.
+/// The statistics of one contestant. Times exclude failed requests, and are `None` if all failed.
 #[derive(Debug, Serialize)]
 struct RoutingFigures {
     name: String,
@@ -44,25 +44,26 @@ struct RoutingFigures {
     requests_per_second: f64,
 }
 
-/// kvindex's figures ÷ those of another contestant. Absent after one round, and if requests have failed.
+/// The ratios of kvindex's results to another contestant's. Omitted if only one round finished, or
+/// if requests failed.
 #[derive(Debug, Serialize)]
 struct RoutingRatios {
     against: String,
     ttft: Ratio,
 }
 
-/// The geometric mean of the rounds' ratios, with its interval of 95 %.
+/// The geometric mean of the per-round ratios, with its 95 % confidence interval.
 #[derive(Debug, Clone, Copy, Serialize)]
 struct Ratio {
     ratio: f64,
     low: f64,
     high: f64,
-    /// Whether the interval contains 1.
+    /// Whether the interval contains 1, so that the difference is not significant.
     is_level: bool,
 }
 
 impl Ratio {
-    /// Returns `None` for fewer than two rounds.
+    /// Computes the ratio from per-round values; `None` for fewer than two rounds.
     fn of(own: &[f64], other: &[f64]) -> Option<Self> {
         let logs = Vec::from_iter(own.iter().zip(other).map(|(own, other)| (own / other).ln()));
         let factor = T_FACTORS.get(logs.len().checked_sub(2)?)?;
@@ -109,7 +110,8 @@ impl RoundResult {
     }
 }
 
-/// Returns the tokens by the responses, or else by the engines' counters.
+/// Returns the token totals from the responses, or from the engines' counters if no response
+/// reports cached tokens.
 fn prompt_totals(rounds: &[RoundResult]) -> Option<PromptTotals> {
     let served = || rounds.iter().flat_map(RoundResult::served);
     if served().all(|answer| answer.cached_tokens.is_none()) {
@@ -156,7 +158,8 @@ impl RoutingFigures {
             .collect()
     }
 
-    /// Returns `None` if requests have failed, because the times of the others would mislead.
+    /// Returns the ratios to `other`; `None` if any request failed, because the remaining times
+    /// would be misleading.
     fn ratios_to(&self, other: &Self) -> Option<RoutingRatios> {
         if self.failed + other.failed > 0 {
             return None;
@@ -182,7 +185,7 @@ impl RoutingFigures {
 }
 
 impl ComparisonReport {
-    /// `results` has the name and the rounds of each contestant.
+    /// Creates a report from each contestant's name and round results.
     pub(super) fn new(results: &[(&str, &[RoundResult])]) -> Self {
         let figures = |(name, rounds): &(&str, &[RoundResult])| RoutingFigures::new(name, rounds);
         let routings = Vec::from_iter(results.iter().map(figures));
@@ -201,8 +204,8 @@ impl ComparisonReport {
         self.routings.iter().any(|routing| routing.failed > 0)
     }
 
-    /// Returns a table of the tokens that two contestants had computed, and a sentence that compares the second with the
-    /// first. `None` if the engines have not reported them.
+    /// Returns a table of the tokens computed for two contestants, and a sentence that compares the
+    /// second with the first. `None` if the engines did not report token counts.
     pub(super) fn token_counts(&self) -> Option<String> {
         let [other, own] = &self.routings[..] else {
             return None;

@@ -14,9 +14,10 @@ use crate::engine::EngineOptions;
 use crate::testbed::{EngineSpec, Testbed};
 
 const ENGINES: [&str; 2] = ["engine-0", "engine-1"];
-/// The time for each of the two contestants.
+/// The run time of each of the two contestants.
 const TIME: Duration = Duration::from_secs(8);
-/// It is not measured, so that a busy machine gets the same load. The engines count each byte as a token.
+/// The engines' speed, fixed instead of measured so that a busy machine runs the same load. The
+/// engines count each byte as a token.
 const SPEED: EngineSpeed = EngineSpeed {
     prefill_rate: 9_000.0,
     token_time: Duration::from_millis(1),
@@ -60,8 +61,8 @@ impl SimulatedComparison {
         )
     }
 
-    /// Sends the load, and returns a table of the token counts. Times are left out, because they would depend on the build
-    /// and on the machine's other work. Takes about 15 seconds.
+    /// Sends the load, and returns a table of the token counts. Times are left out, because they
+    /// would depend on the build and on the machine's other work. Takes about 15 seconds.
     ///
     /// # Errors
     /// Returns an error if a component does not start, or a request fails.

@@ -1,4 +1,5 @@
-//! What is known about the engines, so that a load keeps them busy without overloading them.
+//! The size and speed of the engines, used to plan a load that keeps them busy without overloading
+//! them.
 
 use anyhow::Context;
 use futures_util::future::try_join_all;
@@ -8,9 +9,9 @@ use std::time::Duration;
 use super::chat::{ChatClient, GREETING_TOKENS};
 use super::text::TextWriter;
 
-/// The share of the time in which the engines compute prompts with round robin.
+/// Target share of time that the engines spend on prefill under round robin.
 const UTILISATION: f64 = 0.8;
-/// For an engine that does not tell its `max_model_len`.
+/// Context length assumed for an engine that does not report its `max_model_len`.
 const ASSUMED_MODEL_LEN: u32 = 4096;
 /// Each probe is this many times longer than the previous one, until one takes [`LONG_PROBE`].
 const PROBE_GROWTH: u32 = 4;
@@ -20,30 +21,30 @@ const PROBE_ANSWER_TOKENS: u32 = 8;
 /// The longest first prompt of a generated conversation.
 pub(super) const MAX_PROMPT_TOKENS: u32 = 8192;
 
-/// The engines' sizes, by their own account.
+/// The sizes that the engines report.
 #[derive(Debug, Clone, Copy)]
 pub struct FleetSize {
     /// The number of caches: each data-parallel rank has its own.
     pub ranks: u32,
     /// The capacity of the smallest cache in tokens.
     pub cache_tokens: Option<u64>,
-    /// The most tokens of a prompt and its answer that all engines accept.
+    /// The maximum length of prompt plus output that all engines accept, in tokens.
     pub max_model_len: Option<u32>,
 }
 
 /// The speed of an idle engine, as a client sees it.
 #[derive(Debug, Clone, Copy)]
 pub struct EngineSpeed {
-    /// Prompt tokens that it computes in a second.
+    /// Prefill throughput, in tokens per second.
     pub prefill_rate: f64,
-    /// The time for each further token of an answer.
+    /// Time per output token after the first.
     pub token_time: Duration,
-    /// The tokens that its tokenizer makes of one generated word.
+    /// Tokens per generated word, with the engine's tokenizer.
     pub tokens_per_word: f64,
 }
 
 impl FleetSize {
-    /// Returns the most tokens of a request, with a margin for the chat template.
+    /// Returns the maximum length of a request in tokens, with a margin for the chat template.
     pub(super) fn longest_request(self) -> u32 {
         let by_model = self.max_model_len.unwrap_or(ASSUMED_MODEL_LEN);
         let by_cache = self
@@ -52,15 +53,16 @@ impl FleetSize {
         by_model.min(by_cache) / 10 * 9
     }
 
-    /// Returns the prompt tokens a second that a load should make the fleet compute.
+    /// Returns the fleet's target prefill rate, in tokens per second.
     pub(super) fn planned_rate(self, speed: EngineSpeed) -> f64 {
         UTILISATION * f64::from(self.ranks) * speed.prefill_rate
     }
 }
 
 impl EngineSpeed {
-    /// Times all engines at once, and returns the speed of the slowest. Round robin gives that engine a full share of
-    /// the load, so a load that is sized by a faster one would overload it. Takes a few seconds.
+    /// Times all engines at once, and returns the speed of the slowest. Round robin gives that
+    /// engine a full share of the load, so a load that is sized by a faster one would overload it.
+    /// Takes a few seconds.
     ///
     /// # Errors
     /// Returns an error if a request fails, or if `engines` is empty.
@@ -83,7 +85,7 @@ impl EngineSpeed {
         }
     }
 
-    /// Sends ever longer prompts to an engine.
+    /// Measures an engine's speed with prompts of increasing length.
     async fn measure(
         client: &ChatClient,
         engine: &EngineAddress,
@@ -98,7 +100,7 @@ impl EngineSpeed {
             let added_words = TextWriter::words(tokens, tokens_per_word) - GREETING_TOKENS as usize;
             let chat = TextWriter::fresh_chat(tokens, tokens_per_word);
             let answer = client.ask(engine, chat, PROBE_ANSWER_TOKENS).await?;
-            // The difference leaves out the tokens of the chat template.
+            // Subtract the warm-up request's count, to cancel out the chat template's tokens.
             if let Some((long, short)) = answer.prompt_tokens.zip(greeting.prompt_tokens) {
                 let measured = long.saturating_sub(short) as f64 / added_words as f64;
                 tokens_per_word = measured.clamp(1.0, 5.0);

@@ -1,4 +1,4 @@
-//! Writes the texts of a load. The same passage and salt always give the same text.
+//! Generates the texts of a load. The same passage and salt always produce the same text.
 
 use serde_json::{Value, json};
 
@@ -14,7 +14,7 @@ const WORDS: [&str; 32] = [
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TextWriter {
     pub(super) salt: u64,
-    /// As the engines' tokenizer counts them.
+    /// Tokens per word, as the engines' tokenizer counts them.
     pub(super) tokens_per_word: f64,
 }
 

@@ -1,4 +1,5 @@
-//! Makes a load of a [trace](kvindex_emulator::trace) in Mooncake's format. Equal ids become equal texts.
+//! Builds a load from a [trace](kvindex_emulator::trace) in Mooncake's format. Equal ids become
+//! equal texts.
 
 use anyhow::ensure;
 use kvindex_emulator::trace::{self, TracedRequest};
@@ -9,9 +10,9 @@ use super::ROUNDS;
 use super::load::{ComparedLoad, Message, Passage, PlannedChat};
 use super::sizing::{EngineSpeed, FleetSize};
 
-/// With fewer requests, the rounds say nothing.
+/// Minimum number of requests for the rounds to be meaningful.
 const MIN_REQUESTS: usize = 4 * ROUNDS;
-/// An answer takes at most this part of a round.
+/// Minimum ratio of a round's duration to the time for one answer.
 const ANSWER_PARTS: u32 = 4;
 
 /// The requests of a file, in the order of their timestamps.
@@ -29,10 +30,11 @@ fn message(request: &TracedRequest) -> Message {
 }
 
 impl RequestTrace {
-    /// Reads a file with one request in each line. It may be compressed with gzip.
+    /// Reads a file with one request per line, optionally compressed with gzip.
     ///
     /// # Errors
-    /// Returns an error if the file cannot be read, or with the number of a line that is no such request.
+    /// Returns an error if the file cannot be read, or has an invalid line, whose number the error
+    /// gives.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         Self::new(trace::read(path)?)
     }
@@ -51,8 +53,9 @@ impl RequestTrace {
         Ok(Self(requests))
     }
 
-    /// Returns as many of the first requests as the engines compute in `time` without any hit. Their timestamps are scaled
-    /// to that pace. Each round continues the previous one, so its requests can hit the earlier prompts.
+    /// Returns as many of the first requests as the engines compute in `time` without any hit.
+    /// Their timestamps are scaled to that pace. Each round continues the previous one, so its
+    /// requests can hit the earlier prompts.
     ///
     /// # Errors
     /// Returns an error if `time` is too short for a comparison.

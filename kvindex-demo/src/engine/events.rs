@@ -1,5 +1,6 @@
-//! KV events over ZeroMQ, as vLLM publishes them: `[topic, seq u64 big-endian, payload]` on a PUB socket, and a ROUTER
-//! that answers `[empty, start seq]` with every kept batch from there on and an end marker.
+//! KV events over ZeroMQ, as vLLM publishes them: `[topic, seq u64 big-endian, payload]` on a PUB
+//! socket, and a ROUTER that answers `[empty, start seq]` with every kept batch from there on and
+//! an end marker.
 
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -41,8 +42,8 @@ pub(super) enum Event {
 #[derive(Debug, Serialize)]
 struct Batch(f64, Vec<Event>, u32);
 
-/// The ZeroMQ endpoints that an engine binds, named as in vLLM's `--kv-events-config`. Default: free ports of
-/// 127.0.0.1.
+/// The ZeroMQ endpoints that an engine binds, named as in vLLM's `--kv-events-config`. Default:
+/// free ports of 127.0.0.1.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default)]
 pub struct EventEndpoints {

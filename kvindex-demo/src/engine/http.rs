@@ -1,5 +1,5 @@
-//! The engine's API: vLLM's `/tokenize` and OpenAI's list of models and completions calls, streamed or whole, with
-//! vLLM's `kv_transfer_params` where another engine computes the prompt.
+//! The simulated engine's HTTP API: vLLM's `/tokenize`, and OpenAI's model list and completions,
+//! streamed or not. Supports vLLM's `kv_transfer_params` for prefill/decode disaggregation.
 
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -68,7 +68,8 @@ fn bad_request(message: &str) -> Response {
     (StatusCode::BAD_REQUEST, Json(error)).into_response()
 }
 
-/// Returns one token per byte. Chat messages are joined with role markers, like a chat template does.
+/// Returns one token per byte. Chat messages are joined with role markers, like a chat template
+/// does.
 fn tokens_of(request: &Value) -> Option<Vec<u32>> {
     let of_text = |text: &str| {
         text.bytes()

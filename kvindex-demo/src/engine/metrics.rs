@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::answer::Usage;
 
-/// The counts behind the page.
+/// The counters that `/metrics` exposes.
 #[derive(Debug, Default)]
 pub(super) struct EngineCounts {
     open_requests: AtomicU64,
@@ -38,7 +38,8 @@ impl EngineCounts {
         self.cached_tokens.fetch_add(usage.cached as u64, Relaxed);
     }
 
-    /// Returns the page of an engine at which `waiting` of the open requests have not started.
+    /// Renders the metrics as Prometheus text. `waiting` is the number of open requests that have
+    /// not started.
     pub(super) fn page(&self, waiting: u64, cache_tokens: usize) -> String {
         let running = self.open_requests.load(Relaxed).saturating_sub(waiting);
         let usage = (self.open_tokens.load(Relaxed) as f64 / cache_tokens as f64).min(1.0);

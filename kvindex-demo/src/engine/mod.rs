@@ -1,5 +1,6 @@
-//! A simulated engine without a model: OpenAI's API, a block cache of limited size, and KV events over ZeroMQ in vLLM's
-//! format. Compute time and output are simulated; the cache, its events and the reported cached tokens are real.
+//! A simulated engine without a model: OpenAI's API, a block cache of limited size, and KV events
+//! over ZeroMQ in vLLM's format. Compute time and output are simulated; the cache, its events and
+//! the reported cached tokens are real.
 
 mod answer;
 mod events;
@@ -38,7 +39,8 @@ pub struct EngineOptions {
     pub ranks: u32,
     /// Endpoints that each rank binds. Several ranks need the port `*`.
     pub events: EventEndpoints,
-    /// Whether it has `/metrics`. Without, a scheduler knows its load only from the routers.
+    /// Whether the engine serves `/metrics`. If not, a scheduler learns its load only from the
+    /// routers.
     pub serves_metrics: bool,
 }
 

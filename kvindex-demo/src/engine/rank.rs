@@ -39,7 +39,8 @@ impl Rank {
     pub(super) fn start(options: &EngineOptions, events: Arc<Events>) -> Self {
         let block_size = options.block_size.max(1);
         let (prompts, received) = mpsc::channel(1);
-        // The response paces its own tokens, so that it ends when its client leaves.
+        // Simulate only the prefill. The response paces its own tokens, so that it ends when its
+        // client disconnects.
         let spec = ModelSpec::new(options.blocks, block_size as u64, Stages::Prefill);
         let model = EngineModel::new(spec.with_slowness(options.slowness));
         let waiting = Arc::<AtomicU64>::default();
@@ -65,7 +66,7 @@ impl Rank {
         self.waiting.load(Ordering::Relaxed)
     }
 
-    /// Computes `tokens` as the prompt of `job`. Returns the number of those that were cached.
+    /// Runs the prefill of `job` for `tokens`. Returns the number of cached tokens.
     pub(super) async fn compute(&self, job: Job, tokens: Vec<u32>) -> Option<u64> {
         let blocks = tokens.chunks_exact(self.block_size).scan(0, |hash, block| {
             *hash = xxh3_64_with_seed(
@@ -125,7 +126,7 @@ impl RankTask {
                 }
                 EngineEvent::FirstToken { request, saved } => {
                     if let Some(prompt) = self.open.remove(&request) {
-                        // Fails if the client has left.
+                        // Sending fails only if the client disconnected.
                         let _ = prompt.cached_tokens.send(saved);
                     }
                 }

@@ -142,7 +142,8 @@ async fn proxy_receives_the_pair_chosen_by_the_router() {
     assert!(head.get("x-data-parallel-rank").is_none(), "{head:?}");
 }
 
-/// Regression test: such requests went straight to a decode engine, which only the proxy may be able to reach.
+/// Regression test: such requests went straight to a decode engine, which only the proxy may be
+/// able to reach.
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_receives_requests_with_several_sequences() {
     let proxy = accepting_engine();
@@ -172,7 +173,8 @@ async fn proxy_receives_requests_with_several_sequences() {
     }
 }
 
-/// Regression test: a request that exceeded the timeout was computed at three engines, one after the other.
+/// Regression test: a request that exceeded the timeout was computed at three engines, one after
+/// the other.
 #[tokio::test(flavor = "multi_thread")]
 async fn request_is_not_retried_after_a_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(1);
@@ -237,7 +239,8 @@ async fn retried_request_counts_once_at_the_engine_that_serves_it() {
     assert_eq!((model.prompt_tokens, model.hit_rate), (64, Some(0.75)));
 }
 
-/// Regression test: after one response of another API had `cached_tokens`, every completion counted as a miss.
+/// Regression test: after one response of another API had `cached_tokens`, every completion counted
+/// as a miss.
 #[tokio::test(flavor = "multi_thread")]
 async fn cached_tokens_in_one_api_make_no_misses_in_another() {
     let stage = Testbed::start(&[], EngineOptions::default()).await.unwrap();
@@ -293,7 +296,8 @@ async fn advice_names_what_the_responses_lack() {
     }
 }
 
-/// Regression test: a request stayed at an engine that had sent the headers of a stream, and nothing else.
+/// Regression test: a request stayed at an engine that had sent the headers of a stream, and
+/// nothing else.
 #[tokio::test(flavor = "multi_thread")]
 async fn request_leaves_an_engine_that_hangs_after_its_headers() {
     let silent = ScriptedEngine::without_routes();

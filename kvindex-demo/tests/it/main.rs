@@ -35,7 +35,8 @@ fn cached(usage: &Value) -> u64 {
         .unwrap()
 }
 
-/// Waits until the node knows that all requests have ended. The router may end one after its client has the response.
+/// Waits until the node knows that all requests have ended. The router may end one after its client
+/// has the response.
 async fn until_no_load(stage: &Testbed) {
     let client = &stage.router_client;
     wait::until("the router ends all requests", async || {
@@ -167,8 +168,8 @@ async fn streamed_chat_uses_a_pair_of_the_same_group() {
     );
 }
 
-/// Regression test: a prompt without a match was counted at rank 0, whichever rank the engine chose, and was sent there
-/// the next time.
+/// Regression test: a prompt without a match was counted at rank 0, whichever rank the engine
+/// chose, and was sent there the next time.
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_prompt_returns_to_its_data_parallel_rank() {
     let options = EngineOptions {
@@ -227,7 +228,8 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
         })
         .await
     };
-    // Both at once, because the node stops counting on a prefill that shows no progress for some seconds.
+    // Both at once, because the node stops counting on a prefill that shows no progress for some
+    // seconds.
     let send = || stage.post("/v1/chat/completions", &chat);
     let mut decisions = tokio::select! {
         reply = send() => panic!("{reply:?}"),

@@ -1,4 +1,5 @@
-//! The routes that the router forwards besides prompts, those that it refuses, and calls from browsers.
+//! The routes that the router forwards besides prompts, those that it refuses, and calls from
+//! browsers.
 
 use kvindex_client::v1;
 use kvindex_demo::engine::EngineOptions;
@@ -14,7 +15,8 @@ const FORM_TYPE: &str = "multipart/form-data; boundary=json";
 const ALLOW_ORIGIN: &str = "access-control-allow-origin";
 const PAGE: &str = "https://chat.example.com";
 
-/// A router with one engine for each of [`MODELS`]. They accept every request, and allow every origin.
+/// A router with one engine for each of [`MODELS`]. They accept every request, and allow every
+/// origin.
 struct TwoModels {
     stage: Testbed,
     engines: Vec<ScriptedEngine>,

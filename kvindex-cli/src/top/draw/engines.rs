@@ -1,4 +1,4 @@
-//! The table of engines: their state, their load, and their share of the figures above.
+//! Draws the engine table: each engine's state, load and share of the headline metrics.
 
 use kvindex_client::v1::{EngineStatus, EngineTraffic};
 use kvindex_traffic::{NOT_MEASURED, share_text, time_text};
@@ -22,10 +22,10 @@ pub(super) struct EngineRow<'a> {
     engine: &'a EngineTraffic,
 }
 
-/// A column that has a number.
+/// A numeric column of the engine table.
 struct EngineColumn {
     name: &'static str,
-    /// Whether it is shown only on a wide terminal.
+    /// Whether the column is shown only on a wide terminal.
     is_detail: bool,
     text: fn(&EngineTraffic) -> String,
 }
@@ -72,8 +72,8 @@ fn count_if_measured(number: Option<u64>) -> String {
     number.map_or_else(|| NOT_MEASURED.to_owned(), count)
 }
 
-/// Returns the engines that pass the view's filter. Those that take no requests come first, because a screen may lack
-/// the space for all.
+/// Returns the engines that pass the view's filter. Unavailable engines come first, because the
+/// screen may not fit all rows.
 pub(super) fn rows<'a>(board: &'a Dashboard, view: &View) -> Vec<EngineRow<'a>> {
     let workers = view.rows(board);
     let shown = BTreeSet::from_iter(workers.iter().map(|row| row.worker_id.as_str()));
@@ -105,7 +105,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, rows: &[EngineRow<'_>]) {
         .map(|column| column.name.len() + spacing)
         .sum();
     let free = usize::from(area.width).saturating_sub(state_width + spacing + of_numbers);
-    // A wide terminal leaves a third of the free width to the model.
+    // On a wide terminal, reserve a third of the free width for the model column.
     let max_id_width = if is_wide { free * 2 / 3 } else { free };
     let ids = rows.iter().map(|row| row.engine.worker_id.as_str());
     let id_width = widest("engine", ids).min(max_id_width);

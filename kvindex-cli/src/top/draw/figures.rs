@@ -1,5 +1,6 @@
-//! The top of the screen: hit rate, time to first token, errors and waiting requests, each with a plot. If no router
-//! reports requests, it has queries, query latency, matched share and event streams instead.
+//! Draws the tiles at the top of the screen: hit rate, TTFT, errors and waiting requests, each with
+//! a plot. If no router reports requests, the tiles show queries, query latency, matched share and
+//! event streams instead.
 
 use kvindex_client::v1;
 use kvindex_traffic::{Headline, has_only_queries, headlines, query_headlines};
@@ -12,17 +13,17 @@ use ratatui::widgets::Paragraph;
 use super::{BOLD, DIM};
 use crate::top::board::NodeLine;
 
-/// Width of a tile whose plot has a character for two steps of ten minutes.
+/// Minimum tile width. It fits a ten-minute plot at two time steps per character.
 const MIN_TILE_WIDTH: u16 = 39;
 /// Width of a plot's scale, with the spaces around it.
 const SCALE_WIDTH: usize = 9;
-/// Height of a terminal from which plots have several lines.
+/// Minimum terminal height for multi-line plots.
 const TALL: u16 = 36;
-/// A character of a plot, by the eighths that are filled.
+/// Bar characters, indexed by the number of filled eighths.
 const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
-/// Stands for a step without a measurement.
+/// Placeholder for a time step without a measurement.
 const GAP: char = '·';
-/// In the order of the figures.
+/// Plot colours, in tile order.
 const COLORS: [Color; 4] = [Color::Green, Color::Cyan, Color::Red, Color::Yellow];
 const QUERY_COLORS: [Color; 4] = [Color::Yellow, Color::Cyan, Color::Green, Color::Green];
 
@@ -34,7 +35,7 @@ pub(super) struct TileGrid {
 }
 
 impl TileGrid {
-    /// Returns the grid with plots of one line.
+    /// Returns a grid with single-line plots.
     pub(super) fn flat(width: u16) -> Self {
         Self {
             columns: if width >= 4 * MIN_TILE_WIDTH { 4 } else { 2 },
@@ -48,7 +49,7 @@ impl TileGrid {
         if area.height < TALL {
             return flat;
         }
-        // Four lines of plots in all, whether in one row of tiles or in two.
+        // The plots take four lines in total, whether the tiles form one row or two.
         Self {
             plot_lines: flat.columns,
             ..flat
@@ -59,7 +60,7 @@ impl TileGrid {
         4 / self.columns * self.tile_height()
     }
 
-    /// A tile has its value above the plot, and a note below.
+    /// Returns a tile's height: the plot, plus the value above it and the note below it.
     fn tile_height(self) -> u16 {
         self.plot_lines + 2
     }
@@ -95,7 +96,7 @@ pub(super) fn draw(
     }
 }
 
-/// Returns the figure of the event streams, which has no history and so no plot.
+/// Returns the tile for live event streams. It has no history, and therefore no plot.
 fn live_streams(node: &NodeLine) -> Headline {
     let note = if node.streams == 0 {
         "no engine has KV events"
@@ -139,7 +140,8 @@ fn tile(headline: &Headline, color: Color, width: u16, plot_lines: u16) -> Vec<L
     lines
 }
 
-/// Returns at most `width` heights. One that stands for several steps is their highest, so that no peak is lost.
+/// Resamples `heights` to at most `width` cells. A cell that covers several steps shows their
+/// maximum, so that no peak is lost.
 fn fitted(heights: &[Option<f64>], width: usize) -> Vec<Option<f64>> {
     let steps_per_cell = heights.len().div_ceil(width.max(1)).max(1);
     let cells_per_step = (width / heights.len().max(1)).max(1);
@@ -150,7 +152,8 @@ fn fitted(heights: &[Option<f64>], width: usize) -> Vec<Option<f64>> {
         .collect()
 }
 
-/// Returns the part of a bar in one of `lines` lines, counted from the bottom. A measured 0 has the lowest bar.
+/// Returns the character for row `line` of a bar in a plot of `lines` rows, counting from the
+/// bottom. A measured 0 is drawn as the lowest bar.
 fn bar(height: f64, line: u16, lines: u16) -> char {
     let eighths = (height * f64::from(8 * lines)).round().max(1.0) as usize;
     BARS[eighths.saturating_sub(usize::from(8 * line)).min(8)]

@@ -1,12 +1,14 @@
 //! Divides the lines of a terminal among the tables.
 
-/// A table needs its title, its headings and one row.
+/// Minimum height of a table: its title, its headings and one row.
 const MIN_LINES: u16 = 3;
-/// A table gets this many lines before a later one gets any: enough for a small fleet at 80 × 24.
+/// Lines allotted to a table before the next table receives any. This is enough for a small fleet
+/// at 80 × 24.
 const FIRST_LINES: u16 = 7;
 
-/// Returns the lines of each table. `wanted` has those that each would need, the most important table first. If all
-/// fit, each also gets an empty line below it.
+/// Divides `free` lines among the tables and returns their heights. `wanted` lists the full
+/// heights, most important table first. If all tables fit, each also receives a blank line below
+/// it.
 pub(super) fn divide<const N: usize>(wanted: [u16; N], mut free: u16) -> [u16; N] {
     let mut given = [0; N];
     for (given, wanted) in given.iter_mut().zip(wanted) {

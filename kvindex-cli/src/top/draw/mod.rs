@@ -1,5 +1,5 @@
-//! Draws the screen, for a terminal and as text. It begins with what the clients see, continues with the engines,
-//! and ends with the index. If no router reports requests, the index comes before the engines.
+//! Draws the screen, on a terminal or as plain text. Client-facing metrics come first, then the
+//! engines, then the index. If no router reports requests, the index comes before the engines.
 
 mod engines;
 mod figures;
@@ -24,16 +24,16 @@ use figures::TileGrid;
 /// Minimum width at which the table of workers has a column for the reason.
 const WIDE: u16 = 110;
 
-/// Maximum number of shards, and of hot prefixes.
+/// Maximum number of rows in the scheduler, shard and hot prefix tables.
 const SECTION_ROWS: usize = 16;
 
-/// Minimum width of text output. In a narrower one, columns with text would be cut off.
+/// Minimum width of text output. Any narrower, and text columns would be cut off.
 const MIN_TEXT_WIDTH: u16 = 80;
 
 /// Maximum lines of notes.
 const NOTE_LINES: usize = 4;
 
-/// Lines about the index as a whole, with their title.
+/// Height of the index summary, including its title.
 const INDEX_LINES: u16 = 3;
 
 /// Maximum lines of a table in text output.
@@ -100,7 +100,7 @@ fn total_series(board: &Dashboard) -> Option<&TrafficSeries> {
     board.traffic.as_ref()?.total.as_ref()
 }
 
-/// The areas of the sections below the figures.
+/// The areas of the sections below the tiles.
 struct TableAreas {
     engines: Rect,
     pulls: Rect,
@@ -112,7 +112,8 @@ struct TableAreas {
 }
 
 impl TableAreas {
-    /// Divides `area`, of which `free` lines are left for tables. An earlier table gets its lines first.
+    /// Splits `area` into sections, with `free` lines available for tables. Tables higher on the
+    /// screen take priority.
     fn new(area: Rect, free: u16, board: &Dashboard, view: &View) -> Self {
         let split =
             |heights: [u16; 7]| Layout::vertical(heights.map(Constraint::Length)).areas(area);
@@ -149,19 +150,21 @@ impl TableAreas {
     }
 }
 
-/// Returns the lines of everything but the tables.
+/// Returns the total height of everything except the tables.
 fn fixed_lines(grid: TileGrid, board: &Dashboard, notes: &Text<'_>) -> u16 {
-    // The title and the footer have one each.
+    // The title and the footer take one line each.
     2 + notes.height() as u16 + grid.height() + pull_lines(board) + INDEX_LINES
 }
 
-/// Returns the lines about pulls, with their title and an empty line below; 0 without peer tiers.
+/// Returns the height of the pulls section, including its title and a blank line, or 0 if no engine
+/// has a peer tier.
 fn pull_lines(board: &Dashboard) -> u16 {
     let pulls = board.pulls.as_ref();
     pulls.map_or(0, |totals| totals.lines().len() as u16 + 2)
 }
 
-/// Returns the lines that the tables of engines, workers, scheduler, shards and hot prefixes need; 0 for a hidden one.
+/// Returns the full heights of the engine, worker, scheduler, shard and hot prefix tables. A hidden
+/// table has height 0.
 fn table_lines(board: &Dashboard, view: &View) -> [u16; 5] {
     // Two more lines for the title and the headings.
     let lines = |rows: usize| match rows {
@@ -184,7 +187,8 @@ fn table_lines(board: &Dashboard, view: &View) -> [u16; 5] {
     [engines, workers, schedule, shards, hot]
 }
 
-/// Returns false for a single node that leads all its shards, as it always should.
+/// Returns whether to show the shard table. It is hidden for a single node that leads all its
+/// shards, which is the normal state.
 fn are_shards_of_interest(board: &Dashboard) -> bool {
     board.node.nodes > 1 || board.shards.iter().any(|shard| shard.role != "leader")
 }
@@ -385,10 +389,10 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
     frame.render_stateful_widget(table, area, &mut view.cursor);
 }
 
-/// A column of the scheduler's table that has a number.
+/// A numeric column of the scheduler table.
 struct ScheduleColumn {
     name: &'static str,
-    /// Whether it is shown only on a wide terminal.
+    /// Whether the column is shown only on a wide terminal.
     is_detail: bool,
     text: fn(&EngineSchedule) -> String,
 }
@@ -515,7 +519,7 @@ fn worker_row(row: &WorkerRow, layout: &WorkerColumns) -> Row<'static> {
     Row::new(cells)
 }
 
-/// Returns the values of a row that have no column.
+/// Formats the details line for a row: the values that have no column of their own.
 fn details_of(row: &WorkerRow) -> String {
     if row.without_events {
         let worker = printable::name(&row.worker_id);
