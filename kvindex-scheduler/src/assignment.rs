@@ -1,4 +1,4 @@
-//! The result of a choice.
+//! The results of scheduling a request.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -7,13 +7,14 @@ use crate::engine_set::EngineId;
 use crate::matches::Cached;
 use crate::plan::Plan;
 
-/// What becomes of a new request. [`Scheduler::submit`](crate::Scheduler::submit) returns it.
+/// The outcome of submitting a request with [`Scheduler::submit`](crate::Scheduler::submit).
 #[derive(Debug, Clone, PartialEq)]
 #[must_use = "the request has reserved an engine, is refused, or waits in the queue"]
 pub enum Submission {
-    /// The scheduler has decided at once.
+    /// The scheduler decided immediately.
     Decided(Decision),
-    /// The request waits in the queue. [`Scheduler::dispatch`](crate::Scheduler::dispatch) returns its decision later.
+    /// The request waits in the queue. [`Scheduler::dispatch`](crate::Scheduler::dispatch) returns
+    /// its decision later.
     Waiting,
 }
 
@@ -28,20 +29,20 @@ impl Submission {
     }
 }
 
-/// What becomes of a request that does not wait, or no longer.
+/// The scheduler's decision for a request, made immediately or after a wait in the queue.
 ///
 /// Send a request only if it is `Assigned`, and treat a variant that you do not know as a refusal.
 #[derive(Debug, Clone, PartialEq)]
 #[must_use = "an assigned request counts as load until it is finished"]
 #[non_exhaustive]
 pub enum Decision {
-    /// Its engines are reserved.
+    /// The request's engines are reserved.
     Assigned(Assignment),
     /// The request is sheddable and would wait long, has reached a deadline at which it is refused,
     /// or is not admitted and cannot wait. Nothing is reserved.
     #[non_exhaustive]
     Refused {
-        /// The time after which the engines will probably have less to do.
+        /// Estimated time until the engines are less loaded.
         retry_after: Duration,
     },
 }
@@ -50,13 +51,14 @@ pub enum Decision {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Assignment {
-    /// The steps. The source of a pull is not reserved.
+    /// The steps that serve the request. The source of a pull is not reserved.
     pub plan: Plan<Target>,
-    /// The next best engines, which are not reserved and pull nothing. A pair has none.
+    /// The next best engines, which are not reserved and pull nothing. Empty for a prefill/decode
+    /// pair.
     pub fallbacks: Vec<EngineId>,
     /// The longest match of any candidate, in tokens.
     pub best_match: u32,
-    /// Why the prompt goes to its engine.
+    /// Why the engine that computes the prompt was chosen.
     pub reason: Reason,
     /// How long the request has waited in the queue, including its [age](crate::Request::with_age).
     pub waited: Duration,
@@ -68,25 +70,25 @@ pub struct Assignment {
 pub struct Target {
     /// The engine.
     pub engine: EngineId,
-    /// Its match, with prompts in flight and estimates, and without what it pulls. For the source of a pull, the prefix on
-    /// its host tier.
+    /// The engine's match, including prompts in flight and estimates, but excluding pulled tokens.
+    /// For the source of a pull, this is the prefix on its host tier.
     pub cached: Cached,
-    /// Prompt tokens that it had to compute before this request.
+    /// The engine's prefill backlog ahead of this request, in tokens.
     pub backlog_tokens: u64,
 }
 
-/// Where a request is.
+/// The engines that a request is placed on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Placement {
-    /// The steps.
+    /// The steps that serve the request.
     pub plan: Plan<EngineId>,
-    /// The match at the plan's first engine, without what it pulls.
+    /// The match at the plan's first engine, excluding pulled tokens.
     pub cached: Cached,
 }
 
 impl Placement {
-    /// Creates the placement of a request of which nothing is cached.
+    /// Creates a placement with no cached tokens.
     #[must_use]
     pub fn new(plan: Plan<EngineId>) -> Self {
         Self {
@@ -116,14 +118,14 @@ impl Placement {
         *self.plan.responder()
     }
 
-    /// Returns what the first engine need not compute.
+    /// Returns the first engine's match, including the tokens that it pulls.
     pub(crate) fn cached_after_pull(self) -> Cached {
         self.cached.with_pulled(self.plan.pulled_tokens())
     }
 }
 
 impl Assignment {
-    /// Returns where the request goes.
+    /// Returns the request's placement.
     #[must_use]
     pub fn placement(&self) -> Placement {
         Placement {
@@ -133,7 +135,7 @@ impl Assignment {
     }
 }
 
-/// Why a prompt goes to its engine.
+/// Why an engine was chosen to compute a prompt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(strum::VariantArray))]
 #[strum(serialize_all = "snake_case")]
@@ -141,9 +143,10 @@ impl Assignment {
 pub enum Reason {
     /// No engine has less to compute or load.
     BestMatch,
-    /// The engine with the best match has too much work or too many conversations, or the prefix deserves another copy.
+    /// The engine with the best match has too much work or too many conversations, or the prefix
+    /// deserves another copy.
     BestMatchBusy,
-    /// The conversation's previous turn went there.
+    /// The conversation's previous turn was sent to this engine.
     SameConversation,
     /// See [`Hint::Agreed`](crate::Hint::Agreed).
     ConversationHash,
@@ -173,7 +176,7 @@ impl Reason {
         Self::Pull,
     ];
 
-    /// Returns one word for answers, logs and metrics.
+    /// Returns the reason's name in snake case, for responses, logs and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()

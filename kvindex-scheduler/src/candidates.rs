@@ -8,7 +8,7 @@ use crate::matches::Matches;
 use crate::pulls::HostPrefixes;
 use crate::role::Role;
 
-/// The engines that may serve one request, and how much of its prompt they have.
+/// The engines that may serve one request, and how much of its prompt each has cached.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Offer {
@@ -16,17 +16,17 @@ pub struct Offer {
     pub candidates: Arc<Candidates>,
     /// The candidates that this request must not use.
     pub excluded: EngineSet,
-    /// What the index shows. It may name engines that are no candidates.
+    /// The matches reported by the index. They may include engines that are not candidates.
     pub matches: Matches,
-    /// The engines whose caches `matches` may not show, such as those without events. The scheduler also counts what it
-    /// has sent there.
+    /// The engines whose caches may be missing from `matches`, such as those without KV events. For
+    /// these, the scheduler also counts the prompts that it sent there.
     pub unseen_caches: EngineSet,
-    /// What the request could pull. It may name engines that are no candidates.
+    /// The prefixes that the request could pull. They may include engines that are not candidates.
     pub host_prefixes: HostPrefixes,
 }
 
 impl Offer {
-    /// Creates an offer of all `candidates`, of which none has cached anything.
+    /// Creates an offer of all `candidates`, with no matches.
     #[must_use]
     pub fn new(candidates: Arc<Candidates>) -> Self {
         Self {
@@ -52,15 +52,16 @@ impl Offer {
         self
     }
 
-    /// Sets the engines whose caches the index cannot see. What was sent there counts as cached without a match.
+    /// Sets the engines whose caches the index cannot see. Prompts sent to them count as cached
+    /// even without a match.
     #[must_use]
     pub fn with_unseen_caches(mut self, engines: EngineSet) -> Self {
         self.unseen_caches = engines;
         self
     }
 
-    /// Sets how much of the prompt each engine has on its host tier. Set it only if you can carry out a pull: without
-    /// it, the plan has none. A request with an adapter never pulls.
+    /// Sets how much of the prompt each engine has on its host tier. Set it only if you can carry
+    /// out a pull: without it, the plan has none. A request with an adapter never pulls.
     #[must_use]
     pub fn with_host_prefixes(mut self, prefixes: HostPrefixes) -> Self {
         self.host_prefixes = prefixes;
@@ -74,9 +75,9 @@ impl Offer {
 pub struct Candidate {
     /// The engine.
     pub engine: EngineId,
-    /// Its role. A decode engine whose group has no prefill engine serves whole requests.
+    /// The engine's role. A decode engine whose group has no prefill engine serves whole requests.
     pub role: Role,
-    /// Its P/D group. Engines without one form a group too.
+    /// The engine's P/D group. All engines without a group form one group.
     pub group: Option<Arc<str>>,
 }
 
@@ -108,8 +109,8 @@ impl Candidate {
 
 /// A set of candidates, sorted by role and group.
 ///
-/// Collecting one takes O(engines × log groups), so keep it for as long as the fleet stays the same. An engine that is
-/// listed twice counts as it was listed first, and encoders are left out.
+/// Building the set takes O(engines × log groups), so reuse it until the fleet changes. If an
+/// engine is listed twice, its first entry wins. Encoders are left out.
 ///
 /// ```
 /// use kvindex_scheduler::{Candidate, Candidates, EngineId, Role};
@@ -127,7 +128,7 @@ pub struct Candidates {
     pub(crate) decode: EngineSet,
     /// The engines of each group, in the order of the groups' names.
     pub(crate) groups: Vec<Vec<EngineId>>,
-    /// The position in `groups`, by engine.
+    /// Each engine's position in `groups`, indexed by `EngineId`.
     group_numbers: Vec<u32>,
 }
 

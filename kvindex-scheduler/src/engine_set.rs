@@ -1,9 +1,9 @@
-//! Engines as dense numbers, and sets of them as bits.
+//! Dense engine ids, and bit sets of them.
 
 /// Identifies one data-parallel rank of an engine: one cache and one queue.
 ///
-/// [`Scheduler::add_engine`](crate::Scheduler::add_engine) hands out the numbers, from 0 upwards. They mean nothing to
-/// another scheduler.
+/// [`Scheduler::add_engine`](crate::Scheduler::add_engine) hands out the numbers, from 0 upwards.
+/// They mean nothing to another scheduler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EngineId(pub u32);
 
@@ -70,7 +70,7 @@ impl EngineSet {
         })
     }
 
-    /// Returns the engines of both sets.
+    /// Returns the engines that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         self.combine(other, |own, other| own | other)
@@ -175,11 +175,11 @@ fn bit_of(engine: EngineId) -> u64 {
     1 << (engine.index() % WORD_BITS)
 }
 
-/// The engines of one word.
+/// Iterator over the engines in one word of an `EngineSet`.
 #[derive(Clone)]
 struct Bits {
     left: u64,
-    /// The engine of the lowest bit.
+    /// The engine id that bit 0 represents.
     first: u32,
 }
 

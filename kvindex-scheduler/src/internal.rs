@@ -1,4 +1,4 @@
-//! What only kvindex's own node, gateway and benchmarks need. It may change in any release.
+//! Items used only by kvindex's own node, gateway and benchmarks. They may change in any release.
 
 use crate::candidates::Candidates;
 

@@ -1,45 +1,51 @@
-//! The rules for a prompt of which only a prefix has block hashes: when an engine renders it again, and whether a
-//! match shows that an engine has it. Gateways, the hit statistics and the routing benchmark share them.
+//! Rules for prompts whose block hashes are known only for a prefix: when to render the prompt
+//! again, and which match shows that an engine holds the prefix. Shared by gateways, hit statistics
+//! and the routing benchmark.
 //!
-//! For example, a conversation grows by 5,000 tokens in each of 20 turns. Turns 1, 2, 4, 8 and 16 are rendered: 155,000
-//! of the 1,050,000 tokens that are sent. Turn 15 is matched by the 40,000 tokens of turn 8.
-//! See `docs/decisions/0063-render-when-doubled.md`.
+//! For example, a conversation grows by 5,000 tokens in each of 20 turns. Turns 1, 2, 4, 8 and 16
+//! are rendered: 155,000 of the 1,050,000 tokens that are sent. Turn 15 is matched by the 40,000
+//! tokens of turn 8. See `docs/decisions/0063-render-when-doubled.md`.
 
 use crate::prefix::TEMPLATE_BLOCKS;
 
-/// A prompt of this many tokens is long: an engine needs 6 ms or more to render it. A shorter one waits for its token ids
-/// even if its prefix is known.
+/// A prompt of this many tokens is long: an engine needs 6 ms or more to render it. A shorter one
+/// waits for its token ids even if its prefix is known.
 pub const LONG_PROMPT_TOKENS: u32 = 2048;
-/// A prompt is rendered again when it is this many times as long as its known prefix. All renderings of a
-/// conversation then have at most twice the tokens of its last turn.
+/// A prompt is rendered again when it is this many times as long as its known prefix. All
+/// renderings of a conversation then have at most twice the tokens of its last turn.
 const GROWTH: u64 = 2;
-/// A [`PartRelation::Other`] prefix is too short for a choice below this share, in percent. It is less than
-/// half, so that a prompt that grows without turns is rendered again before it would have to wait.
+/// Minimum share of the prompt, in percent, that a [`PartRelation::Other`] prefix must cover to be
+/// used for routing. Less than half, so that a prompt that grows without turns is rendered again
+/// before it would have to wait.
 const LEAST_PERCENT: u64 = 40;
-/// With small blocks, the template's end of a prompt may still have this many tokens.
+/// Minimum allowance for the tokens that a chat template appends to a prompt. Matters with small
+/// blocks.
 const TEMPLATE_TOKENS: u32 = 64;
-/// The end of a prefix is estimated from bytes of text, so it may be wrong by one in this many tokens.
+/// The end of a prefix is estimated from bytes of text, so it may be wrong by one in this many
+/// tokens.
 const POSITION_ERROR: u32 = 16;
 
-/// The leading part of a request that was rendered for an earlier one. Both lengths have one unit, such as bytes of text.
+/// The leading part of a request that was rendered for an earlier request. Both lengths use the
+/// same unit, such as bytes of text.
 #[derive(Debug, Clone, Copy)]
 pub struct RenderedPart {
-    /// Its length.
+    /// The length of the part.
     pub length: u64,
-    /// The length of all that an engine would render.
+    /// The length of the whole input that an engine would render.
     pub whole_length: u64,
-    /// What it is to the request.
+    /// How the part relates to the request.
     pub relation: PartRelation,
-    /// Whether an engine that has served a request with it has lacked it.
+    /// Whether the part was missing from an engine that had served a request containing it.
     pub was_missed: bool,
 }
 
-/// What a [`RenderedPart`] is to its request.
+/// How a [`RenderedPart`] relates to its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PartRelation {
-    /// An earlier request of its conversation.
+    /// An earlier request of the same conversation.
     EarlierTurn,
-    /// It ends before the conversation's first turn does, as a system prompt. Its match tells nothing about that turn.
+    /// A part that ends before the conversation's first turn does, such as a system prompt. Its
+    /// match says nothing about that turn.
     Opening,
     /// Anything else, such as a document before a new question, or the trunk of a branch.
     Other,
@@ -48,7 +54,7 @@ pub enum PartRelation {
 /// When a long request with a known prefix is rendered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenderTime {
-    /// Before the choice, because the prefix does not tell where the prompt is cached.
+    /// Before the choice, because the prefix does not indicate where the prompt is cached.
     Now,
     /// After the choice, for the next turns.
     Later,
@@ -69,8 +75,8 @@ impl RenderedPart {
         if is_too_short {
             return RenderTime::Now;
         }
-        // Render again after a miss too: the known prefix may be out of date, because a template now renders the
-        // earlier turns differently.
+        // Render again after a miss too: the known prefix may be out of date, because a template
+        // now renders the earlier turns differently.
         if is_outgrown || self.was_missed || self.relation == PartRelation::Opening {
             RenderTime::Later
         } else {
@@ -79,7 +85,8 @@ impl RenderedPart {
     }
 }
 
-/// Returns the least match that shows that an engine has a prefix of `tokens`. All arguments are in tokens.
+/// Returns the minimum match that shows that an engine holds a prefix of `tokens`. All arguments
+/// are in tokens.
 #[must_use]
 pub fn least_match_of_prefix(tokens: u32, block_size: u32) -> u32 {
     let template = TEMPLATE_TOKENS.max(block_size.saturating_mul(TEMPLATE_BLOCKS));

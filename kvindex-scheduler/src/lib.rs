@@ -1,8 +1,9 @@
 //! Chooses the LLM inference engine for each request, by cached prefixes and by load.
 //!
-//! Use this crate to put kvindex's scheduler into your own router or simulation. It has no clock, no I/O and no
-//! randomness: you supply the time, the matches and the reports, and equal calls give equal decisions. If your router
-//! has several replicas, use `kvindex-client` instead, so that one scheduler on a kvindex node sees all their requests.
+//! Use this crate to put kvindex's scheduler into your own router or simulation. It has no clock,
+//! no I/O and no randomness: you supply the time, the matches and the reports, and equal calls give
+//! equal decisions. If your router has several replicas, use `kvindex-client` instead, so that one
+//! scheduler on a kvindex node sees all their requests.
 //!
 //! ```
 //! use kvindex_scheduler::*;
@@ -27,18 +28,22 @@
 //!
 //! # Concepts
 //!
-//! - A [`Scheduler`] serves one model. An *engine* is one cache with one queue, so add each data-parallel rank as an
-//!   engine of its own.
-//! - An [`Offer`] names the engines that may serve a [`Request`], and their [`Matches`]: how many leading tokens of the
-//!   prompt each has cached. An index such as `kvindex-core` finds the matches.
-//! - The scheduler estimates in seconds how long the request would take at each engine, and how much it would delay
-//!   the others. It learns the engines' speeds from your reports.
-//! - The result is a [`Plan`]: the engine that serves the request, or a prefill and a decode engine. It may begin with a
-//!   [`Pull`] of the prompt's prefix from another engine.
-//! - If the best engine should not get the request yet, the request *waits* in the scheduler's queue, where its
-//!   [`Precedence`] orders it. Only a request with a [queue timeout](Request::with_queue_timeout) waits.
-//! - With [admission](Request::with_admission), a conversation also waits until its context fits into an engine's cache.
-//! - `now` is the time since any fixed moment, such as the `elapsed()` of one `Instant`. It must never go back.
+//! - A [`Scheduler`] serves one model. An *engine* is one cache with one queue, so add each
+//!   data-parallel rank as an engine of its own.
+//! - An [`Offer`] names the engines that may serve a [`Request`], and their [`Matches`]: how many
+//!   leading tokens of the prompt each has cached. An index such as `kvindex-core` finds the
+//!   matches.
+//! - The scheduler estimates in seconds how long the request would take at each engine, and how
+//!   much it would delay the others. It learns the engines' speeds from your reports.
+//! - The result is a [`Plan`]: the engine that serves the request, or a prefill and a decode
+//!   engine. It may begin with a [`Pull`] of the prompt's prefix from another engine.
+//! - If the best engine should not get the request yet, the request *waits* in the scheduler's
+//!   queue, where its [`Precedence`] orders it. Only a request with a [queue
+//!   timeout](Request::with_queue_timeout) waits.
+//! - With [admission](Request::with_admission), a conversation also waits until its context fits
+//!   into an engine's cache.
+//! - `now` is the time since any fixed moment, such as the `elapsed()` of one `Instant`. It must
+//!   never go back.
 //!
 //! # What to call when
 //!
@@ -52,12 +57,13 @@
 //! | every second; every 50 ms while requests wait | [`tick`](Scheduler::tick) |
 //! | after any of these, while requests wait | [`dispatch`](Scheduler::dispatch) |
 //!
-//! A request counts as load until you finish it. The scheduler has no leases, so finish a request also if its client
-//! leaves.
+//! A request counts as load until you finish it. The scheduler has no leases, so finish a request
+//! also if its client leaves.
 //!
 //! # Pulls
 //!
-//! Without these calls, no plan has a pull. [`set_peer_tier`](Scheduler::set_peer_tier) has an example.
+//! Without these calls, no plan has a pull. [`set_peer_tier`](Scheduler::set_peer_tier) has an
+//! example.
 //!
 //! | when | call |
 //! |---|---|
@@ -70,8 +76,9 @@
 //!
 //! # Stability
 //!
-//! Later releases add fields and variants. Build values with their constructors and `with_*` methods, and give each
-//! `match` a wildcard arm. `serde` is a public dependency, but the serialized forms may change in any release.
+//! Later releases add fields and variants. Build values with their constructors and `with_*`
+//! methods, and give each `match` a wildcard arm. `serde` is a public dependency, but the
+//! serialized forms may change in any release.
 
 #![forbid(unsafe_code)]
 

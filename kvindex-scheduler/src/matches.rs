@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine_set::{EngineId, EngineSet};
 
-/// The cached prefixes of one prompt. Engines with equal lengths form one group, as the index returns them.
+/// The cached prefixes of one prompt. Engines with equal lengths form one group, as the index
+/// returns them.
 ///
 /// ```
 /// use kvindex_scheduler::{Cached, EngineId, EngineSet, Matches};
@@ -20,7 +21,8 @@ pub struct Matches {
 }
 
 impl Matches {
-    /// Adds engines that have `cached`. An engine may be added only once; one that is not added has nothing.
+    /// Adds engines whose match is `cached`. Each engine may be added only once; one that is not
+    /// added has no match.
     pub fn push(&mut self, cached: Cached, engines: EngineSet) {
         if cached.all > 0 {
             self.groups.push((cached, engines));
@@ -74,11 +76,11 @@ impl FromIterator<(EngineId, Cached)> for Matches {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Cached {
-    /// On the GPU.
+    /// The length on the GPU.
     pub device: u32,
-    /// With the host's memory.
+    /// The length including host memory.
     pub host: u32,
-    /// With disks and shared pools.
+    /// The length including disks and shared pools.
     pub all: u32,
 }
 
@@ -93,7 +95,7 @@ impl Cached {
         }
     }
 
-    /// Sets the length with the host's memory. [`all`](Self::all) becomes at least as long.
+    /// Sets the length including host memory. [`all`](Self::all) becomes at least as long.
     #[must_use]
     pub fn with_host(mut self, tokens: u32) -> Self {
         self.host = tokens;
@@ -114,7 +116,8 @@ impl Cached {
         self.map(|tokens| tokens / 2)
     }
 
-    /// Returns the lengths after a pull. Its price includes the loading, so its tokens count as on the GPU.
+    /// Returns the lengths after a pull. Pulled tokens count as on the GPU, because the pull's
+    /// price includes loading them.
     pub(crate) fn with_pulled(self, tokens: u32) -> Self {
         self.map(|length| length.saturating_add(tokens))
     }

@@ -5,9 +5,9 @@ use std::fmt;
 
 /// The steps that serve a request, such as "pull from A, prefill at B, decode at C".
 ///
-/// `E` is whatever names an engine: an [`EngineId`](crate::EngineId), a [`Target`](crate::Target), or your own type. A
-/// plan has an optional pull, and then either one engine that serves the request, or a prefill and a decode engine. No
-/// other list of steps can be built.
+/// `E` is whatever names an engine: an [`EngineId`](crate::EngineId), a [`Target`](crate::Target),
+/// or your own type. A plan has an optional pull, and then either one engine that serves the
+/// request, or a prefill and a decode engine. No other list of steps can be built.
 ///
 /// ```
 /// use kvindex_scheduler::{Plan, Pull};
@@ -24,7 +24,8 @@ pub struct Plan<E> {
     decoder: Option<E>,
 }
 
-/// One step of a [`Plan`]. A caller cannot skip a step that it does not know, so this enum is exhaustive.
+/// One step of a [`Plan`]. A caller cannot skip a step that it does not know, so this enum is
+/// exhaustive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Step<E> {
     /// The engine of the next step fetches a prefix of the prompt from a peer.
@@ -40,13 +41,14 @@ pub enum Step<E> {
 /// The fetching of a prefix from another engine's host tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Pull<E> {
-    /// The engine that has the prefix. It gets no request.
+    /// The engine that holds the prefix. It receives no request.
     pub source: E,
-    /// The tokens that move: the source's prefix, less the match of the engine that pulls.
+    /// The number of tokens to transfer: the source's prefix minus the match of the engine that
+    /// pulls.
     pub tokens: u32,
 }
 
-/// A list of steps is not a plan.
+/// The error returned when a list of steps is not a valid plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InvalidPlan;
@@ -69,7 +71,7 @@ impl<E> Step<E> {
         }
     }
 
-    /// Returns one word for answers and logs.
+    /// Returns the step's name, for responses and logs.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -81,7 +83,6 @@ impl<E> Step<E> {
     }
 }
 
-/// Building.
 impl<E> Plan<E> {
     /// Creates a plan in which one engine computes the prompt and generates the response.
     #[must_use]
@@ -120,7 +121,8 @@ impl<E> Plan<E> {
     /// Creates a plan from its steps.
     ///
     /// # Errors
-    /// Returns [`InvalidPlan`] unless the steps are `Serve`, or `Prefill` and `Decode`, after at most one `Pull`.
+    /// Returns [`InvalidPlan`] unless the steps are `Serve`, or `Prefill` and `Decode`, after at
+    /// most one `Pull`.
     pub fn from_steps(steps: impl IntoIterator<Item = Step<E>>) -> Result<Self, InvalidPlan> {
         let mut steps = steps.into_iter().fuse();
         let (pull, first) = match steps.next() {
@@ -138,7 +140,6 @@ impl<E> Plan<E> {
     }
 }
 
-/// Reading.
 impl<E> Plan<E> {
     /// Returns the steps in their order.
     pub fn steps(&self) -> impl Iterator<Item = Step<&E>> {
@@ -156,7 +157,8 @@ impl<E> Plan<E> {
         [pull, Some(first), decode].into_iter().flatten()
     }
 
-    /// Returns the engine that gets the request first. It carries out the pull, and computes the prompt.
+    /// Returns the engine that gets the request first. It carries out the pull, and computes the
+    /// prompt.
     #[must_use]
     pub fn first(&self) -> &E {
         &self.first
@@ -192,13 +194,13 @@ impl<E> Plan<E> {
         self.pull.as_ref().map_or(0, |pull| pull.tokens)
     }
 
-    /// Returns the engines that get the request, in their order. The source of a pull is not among them.
+    /// Returns the engines that get the request, in their order. The source of a pull is not among
+    /// them.
     pub fn engines(&self) -> impl Iterator<Item = &E> {
         std::iter::once(&self.first).chain(&self.decoder)
     }
 }
 
-/// Changing what names an engine.
 impl<E> Plan<E> {
     /// Returns a plan that borrows this one's engines.
     #[must_use]
@@ -239,9 +241,11 @@ impl<E> Plan<E> {
         })
     }
 
-    /// Returns the same steps with each engine looked up, or `None` if an engine that gets the request is not found.
+    /// Returns the same steps with each engine looked up, or `None` if an engine that gets the
+    /// request is not found.
     ///
-    /// If only the source is not found, the plan loses its pull, because a request does not need one.
+    /// If only the source is not found, the plan loses its pull, because a request does not need
+    /// one.
     #[must_use]
     pub fn filter_map<T>(self, mut find: impl FnMut(E) -> Option<T>) -> Option<Plan<T>> {
         let pull = self.pull.and_then(|Pull { source, tokens }| {

@@ -19,15 +19,15 @@ use serde::{Deserialize, Serialize};
 #[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_policy)]
 #[non_exhaustive]
 pub enum Policy {
-    /// By cached prefix and load.
+    /// Chooses by cached prefix and load.
     #[default]
     Cost,
-    /// Any engine, or any pair of a P/D group. A baseline for measurements.
+    /// Chooses a random engine, or a random pair of a P/D group. A baseline for measurements.
     Random,
-    /// Each engine in turn, or each pair of a P/D group. A baseline for measurements.
+    /// Chooses each engine in turn, or each pair of a P/D group. A baseline for measurements.
     RoundRobin,
-    /// Each P/D group gets a range of prompt lengths, in the order of the groups' names: the last one gets
-    /// the longest prompts. Within the group, the cost decides.
+    /// Each P/D group gets a range of prompt lengths, in the order of the groups' names: the last
+    /// one gets the longest prompts. Within the group, the cost decides.
     LengthBuckets,
 }
 
@@ -40,7 +40,7 @@ impl Policy {
         Self::LengthBuckets,
     ];
 
-    /// Returns its name in calls and flags.
+    /// Returns the policy's name in API calls and flags.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()

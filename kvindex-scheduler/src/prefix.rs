@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-/// Number of samples each time that the length doubles.
+/// Number of samples per doubling of the prompt length.
 const SAMPLES_PER_DOUBLING: usize = 64;
-/// Number of anchors each time that the length doubles.
+/// Number of anchors per doubling of the prompt length.
 const ANCHORS_PER_DOUBLING: usize = 4;
-/// The end of a prompt may have this many blocks of the template that the next turn lacks.
+/// Maximum number of trailing chat-template blocks in a prompt that the next turn does not repeat.
 pub(crate) const TEMPLATE_BLOCKS: u32 = 2;
 
-/// The prefix of a prompt. Common lengths are exact up to 128 blocks, and at most 1.6 % too short beyond. 100,000
-/// tokens take 4 KiB.
+/// The prefix of a prompt. Common lengths are exact up to 128 blocks, and at most 1.6 % too short
+/// beyond. 100,000 tokens take 4 KiB.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Prefix {
     samples: Arc<[u64]>,
@@ -22,13 +22,13 @@ pub struct Prefix {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Anchor {
     pub(crate) tokens: u32,
-    /// Equal for prompts that begin with the same `tokens` tokens.
+    /// Cumulative hash of the first `tokens` tokens.
     pub(crate) hash: u64,
 }
 
 impl Prefix {
-    /// Samples the cumulative hashes of a prompt's blocks. Prompts with different `namespace`s, such as those of two
-    /// adapters, have nothing in common.
+    /// Samples the cumulative hashes of a prompt's blocks. Prompts with different `namespace`s,
+    /// such as those of two adapters, have nothing in common.
     #[must_use]
     pub fn new(hashes: &[u64], block_size: u32, namespace: u64) -> Self {
         let samples = (1..).map_while(|count| Some(hashes.get(blocks_of(count) - 1)? ^ namespace));
@@ -39,7 +39,8 @@ impl Prefix {
         }
     }
 
-    /// Sets the scope, such as a hash of a credential. A prompt in flight counts as cached only within its scope.
+    /// Sets the scope, such as a hash of a credential. A prompt in flight counts as cached only
+    /// within its scope.
     #[must_use]
     pub fn with_scope(self, scope: u64) -> Self {
         Self { scope, ..self }
@@ -54,7 +55,8 @@ impl Prefix {
         self.tokens_of(self.samples.len())
     }
 
-    /// Returns the tokens of a prompt that the index can show. Some engines announce a block only with the next token.
+    /// Rounds `tokens` down to the whole blocks that the index can show. Excludes the last token,
+    /// because some engines announce a block only with the next token.
     pub(crate) fn whole_blocks(&self, tokens: u32) -> u32 {
         let block_size = self.block_size.max(1);
         tokens.saturating_sub(1) / block_size * block_size
@@ -64,7 +66,8 @@ impl Prefix {
         size_of_val(&*self.samples)
     }
 
-    /// Returns the anchors, shortest first. They are at 1 to 8 blocks, then at 10, 12, 14, 16, 20, 24 and so on.
+    /// Returns the anchors, shortest first. They are at 1 to 8 blocks, then at 10, 12, 14, 16, 20,
+    /// 24 and so on.
     pub(crate) fn anchors(&self) -> impl Iterator<Item = Anchor> {
         (1..).map_while(|number| {
             let samples = samples_within(length_of(number, ANCHORS_PER_DOUBLING));
@@ -79,8 +82,8 @@ impl Prefix {
         (blocks_of(samples) as u32).saturating_mul(self.block_size)
     }
 
-    /// Returns the length of the longest common prefix with any of `others` in tokens, but at least `known`. One
-    /// comparison for each prompt that has no more.
+    /// Returns the length in tokens of the longest common prefix with any of `others`, but at least
+    /// `known`. A prompt that cannot improve the result costs one comparison.
     pub(crate) fn longest_common<'a>(
         &self,
         others: impl Iterator<Item = &'a Self>,

@@ -1,17 +1,18 @@
-//! What a scheduler is told about requests and engines, and what it tells about them.
+//! Reports about requests and engines that a scheduler receives and returns.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How a request has ended.
+/// How a request ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Ending {
-    /// The engine has accepted the prompt.
+    /// The engine accepted the prompt.
     Served,
-    /// The caller has stopped reporting. The request was probably served, but nothing is learnt from its time.
+    /// The caller stopped reporting. The request was probably served, but nothing is learnt from
+    /// its duration.
     Expired,
-    /// The request was not sent, or was refused for its own fault. Nothing of it is remembered.
+    /// The request was not sent, or was refused through its own fault. The scheduler forgets it.
     Cancelled,
     /// Like `Cancelled`, but the engine is to blame. It is avoided for a few seconds.
     Failed,
@@ -25,9 +26,11 @@ pub struct EngineScrape {
     pub running: u32,
     /// Sequences in the engine's own queue.
     pub waiting: u32,
-    /// The share of the KV cache that running sequences use, from 0 to 1. With several ranks, their mean.
+    /// The share of the KV cache that running sequences use, from 0 to 1. With several ranks, their
+    /// mean.
     pub kv_usage: Option<f64>,
-    /// The prompt tokens that the engine has pulled from peers since its start. With several ranks, their sum.
+    /// The prompt tokens that the engine has pulled from peers since its start. With several ranks,
+    /// their sum.
     #[serde(default)]
     pub pulled_tokens: Option<u64>,
 }
@@ -54,7 +57,8 @@ impl EngineScrape {
         self
     }
 
-    /// Sets the counter of pulled tokens. It tells whether pulls arrive, and outranks what callers report about them.
+    /// Sets the counter of pulled tokens. It shows whether pulls arrive, and takes precedence over
+    /// callers' reports.
     #[must_use]
     pub fn with_pulled_tokens(mut self, tokens: impl Into<Option<u64>>) -> Self {
         self.pulled_tokens = tokens.into();
@@ -62,7 +66,7 @@ impl EngineScrape {
     }
 }
 
-/// The state of an engine, for people and autoscalers.
+/// The state of an engine, for operators and autoscalers.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct EngineLoad {
@@ -72,22 +76,23 @@ pub struct EngineLoad {
     pub waiting_requests: usize,
     /// Reserved requests that do not count, because the engine's metrics do not show them.
     pub discounted_requests: usize,
-    /// Requests of other clients, by its metrics.
+    /// Requests of other clients, according to the engine's metrics.
     pub other_requests: u64,
     /// Prompt tokens that were sent and are not computed yet, with an estimate for other clients.
     pub backlog_tokens: u64,
-    /// The time that it needs for them.
+    /// The expected time to compute the prefill backlog.
     pub backlog: Duration,
-    /// Tokens of its recent conversations.
+    /// Tokens of the engine's recent conversations.
     pub context_tokens: u64,
-    /// The most sequences that it runs at once; `None` until that is learnt.
+    /// The maximum number of sequences that the engine runs at once; `None` until that is learnt.
     pub batch_slots: Option<u32>,
-    /// The share of its batch slots or of its KV cache that is in use, whichever is larger. Above 1, requests wait there.
+    /// The share of the engine's batch slots or KV cache in use, whichever is larger. Above 1,
+    /// requests queue at the engine.
     pub occupancy: f64,
-    /// How many times longer it takes for a prompt than the usual engine.
+    /// The engine's prefill time relative to that of a typical engine.
     pub slowness: f64,
-    /// Set if the engine has left a prompt uncomputed and has shown no progress since: the time from
-    /// which it counts as stalled. That is up to 5 s ahead if it has only just stopped working.
+    /// The time from which the engine counts as stalled, if it failed to compute a prompt and has
+    /// shown no progress since. Up to 5 s in the future if the engine only just stopped working.
     pub stalled_since: Option<Duration>,
 }
 
@@ -95,13 +100,13 @@ pub struct EngineLoad {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueLoad {
-    /// Requests that wait.
+    /// Number of waiting requests.
     pub requests: usize,
-    /// The part of them that waits for admission.
+    /// Number of requests that wait for admission. Included in `requests`.
     pub held_requests: usize,
-    /// Prompt tokens that they have to compute.
+    /// Prompt tokens to compute for the waiting requests.
     pub tokens: u64,
-    /// Their memory.
+    /// Memory used by the waiting requests.
     pub bytes: usize,
     /// Number of requests so far that could not wait, because the queue's memory was used up.
     pub overflows: u64,
@@ -111,12 +116,13 @@ pub struct QueueLoad {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AdmissionLoad {
-    /// Conversations that have an open request, or had one within the `hold_time`. Short ones do not count.
+    /// Conversations that have an open request, or had one within the `hold_time`. Short ones do
+    /// not count.
     pub admitted: usize,
-    /// Conversations that wait for room in a cache.
+    /// Conversations that wait for free cache capacity.
     pub waiting: usize,
-    /// The time for which a conversation keeps its room after an answer. The scheduler learns it from the pauses between
-    /// turns. It is zero while conversations hardly evict each other, or keeping room gains nothing. No conversation waits
-    /// then.
+    /// How long a conversation's cache capacity stays reserved after an answer. The scheduler
+    /// learns it from the pauses between turns. It is zero while conversations hardly evict each
+    /// other, or reserving capacity gains nothing. No conversation waits then.
     pub hold_time: Duration,
 }

@@ -7,7 +7,8 @@ use crate::engine_set::EngineId;
 use crate::policy::Policy;
 use crate::prefix::Prefix;
 
-/// The queue timeout that kvindex nodes use by default. Pass it to [`Request::with_queue_timeout`] to let a request wait.
+/// The queue timeout that kvindex nodes use by default. Pass it to [`Request::with_queue_timeout`]
+/// to let a request wait.
 pub const DEFAULT_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Identifies a request. The caller chooses it.
@@ -38,20 +39,21 @@ pub struct Request {
     pub tokens: u32,
     /// Length of the prefix that the index has answered for.
     pub known_tokens: u32,
-    /// That prefix, to compare it with other prompts.
+    /// Block hashes of the known prefix, for comparison with other prompts.
     pub prefix: Prefix,
-    /// The number of answers that the engine generates: prompts × choices. It counts as that many requests.
+    /// The number of answers that the engine generates: prompts × choices. It counts as that many
+    /// requests.
     pub sequences: u32,
-    /// The most tokens of one answer, if the request has a limit.
+    /// The maximum number of tokens per answer, if the request has a limit.
     pub max_output_tokens: Option<u32>,
-    /// Equal for all turns of a conversation.
+    /// A key shared by all turns of a conversation.
     pub conversation: Option<u64>,
     /// A hash of the LoRA adapter's name.
     pub adapter: Option<u64>,
-    /// Where the caller expects the rest of the prompt. Without `known_tokens`, the scheduler's own memory of the
-    /// conversation outranks it.
+    /// Where the caller expects the rest of the prompt to be cached. Without `known_tokens`, the
+    /// scheduler's own record of the conversation takes precedence.
     pub hint: Option<Hint>,
-    /// Its place in the queue.
+    /// The priorities and flow that determine the request's queue position.
     pub precedence: Precedence,
     /// The time that the request has already waited. See [`with_age`](Self::with_age).
     pub age: Duration,
@@ -59,7 +61,8 @@ pub struct Request {
     pub queue_timeout: Duration,
     /// The action if the request still waits at its deadline.
     pub at_deadline: DeadlineAction,
-    /// Whether it goes only to an engine whose cache has room for it. See [`with_admission`](Self::with_admission).
+    /// Whether the request is sent only to an engine with enough free cache capacity. See
+    /// [`with_admission`](Self::with_admission).
     pub needs_admission: bool,
     /// Whether the first token will be reported when it appears.
     pub is_streamed: bool,
@@ -67,7 +70,7 @@ pub struct Request {
     pub always_split: bool,
     /// Number of next best engines to return.
     pub fallbacks: usize,
-    /// How to choose.
+    /// The policy that chooses the engine.
     pub policy: Policy,
 }
 
@@ -113,8 +116,8 @@ impl Request {
         }
     }
 
-    /// Returns a request that the index was not asked about, so `tokens` may be an estimate. It is not streamed, and
-    /// does not wait.
+    /// Returns a request that the index was not asked about, so `tokens` may be an estimate. It is
+    /// not streamed, and does not wait.
     #[must_use]
     pub fn unmatched(tokens: u32) -> Self {
         Self {
@@ -130,28 +133,31 @@ impl Request {
         self
     }
 
-    /// Sets the block hashes of that prefix. The scheduler then finds prompts in flight that begin alike.
+    /// Sets the block hashes of the known prefix, so that the scheduler can find prompts in flight
+    /// that share it.
     #[must_use]
     pub fn with_prefix(mut self, prefix: Prefix) -> Self {
         self.prefix = prefix;
         self
     }
 
-    /// Sets the number of answers: prompts × choices. The default is 1, and the scheduler counts 1 to 16,384.
+    /// Sets the number of answers: prompts × choices. The default is 1, and the scheduler counts 1
+    /// to 16,384.
     #[must_use]
     pub fn with_sequences(mut self, sequences: u32) -> Self {
         self.sequences = sequences;
         self
     }
 
-    /// Sets the most tokens of one answer. Use 1 for embeddings.
+    /// Sets the maximum number of tokens per answer. Use 1 for embeddings.
     #[must_use]
     pub fn with_max_output_tokens(mut self, tokens: impl Into<Option<u32>>) -> Self {
         self.max_output_tokens = tokens.into();
         self
     }
 
-    /// Sets a number that is equal for all turns of a conversation, such as a hash of its session id.
+    /// Sets a number that is equal for all turns of a conversation, such as a hash of its session
+    /// id.
     #[must_use]
     pub fn with_conversation(mut self, conversation: impl Into<Option<u64>>) -> Self {
         self.conversation = conversation.into();
@@ -183,7 +189,8 @@ impl Request {
     /// a failover.
     ///
     /// The age counts toward the queue timeout, and up to an hour of it restores the request's
-    /// position within its flow. It gains nothing over other flows, so an untrusted caller may set it.
+    /// position within its flow. It gains nothing over other flows, so an untrusted caller may set
+    /// it.
     #[must_use]
     pub fn with_age(mut self, age: Duration) -> Self {
         self.age = age;
@@ -205,31 +212,37 @@ impl Request {
         self
     }
 
-    /// Sets whether the request waits until an engine's cache has room for it beside the active conversations. That keeps
-    /// the throughput up when conversations exceed the caches, but a new one may wait for minutes.
+    /// Sets whether the request waits until it fits into an engine's cache alongside the active
+    /// conversations. That keeps the throughput up when conversations exceed the caches, but a new
+    /// one may wait for minutes.
     ///
-    /// A turn whose context is still cached does not wait for room, and neither does a short request.
+    /// A turn whose context is still cached does not wait for free capacity, and neither does a
+    /// short request.
     ///
     /// A held request is never sent at its deadline: it keeps waiting, or is refused with
     /// [`DeadlineAction::Refuse`] or a queue timeout of zero. If its conversation returns within
     /// two minutes, it keeps its queue position.
     ///
-    /// It needs [`Policy::Cost`], the engines' [capacities](crate::Scheduler::set_cache_tokens), and a
-    /// [conversation](Self::with_conversation) or the [hashes](Self::with_prefix) of the whole prompt.
+    /// Admission requires [`Policy::Cost`], the engines'
+    /// [capacities](crate::Scheduler::set_cache_tokens), and a
+    /// [conversation](Self::with_conversation) or the [hashes](Self::with_prefix) of the whole
+    /// prompt.
     #[must_use]
     pub fn with_admission(mut self, needs_admission: bool) -> Self {
         self.needs_admission = needs_admission;
         self
     }
 
-    /// Sets whether the caller reports the first token, with [`end_prefill`](crate::Scheduler::end_prefill).
+    /// Sets whether the caller reports the first token, with
+    /// [`end_prefill`](crate::Scheduler::end_prefill).
     #[must_use]
     pub fn with_streamed(mut self, is_streamed: bool) -> Self {
         self.is_streamed = is_streamed;
         self
     }
 
-    /// Sets whether a decode engine must get even a short prompt from a prefill engine, as SGLang requires.
+    /// Sets whether a decode engine must get even a short prompt from a prefill engine, as SGLang
+    /// requires.
     #[must_use]
     pub fn with_always_split(mut self, always_split: bool) -> Self {
         self.always_split = always_split;
@@ -266,22 +279,23 @@ pub enum DeadlineAction {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Precedence {
-    /// Orders all requests. The operator gives it to a class of traffic.
+    /// The priority among all requests. The operator assigns it to a class of traffic.
     pub priority: i32,
-    /// The flows of one priority get equal shares of the computed tokens.
+    /// The request's flow. Flows of the same priority get equal shares of the computed tokens.
     pub flow: FlowId,
-    /// Orders the requests of one flow. The client gives it to a request.
+    /// The priority within the flow, set by the client.
     pub request_priority: i64,
     /// Whether `request_priority` also orders the requests of different flows.
     pub crosses_flows: bool,
     /// Whether the request is refused if it would have to wait long.
     pub is_sheddable: bool,
-    /// Whether a higher priority is configured. It counts as a rival even while it is idle.
+    /// Whether a higher priority is configured. That priority counts as competing for batch slots
+    /// even while it is idle.
     #[serde(default)]
     pub is_outranked: bool,
 }
 
-/// Both priorities of a request, whatever its flow. Higher goes first.
+/// Both priorities of a request, regardless of its flow. Higher goes first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Urgency {
     priority: i32,
@@ -310,7 +324,8 @@ impl Precedence {
         self
     }
 
-    /// Sets whether the priority within the flow also counts between flows. Allow it only for trusted clients.
+    /// Sets whether the priority within the flow also counts between flows. Allow it only for
+    /// trusted clients.
     #[must_use]
     pub fn with_crosses_flows(mut self, crosses_flows: bool) -> Self {
         self.crosses_flows = crosses_flows;
@@ -340,15 +355,15 @@ impl Precedence {
     }
 }
 
-/// A reason to prefer an engine that the index cannot give.
+/// A reason to prefer an engine, based on information that the index lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Hint {
-    /// The engine got this many leading tokens of the prompt before.
+    /// The engine previously received this many leading tokens of the prompt.
     Sent(EngineId, u32),
-    /// The same, and the scheduler's own record of the last turn adds nothing: the caller has sent the turn before, or
-    /// the record may be that of another branch.
+    /// Like `Sent`, but the scheduler's own record of the last turn adds nothing: the caller sent
+    /// the previous turn itself, or the record may belong to another branch.
     SentOnly(EngineId, u32),
-    /// The engine has nothing yet, but other schedulers will send the next turn there.
+    /// The engine has nothing cached yet, but other schedulers will send the next turn there.
     Agreed(EngineId),
 }

@@ -24,7 +24,7 @@ const SPELLINGS: [(&str, Role); 11] = [
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum Role {
-    /// All of it.
+    /// Both prefill and decode.
     #[default]
     Aggregate,
     /// Computing the prompt.
@@ -36,8 +36,9 @@ pub enum Role {
 }
 
 impl Role {
-    /// Reads the role of a worker or the label of a pod, in the spellings of llm-d and InferNex and in any letter case.
-    /// No label means [`Role::Aggregate`]. Returns `None` for an unknown word, such as `proxy`.
+    /// Reads the role of a worker or the label of a pod, in the spellings of llm-d and InferNex and
+    /// in any letter case. No label means [`Role::Aggregate`]. Returns `None` for an unknown word,
+    /// such as `proxy`.
     #[must_use]
     pub fn parse(label: Option<&str>) -> Option<Self> {
         let label = label.unwrap_or_default().trim();
@@ -64,7 +65,7 @@ impl Role {
         matches!(self, Self::Aggregate | Self::Decode)
     }
 
-    /// Returns its label.
+    /// Returns the role's label.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()

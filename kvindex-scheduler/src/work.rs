@@ -5,15 +5,15 @@ use std::ops::{Add, Range, Sub};
 
 use crate::matches::Cached;
 
-/// Loading a token from the host's memory, or from another engine, as a share of computing it.
+/// Cost of loading a token from host memory or another engine, relative to computing it.
 pub(crate) const TRANSFER_SHARE: f64 = 0.1;
-/// The same for a disk or a shared pool.
+/// Cost of loading a token from a disk or a shared pool, relative to computing it.
 const STORAGE_SHARE: f64 = 0.3;
 
-/// What an engine has to do before a first token.
+/// The prefill work that an engine must do before the first token.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Work {
-    /// Tokens to compute. A token that is loaded counts as a share of one.
+    /// Tokens to compute. A loaded token counts as a fraction of one.
     pub(crate) tokens: f64,
     /// Pairs of tokens in attention: each computed token attends to all before it.
     pub(crate) pairs: f64,
@@ -55,7 +55,7 @@ impl Add for Work {
     }
 }
 
-/// Never below zero.
+/// Subtraction saturates at zero.
 impl Sub for Work {
     type Output = Self;
 

@@ -1,7 +1,9 @@
-//! The contexts in one engine's cache, as far as the scheduler can tell from the requests that it has sent.
+//! Models the contexts in one engine's cache, as inferred from the requests that the scheduler sent
+//! there.
 //!
-//! The engine evicts the least recently used blocks first, and this list does the same with whole contexts. It needs no
-//! events, and it also sees the loss of a context's end, which a match by a known prefix does not show.
+//! The engine evicts its least recently used blocks first, and this list does the same with whole
+//! contexts. The list needs no KV events. It also detects the eviction of a context's tail, which a
+//! match on a known prefix does not reveal.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -10,9 +12,10 @@ use crate::known_prefix::least_match_of_prefix;
 use crate::prefix::Prefix;
 use crate::request::{Request, RequestId};
 
-/// The most contexts of an engine that are remembered between turns. Bounds the time of each change.
+/// Maximum number of contexts tracked per engine between turns. This bounds the cost of each
+/// update.
 const MAX_CONTEXTS: usize = 1024;
-/// A next turn may overtake the report of the previous turn's end by this much.
+/// Maximum time by which a turn may arrive before the report that the previous turn ended.
 const REPORT_DELAY: Duration = Duration::from_millis(250);
 
 /// The prompt and the answer of a conversation's last turn.
@@ -22,25 +25,28 @@ pub(super) struct Context {
     prefix: Prefix,
     prompt_tokens: u32,
     output_tokens: u32,
-    /// The leading tokens that a later context has too, such as a system prompt. They count only there.
+    /// Number of leading tokens shared with a later context, such as a system prompt. They count
+    /// only towards the later context.
     shared_tokens: u32,
-    /// The tokens that the request adds to the cache once its engine accepts it. Until then, they
-    /// keep other conversations out, but evict nothing.
+    /// Tokens that the request adds to the cache once its engine accepts it. Until then, they
+    /// reserve capacity but evict nothing.
     pub(super) unaccepted_tokens: u64,
     priority: i32,
-    /// When a request has arrived that may be its next turn, although its own request was still open. If that does not end
-    /// within [`REPORT_DELAY`], the two were rollouts of one task. Until then, its tokens count only in the later context.
+    /// Arrival time of a possible next turn while this context's request was still open. If the
+    /// open request does not end within [`REPORT_DELAY`], the two were parallel rollouts of one
+    /// task. Until then, this context's tokens count only towards the later context.
     overtaken_at: Option<Duration>,
     pub(super) state: ContextState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ContextState {
-    /// Its request is open.
+    /// The context's request is open.
     Running(RequestId),
-    /// Its request has ended at this time.
+    /// The context's request ended at this time.
     Idle(Duration),
-    /// The same, and later contexts have filled the cache.
+    /// The context's request ended at this time, and later contexts have since displaced it from
+    /// the cache.
     Evicted(Duration),
 }
 
@@ -59,7 +65,7 @@ impl Context {
         }
     }
 
-    /// Returns the positions of its tokens that no later context has.
+    /// Returns the token positions that this context does not share with a later one.
     pub(super) fn own_range(&self) -> std::ops::Range<u32> {
         self.shared_tokens..self.prompt_tokens.saturating_add(self.output_tokens)
     }
@@ -73,7 +79,7 @@ impl Context {
         self.own_range().len() as u64
     }
 
-    /// Returns the time since its request has ended; `None` while that is open.
+    /// Returns the time since the context's request ended, or `None` if it is still open.
     pub(super) fn idle_time(&self, now: Duration) -> Option<Duration> {
         match self.state {
             ContextState::Running(_) => None,
@@ -91,10 +97,12 @@ impl Context {
         prefix.longest_common([&self.prefix].into_iter(), 0)
     }
 
-    /// Returns how well a request fits as the next turn; `None` if it cannot be that. Higher fits better.
+    /// Scores `request` as the next turn of this context; higher is better. Returns `None` if it
+    /// cannot be the next turn.
     ///
-    /// The rollouts of one task share a key, and may be known only by their common prefix. A turn may then take the
-    /// context of another rollout. Their number stays right, because each turn takes one context and leaves one.
+    /// Rollouts of one task share a conversation key, and only their common prefix may be known. A
+    /// turn may then take over another rollout's context. The number of contexts stays correct,
+    /// because each turn consumes one and leaves one.
     pub(super) fn likeness(&self, request: &Request) -> Option<Likeness> {
         if self.conversation != request.conversation || self.overtaken_at.is_some() {
             return None;
@@ -103,7 +111,8 @@ impl Context {
         if is_running && request.tokens <= self.prompt_tokens {
             return None;
         }
-        // With a key, the prompts must agree as far as both are known. Without one, only the whole prompt is evidence.
+        // With a conversation key, the prompts must agree as far as both are known. Without one,
+        // the request must repeat the whole previous prompt.
         let compared_tokens = match request.conversation {
             Some(_) => self.prefix.tokens().min(request.prefix.tokens()),
             None => self.prompt_tokens,
@@ -120,7 +129,8 @@ impl Context {
     }
 }
 
-/// See [`Context::likeness`]. The fields are in the order of their weight.
+/// The score returned by [`Context::likeness`]. Fields are compared in order, most significant
+/// first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Likeness {
     has_ended: bool,
@@ -131,9 +141,9 @@ pub(super) struct Likeness {
 /// The contexts of one engine. Each method is O(contexts).
 #[derive(Debug, Default)]
 pub(super) struct Contexts {
-    /// Those whose request has ended are in the order of their ends.
+    /// All tracked contexts. Those whose request has ended are ordered by end time.
     all: Vec<Context>,
-    /// When a held request was last admitted here.
+    /// When a held request was last admitted to this engine.
     pub(super) admitted_at: Duration,
     /// The engine's counter of computed prompt tokens at its last scrape.
     pub(super) counter: Option<ComputedTokens>,
@@ -178,7 +188,8 @@ impl Contexts {
         self.cached().map(accepted).sum()
     }
 
-    /// Returns the leading tokens of a prompt that a cached context has, except the one at position `ignored`.
+    /// Returns the length of the longest prefix that a prompt shares with a cached context,
+    /// skipping the context at index `ignored`.
     pub(super) fn shared_tokens(&self, prefix: &Prefix, ignored: Option<usize>) -> u32 {
         let others = self.all.iter().enumerate();
         let others =
@@ -226,7 +237,8 @@ impl Contexts {
         self.all.remove(position)
     }
 
-    /// Returns a context whose next turn has come. Removes it, unless its request is still open.
+    /// Takes the context at `position` for its next turn. If its request is still open, the context
+    /// is marked as overtaken instead of being removed.
     pub(super) fn continue_at(&mut self, now: Duration, position: usize) -> Context {
         let context = &mut self.all[position];
         if !matches!(context.state, ContextState::Running(_)) {
@@ -236,7 +248,7 @@ impl Contexts {
         context.clone()
     }
 
-    /// Reverses [`Self::continue_at`], because no engine has accepted the next turn.
+    /// Undoes [`Self::continue_at`] when no engine accepted the next turn.
     pub(super) fn restore(&mut self, now: Duration, mut context: Context) {
         if let ContextState::Running(id) = context.state
             && let Some(position) = self.position(id)
@@ -292,7 +304,8 @@ impl Contexts {
             if let ContextState::Idle(since) = context.state {
                 tokens -= context.tokens();
                 context.state = ContextState::Evicted(since);
-                // A key is enough to recognise its next turn.
+                // Drop the prefix, because the conversation key is enough to recognise the next
+                // turn.
                 if context.conversation.is_some() {
                     context.prefix = Prefix::default();
                 }
@@ -300,7 +313,8 @@ impl Contexts {
         }
     }
 
-    /// Forgets the contexts that have been idle for longer than `limit`, and counts those again that were not overtaken.
+    /// Drops contexts that have been idle for longer than `limit`. Also clears expired
+    /// `overtaken_at` marks, so that those contexts count again.
     pub(super) fn age(&mut self, now: Duration, limit: Duration) {
         for context in &mut self.all {
             context.overtaken_at.take_if(|at| now > *at + REPORT_DELAY);

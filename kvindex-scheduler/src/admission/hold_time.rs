@@ -1,49 +1,55 @@
-//! Learns for how long the context of an answered conversation should keep others waiting.
+//! Learns how long an idle conversation's context should keep its cache capacity while other
+//! conversations wait.
 //!
-//! Nothing tells the scheduler that a conversation is over, and its next turn may come in a second or in ten minutes.
-//! Holding its context has a cost and a gain, both in tokens × seconds of cache:
+//! The scheduler is never notified that a conversation is over, and the next turn may arrive in a
+//! second or in ten minutes. Holding the context has a cost and a gain, both measured in
+//! token-seconds of cache:
 //!
-//! - The cost is the context's tokens, for as long as it is idle.
-//! - If the next turn comes, the engine need not compute the context again. That prefill would have stalled the engine's
-//!   running requests. So the gain is the time of that prefill × the tokens of those requests.
+//! - The cost is the context's tokens × its idle time.
+//! - If the next turn arrives, the engine avoids recomputing the context. That prefill would have
+//!   stalled the engine's running requests, so the gain is the prefill time × the tokens of those
+//!   requests.
 //!
-//! The *hold time* is the idle time up to which the gains have exceeded the costs most. For example, an engine runs
-//! requests with 200,000 tokens, and needs 10 s for a context of 100,000. A next turn then gains as much as 20 s of
-//! holding cost. If agents pause for 2 to 5 s, the hold time is just above 5 s. If people pause for minutes, or no
-//! request has a next turn, it is zero, and no conversation waits. It is also zero at first.
+//! The *hold time* is the idle time cutoff that maximizes the observed gain minus cost. For
+//! example, an engine runs requests totalling 200,000 tokens, and needs 10 s to prefill a context
+//! of 100,000. One next turn then pays for 20 s of holding. If agents pause for 2 to 5 s, the hold
+//! time is just above 5 s. If people pause for minutes, or no request has a next turn, the hold
+//! time is zero and no conversation waits. It also starts at zero.
 
 use std::time::Duration;
 
-/// Idle times are counted in this many classes. Each ends at √2 times the end of the one before.
+/// Number of classes (histogram buckets) for idle times. Each upper bound is √2 times the previous
+/// one.
 const CLASSES: usize = 19;
 const FIRST_CLASS_SECONDS: f64 = 0.25;
-/// The end of the last class.
+/// Upper bound of the last idle time class.
 pub(super) const MAX_HOLD_TIME: Duration = Duration::from_secs(128);
-/// The time in which an observation loses two thirds of its weight.
+/// Time constant of the exponentially decaying costs and gains.
 const MEMORY: Duration = Duration::from_secs(180);
-/// The same for the tokens of running requests.
+/// Time constant of the moving average (EWMA) of running tokens.
 const RUNNING_MEMORY: Duration = Duration::from_secs(30);
-/// Factor on the gain, because a prefill also stalls the requests that arrive during it.
+/// Multiplier for the gain, because a prefill also stalls the requests that arrive while it runs.
 const STALL_WEIGHT: f64 = 2.0;
-/// Holding requests at all costs this much for each running token and second: a part of the cache stays free, and requests
-/// lose their choice of engines. So admission begins when next turns save more than a fifth of the engines' time.
+/// Fixed cost of holding any requests, per running token and second: part of the cache stays
+/// unused, and requests lose their choice of engine. With this value, admission starts when next
+/// turns save more than a fifth of the engines' time.
 const FIXED_COST: f64 = 0.4;
 
 #[derive(Debug, Default)]
 pub(super) struct HoldTime {
     classes: [IdleClass; CLASSES],
-    /// The recent mean of the tokens that an engine's running requests have.
+    /// Moving average of the tokens in running requests, per engine.
     running_tokens: f64,
-    /// The recent sum over all engines of their running tokens × seconds.
+    /// Decaying sum of running tokens × seconds, across all engines.
     running_token_seconds: f64,
     best: Duration,
 }
 
-/// What has happened to the contexts whose idle time was in one class.
+/// Cost and gain observed for the contexts in one idle time class.
 #[derive(Debug, Clone, Copy, Default)]
 struct IdleClass {
     idle_token_seconds: f64,
-    /// The prefill time of those that have had their next turn.
+    /// Prefill time saved by the contexts whose next turn arrived in this class.
     saved_seconds: f64,
 }
 
@@ -52,18 +58,21 @@ impl HoldTime {
         self.best
     }
 
-    /// Records that a context of `tokens` has been idle during the last `elapsed`, and for `idle_time` in all.
+    /// Records that a context of `tokens` was idle during the last `elapsed`. `idle_time` is its
+    /// total idle time so far.
     pub(super) fn record_idle(&mut self, idle_time: Duration, tokens: u64, elapsed: Duration) {
         self.classes[class_of(idle_time)].idle_token_seconds +=
             tokens as f64 * elapsed.as_secs_f64();
     }
 
-    /// Records the next turn of a context, which an engine would compute in `prefill_seconds`.
+    /// Records that a context's next turn arrived after `idle_time`. Recomputing the context would
+    /// take `prefill_seconds`.
     pub(super) fn record_turn(&mut self, idle_time: Duration, prefill_seconds: f64) {
         self.classes[class_of(idle_time)].saved_seconds += prefill_seconds;
     }
 
-    /// Lets `elapsed` pass, and finds the best hold time. `engines` have contexts, and `running_tokens` together.
+    /// Advances time by `elapsed` and recomputes the best hold time. `engines` is the number of
+    /// engines with contexts, and `running_tokens` is their total.
     pub(super) fn update(&mut self, elapsed: Duration, engines: u32, running_tokens: u64) {
         let running_now = running_tokens as f64 / f64::from(engines);
         let weight = elapsed.div_duration_f64(RUNNING_MEMORY).min(1.0);

@@ -1,17 +1,21 @@
-//! Admission by memory: keeps conversations from evicting each other when their contexts exceed the caches.
+//! Admission by memory: keeps conversations from evicting each other when their contexts exceed the
+//! caches.
 //!
-//! An engine evicts the context that has been idle for longest, which is often the one that is needed next. So with a few
-//! conversations too many, nearly every turn computes its whole context again. With admission, only as many
-//! conversations run as fit, and the others are *held* in the queue:
+//! An engine evicts the context that has been idle for longest, which is often the one that is
+//! needed next. So with a few conversations too many, nearly every turn computes its whole context
+//! again. With admission, only as many conversations run as fit, and the others are *held* in the
+//! queue:
 //!
 //! 1. A turn whose context is still cached is not held.
 //! 2. A request that adds few tokens of its own is not held.
-//! 3. Any other request needs an engine with *room*: its context must fit beside the *active* ones, which are running or
-//!    have been idle for less than the [hold time](hold_time).
+//! 3. Any other request needs an engine with enough *free capacity*: its context must fit alongside
+//!    the *active* contexts, which are running or have been idle for less than the [hold
+//!    time](hold_time).
 //!
-//! Contexts grow. When they exceed a cache, the one that has been idle for longest counts as evicted (`contexts.rs`), so
-//! its next turn falls under the third rule. For example, four contexts of 100,000 tokens are admitted to a cache of
-//! 500,000. When they have grown to 126,000 each, one is held, and the other three keep all their hits.
+//! Contexts grow. When they exceed a cache, the one that has been idle for longest counts as
+//! evicted (`contexts.rs`), so its next turn falls under the third rule. For example, four contexts
+//! of 100,000 tokens are admitted to a cache of 500,000. When they have grown to 126,000 each, one
+//! is held, and the other three keep all their hits.
 //!
 //! All this applies only while the [pressure] is high, and the hold time shows a gain.
 //! `scheduler/admission.rs` applies these rules to requests.
@@ -34,16 +38,16 @@ use contexts::{ComputedTokens, Context, ContextState, Contexts};
 use hold_time::{HoldTime, MAX_HOLD_TIME};
 use pressure::Pressure;
 
-/// Active contexts may fill this share of a cache. The rest is for their growth.
+/// Share of a cache that active contexts may fill. The rest is reserved for their growth.
 const ADMITTED_SHARE: f64 = 0.9;
-/// Contexts are followed for this long after a request has asked for admission.
+/// How long contexts are tracked after the last request that asked for admission.
 const IN_USE_TIME: Duration = Duration::from_secs(600);
 /// An engine's counter is ignored if its last scrape is older than this.
 const COUNTER_LIFETIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct CacheAdmission {
-    /// By engine.
+    /// Tracked contexts, indexed by `EngineId`.
     engines: Vec<Contexts>,
     running: BTreeMap<RequestId, OpenTurn>,
     hold_time: HoldTime,
@@ -71,7 +75,7 @@ pub(crate) struct ContinuedContext {
 #[derive(Debug)]
 struct OpenTurn {
     engine: EngineId,
-    /// `None` once the engine has accepted the request.
+    /// State kept until the engine accepts the request, and `None` afterwards.
     unaccepted: Option<UnacceptedTurn>,
     /// The token positions of the previous turn whose miss would show an eviction.
     previous_range: Range<u32>,
@@ -85,7 +89,7 @@ struct OpenTurn {
 struct UnacceptedTurn {
     /// The tokens that the engine must compute even if it has evicted nothing.
     new_tokens: u32,
-    /// Restored if the request is rejected.
+    /// The previous turn's context, which is restored if the request is rejected.
     continued: Option<ContinuedContext>,
 }
 
@@ -101,14 +105,16 @@ impl CacheAdmission {
         now < self.in_use_until
     }
 
-    /// Returns the context at one of `engines` that a request continues. Of equal ones, that of the earlier engine.
+    /// Finds the context that a request continues among `engines`. Ties go to the engine listed
+    /// first.
     pub(crate) fn find_previous(
         &self,
         ledger: &Ledger,
         request: &Request,
         engines: impl DoubleEndedIterator<Item = EngineId>,
     ) -> Option<PreviousContext> {
-        // A next turn may overtake the report of the previous one's end, but not its first token.
+        // A turn can arrive before the previous turn's end is reported, but not before that turn's
+        // first token.
         let is_answered = |context: &Context| match context.state {
             ContextState::Running(id) => ledger.is_answered(id),
             ContextState::Idle(_) | ContextState::Evicted(_) => true,
@@ -127,7 +133,8 @@ impl CacheAdmission {
         best.map(|(_, previous)| previous)
     }
 
-    /// Returns the leading tokens of a prompt that the contexts of other conversations have at an engine.
+    /// Returns the length of the prefix that a prompt shares with other conversations' contexts on
+    /// `engine`.
     pub(crate) fn shared_tokens(
         &self,
         engine: EngineId,
@@ -141,8 +148,9 @@ impl CacheAdmission {
         })
     }
 
-    /// Returns the tokens that fit beside an engine's active contexts. Those of a lower priority do not count. There
-    /// is no limit while holding gains nothing. O(contexts of the engine).
+    /// Returns an engine's free capacity in tokens, after subtracting its active contexts of at
+    /// least `priority`. The capacity is unlimited while holding brings no gain. O(contexts of the
+    /// engine).
     pub(crate) fn room(
         &self,
         now: Duration,
@@ -156,7 +164,8 @@ impl CacheAdmission {
             return u64::MAX;
         };
         let active = contexts.active_tokens(now, hold_time, priority);
-        // An engine without active contexts takes any, or one above the admitted share would wait for ever.
+        // An engine without active contexts admits a context of any size. Otherwise a context
+        // larger than the admitted share would wait forever.
         if active == 0 || hold_time.is_zero() {
             return u64::MAX;
         }
@@ -175,7 +184,8 @@ impl CacheAdmission {
         self.engines.iter().map(active).sum()
     }
 
-    /// Returns zero while no request is held.
+    /// Returns the effective hold time. It is zero unless the pressure is high, and no request is
+    /// held while it is zero.
     pub(crate) fn hold_time(&self) -> Duration {
         if !self.pressure.is_high() {
             return Duration::ZERO;
@@ -194,7 +204,7 @@ impl CacheAdmission {
         self.in_use_until = now + IN_USE_TIME;
     }
 
-    /// Removes a context because its next turn has come.
+    /// Takes over a context for its next turn, and records that turn in the hold time estimate.
     pub(crate) fn take_previous(
         &mut self,
         now: Duration,
@@ -216,8 +226,8 @@ impl CacheAdmission {
         }
     }
 
-    /// Adds the context of a request that will go to `engine`. No other conversation has its
-    /// `own_tokens`.
+    /// Adds the context of a request assigned to `engine`. `own_tokens` counts the tokens that it
+    /// shares with no other conversation.
     pub(crate) fn begin(
         &mut self,
         id: RequestId,
@@ -256,7 +266,8 @@ impl CacheAdmission {
         self.running.insert(id, turn);
     }
 
-    /// Records that a request's engine has accepted it, so that its context evicts others.
+    /// Records that the engine accepted a request. From now on, the request's context can evict
+    /// others.
     pub(crate) fn accept(&mut self, ledger: &Ledger, id: RequestId) {
         let Some(turn) = self.running.get_mut(&id) else {
             return;
@@ -284,7 +295,7 @@ impl CacheAdmission {
         self.contexts_mut(engine).admitted_at = now;
     }
 
-    /// Moves the context of a request, if it has one at another engine.
+    /// Moves a request's context to `engine`, if it is tracked on a different engine.
     pub(crate) fn move_to(&mut self, id: RequestId, engine: EngineId) {
         let Some(turn) = self
             .running
@@ -363,11 +374,12 @@ impl CacheAdmission {
         }
     }
 
-    /// Adds a turn's suspected loss to the pressure, as far as its engine confirms the loss.
+    /// Adds a turn's suspected cache loss to the pressure, to the extent that its engine confirms
+    /// the loss.
     fn verify_loss(&mut self, speeds: &Speeds, turn: OpenTurn) {
         let loss = turn.previous_range;
         let is_lost = match turn.cached_tokens {
-            // A context's length may be an estimate, so a missing end proves no eviction.
+            // A context's length may be an estimate, so a missing tail does not prove an eviction.
             Some(cached_tokens) => cached_tokens <= loss.start.midpoint(loss.end),
             None => turn.is_loss_suspected,
         };
@@ -390,7 +402,8 @@ impl CacheAdmission {
         }
     }
 
-    /// Lets `elapsed` pass. The held requests need room for `held_tokens`. O(contexts).
+    /// Advances time by `elapsed`, and updates the hold time and the pressure. `held_tokens` is the
+    /// capacity that the held requests need. O(contexts).
     pub(crate) fn age(
         &mut self,
         now: Duration,
@@ -398,7 +411,8 @@ impl CacheAdmission {
         ledger: &Ledger,
         held_tokens: u64,
     ) {
-        // Without streaming, only the ledger's estimate may show that a prompt was computed.
+        // For a non-streaming request, the ledger's estimate may be the only sign that its prefill
+        // has finished.
         let unaccepted = self
             .running
             .iter()

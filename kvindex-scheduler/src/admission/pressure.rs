@@ -1,30 +1,32 @@
 //! Decides whether the conversations exceed the caches by enough to hold some back.
 //!
-//! Near the capacity, an engine that evicts a context now and then does more than one that keeps room free. So admission
-//! begins only when evictions take a real share of the engines' time. It then ends these evictions, so from there on the
-//! held conversations are the evidence. If only a few are held, admission ends again.
+//! Near capacity, an engine that occasionally evicts a context achieves more throughput than one
+//! that keeps capacity free. So admission starts only when evictions cost a significant share of
+//! the engines' time. Admission then prevents those evictions, so the held conversations become the
+//! measure of pressure. If only a few are held, admission stops again.
 //!
-//! The scheduler's list of contexts only suspects an eviction, because an engine may have tiers
-//! whose size it does not report. A response's `cached_tokens` confirm or refute the suspicion.
-//! Without them, the engines' counters bound it. For example, turns add 10,000 new tokens and are
-//! suspected to have lost 200,000. If the engines have computed 60,000, a quarter of the suspected
-//! loss counts. Without usage and counters, all of it counts.
+//! The scheduler's list of contexts can only suspect an eviction, because an engine may have tiers
+//! whose size it does not report. A response's `cached_tokens` confirms or refutes the suspicion.
+//! Without that field, the engines' counters of computed tokens bound the loss. For example, turns
+//! add 10,000 new tokens and are suspected to have lost 200,000. If the engines computed 60,000, a
+//! quarter of the suspected loss counts. With neither usage nor counters, all of it counts.
 
 use std::time::Duration;
 
 /// Time constant of the moving sums.
 const DECAY_TIME: Duration = Duration::from_secs(60);
-/// Pressure is high if engines spend this share of their time on evicted contexts, or if the held contexts would fill this
-/// share of the caches. Parts of both add up.
+/// Pressure is high if engines spend `LOST_TIME_SHARE` of their time recomputing evicted contexts,
+/// or if the held contexts would fill `HELD_SHARE` of the caches. Fractions of the two thresholds
+/// add up.
 const LOST_TIME_SHARE: f64 = 0.5;
 const HELD_SHARE: f64 = 0.4;
 
-/// Exponentially decaying sums. Times are in seconds of one engine.
+/// Measures cache pressure with exponentially decaying sums. Times are in engine-seconds.
 #[derive(Debug, Default)]
 pub(super) struct Pressure {
     evidence: f64,
     observed: f64,
-    /// The losses that only the engines' counters can confirm.
+    /// Prefill time of the suspected losses that only the engines' counters can confirm.
     suspected_seconds: f64,
     suspected_tokens: f64,
     /// The tokens that the engines have computed, less the new tokens of their conversations.
@@ -51,17 +53,18 @@ impl Pressure {
         self.recomputed_tokens -= f64::from(tokens);
     }
 
-    /// Drops the work of a time in which no contexts were tracked.
+    /// Discards the computed token count after a period in which no contexts were tracked.
     pub(super) fn forget_computed_tokens(&mut self) {
         self.recomputed_tokens = 0.0;
     }
 
-    /// Records a turn whose context was evicted, and takes `prefill_seconds` to compute again.
+    /// Records a turn whose evicted context takes `prefill_seconds` to recompute.
     pub(super) fn record_loss(&mut self, prefill_seconds: f64) {
         self.evidence += prefill_seconds / LOST_TIME_SHARE;
     }
 
-    /// Lets `elapsed` pass at this many engines. The held contexts would fill `held_caches` of their caches.
+    /// Advances time by `elapsed` for `engines` engines. `held_caches` is the number of caches that
+    /// the held contexts would fill.
     pub(super) fn update(&mut self, elapsed: Duration, engines: u32, held_caches: f64) {
         let left = (-elapsed.div_duration_f64(DECAY_TIME)).exp();
         let seconds = elapsed.as_secs_f64();

@@ -1,8 +1,9 @@
-//! Estimates where the part of a prompt is cached that the index has not answered for.
+//! Estimates which engine caches the part of a prompt that the index lookup did not cover.
 //!
-//! For example, the index has answered for the first 40,000 of 75,000 tokens, and the previous turn had 70,000. If the
-//! engine of that turn has the 40,000, it counts as having 70,000. If it lacks them, the whole prompt counts as its work.
-//! For an unseen cache, the index has answered for no part, but a longer match counts.
+//! For example, the lookup covered the first 40,000 of 75,000 tokens, and the previous turn had
+//! 70,000. If that turn's engine matches the 40,000, it is assumed to cache 70,000. Otherwise the
+//! whole prompt counts as work for that engine. For a cache that the index cannot see, the lookup
+//! covers nothing, but a match still counts if it exceeds the estimate.
 
 use super::Chooser;
 use crate::assignment::Reason;
@@ -11,40 +12,47 @@ use crate::known_prefix::least_match_of_prefix;
 use crate::queue::Pending;
 use crate::request::{Hint, Request};
 
-/// The share of an earlier turn that counts as cached without a match. The rest allows for eviction and a changed end.
+/// Share of an earlier turn that counts as cached without a match. The remainder allows for
+/// eviction and for changes at the end of the prompt.
 const SENT_SHARE: f64 = 0.875;
-/// The share of a prompt that the cost assumes at an engine that is only preferred. It does not count as cached.
+/// Share of a prompt's unknown part that the cost estimate credits to a merely preferred engine. It
+/// is not reported as cached.
 const PREFERRED_SHARE: f64 = 0.5;
 
 impl Chooser<'_> {
-    /// Returns the reasons to prefer an engine: the caller's, this scheduler's own, or both.
+    /// Returns the hints for preferring an engine: the caller's, this scheduler's own, or both.
     pub(super) fn hints(&self) -> [Option<Hint>; 2] {
         let request = &self.pending.request;
         let Some(turn) = self.last_turn else {
             return [request.hint, None];
         };
-        // Unrelated prompts may share a key, and must not all go to one engine. While the last turn is unanswered, this
-        // request cannot be the next one, so it counts as related only if it is about as long.
+        // Unrelated prompts may share a key, and must not all go to one engine. While the last turn
+        // is unanswered, this request cannot be the next one, so it counts as related only if it is
+        // about as long.
         let shorter = f64::from(turn.tokens.min(request.tokens));
         let is_as_long = shorter >= SENT_SHARE * f64::from(turn.tokens.max(request.tokens));
         let is_related = is_as_long || !self.situation.ledger.is_unanswered(turn);
         let own = is_related.then_some(Hint::Sent(turn.engine, turn.tokens));
         match request.hint {
-            // Branches share a key and a prefix, and only the caller can tell them apart. The last turn may be another
-            // branch's, unless its length fits a turn that the caller has not seen.
+            // Branches of a conversation share a key and a prefix, and only the caller can
+            // distinguish them. The last turn may belong to another branch, so use it only if its
+            // length fits a turn that the caller has not seen.
             Some(Hint::Sent(_, sent)) if request.known_tokens > 0 => {
                 let is_between = sent < turn.tokens && turn.tokens <= request.tokens;
                 [request.hint, if is_between { own } else { None }]
             }
             Some(Hint::SentOnly(..)) if request.known_tokens > 0 => [request.hint, None],
-            // The scheduler's own memory wins, because it has seen the turns of all replicas.
+            // Prefer the scheduler's own hint, because the scheduler sees the turns from all
+            // replicas.
             _ => [own, None],
         }
     }
 
-    /// Returns the engines of earlier turns whose host tier has the prefix, each with the length that it probably has.
+    /// Returns the engines of earlier turns whose host tier holds the known prefix, each with its
+    /// estimated cached length.
     ///
-    /// A pull brings all that its source has of the prompt, whatever the index has answered for.
+    /// A pull transfers as much of the prompt as the source holds, even beyond the part that the
+    /// index lookup covered.
     pub(super) fn hinted_host_prefixes(&self) -> impl Iterator<Item = (EngineId, u32)> {
         let Pending { request, offer, .. } = self.pending;
         let answered = request.known_tokens;
@@ -70,8 +78,8 @@ impl Chooser<'_> {
         }
     }
 
-    /// Adds the part of the prompt that the index has not answered for to an engine's match. `longest` is the longest
-    /// match without hints.
+    /// Extends the hinted engine's match into the part of the prompt that the index lookup did not
+    /// cover. `longest` is the longest match without hints.
     fn apply_hint(&mut self, hint: Hint, longest: u32) {
         let request = &self.pending.request;
         let (engine, end, reason) = match hint {
@@ -89,8 +97,8 @@ impl Chooser<'_> {
             return;
         };
         if reason == Reason::SameConversation && self.pending.offer.unseen_caches.contains(engine) {
-            // The index cannot see this engine's cache. A prefix that another engine has is in common use, so this
-            // engine has probably kept it too.
+            // The index cannot see this engine's cache. A prefix that another engine also caches is
+            // widely used, so this engine has probably kept it too.
             let shared = longest.min(end);
             let expected = shared + (SENT_SHARE * f64::from(end - shared)) as u32;
             priced.hinted = Some(reason);
@@ -105,8 +113,9 @@ impl Chooser<'_> {
         let share_of_unknown = |share: f64| (share * f64::from(unknown)) as u32;
         let least = least_match(answered);
         if reason == Reason::ConversationHash || priced.cached.all < least {
-            // Still prefer the engine, because a prefix that no engine matches need not have been evicted: a template
-            // may render it differently now, and a hybrid model keeps state only for the latest turns.
+            // Still prefer the engine, because a prefix that no engine matches need not have been
+            // evicted: a template may render it differently now, and a hybrid model keeps state
+            // only for the latest turns.
             let extra = share_of_unknown(PREFERRED_SHARE);
             priced.assumed = priced.cached.map(|tokens| tokens.saturating_add(extra));
             return;
@@ -124,11 +133,12 @@ impl Chooser<'_> {
     }
 }
 
-/// Returns how much of an earlier turn of `end` tokens a cache probably has, if it has the first `answered`.
+/// Estimates how many tokens of an earlier turn of length `end` are cached, given that the first
+/// `answered` are.
 fn expected_length(request: &Request, answered: u32, end: u32) -> u32 {
     let unknown = end - answered;
-    // The matched prefix and the rest of the turn were last used together. So if the prefix is the larger part, the
-    // rest is probably cached too.
+    // The matched prefix and the rest of the turn were last used together. So if the prefix is the
+    // larger part, the rest is probably cached too.
     if answered >= unknown {
         request.prefix.whole_blocks(end)
     } else {

@@ -1,4 +1,5 @@
-//! Chooses the cheapest way to serve one request: one engine, or a prefill engine and a decode engine of one group.
+//! Chooses the cheapest way to serve one request: one engine, or a prefill engine and a decode
+//! engine of one group.
 
 mod hints;
 mod other_policies;
@@ -32,12 +33,14 @@ pub(crate) use shortlist::Shortlister;
 use shortlist::{SHORTLIST, sample_of};
 pub(crate) use usable::Usable;
 
-/// A decode engine may compute this many tokens itself. A second engine's step and the handshake cost about as much.
+/// Maximum number of uncached tokens that a decode engine computes itself. A prefill engine's step
+/// and the handshake would cost about as much.
 const SPLIT_TOKENS: u32 = 256;
-/// Number of decode engines on a shortlist: of the whole fleet, and of each group with a prefill engine on it.
+/// Number of decode engines to shortlist from the whole fleet, and from the group of each
+/// shortlisted prefill engine.
 const LISTED_DECODERS: usize = 4;
 
-/// The state in which a request is priced.
+/// The scheduler state needed to price a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Situation<'a> {
     pub(crate) now: Duration,
@@ -57,41 +60,43 @@ pub(crate) struct Choice {
     pub(crate) assignment: Assignment,
     /// Whether the request should wait for these engines in the queue.
     pub(crate) must_wait: bool,
-    /// The expected time until the engines begin it.
+    /// The expected time until the engines start the request.
     pub(crate) expected_wait: Duration,
     pub(crate) destination: Destination,
-    /// The longest match of an engine that can compute the prompt, in tokens, with what it would pull.
+    /// The longest match in tokens among the engines that can compute the prompt, including tokens
+    /// that they would pull.
     pub(crate) longest_match: u32,
 }
 
-/// An engine that gets an exact price.
+/// A candidate engine whose exact cost is computed.
 ///
-/// For example, the index cannot answer for a prompt of 8,000 tokens. The engine of its previous turn has `cached` and
-/// `assumed` of 7,000. If there was no such turn, the agreed engine has `cached` of 0 and `assumed` of 4,000.
+/// For example, the index cannot answer for a prompt of 8,000 tokens. For the engine that served
+/// the previous turn, `cached` and `assumed` are 7,000. Without a previous turn, the engine named
+/// by `Hint::Agreed` has `cached` 0 and `assumed` 4,000.
 #[derive(Debug, Clone, Copy)]
 struct PricedEngine {
     engine: EngineId,
-    /// A decode engine without a prefill engine counts as an aggregate one.
+    /// The engine's effective role. A decode engine without a prefill engine counts as aggregate.
     role: Role,
-    /// The part of its match that only prompts in flight have.
+    /// The part of the match that comes only from prompts in flight.
     in_flight: MatchesInFlight,
-    /// Its match, with prompts in flight and the previous turn.
+    /// The engine's match, including prompts in flight and the previous turn.
     cached: Cached,
-    /// The match that the cost assumes. It is longer at an engine that a hint only prefers.
+    /// The match used for the cost. Exceeds `cached` if a hint merely prefers this engine.
     assumed: Cached,
-    /// Set if a hint has made `assumed` longer.
+    /// The reason to report if a hint extended `assumed`.
     hinted: Option<Reason>,
     pull: Option<PricedPull>,
 }
 
-/// The matches of an engine without and with its prompts in flight.
+/// An engine's match without (`from`) and with (`to`) its prompts in flight.
 #[derive(Debug, Clone, Copy)]
 struct MatchesInFlight {
     from: Cached,
     to: Cached,
 }
 
-/// One engine or a pair, as positions among the priced engines.
+/// A single engine or a pair, with its cost. Engines are indices into `Chooser::engines`.
 #[derive(Debug, Clone, Copy)]
 struct PricedRoute {
     /// The engine that gets the request first.
@@ -100,7 +105,7 @@ struct PricedRoute {
     second: Option<usize>,
     cost: Cost,
     must_wait: bool,
-    /// Of equal engines, the least recently chosen one wins.
+    /// Tie-breaker: at equal cost, the least recently chosen engine wins.
     last_chosen: u64,
 }
 
@@ -114,23 +119,25 @@ impl PricedRoute {
     }
 }
 
-/// The candidates of one request, at one moment.
+/// Working state for choosing among the candidates of one request.
 struct Chooser<'a> {
     situation: Situation<'a>,
     pending: &'a Pending,
     last_turn: Option<PlacedTurn>,
-    /// For the engines that compute prompts, and for the decode engines of pairs.
+    /// Cost models for the engines that compute prompts, and for the decode engines of pairs.
     costs: CostModel<'a>,
     decode_costs: CostModel<'a>,
     engines: Vec<PricedEngine>,
-    /// The sources of pulls, longest first.
+    /// Possible pull sources, longest prefix first.
     holders: Vec<Holders>,
-    /// Length of the prefix that counts as cached everywhere, because it deserves another copy.
+    /// Length of the popular prefix, which counts as cached everywhere so that another engine
+    /// caches a copy.
     popular_tokens: u32,
 }
 
 impl Choice {
-    /// Prices a request. Takes O(candidates) for the shortlist, whose engines get the exact cost.
+    /// Finds the cheapest route for a request. Shortlisting takes O(candidates), and only
+    /// shortlisted engines are priced exactly.
     pub(crate) fn new(situation: Situation<'_>, pending: &Pending) -> Result<Self, NoEngine> {
         let Situation {
             ledger, estimator, ..
@@ -150,12 +157,13 @@ impl Choice {
             popular_tokens: 0,
         };
         chooser.holders = chooser.find_holders();
-        // Copy a popular prefix only while the fleet is in use. In an idle fleet, a copy would only be a cache miss.
+        // Copy a popular prefix only while the fleet is in use. In an idle fleet, a copy would only
+        // be a cache miss.
         let may_copy = means.is_in_use;
         let is_large = computing.len() + usable.decode.len() > SHORTLIST;
         let listed = if is_large {
-            // The shortlist needs a first guess of the popular prefix. This guess does not see the prompts in flight,
-            // so it is repeated below.
+            // The shortlist needs an initial estimate of the popular prefix. This estimate ignores
+            // prompts in flight, so it is recomputed below.
             if may_copy {
                 chooser.find_popular_prefix(&computing);
             }
@@ -181,7 +189,6 @@ impl Choice {
     }
 }
 
-/// The engines and their matches.
 impl Chooser<'_> {
     fn shortlist(&self, usable: &Usable, computing: &EngineSet) -> EngineSet {
         let Pending { request, offer, .. } = self.pending;
@@ -192,7 +199,8 @@ impl Chooser<'_> {
             })
         };
         let mut listed = EngineSet::from_iter(cheapest(computing, SHORTLIST));
-        // The best match gets a price even if its engine is busy, so that the choice can say why it lost.
+        // Price the engine with the best match even if it is busy, so that the choice can report
+        // why it lost.
         let groups = offer
             .matches
             .groups()
@@ -246,8 +254,9 @@ impl Chooser<'_> {
             from: indexed,
             to: cached.map(|tokens| tokens.min(request.tokens)),
         };
-        // Assume earlier prompts as cached in an unseen cache, but not at a decode engine. That often has no prefix
-        // cache, and would skip the prefill engine for ever longer prompts.
+        // If the index cannot see the engine's cache, assume that earlier prompts are cached.
+        // Decode engines are exempt: they often have no prefix cache, and would bypass the prefill
+        // engine for ever longer prompts.
         if offer.unseen_caches.contains(engine) && role != Role::Decode {
             let sent = recent_prompts.unseen_match(&request.prefix, load.cache_tokens);
             cached = cached.map(|tokens| tokens.max(sent));
@@ -264,7 +273,7 @@ impl Chooser<'_> {
         }
     }
 
-    /// Removes the credit for cache and conversation from stalled engines.
+    /// Prices stalled engines as if they had no match and no conversation hint.
     fn discredit_stalled(&mut self) {
         let discredited = self.situation.ledger.stalls.discredited();
         for priced in &mut self.engines {
@@ -308,7 +317,6 @@ impl Chooser<'_> {
     }
 }
 
-/// The costs.
 impl Chooser<'_> {
     /// Returns the `count` cheapest routes, best first.
     fn best_routes(&self, count: usize) -> Vec<PricedRoute> {
@@ -336,8 +344,8 @@ impl Chooser<'_> {
         routes
     }
 
-    /// A request with a rival loses its turn if it waits although another engine would take it now. Only a better match
-    /// is worth that.
+    /// Drops the routes that must wait, unless their match is better than that of every route
+    /// available now. A request that competes with others would lose its turn by waiting.
     fn drop_needless_waits(&self, routes: &mut Vec<PricedRoute>) {
         let work_on = |route: &PricedRoute| self.work_with_pull(&self.engines[route.first]);
         let open = routes.iter().filter(|route| !route.must_wait);
@@ -346,7 +354,8 @@ impl Chooser<'_> {
         }
     }
 
-    /// Returns the route on which this engine computes the prompt, if there is one. `decoders` are sorted.
+    /// Returns the route on which the engine at `position` computes the prompt, if any. `decoders`
+    /// must be sorted by cost.
     fn route_from(&self, position: usize, decoders: &[PricedRoute]) -> Option<PricedRoute> {
         let Pending { request, offer, .. } = self.pending;
         let priced = &self.engines[position];
@@ -383,7 +392,7 @@ impl Chooser<'_> {
         }
     }
 
-    /// Prices the computing of the prompt.
+    /// Prices the prefill at the engine at `position`.
     fn first_half(&self, position: usize, costs: &CostModel<'_>) -> PricedRoute {
         let Situation {
             estimator,
@@ -422,7 +431,8 @@ impl Chooser<'_> {
         }
     }
 
-    /// Prices the moving of a computed prompt to a decode engine, and its answer there, as a route that begins there.
+    /// Prices the KV transfer to a decode engine and the decoding there. The decode engine is the
+    /// returned route's `first`.
     fn second_half(&self, position: usize) -> PricedRoute {
         let Situation {
             ledger,
@@ -479,14 +489,16 @@ impl Chooser<'_> {
         costs.of_answer(engine, job)
     }
 
-    /// Returns the seconds of work at the usual engine that the cost counts for a match.
+    /// Returns the prefill time in seconds on a typical engine, given a match. The popular prefix
+    /// counts as cached.
     fn usual_work(&self, cached: Cached) -> f64 {
         let cached = cached.map(|tokens| tokens.max(self.popular_tokens));
         let work = Work::of_prompt(self.pending.request.tokens, cached);
         self.situation.estimator.speeds.usual_seconds(work)
     }
 
-    /// Returns the part of an engine's context that is this conversation, which does not crowd itself.
+    /// Returns the tokens of an engine's context that belong to this conversation. They are
+    /// excluded from the cache fill.
     fn own_context(&self, priced: &PricedEngine) -> Option<f64> {
         let request = &self.pending.request;
         match (request.conversation, self.last_turn) {
@@ -494,17 +506,16 @@ impl Chooser<'_> {
                 Some(self.situation.ledger.context_of(turn))
             }
             (Some(_), _) => Some(0.0),
-            // Without a conversation key or a match, ignore the contexts. They differ between schedulers that share no
-            // state, and those must still choose the same engine.
+            // Without a conversation key or a match, ignore the contexts. They differ between
+            // schedulers that share no state, and those must still choose the same engine.
             (None, _) if request.known_tokens == 0 => None,
             (None, _) => Some(priced.cached.all.into()),
         }
     }
 }
 
-/// The result.
 impl Chooser<'_> {
-    /// Returns a choice without fallbacks.
+    /// Builds the `Choice` for a route, without fallbacks.
     fn describe(&self, route: PricedRoute) -> Choice {
         let request = &self.pending.request;
         let chosen = &self.engines[route.first];
@@ -555,7 +566,7 @@ impl Chooser<'_> {
         if count == 0 || best.second.is_some() {
             return Vec::new();
         }
-        // A fallback gets the request without a pull.
+        // Fallbacks never pull, so rank the routes again without pulls.
         if self.engines.iter().any(|priced| priced.pull.is_some()) {
             self.engines
                 .iter_mut()
@@ -578,7 +589,7 @@ impl Chooser<'_> {
         }
     }
 
-    /// Returns the longest match of any candidate, also of one that is not on the shortlist.
+    /// Returns the longest match of any candidate, shortlisted or not.
     fn best_match(&self) -> u32 {
         let Pending { request, offer, .. } = self.pending;
         let allowed = offer.candidates.engines().difference(&offer.excluded);

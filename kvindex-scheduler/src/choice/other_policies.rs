@@ -1,4 +1,5 @@
-//! The policies besides the cost. Each excludes engines from an offer, and the cost chooses among the rest.
+//! The policies other than `Policy::Cost`. Each excludes engines from an offer, and the cheapest
+//! remaining engine is chosen.
 
 use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -11,14 +12,16 @@ use crate::ledger::Ledger;
 use crate::policy::Policy;
 use crate::queue::Pending;
 
-/// Number of prompts from which the borders of the length buckets are computed.
+/// Number of recent prompts used to compute the boundaries of the length buckets.
 const RECENT_PROMPTS: usize = 256;
-/// A group is skipped if it has this many times the tokens in flight that the least loaded one would have.
+/// A group is skipped if its tokens in flight exceed this multiple of the least loaded group's,
+/// with the request added to the latter.
 const MAX_IMBALANCE: f64 = 2.0;
 
 #[derive(Debug, Default)]
 pub(crate) struct OtherPolicies {
-    /// The lengths of the last prompts. The buckets' borders divide their tokens equally among the groups.
+    /// Lengths of recent prompts. The bucket boundaries divide their tokens equally among the
+    /// groups.
     lengths: VecDeque<u32>,
 }
 
@@ -36,7 +39,7 @@ impl OtherPolicies {
         let candidates = &offer.candidates;
         let kept = match request.policy {
             Policy::Cost => return Ok(()),
-            // The request's id is the random number.
+            // The request id is the source of randomness.
             Policy::Random => lowest_route(candidates, &usable()?, |engine| {
                 xxh3_64_with_seed(&id.0.to_le_bytes(), engine.0.into())
             }),
@@ -95,7 +98,8 @@ impl OtherPolicies {
     }
 }
 
-/// Returns the responding engine with the lowest key, and the prefill engine of its group with the lowest key.
+/// Returns the responding engine with the lowest key, and the prefill engine of its group with the
+/// lowest key.
 fn lowest_route(
     candidates: &Candidates,
     usable: &Usable,

@@ -6,11 +6,13 @@
 //! copy   = fill⁸ × the work for those of the tokens that a candidate has already
 //! ```
 //!
-//! An engine pulls if `price + copy < saving`. In its cost, `1.5 × price + copy` replaces the saved work if that is less.
+//! An engine pulls if `price + copy < saving`. In its cost, `1.5 × price + copy` replaces the saved
+//! work if that is less.
 //!
-//! For example, A has 50,000 tokens of a prompt, and a backlog of 2 s. B is idle, and would compute those tokens in 3.5 s.
-//! Pulling them takes 0.3 s, so B wins. But both then have the conversation. If conversations fill 95 % of all host tiers,
-//! that copy will evict another one, and costs 0.95⁸ × 3.5 s = 2.3 s. So the request waits for A.
+//! For example, A has 50,000 tokens of a prompt, and a backlog of 2 s. B is idle, and would compute
+//! those tokens in 3.5 s. Pulling them takes 0.3 s, so B wins. But both then have the conversation.
+//! If conversations fill 95 % of all host tiers, that copy will evict another one, and costs 0.95⁸
+//! × 3.5 s = 2.3 s. So the request waits for A.
 
 use std::cmp::Reverse;
 
@@ -20,31 +22,32 @@ use crate::matches::Cached;
 use crate::queue::Pending;
 use crate::work::Work;
 
-/// A pull has at least this many tokens. Fewer take less time than one step of an engine.
+/// Minimum size of a pull. Computing fewer tokens takes less than one engine step.
 const MIN_PULL_TOKENS: u32 = 256;
-/// A trial has at least this many. The time of fewer would be lost in the noise.
+/// Minimum size of a trial pull. The duration of a smaller one would be lost in the noise.
 const MIN_TRIAL_TOKENS: u32 = 1024;
-/// Number of different lengths of prefixes that are considered, longest first. Bounds the time of a choice.
+/// Maximum number of distinct prefix lengths to consider, longest first. Bounds the time that a
+/// choice takes.
 const CONSIDERED_LENGTHS: usize = 16;
-/// A shortlist gets this many pullers for each of this many sources.
+/// Number of pulling engines to shortlist for each of the best `LISTED_SOURCES` sources.
 const LISTED_PULLERS: usize = 8;
 const LISTED_SOURCES: usize = 4;
-/// The power of the host tiers' fill in the cost of a copy. Copies are nearly free at two thirds, and cost a miss when
-/// the tiers are full.
+/// Exponent of the host tiers' fill in the cost of a copy. A copy is nearly free when the tiers are
+/// two thirds full, and costs a cache miss when they are full.
 const FILL_POWER: i32 = 8;
 
-/// The weight of a pull's price in the choice of an engine. Later prompts can pass a request while it pulls, so a small
-/// gain is not worth a move.
+/// Weight of a pull's price when choosing an engine. Later prompts can overtake a request while it
+/// pulls, so a small gain does not justify moving it.
 const PRICE_IN_CHOICE: f64 = 1.5;
 
-/// Engines that may be read, and have equally much of the prompt on their host tiers.
+/// Readable pull sources whose host tiers hold the same number of the prompt's tokens.
 #[derive(Debug)]
 pub(super) struct Holders {
     tokens: u32,
     engines: EngineSet,
 }
 
-/// The best pull of one engine. Times are seconds at the usual engine.
+/// The best pull for one engine. Times are in seconds on a typical engine.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PricedPull {
     pub(super) source: EngineId,
@@ -63,12 +66,12 @@ impl PricedPull {
 }
 
 impl PricedEngine {
-    /// Returns its pull, if that is cheaper than computing.
+    /// Returns the engine's pull, if pulling is cheaper than computing.
     fn gainful_pull(&self) -> Option<PricedPull> {
         self.pull.filter(|pull| pull.gain() > 0.0)
     }
 
-    /// Returns its match after that pull.
+    /// Returns the engine's match, including the tokens from `gainful_pull`.
     pub(super) fn cached_after_pull(&self) -> Cached {
         let tokens = self.gainful_pull().map_or(0, |pull| pull.tokens);
         self.cached.with_pulled(tokens)
@@ -76,7 +79,7 @@ impl PricedEngine {
 }
 
 impl Chooser<'_> {
-    /// Returns the sources that the request may name, longest first.
+    /// Returns the sources that the request may pull from, longest prefix first.
     pub(super) fn find_holders(&self) -> Vec<Holders> {
         let Pending {
             request,
@@ -84,7 +87,8 @@ impl Chooser<'_> {
             arrived,
             ..
         } = self.pending;
-        // Adapters of one name may differ between engines, and their blocks have equal hashes.
+        // Never pull with an adapter: adapters with the same name may differ between engines, yet
+        // their blocks have equal hashes.
         if offer.host_prefixes.is_empty() || request.adapter.is_some() {
             return Vec::new();
         }
@@ -112,7 +116,8 @@ impl Chooser<'_> {
         holders
     }
 
-    /// Returns the engines of a large fleet that would be cheapest with a pull from one of the best sources.
+    /// Returns the engines of a large fleet that would be cheapest with a pull from one of the best
+    /// sources.
     pub(super) fn shortlisted_pullers(&self, computing: &EngineSet) -> EngineSet {
         let pulls = self.situation.pulls;
         let sources = self.holders.iter().flat_map(|holders| {
@@ -142,7 +147,8 @@ impl Chooser<'_> {
         listed
     }
 
-    /// Finds the best pull of each engine that computes prompts, even if it loses time.
+    /// Finds the best pull for each engine that computes prompts, even if it costs more than it
+    /// saves.
     pub(super) fn price_pulls(&mut self) {
         if self.holders.is_empty() {
             return;
@@ -178,8 +184,8 @@ impl Chooser<'_> {
                 tokens,
                 saving: saving_until(holders.tokens),
                 price: wait.as_secs_f64() + pulls.price.seconds(tokens),
-                // Only tokens that a candidate has count as a copy. Tokens that only a non-candidate has, such as a
-                // drained engine, must get to another engine anyway.
+                // Only tokens that a candidate holds count as a copy. Tokens held only by a
+                // non-candidate, such as a drained engine, must move to another engine anyway.
                 copy: copy_share * saving_until(holders.tokens.min(longest_match)),
             })
         };
@@ -190,7 +196,8 @@ impl Chooser<'_> {
             .max_by(|one, other| one.gain().total_cmp(&other.gain()))
     }
 
-    /// Returns the seconds of work at the usual engine that the cost counts for an engine, with its pull.
+    /// Returns an engine's prefill cost in seconds on a typical engine, using its pull if that is
+    /// cheaper.
     pub(super) fn work_with_pull(&self, priced: &PricedEngine) -> f64 {
         let without_pull = self.usual_work(priced.assumed);
         let Some(pull) = priced.gainful_pull() else {
@@ -201,7 +208,8 @@ impl Chooser<'_> {
         without_pull.min(rest + PRICE_IN_CHOICE * pull.price + pull.copy)
     }
 
-    /// Returns what the chosen engine pulls: a pull that gains time, or a trial of the price.
+    /// Returns the chosen engine's pull if it saves time, or qualifies as a trial that measures the
+    /// price of pulls.
     pub(super) fn planned_pull(&self, chosen: &PricedEngine) -> Option<PricedPull> {
         let pull = chosen.pull?;
         let is_trial = pull.tokens >= MIN_TRIAL_TOKENS

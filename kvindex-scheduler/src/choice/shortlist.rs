@@ -1,9 +1,11 @@
 //! Finds the few engines of a large fleet that are worth an exact price.
 //!
-//! The cost is nearly linear in a prompt's work. So each engine has a *rough cost*, `fixed + per_work × work`, which is
-//! computed again only when the engine changes. A scan of these takes a few nanoseconds for each engine.
+//! The cost is nearly linear in a prompt's work. So each engine has a *rough cost*,
+//! `fixed + per_work × work`, which is computed again only when the engine changes. A scan of these
+//! takes a few nanoseconds for each engine.
 //!
-//! The rough cost sees neither prompts in flight nor adapters. A table from their hashes to engines finds those.
+//! The rough cost ignores prompts in flight and adapters. A separate table maps their hashes to
+//! engines.
 
 use foldhash::HashMap;
 use std::cmp::Ordering;
@@ -15,25 +17,25 @@ use crate::matches::{Cached, Matches};
 use crate::prefix::Prefix;
 use crate::request::Request;
 
-/// Up to this many engines, all get an exact price. It is also the length of a shortlist.
+/// Length of a shortlist. With at most this many engines, all are priced exactly.
 pub(super) const SHORTLIST: usize = 32;
-/// The table of anchors has at least this many of the last entries, and at most twice as many: about 2,000 prompts.
+/// The anchor table keeps between one and two times this many recent entries: about 2,000 prompts.
 const TABLE_ENTRIES: usize = 50_000;
 /// Number of engines that a prompt's longest known anchors add to a shortlist.
 const ENGINES_BY_ANCHOR: usize = 4;
 
 #[derive(Debug, Default)]
 pub(crate) struct Shortlister {
-    /// By engine.
+    /// Rough costs, indexed by `EngineId`.
     rough_costs: Vec<RoughCost>,
     /// The engines whose rough cost is out of date.
     stale: EngineSet,
-    /// By the hash of an anchor or of an adapter: the engine that got it last.
+    /// Maps the hash of an anchor or adapter to the engine that received it last.
     recent_anchors: HashMap<u64, EngineId>,
     older_anchors: HashMap<u64, EngineId>,
 }
 
-/// In seconds.
+/// Linear approximation of an engine's cost, in seconds.
 #[derive(Debug, Clone, Copy, Default)]
 struct RoughCost {
     fixed: f32,
@@ -41,7 +43,7 @@ struct RoughCost {
     last_chosen: u64,
 }
 
-/// An engine in a scan. Of equal ones, the least recently chosen is the better.
+/// An engine and its cost during a scan. The least recently chosen engine wins a tie.
 #[derive(Debug, Clone, Copy)]
 struct Ranked {
     cost: f32,
@@ -61,9 +63,9 @@ impl Ranked {
 /// The best engines of a scan so far.
 struct BestEngines {
     count: usize,
-    /// Unsorted, and up to twice as many as needed.
+    /// Unsorted candidates, at most `2 * count`.
     found: Vec<Ranked>,
-    /// An engine that is no better than this one is not among the best.
+    /// The cutoff: engines that rank no better than this one are discarded.
     bar: Ranked,
 }
 
@@ -149,7 +151,7 @@ impl Shortlister {
         }
     }
 
-    /// Records that an engine gets a prompt.
+    /// Records that a prompt is sent to `engine`.
     pub(crate) fn record_prompt(&mut self, ledger: &Ledger, request: &Request, engine: EngineId) {
         if !is_large(ledger) {
             return;
@@ -164,7 +166,8 @@ impl Shortlister {
             .extend(hashes.map(|hash| (hash, engine)));
     }
 
-    /// Returns the engines that last got the longest prefixes of a prompt, and its adapter.
+    /// Returns the engines that most recently received the prompt's longest prefixes or its
+    /// adapter.
     pub(super) fn last_engines_of(&self, request: &Request) -> Vec<EngineId> {
         let engine_of = |hash| {
             self.recent_anchors
@@ -183,7 +186,8 @@ impl Shortlister {
         engines
     }
 
-    /// Returns the `count` engines with the lowest rough cost. `work_of` gives the usual seconds of work for a match.
+    /// Returns the `count` engines with the lowest rough cost. `work_of` maps a match to seconds of
+    /// work on a typical engine.
     pub(super) fn cheapest(
         &self,
         engines: &EngineSet,
@@ -220,7 +224,7 @@ fn is_large(ledger: &Ledger) -> bool {
 
 /// Returns all engines of a small set, and an evenly spaced sample of a large one.
 pub(super) fn sample_of(engines: &EngineSet) -> Vec<EngineId> {
-    // An odd step does not keep hitting the same rank of engines that have 2, 4 or 8.
+    // Use an odd step, to avoid always sampling the same rank of engines with 2, 4 or 8 ranks.
     let step = match engines.len().div_ceil(SHORTLIST) {
         0 | 1 => 1,
         step => step | 1,

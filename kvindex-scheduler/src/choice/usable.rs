@@ -1,4 +1,4 @@
-//! Sorts the engines that a request may use by what they can do for it.
+//! Partitions the engines that a request may use by their effective role.
 
 use std::sync::Arc;
 
@@ -10,15 +10,17 @@ use crate::queue::Pending;
 
 #[derive(Debug, Default)]
 pub(crate) struct Usable {
-    /// Engines that serve whole requests: aggregate ones, and decode engines without a prefill engine.
+    /// Engines that serve whole requests: aggregate ones, and decode engines without a prefill
+    /// engine.
     pub(super) whole: EngineSet,
-    /// The two halves of the groups that have both.
+    /// The prefill and decode engines of the groups that contain both roles.
     pub(super) prefill: EngineSet,
     pub(super) decode: EngineSet,
 }
 
 impl Usable {
-    /// Returns the engines of a request. If it is admitted only to some, and one of these is left, only they compute it.
+    /// Returns the usable engines for a request. If admission restricts it to some engines and one
+    /// of them is still usable, only those compute the prompt.
     pub(crate) fn of(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
         let usable = Self::of_wanted(pending, ledger)?;
         let Some(admitted) = &pending.admitted_to else {
@@ -35,8 +37,8 @@ impl Usable {
         })
     }
 
-    /// Leaves out stalled engines, and those that have become unwanted while the request has
-    /// waited, unless it has no others.
+    /// Returns the usable engines, except those that are stalled or became unwanted while the
+    /// request waited. Falls back to those if no others remain.
     fn of_wanted(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
         let with =
             |engines: &EngineSet| Self::new(&pending.offer, engines, pending.request.always_split);
@@ -59,7 +61,8 @@ impl Usable {
         among(&ledger.available().difference(&withdrawn)).or_else(|_| among(ledger.available()))
     }
 
-    /// With `always_split`, a decode engine without a prefill engine is used only if no other engine can decode.
+    /// Partitions the offer's available engines. With `always_split`, a decode engine without a
+    /// prefill engine is used only if no other engine can decode.
     pub(crate) fn new(
         offer: &Offer,
         available: &EngineSet,
@@ -101,7 +104,7 @@ impl Usable {
     }
 }
 
-/// Returns those of `engines` whose group has one of `partners`.
+/// Returns the `engines` whose group contains one of `partners`.
 fn with_partner(candidates: &Candidates, engines: &EngineSet, partners: &EngineSet) -> EngineSet {
     if engines.is_empty() || partners.is_empty() {
         return EngineSet::default();

@@ -1,4 +1,5 @@
-//! The cost of a request at an engine, in seconds: the delay that it suffers, plus the delay that it causes.
+//! The cost of a request at an engine, in seconds: the delay that it suffers, plus the delay that
+//! it causes.
 //!
 //! ```text
 //! cost = slot + backlog + work                           its own first token
@@ -7,8 +8,8 @@
 //!      + first × sequences ÷ (4 + mean sequences)        balance, for what the estimates miss
 //! ```
 //!
-//! Failures and adapters add to it. A new engine and a prefix in flight get a credit. `docs/scheduling.md` works through
-//! an example, and decision 0051 has the measurements.
+//! Failures and adapters add to it. A new engine and a prefix in flight get a credit.
+//! `docs/scheduling.md` works through an example, and decision 0051 has the measurements.
 
 use super::Estimator;
 use super::speeds::Batch;
@@ -19,27 +20,28 @@ use crate::work::Work;
 
 /// Weight of a prompt's work at an engine whose cache is as full as the fleet's mean.
 const FILL_WEIGHT: f64 = 0.5;
-/// The most that a cache counts as fuller than the mean.
+/// Upper bound on a cache's fill, as a multiple of the fleet's mean.
 const MAX_FILL: f64 = 4.0;
-/// The mean context counts as at least this share of a cache. Less evicts nothing.
+/// Lower bound on the fleet's mean fill (context ÷ capacity). An emptier cache evicts nothing.
 const MIN_MEAN_FILL: f64 = 0.125;
-/// A cache is crowded if its context is more than this share of it.
+/// A cache counts as crowded if its context exceeds this share of its capacity.
 const CROWDED_FILL: f64 = 0.5;
-/// The balance compares an engine's sequences with the mean plus this many. A few requests slow no engine down.
+/// Offset added to the mean number of sequences in the balance term, because a few requests do not
+/// slow an engine down.
 const FEW_SEQUENCES: f64 = 4.0;
-/// Credit for each request that a new engine lacks to its share, in mean times to first token. The requests that lose
-/// least by a miss go there first.
+/// Warm-up credit for each request by which a new engine is below its share, in multiples of the
+/// mean TTFT. The requests that lose least from a cache miss move there first.
 const WARM_UP_CREDIT: f64 = 4.0;
-/// Capacity in tokens of a cache if no engine has told its own: a small one.
+/// Cache capacity in tokens to assume if no engine has reported one. Represents a small cache.
 const DEFAULT_CACHE_TOKENS: f64 = 32_768.0;
-/// Credit for each second of backlog that computes the request's own prefix. Another engine would need as long for that
-/// prefix, and the fleet would compute it twice. A busy fleet needs no credit, because its waiting prompts give
-/// work a price.
+/// Credit for each second of backlog that computes the request's own prefix. Another engine would
+/// take as long for that prefix, and the fleet would compute it twice. A busy fleet needs no
+/// credit, because the delay to its waiting prompts already penalizes extra work.
 const SHARING_CREDIT: f64 = 0.5;
 /// Seconds for loading an adapter into the GPU.
 const ADAPTER_SECONDS: f64 = 0.1;
 
-/// What the costs of one choice have in common.
+/// Computes costs from the inputs that all engines of one choice share.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CostModel<'a> {
     ledger: &'a Ledger,
@@ -54,7 +56,8 @@ pub(crate) struct FleetMeans {
     cache_tokens: f64,
     /// Context ÷ capacity.
     fill: f64,
-    /// Whether an engine has requests, or so many conversations that it will soon evict some.
+    /// Whether any engine has requests in flight, or so many conversations that it will soon evict
+    /// some.
     pub(crate) is_in_use: bool,
 }
 
@@ -89,20 +92,21 @@ fn mean(values: impl Iterator<Item = f64>) -> Option<f64> {
     (count > 0.0).then(|| sum / count)
 }
 
-/// Computing a prompt at one engine.
+/// Inputs for pricing a prefill at one engine.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PromptJob {
-    /// Seconds of work at the usual engine.
+    /// Seconds of work on a typical engine.
     pub(crate) usual_work: f64,
     /// Seconds of the engine's backlog that compute the prefix of this prompt.
     pub(crate) shared_work: f64,
     /// The work of the waiting requests that will go to the engine first.
     pub(crate) queued_ahead: Work,
-    /// The part of the engine's context that is this conversation. `None` if contexts must not count.
+    /// Tokens of the engine's context that belong to this conversation. `None` makes the cost
+    /// ignore contexts.
     pub(crate) own_context: Option<f64>,
 }
 
-/// Generating the answers of a request at one engine.
+/// Inputs for pricing the decoding of a request at one engine.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AnswerJob<'a> {
     pub(crate) prompt_tokens: u32,
@@ -114,7 +118,7 @@ pub(crate) struct AnswerJob<'a> {
     pub(crate) queued_ahead: Batch,
 }
 
-/// Seconds.
+/// A cost in seconds.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Cost {
     /// The expected time until the engine begins the request.
@@ -123,7 +127,7 @@ pub(crate) struct Cost {
 }
 
 impl Cost {
-    /// Returns a cost that is no wait.
+    /// Creates a cost that includes no waiting time.
     pub(crate) fn fixed(seconds: f64) -> Self {
         Self {
             wait: 0.0,
@@ -202,9 +206,10 @@ impl<'a> CostModel<'a> {
         let own_answer = step * (job.answer_tokens - 1.0).max(0.0);
         let usual_answer = step * (self.estimator.traffic.answer_tokens.get() - 1.0).max(0.0);
 
-        // Within one usual answer, all batch slots become free once.
+        // Each batch slot is freed once in the time of a typical answer.
         let slot_wait = (occupancy_with(engine, job) - 1.0).max(0.0) * usual_answer;
-        // The engine begins a request with its first sequence. The others are its own work, and no reason to shed it.
+        // A request starts when its first sequence does. Waiting caused by its other sequences is
+        // no reason to shed it.
         let first_sequence = AnswerJob {
             sequences: 1.0,
             ..job
@@ -220,18 +225,21 @@ impl<'a> CostModel<'a> {
         }
     }
 
-    /// Returns the cost of using an engine at all.
+    /// Returns the costs that do not depend on the request's size: load balance, adapter loading
+    /// and warm-up credit.
     pub(crate) fn of_engine(&self, id: EngineId, adapter: Option<u64>) -> Cost {
         let engine = self.ledger.engine(id);
         let ttft = self.estimator.traffic.ttft.get();
-        // An engine that fails at once must not look idle, so each failure counts like the mean load.
+        // An engine that fails at once must not look idle, so each failure counts like the mean
+        // load.
         let sequences = engine.sequences() + engine.faults * self.means.sequences;
         let balance = ttft * sequences / (FEW_SEQUENCES + self.means.sequences);
         let loading = match adapter {
             Some(adapter) if !engine.has_adapter(adapter) => ADAPTER_SECONDS,
             _ => 0.0,
         };
-        // Give a new engine a warm-up credit. It has no matches, and would get no requests until the others are full.
+        // Give a new engine a warm-up credit. It has no matches, and would get no requests until
+        // the others are full.
         let is_less_busy = engine.sequences() < self.means.sequences;
         let lacking_requests = if is_less_busy {
             self.ledger.lacking_requests(engine)
@@ -242,14 +250,15 @@ impl<'a> CostModel<'a> {
         Cost::fixed(balance + loading - credit)
     }
 
-    /// Returns the weight of a second of an answer. A percent of the whole time counts like one of the first token's.
+    /// Returns the weight of decoding time, such that 1 % of the total latency counts as much as
+    /// 1 % of the TTFT.
     fn answer_weight(&self) -> f64 {
         let traffic = &self.estimator.traffic;
         (traffic.ttft.get() / traffic.whole.get()).min(1.0)
     }
 }
 
-/// Returns an engine's occupancy with a request added. It may be too high while it is below 1.
+/// Returns an engine's occupancy with the request added. Results below 1 may be overestimates.
 fn occupancy_with(engine: &EngineAccount, job: AnswerJob<'_>) -> f64 {
     let batch_slots = engine.slot_use(job.queued_ahead.sequences + job.sequences);
     let memory_with = |tokens: u32| engine.memory_use(job.queued_ahead.tokens + f64::from(tokens));

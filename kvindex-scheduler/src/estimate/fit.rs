@@ -1,34 +1,41 @@
 //! Learns `time = a + b × x + c × y` for a fleet, and one factor for each engine.
 //!
-//! The fit minimises the squares of the relative errors, so that short and long samples count alike. Each coefficient
-//! is kept as a multiple of its prior, which gives the three the same order of magnitude.
+//! The fit minimises the squares of the relative errors, so that short and long samples count
+//! alike. Each coefficient is kept as a multiple of its prior, which gives the three the same order
+//! of magnitude.
 //!
-//! For example, two engines need 30 ms and 5 µs for each token. One gets prompts of 1,500 tokens, and the other of
-//! 30,000. Their times for a token differ fourfold, but one line fits both, so both factors are 1.
+//! For example, two engines need 30 ms and 5 µs for each token. One gets prompts of 1,500 tokens,
+//! and the other of 30,000. Their times for a token differ fourfold, but one line fits both, so
+//! both factors are 1.
 
 use std::time::Duration;
 
 use crate::engine_set::EngineId;
 
 const TERMS: usize = 3;
-/// Weight of the prior, in samples. It only decides what the samples cannot tell apart.
+/// Weight of the prior, in samples. The prior only matters for terms that the samples cannot
+/// distinguish.
 const PRIOR_WEIGHT: f64 = 0.05;
-/// About this many of the last samples count, for the fleet and for an engine.
+/// Approximate window sizes in samples, for the fleet's fit and for an engine's factor.
 const FLEET_MEMORY: f64 = 2000.0;
 const ENGINE_MEMORY: f64 = 100.0;
-/// Until the fleet has this many samples, errors are the prior's, and not an engine's.
+/// Until the fleet has this many samples, errors are attributed to the prior rather than to an
+/// engine.
 const SETTLED_SAMPLES: u64 = 20;
-/// An engine's factor begins with this many imagined samples without an error.
+/// Number of error-free pseudo-samples that bias an engine's factor towards 1.
 const NEUTRAL_SAMPLES: f64 = 5.0;
-/// The time in which an engine's samples lose two thirds of their weight. One that looks slow may get no new ones.
+/// Time constant of the decay of an engine's samples. They must decay, because an engine that looks
+/// slow may receive no new ones.
 const ENGINE_MEMORY_TIME: Duration = Duration::from_secs(1800);
-/// One sample counts as at most this many times longer or shorter than the fit, so that outliers do little harm.
+/// Samples are clamped to within this factor of the fit, to limit the effect of outliers.
 const MAX_ERROR: f64 = 4.0;
-/// An engine's factor is 1 unless it differs by more than this. Smaller differences are mostly noise.
+/// Engine factors within this ratio of 1 are treated as 1, because such small differences are
+/// mostly noise.
 const NOISE: f64 = 1.15;
-/// The least coefficient, as a multiple of its prior.
+/// Lower bound on a coefficient, as a multiple of its prior.
 const MIN_SCALE: f64 = 0.01;
-/// Rounds of coordinate descent for each sample. The fit starts from the last one, so a few are enough.
+/// Rounds of coordinate descent per sample. A few suffice, because the descent starts from the
+/// previous solution.
 const ROUNDS: usize = 4;
 
 /// One measured time.
@@ -38,7 +45,7 @@ pub(super) struct Sample {
     pub(super) x: f64,
     pub(super) y: f64,
     pub(super) seconds: f64,
-    /// How much it says about its engine, from 0 to 1.
+    /// Weight of the sample in its engine's factor, from 0 to 1.
     pub(super) engine_weight: f64,
 }
 
@@ -78,7 +85,7 @@ impl Deviation {
 }
 
 impl Fit {
-    /// `prior` has `a`, `b` and `c` in seconds.
+    /// Creates a fit from the priors for `a`, `b` and `c`, in seconds.
     pub(super) fn new(prior: [f64; TERMS]) -> Self {
         Self {
             prior,
@@ -90,24 +97,24 @@ impl Fit {
         }
     }
 
-    /// Makes an engine a usual one.
+    /// Resets an engine's factor to 1, adding the engine if it is new.
     pub(super) fn reset_engine(&mut self, engine: EngineId) {
         let count = self.engines.len().max(engine.index() + 1);
         self.engines.resize(count, Deviation::NONE);
         self.engines[engine.index()] = Deviation::NONE;
     }
 
-    /// Returns `a` for the usual engine.
+    /// Returns `a` for a typical engine.
     pub(super) fn constant(&self) -> f64 {
         self.prior[0] * self.scale[0]
     }
 
-    /// Returns `b × x + c × y` for the usual engine.
+    /// Returns `b × x + c × y` for a typical engine.
     pub(super) fn variable(&self, x: f64, y: f64) -> f64 {
         self.prior[1] * self.scale[1] * x + self.prior[2] * self.scale[2] * y
     }
 
-    /// Returns how many times longer an engine takes than the usual one.
+    /// Returns how many times longer an engine takes than a typical one.
     pub(super) fn factor(&self, engine: EngineId) -> f64 {
         self.engines[engine.index()].factor
     }
@@ -148,7 +155,7 @@ impl Fit {
         deviation.weight = kept * deviation.weight + sample.engine_weight;
     }
 
-    /// Coordinate descent, because it can keep the coefficients positive.
+    /// Solves the normal equations by coordinate descent, which can keep the coefficients positive.
     fn solve(&mut self) {
         for row in (0..TERMS).cycle().take(ROUNDS * TERMS) {
             let others = (0..TERMS).filter(|column| *column != row);
@@ -161,7 +168,8 @@ impl Fit {
         }
     }
 
-    /// Updates the engines' factors. An error that all engines share is the fit's. O(engines).
+    /// Updates the engines' factors. An error common to all engines is attributed to the fit.
+    /// O(engines).
     pub(super) fn update_factors(&mut self, elapsed: Duration) {
         let sum: f64 = self.engines.iter().map(|engine| engine.sum).sum();
         let weight: f64 = self.engines.iter().map(|engine| engine.weight).sum();

@@ -1,6 +1,8 @@
-//! The estimate: how long a request would take at an engine, and how much it would delay the others.
+//! The estimate: how long a request would take at an engine, and how much it would delay the
+//! others.
 //!
-//! `cost.rs` has the formula. The other files learn its inputs from the requests that this scheduler has placed.
+//! `cost.rs` has the formula. The other files learn its inputs from the requests that this
+//! scheduler has placed.
 
 mod cost;
 mod fit;
@@ -19,10 +21,10 @@ use popularity::Popularity;
 pub(crate) use speeds::{Batch, Speeds, duration};
 use traffic::Traffic;
 
-/// The least time between two samples of an engine's step time, and the least time that one covers.
+/// Minimum interval between samples of an engine's step time, and minimum duration of a sample.
 const STEP_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_STEP_SAMPLE: Duration = Duration::from_millis(500);
-/// The time over which the number of requests without a first token is averaged.
+/// Time constant of the moving average of the number of requests that await their first token.
 const WAITING_MEMORY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -32,15 +34,16 @@ pub(crate) struct Estimator {
     pub(crate) popularity: Popularity,
     /// The mean of `waiting` over the fleet.
     mean_waiting: f64,
-    /// By engine.
+    /// Per-engine statistics, indexed by `EngineId`.
     histories: Vec<EngineHistory>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct EngineHistory {
-    /// The time from which it may give the next sample of its step time.
+    /// The earliest time for the next sample of the engine's step time.
     next_step_sample: Duration,
-    /// The recent mean number of its requests without a first token, in its own queue or in the scheduler's.
+    /// Moving average of the number of requests that await their first token from this engine, in
+    /// its queue or the scheduler's.
     waiting: f64,
 }
 
@@ -52,7 +55,8 @@ impl Estimator {
         self.histories[engine.index()] = EngineHistory::default();
     }
 
-    /// Returns the work that is left of an engine's prompts. Those of other clients count as usual ones.
+    /// Returns an engine's prefill backlog. Prompts from other clients are assumed to be of average
+    /// size.
     pub(crate) fn backlog(&self, engine: &EngineAccount) -> Work {
         engine.prefills.left + Work::of_tokens(self.other_backlog_tokens(engine))
     }
@@ -86,7 +90,8 @@ impl Estimator {
         self.traffic.computed_tokens.add_claim(work.tokens.max(1.0));
     }
 
-    /// Learns an engine's step time from the growth of an answer. `flight` still has the report before.
+    /// Learns an engine's step time from the growth of an answer. `flight` must still hold the
+    /// previous report.
     pub(crate) fn record_output(&mut self, ledger: &Ledger, flight: &Flight, output: Output) {
         let first_token = flight.prefilled_at.map(|at| Output { tokens: 1, at });
         let Some(before) = flight.output.or(first_token) else {
@@ -97,7 +102,7 @@ impl Estimator {
         let elapsed = output.at.saturating_sub(before.at);
         let steps = output.tokens.saturating_sub(before.tokens) / flight.request.sequences;
         let next_sample = &mut self.histories[id.index()].next_step_sample;
-        // Take no sample while the engine has a prefill, because that makes its steps longer.
+        // Skip the sample while the engine is prefilling, which lengthens its steps.
         if steps == 0
             || elapsed < MIN_STEP_SAMPLE
             || output.at < *next_sample
@@ -113,7 +118,8 @@ impl Estimator {
         );
     }
 
-    /// Learns from a request that was served. Returns the tokens of its answers, if they can be told.
+    /// Learns from a served request. Returns its total output tokens, if they are known or can be
+    /// estimated.
     pub(crate) fn record_end(
         &mut self,
         now: Duration,
@@ -131,7 +137,7 @@ impl Estimator {
         let sequences = f64::from(flight.request.sequences);
         let answer_tokens = match flight.output {
             Some(output) => f64::from(output.tokens) / sequences,
-            // The caller does not count tokens, so they follow from the time.
+            // The caller reported no token count, so estimate it from the elapsed time.
             None => {
                 let id = flight.placement.responder();
                 let step = self.speeds.step_seconds(id, Batch::of(ledger.engine(id)));
@@ -142,7 +148,8 @@ impl Estimator {
         Some(answer_tokens * sequences)
     }
 
-    /// Lets `elapsed` pass. `queued_for` counts the requests that wait for an engine in the scheduler. O(engines).
+    /// Advances the moving averages by `elapsed`. `queued_for` returns the number of requests
+    /// queued for an engine in the scheduler. O(engines).
     pub(crate) fn age(
         &mut self,
         ledger: &Ledger,
@@ -162,9 +169,10 @@ impl Estimator {
         self.mean_waiting = sum / ledger.available().len().max(1) as f64;
     }
 
-    /// Returns the number of later prompts that some work at an engine delays.
+    /// Estimates how many later prompts are delayed by additional work at `engine`.
     ///
-    /// The engine's own prompts are delayed at once. Those of the fleet are too, if they would have come here.
+    /// The engine's own prompts are delayed directly. Prompts elsewhere in the fleet are delayed if
+    /// they would otherwise have used this engine.
     fn later_prompts(&self, engine: EngineId) -> f64 {
         self.histories[engine.index()]
             .waiting

@@ -1,10 +1,11 @@
-//! Finds the prefixes that so many conversations share that further engines should cache them.
+//! Finds prefixes that are shared by enough conversations to be worth caching on more engines.
 //!
-//! Computing such a prefix again costs once, and lets an engine take its share of all later requests. So the cost treats
-//! it as cached everywhere, until enough engines have it.
+//! Recomputing such a prefix is a one-time cost, and lets an engine take its share of all later
+//! requests. The cost model therefore treats it as cached everywhere until enough engines hold it.
 //!
-//! For example, 10 % of the conversations of a fleet of 20 engines begin with one system prompt. It deserves
-//! 3 × 0.1 × 20 = 6 copies. Only the first turn of a conversation counts, or one agent would copy its own history.
+//! For example, 10 % of the conversations of a fleet of 20 engines begin with one system prompt. It
+//! deserves 3 × 0.1 × 20 = 6 copies. Only the first turn of a conversation counts, or one agent
+//! would copy its own history.
 
 use foldhash::HashMap;
 use std::collections::VecDeque;
@@ -12,19 +13,20 @@ use std::collections::hash_map::Entry;
 
 use crate::prefix::{Anchor, Prefix, TEMPLATE_BLOCKS};
 
-/// A prefix deserves this many times its share of the engines, so that each of its requests has a choice.
+/// A prefix's target number of copies, as a multiple of its proportional share of the engines. The
+/// surplus gives each request a choice of engines.
 const COPIES: f64 = 3.0;
-/// Number of remembered first turns for each engine, and in all. They take up to 5 KiB each.
+/// Maximum number of remembered first turns, per engine and in total. Each takes up to 5 KiB.
 const TURNS_PER_ENGINE: usize = 32;
 const MAX_TURNS: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(crate) struct Popularity {
-    /// The last first turns, oldest first.
+    /// The first turns of recent conversations, oldest first.
     turns: VecDeque<Prefix>,
-    /// The serial number of the oldest.
+    /// Serial number of the oldest entry in `turns`.
     first_serial: u64,
-    /// By the hash of an anchor.
+    /// Usage of each anchor in `turns`, keyed by anchor hash.
     uses: HashMap<u64, AnchorUse>,
 }
 
@@ -38,7 +40,7 @@ struct AnchorUse {
 impl Popularity {
     /// Returns the length of the prefix that deserves one more copy; 0 if there is none.
     ///
-    /// `holders` counts those of the `engines` that have at least that many tokens of the prompt.
+    /// `holders(n)` returns how many of the `engines` hold at least `n` tokens of the prompt.
     pub(crate) fn tokens_to_copy(
         &self,
         prefix: &Prefix,
@@ -67,7 +69,7 @@ impl Popularity {
         })
     }
 
-    /// Returns the length of the prefix that at least two recent conversations have begun with.
+    /// Returns the length of the prefix that at least two recent conversations began with.
     pub(crate) fn shared_tokens(&self, prefix: &Prefix) -> u32 {
         let mut shared = None;
         let mut limit = u32::MAX;
@@ -83,7 +85,8 @@ impl Popularity {
         })
     }
 
-    /// Returns where a shared prefix ends between `anchor` and the next one at `limit`. The turn `last` has the anchor.
+    /// Returns where a shared prefix ends between `anchor` and the next anchor at `limit`. `last`
+    /// is the serial number of a turn that contains `anchor`.
     fn end_after(&self, prefix: &Prefix, anchor: Anchor, last: u64, limit: u32) -> u32 {
         let common = prefix.longest_common(self.turn(last).into_iter(), anchor.tokens);
         if common < limit {
@@ -113,8 +116,8 @@ impl Popularity {
         }
     }
 
-    /// For a request without a conversation's key. If its prompt continues a remembered one, it takes the place of that
-    /// one, and the result is true.
+    /// Replaces the remembered turn that `prefix` continues, and returns whether there was one.
+    /// Used for requests without a conversation key.
     pub(super) fn replace_continued(&mut self, prefix: &Prefix) -> bool {
         let known = prefix
             .anchors()

@@ -1,4 +1,4 @@
-//! How long the engines take for prompts, and for each token of an answer. Both are learnt.
+//! Learns the engines' prefill time and decode step time.
 
 use std::time::Duration;
 
@@ -7,16 +7,19 @@ use crate::engine_set::EngineId;
 use crate::ledger::{EngineAccount, PrefillSample};
 use crate::work::Work;
 
-/// Seconds for a prompt, for each of its tokens and for each pair in attention, until they are learnt: those of a dense
-/// model of about 30 B parameters on one current GPU.
+/// Prior for the prefill time, in seconds per prompt, per token and per attention pair. Based on a
+/// dense model of about 30 B parameters on one current GPU.
 const PREFILL_PRIOR: [f64; 3] = [0.03, 40e-6, 1.2e-9];
-/// Seconds for a step, for each sequence in it and for each token that it reads; for the same engine.
+/// Prior for the decode time, in seconds per step, per sequence and per attended token. Based on
+/// the same engine as `PREFILL_PRIOR`.
 const DECODE_PRIOR: [f64; 3] = [0.012, 40e-6, 20e-9];
 /// Until the prefill time is learnt, an engine may be this many times slower than the prior.
 const PRIOR_UNCERTAINTY: u32 = 5;
-/// The same for the queue, until the first sample. It is lower, so that prompts of 1,000 tokens still count as short.
+/// Safety factor on the queue's prefill estimates until the first sample. Lower than
+/// `PRIOR_UNCERTAINTY`, so that prompts of 1,000 tokens still count as short.
 const FIRST_UNCERTAINTY: f64 = 3.0;
-/// A sample of prefill time ends after this long, although prompts are left. The first samples are needed sooner.
+/// Maximum duration of a prefill sample, even if prompts remain. The first samples are shorter,
+/// because they are needed sooner.
 const MAX_SAMPLE: Duration = Duration::from_secs(5);
 const MAX_FIRST_SAMPLE: Duration = Duration::from_millis(500);
 
@@ -26,7 +29,7 @@ pub(crate) struct Speeds {
     decode: Fit,
 }
 
-/// What an engine's steps have to do.
+/// The size of a decode batch: its sequences and the tokens that they attend to.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Batch {
     pub(crate) sequences: f64,
@@ -57,17 +60,17 @@ impl Speeds {
         self.decode.reset_engine(engine);
     }
 
-    /// Returns the seconds that any prompt takes: the network, tokenizing and one step.
+    /// Returns the fixed time per prompt in seconds: network, tokenization and one step.
     pub(crate) fn overhead(&self) -> f64 {
         self.prefill.constant()
     }
 
-    /// Returns the seconds for some work at the usual engine.
+    /// Returns the seconds that `work` takes on a typical engine.
     pub(crate) fn usual_seconds(&self, work: Work) -> f64 {
         self.prefill.variable(work.tokens, work.pairs)
     }
 
-    /// Returns how many times longer an engine takes for a prompt than the usual one.
+    /// Returns an engine's prefill time relative to that of a typical engine.
     pub(crate) fn slowness(&self, engine: EngineId) -> f64 {
         self.prefill.factor(engine)
     }
@@ -80,7 +83,8 @@ impl Speeds {
         duration(self.seconds(engine, work))
     }
 
-    /// Returns the time that some work may take, given how little may be known about the engine.
+    /// Returns the expected time for `work`, multiplied by `PRIOR_UNCERTAINTY` until the prefill
+    /// time is learnt.
     pub(crate) fn longest_time(&self, engine: EngineId, work: Work) -> Duration {
         let expected = self.expected_time(engine, work);
         if self.prefill.is_settled() {
@@ -90,12 +94,12 @@ impl Speeds {
         }
     }
 
-    /// Returns true if enough prompts have been timed to tell the parts of their time apart.
+    /// Returns true if there are enough samples to distinguish the terms of the prefill time.
     pub(crate) fn is_settled(&self) -> bool {
         self.prefill.is_settled()
     }
 
-    /// Returns how many times longer than expected a prompt may take, because none has been timed yet.
+    /// Returns the safety factor for prefill estimates, which drops to 1 after the first sample.
     pub(crate) fn first_uncertainty(&self) -> f64 {
         if self.prefill.has_samples() {
             1.0
@@ -120,8 +124,8 @@ impl Speeds {
     }
 
     pub(crate) fn record_prefill(&mut self, engine: EngineId, sample: PrefillSample) {
-        // Weight the sample by its share of computing. The overhead is mostly not the engine's, so short prompts would
-        // otherwise make the engine look slow.
+        // Weight the sample by the share of its time spent computing. Most of the overhead arises
+        // outside the engine, so short prompts would otherwise make the engine look slow.
         let computing = self.usual_seconds(sample.work);
         let engine_share = computing / (computing + self.overhead());
         self.prefill.record(Sample {
@@ -149,7 +153,7 @@ impl Speeds {
     }
 }
 
-/// Returns an estimate in seconds as a time. It is at most a day, so that sums cannot overflow.
+/// Converts an estimate in seconds to a `Duration`, capped at one day so that sums cannot overflow.
 pub(crate) fn duration(seconds: f64) -> Duration {
     const DAY: Duration = Duration::from_secs(86_400);
     Duration::try_from_secs_f64(seconds.max(0.0)).map_or(DAY, |time| time.min(DAY))

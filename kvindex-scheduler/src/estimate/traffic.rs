@@ -1,13 +1,13 @@
-//! What the usual request of a model is like.
+//! Moving averages that describe a model's typical request.
 
 use crate::request::Request;
 
-/// About this many of the last requests count in a mean.
+/// Approximate window size of a moving average, in requests.
 const MEAN_MEMORY: f64 = 500.0;
-/// One request counts as at most this many times the mean, so that a false report does little harm.
+/// Samples are capped at this multiple of the mean, to limit the effect of a false report.
 const MAX_OUTLIER: f64 = 100.0;
 
-/// The mean of the last values. The prior counts as one.
+/// A moving average. The prior counts as one sample.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Mean {
     value: f64,
@@ -38,9 +38,11 @@ impl Mean {
 pub(crate) struct Traffic {
     /// Tokens of one answer.
     pub(super) answer_tokens: Mean,
-    /// Prompt tokens that a request has to compute. A waiting request of another client counts as many.
+    /// Prompt tokens computed per request. Also the assumed size of other clients' waiting
+    /// requests.
     pub(crate) computed_tokens: Mean,
-    /// Seconds to the first token without any queue. With measured times, a queue would raise the weight that causes it.
+    /// TTFT in seconds, excluding queueing. Measured times would create a feedback loop: a queue
+    /// would raise the weight that causes it.
     pub(super) ttft: Mean,
     /// Seconds from arrival to the last token.
     pub(super) whole: Mean,

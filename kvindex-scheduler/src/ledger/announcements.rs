@@ -1,15 +1,17 @@
-//! Decides whether an engine takes announced requests into the ledger.
+//! Decides whether the ledger accepts requests that callers announce for an engine.
 //!
-//! For example, a caller announces a new request at an idle engine twice a second, and ends the one before. None is
-//! ever old enough to be discounted. But after three scrapes without them, the engine ignores announcements, for as
-//! long as they keep coming. A real request among them appears in the metrics, which ends the doubt, and its caller
-//! repeats the announcement within a second.
+//! For example, a caller announces a new request at an idle engine twice a second, and ends the
+//! previous one. None is ever old enough to be discounted. But after three scrapes that do not show
+//! them, the ledger ignores announcements for this engine for as long as they keep coming. A real
+//! request appears in the metrics, which restores trust, and its caller repeats the announcement
+//! within a second.
 
 use std::time::Duration;
 
-/// Number of scrapes that must lack the announced requests, without one between that shows them.
+/// Announcements are ignored once this many scrapes miss the announced requests, with none in
+/// between that shows them.
 const MISSES: u32 = 3;
-/// Misses are forgotten after this long without another one, and without an ignored announcement.
+/// The miss count expires after this long without a miss or an ignored announcement.
 const MEMORY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -19,7 +21,7 @@ pub(super) struct Announcements {
 }
 
 impl Announcements {
-    /// Records a scrape that has requests which may be the announced ones.
+    /// Records a scrape that shows requests which may be the announced ones.
     pub(super) fn record_shown(&mut self) {
         self.misses = 0;
     }
@@ -36,7 +38,8 @@ impl Announcements {
         self.misses >= MISSES && now < self.remembered_until
     }
 
-    /// Returns whether a new announcement counts. One that does not prolongs the doubt.
+    /// Returns whether to accept a new announcement. A rejection extends the period in which
+    /// announcements are ignored.
     pub(super) fn admit(&mut self, now: Duration) -> bool {
         let is_doubted = self.are_doubted(now);
         if is_doubted {

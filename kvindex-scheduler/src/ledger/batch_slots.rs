@@ -1,31 +1,34 @@
-//! Learns how many sequences an engine runs at once: its *batch slots*, vLLM's `max_num_seqs`. Engines do not publish
-//! that limit.
+//! Learns how many sequences an engine runs at once: its *batch slots*, vLLM's `max_num_seqs`.
+//! Engines do not publish that limit.
 //!
-//! For example, an engine's metrics show 32 running and 5 waiting sequences twice, it has never run more, and neither
-//! memory nor prefills explain the wait. Then it has 32 batch slots, until a scrape shows 33.
+//! For example, an engine's metrics show 32 running and 5 waiting sequences twice, it has never run
+//! more, and neither memory nor prefills explain the wait. Then it has 32 batch slots, until a
+//! scrape shows 33.
 
-/// Number of scrapes that establish a limit.
+/// Number of scrapes needed to confirm a limit.
 const SIGHTINGS: u32 = 2;
 
 /// Why sequences wait in an engine's own queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bottleneck {
-    /// None waits, or the ledger explains it: by other prompts, or by the tokens in the cache.
+    /// No sequence waits, or the ledger explains the wait by other prompts or by the tokens in the
+    /// cache.
     None,
     /// The KV cache is full, and its capacity is unknown.
     Memory,
-    /// Nothing else explains it.
+    /// All batch slots appear to be in use, because nothing else explains the wait.
     BatchSlots,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct BatchSlots {
-    /// The most running sequences so far, and the number of scrapes in which others waited beside that many.
+    /// The peak number of running sequences, and the number of scrapes that showed a queue at that
+    /// peak.
     peak: u32,
     sightings: u32,
-    /// The limit of another engine. Engines of one model usually have equal settings.
+    /// A limit learnt from another engine. Engines of one model usually have the same settings.
     borrowed: Option<u32>,
-    /// The running sequences that filled the KV cache in the last scrape.
+    /// Number of running sequences in the last scrape, if they filled the KV cache.
     by_memory: Option<u32>,
 }
 
@@ -47,12 +50,13 @@ impl BatchSlots {
         }
     }
 
-    /// Returns the limit that this engine has shown itself.
+    /// Returns the limit learnt from this engine's own scrapes.
     pub(super) fn learnt(&self) -> Option<u32> {
         (self.sightings >= SIGHTINGS).then_some(self.peak)
     }
 
-    /// Takes the lowest of the fleet's ascending `limits` that the engine has not exceeded.
+    /// Adopts the lowest of the fleet's `limits` that the engine has not exceeded. `limits` must be
+    /// in ascending order.
     pub(super) fn borrow(&mut self, limits: &[u32]) {
         let position = limits.partition_point(|limit| *limit < self.peak);
         self.borrowed = limits.get(position).copied();
@@ -67,7 +71,7 @@ impl BatchSlots {
         self.by_memory
     }
 
-    /// Forgets what only holds while scrapes arrive.
+    /// Clears the memory-based limit, which is only valid with a recent scrape.
     pub(super) fn forget_scrape(&mut self) {
         self.by_memory = None;
     }

@@ -6,10 +6,11 @@ use std::time::Duration;
 use crate::engine_set::EngineId;
 use crate::request::RequestId;
 
-/// The time in which a conversation loses two thirds of its weight in its engine's context. Most users and agents that
-/// return do so within a few minutes.
+/// Time constant of the decay of a conversation's weight in its engine's context. Most users and
+/// agents that return do so within a few minutes.
 pub(super) const CONTEXT_MEMORY: Duration = Duration::from_secs(180);
-/// At least this many conversations are remembered, and at most twice as many. They take up to 11 MiB.
+/// At least this many conversations are remembered, and at most twice as many. They take up to
+/// 11 MiB.
 const TABLE_ENTRIES: usize = 100_000;
 
 /// Returns the share of a context that is left after `elapsed`.
@@ -17,21 +18,22 @@ pub(super) fn context_left(elapsed: Duration) -> f64 {
     (-elapsed.div_duration_f64(CONTEXT_MEMORY)).exp()
 }
 
-/// A request of a conversation.
+/// One request of a conversation, and the engine that it was sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PlacedTurn {
     pub(super) request: RequestId,
     pub(crate) engine: EngineId,
-    /// The engine's incarnation. An engine that has restarted has lost the conversation.
+    /// The engine's incarnation at the time. A restart invalidates the turn, because the cache is
+    /// lost.
     pub(super) incarnation: u32,
     pub(crate) tokens: u32,
-    /// The tokens that it has added to its engine's context.
+    /// Tokens that the turn added to its engine's context.
     pub(super) context_tokens: u32,
     pub(super) at: Duration,
 }
 
 impl PlacedTurn {
-    /// Returns its part of its engine's context.
+    /// Returns the turn's decayed contribution to its engine's context, in tokens.
     pub(super) fn context(self, now: Duration) -> f64 {
         f64::from(self.context_tokens) * context_left(now.saturating_sub(self.at))
     }
@@ -49,7 +51,7 @@ impl LastTurns {
         turn.copied()
     }
 
-    /// Sets the last turn, and returns the one before.
+    /// Sets or clears a conversation's last turn, and returns the previous one.
     pub(super) fn replace(&mut self, key: u64, turn: Option<PlacedTurn>) -> Option<PlacedTurn> {
         let before = self.recent.remove(&key).or_else(|| self.older.remove(&key));
         if self.recent.len() >= TABLE_ENTRIES {

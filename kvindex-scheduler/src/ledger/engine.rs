@@ -14,65 +14,71 @@ use crate::work::Work;
 
 /// The share of a KV cache that running requests can use. Their answers need the rest.
 const USABLE_CACHE: f64 = 0.92;
-/// Number of an engine's requests among which shared prefixes are found. Bounds the time of each change.
+/// Maximum number of an engine's requests to search for shared prefixes. Bounds the cost of each
+/// update.
 const COMPARED_REQUESTS: usize = 512;
-/// Number of an engine's last adapters that count as loaded.
+/// Number of an engine's most recently used adapters that are assumed to be loaded.
 const LOADED_ADAPTERS: usize = 4;
-/// A scrape counts for this long, and other clients are expected for this long after they were seen.
+/// How long a scrape stays valid, and how long an engine counts as shared after other clients were
+/// seen.
 const SCRAPE_MEMORY: Duration = Duration::from_secs(10);
-/// The share of the running sequences that must be past their prefill, before a wait counts as one for a batch slot.
+/// Share of the running sequences that must be decoding before a queue is attributed to a lack of
+/// batch slots.
 const DECODING_SHARE: f64 = 0.9;
-/// A busy engine may have this many prompts although none waits: one that ends, and one on its way.
+/// Number of prompts that a busy engine can have without a queue: one finishing and one in transit.
 const OVERLAPPING_PROMPTS: usize = 2;
-/// Weight of a new scrape in the correction of the memory. A scrape is older than the ledger, so single ones mislead.
+/// EWMA weight of a new scrape in the memory correction. Scrapes lag behind the ledger, so a single
+/// one can mislead.
 const CORRECTION_WEIGHT: f64 = 0.3;
-/// The time in which a failure loses half of its weight, and the weight below which it is forgotten.
+/// Half-life of a failure's weight, and the weight below which failures are forgotten.
 const FAULT_HALF_LIFE: Duration = Duration::from_secs(1);
 const MIN_FAULTS: f64 = 0.1;
-/// The most failures that count. An engine is then forgiven within seven seconds, whatever a caller has claimed.
+/// Cap on the failure count, so that the penalty ends within seven seconds however many failures a
+/// caller reported.
 const MAX_FAULTS: f64 = 8.0;
 
 #[derive(Debug, Default)]
 pub(crate) struct EngineAccount {
-    /// Counts the restarts, and the engines that had this number before.
+    /// Incremented when the engine restarts or its id is reused.
     pub(super) incarnation: u32,
     pub(crate) cache_tokens: Option<u64>,
     pub(crate) host_tokens: Option<u64>,
-    /// Tokens of the conversations that were last here, weighted by their age.
+    /// Tokens of the conversations whose last turn went to this engine, decayed by age.
     pub(crate) context: f64,
-    /// Recent failures. Without them, an engine that fails at once would look idle.
+    /// Decaying count of recent failures. Without it, an engine that fails immediately would look
+    /// idle.
     pub(crate) faults: f64,
-    /// Until this time, the engine's last progress shows that it works.
+    /// The engine counts as working until this time, based on its last progress.
     pub(super) working_until: Duration,
-    /// Number of the engine's last reservation.
+    /// Serial number of the engine's most recent reservation.
     pub(crate) last_chosen: u64,
     pub(crate) prefills: Prefills,
     pub(crate) recent_prompts: RecentPrompts,
-    /// Oldest first.
+    /// Requests in flight, oldest first.
     pub(super) requests: Vec<RunningRequest>,
-    /// Sums over `requests`. `unique_tokens` has each shared block of their prompts once.
+    /// Sums over `requests`. `unique_tokens` counts each shared prompt block once.
     own_sequences: u32,
     prompt_tokens: u64,
     unique_tokens: u64,
     output_tokens: u64,
-    /// The most own sequences at one time since the last scrape.
+    /// Peak of `own_sequences` since the last scrape.
     peak_sequences: u32,
     /// Reservations that the metrics do not show.
     pub(super) discounted: Discounted,
     pub(super) announcements: Announcements,
     pub(super) batch_slots: BatchSlots,
     pub(super) measured: Measured,
-    /// Set while it is new in a fleet that had requests before.
+    /// Warm-up state, while the engine is new to a fleet that already received requests.
     pub(super) warm_up: Option<WarmUp>,
-    /// Most recent first.
+    /// Hashes of recently used adapters, most recent first.
     adapters: Vec<u64>,
 }
 
-/// The time in which a new engine is preferred, so that its cache fills.
+/// The period in which a new engine is preferred, so that its cache fills.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WarmUp {
     pub(super) until: Duration,
-    /// The fleet's `even_share` when it joined.
+    /// The ledger's `even_share` when the engine joined.
     pub(super) even_share_before: f64,
     pub(super) requests: f64,
 }
@@ -82,7 +88,7 @@ pub(super) struct RunningRequest {
     pub(super) id: RequestId,
     prefix: Prefix,
     tokens: u32,
-    /// Without those that the metrics have shown to be over.
+    /// Number of sequences, excluding those that the metrics show to have ended.
     pub(super) sequences: u32,
     output_tokens: u32,
 }
@@ -93,23 +99,23 @@ pub(super) struct Discounted {
     pub(super) sequences: u32,
 }
 
-/// What the engine's last scrapes add to the ledger.
+/// Corrections to the ledger, derived from the engine's recent scrapes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Measured {
-    /// Sequences that the ledger does not know, and those of them that wait.
+    /// Number of sequences unknown to the ledger, and how many of them are waiting.
     other_sequences: f64,
     other_waiting: f64,
-    /// Tokens in the KV cache, less those that the ledger expects there.
+    /// Measured tokens in the KV cache, minus those that the ledger expects.
     memory_correction: f64,
     pub(super) kv_usage: Option<f64>,
     has_queue: bool,
-    /// Whether nothing waited, although the ledger had several prompts.
+    /// Whether the engine's queue was empty although the ledger had several pending prefills.
     was_ahead_of_estimate: bool,
     had_other_clients: bool,
-    /// Own sequences that the last scrape should have shown, and did not.
+    /// Number of the ledger's sequences that were missing from the last scrape.
     pub(super) missing_sequences: u32,
     valid_until: Duration,
-    /// Until this time, other clients count as using the engine.
+    /// The engine counts as shared with other clients until this time.
     shared_until: Duration,
 }
 
@@ -117,17 +123,18 @@ pub(super) struct Measured {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RankScrape {
     pub(super) scrape: EngineScrape,
-    /// Its sequences that the ledger does not count.
+    /// Number of the rank's sequences that the ledger does not account for.
     pub(super) surplus: f64,
     /// Whether discounted reservations are too few to explain the surplus.
     pub(super) has_other_clients: bool,
-    /// Whether the scrape is the mean of several ranks. One may be full while the others idle, so it shows no limit.
+    /// Whether the scrape is the mean of several ranks. A mean reveals no limit, because one rank
+    /// may be full while the others are idle.
     pub(super) is_mean: bool,
 }
 
-/// What the estimate and the queue read.
 impl EngineAccount {
-    /// Returns the tokens that it can keep between turns. A host tier has the device's blocks too, so it adds nothing to them.
+    /// Returns how many tokens the engine can keep cached between turns. This is the maximum of the
+    /// tiers rather than their sum, because a host tier also holds the device's blocks.
     pub(crate) fn capacity(&self) -> Option<u64> {
         self.cache_tokens.max(self.host_tokens)
     }
@@ -140,12 +147,12 @@ impl EngineAccount {
         self.discounted.requests
     }
 
-    /// Returns the sequences that it runs or has queued, those of other clients included.
+    /// Returns the number of running and queued sequences, including those of other clients.
     pub(crate) fn sequences(&self) -> f64 {
         f64::from(self.own_sequences) + self.measured.other_sequences
     }
 
-    /// Returns the sequences that have a first token.
+    /// Returns the number of sequences that are past their first token.
     pub(crate) fn decoding(&self) -> f64 {
         let before_first_token = f64::from(self.prefills.sequences) + self.measured.other_waiting;
         (self.sequences() - before_first_token).max(0.0)
@@ -164,8 +171,9 @@ impl EngineAccount {
         now < self.measured.shared_until
     }
 
-    /// Returns the work of its prompts. Those whose end cannot be seen count only while its metrics could contradict
-    /// the estimate, and do not. A wrong estimate could otherwise keep it idle.
+    /// Returns the engine's prefill backlog. Prefills whose end cannot be observed count only while
+    /// a recent scrape is consistent with the estimate. A wrong estimate could otherwise keep the
+    /// engine idle.
     pub(crate) fn credible_backlog(&self, now: Duration) -> Work {
         if now < self.measured.valid_until && !self.measured.was_ahead_of_estimate {
             self.prefills.left
@@ -174,7 +182,7 @@ impl EngineAccount {
         }
     }
 
-    /// Returns the tokens that each of its steps reads.
+    /// Returns the number of tokens that each decode step attends to.
     pub(crate) fn attended_tokens(&self) -> f64 {
         (self.prompt_tokens + self.output_tokens) as f64 + self.measured.memory_correction.max(0.0)
     }
@@ -183,14 +191,15 @@ impl EngineAccount {
         self.batch_slots.limit()
     }
 
-    /// Returns the number of sequences above which it lets some wait.
+    /// Returns the number of sequences above which the engine starts to queue.
     pub(crate) fn sequence_limit(&self) -> Option<u32> {
         self.batch_slots
             .limit_by_memory()
             .or(self.batch_slots.limit())
     }
 
-    /// Returns the share of its usable KV cache that its requests need, with `more_tokens`; 0 if that is unknown.
+    /// Returns the share of the usable KV cache that the engine's requests plus `more_tokens` need,
+    /// or 0 if the capacity is unknown.
     pub(crate) fn memory_use(&self, more_tokens: f64) -> f64 {
         let Some(capacity) = self.cache_tokens else {
             return 0.0;
@@ -200,7 +209,8 @@ impl EngineAccount {
         (used + more_tokens) / (USABLE_CACHE * capacity as f64)
     }
 
-    /// Returns the share of its batch slots in use, with `more_sequences`; 0 if that is unknown.
+    /// Returns the share of batch slots in use after adding `more_sequences`, or 0 if the limit is
+    /// unknown.
     pub(crate) fn slot_use(&self, more_sequences: f64) -> f64 {
         let limit = self.sequence_limit();
         limit.map_or(0.0, |limit| {
@@ -208,12 +218,14 @@ impl EngineAccount {
         })
     }
 
-    /// Above 1, requests wait for a batch slot or for memory.
+    /// Returns the utilization of batch slots or KV cache, whichever is higher. Above 1, requests
+    /// queue at the engine.
     pub(crate) fn occupancy(&self) -> f64 {
         self.slot_use(0.0).max(self.memory_use(0.0))
     }
 
-    /// Returns the tokens of a prompt that none of its requests has.
+    /// Returns the number of a prompt's tokens that are not shared with any of the engine's
+    /// requests.
     pub(crate) fn unshared_tokens(&self, tokens: u32, prefix: &Prefix) -> u32 {
         if prefix.is_empty() {
             return tokens;
@@ -227,13 +239,12 @@ impl EngineAccount {
         self.adapters.contains(&adapter)
     }
 
-    /// Returns true if a prompt may be waiting for something else than other prompts.
+    /// Returns true if a prompt may be waiting for something other than earlier prompts.
     pub(super) fn has_queue(&self) -> bool {
         self.measured.has_queue || self.occupancy() > 1.0
     }
 }
 
-/// The steps of a request.
 impl EngineAccount {
     pub(super) fn add_request(&mut self, id: RequestId, request: &Request) {
         self.unique_tokens += u64::from(self.unshared_tokens(request.tokens, &request.prefix));
@@ -262,7 +273,7 @@ impl EngineAccount {
         self.faults = MAX_FAULTS.min(self.faults + 1.0);
     }
 
-    /// Sets the tokens that a request has generated. They never decrease.
+    /// Updates a request's count of generated tokens. The count never decreases.
     pub(super) fn set_output(&mut self, id: RequestId, tokens: u32) {
         if let Some(request) = self.requests.iter_mut().find(|request| request.id == id) {
             self.output_tokens += u64::from(tokens.saturating_sub(request.output_tokens));
@@ -270,7 +281,7 @@ impl EngineAccount {
         }
     }
 
-    /// Records that some of a request's sequences are over.
+    /// Records that `count` of a request's sequences ended.
     pub(super) fn end_sequences(&mut self, id: RequestId, count: u32) {
         if let Some(request) = self.requests.iter_mut().find(|request| request.id == id) {
             request.sequences -= count;
@@ -290,15 +301,14 @@ impl EngineAccount {
         self.prompt_tokens -= u64::from(request.tokens);
         self.output_tokens -= u64::from(request.output_tokens);
         let freed = self.unshared_tokens(request.tokens, &request.prefix);
-        // Beyond `COMPARED_REQUESTS`, the sum can be off.
+        // Clamp the sum, which can drift with more than `COMPARED_REQUESTS` requests.
         let unique_tokens = self.unique_tokens.saturating_sub(freed.into());
         self.unique_tokens = unique_tokens.min(self.prompt_tokens);
     }
 }
 
-/// Metrics and time.
 impl EngineAccount {
-    /// Returns the most own sequences at one time since the last call.
+    /// Returns the peak of `own_sequences` since the last call.
     pub(super) fn take_peak_sequences(&mut self) -> u32 {
         std::mem::replace(&mut self.peak_sequences, self.own_sequences)
     }
@@ -317,8 +327,8 @@ impl EngineAccount {
         self.measured.has_queue = scrape.waiting > 0;
         self.measured.was_ahead_of_estimate = scrape.waiting == 0 && self.prefills.len() > 1;
         self.measured.valid_until = now + SCRAPE_MEMORY;
-        // Assume other clients only after two scrapes in a row. A single scrape may show a request that was just
-        // aborted, or one that is not announced yet.
+        // Assume other clients only after two scrapes in a row. A single scrape may show a request
+        // that was just aborted, or one that is not announced yet.
         if rank.has_other_clients && self.measured.had_other_clients {
             self.measured.shared_until = now + SCRAPE_MEMORY;
         }
@@ -329,8 +339,8 @@ impl EngineAccount {
                 .record(scrape.running, self.bottleneck(scrape));
         }
         let bottleneck = self.bottleneck(scrape);
-        // If the index shows the ends of prefills late, the engine seems busy during its pauses. A sample would then
-        // measure the arrival rate, not the engine's speed.
+        // If the index shows the ends of prefills late, the engine seems busy during its pauses. A
+        // sample would then measure the arrival rate, not the engine's speed.
         let may_have_paused =
             scrape.waiting == 0 && self.prefills.awaiting_index() > OVERLAPPING_PROMPTS;
         if bottleneck != Bottleneck::None || rank.has_other_clients || may_have_paused {
@@ -338,7 +348,8 @@ impl EngineAccount {
         }
     }
 
-    /// The ledger does not see other clients, answers without streaming, or the sharing of unmatched prompts.
+    /// Corrects the expected KV usage with a scrape. The ledger cannot see other clients,
+    /// non-streamed answers, or prefixes shared between unmatched prompts.
     fn correct_memory(&mut self, scrape: EngineScrape) {
         let (Some(usage), Some(capacity)) = (scrape.kv_usage, self.cache_tokens) else {
             return;
@@ -347,7 +358,8 @@ impl EngineAccount {
             (self.unique_tokens + self.output_tokens).saturating_sub(self.prefills.tokens_left);
         let difference = usage * capacity as f64 - computed as f64;
         let correction = &mut self.measured.memory_correction;
-        // Do not lower the correction while requests wait: the KV usage lacks them, but they need the memory too.
+        // Do not lower the correction while requests wait: the KV usage excludes them, but they
+        // need memory too.
         if scrape.waiting > 0 && difference < *correction {
             return;
         }
@@ -361,7 +373,8 @@ impl EngineAccount {
         }
         let is_cache_full = scrape.kv_usage.is_some_and(|usage| usage >= USABLE_CACHE);
         match self.cache_tokens {
-            // The ledger counts this engine's memory in tokens, which is more exact than a number of sequences.
+            // The ledger counts this engine's memory in tokens, which is more exact than a number
+            // of sequences.
             Some(_) if is_cache_full || self.memory_use(0.0) >= 1.0 => Bottleneck::None,
             None if is_cache_full => Bottleneck::Memory,
             _ if self.decoding() >= DECODING_SHARE * f64::from(scrape.running) => {
@@ -371,7 +384,8 @@ impl EngineAccount {
         }
     }
 
-    /// Forgets all that an engine loses when it restarts. Its requests stay until their callers end them.
+    /// Clears the state that an engine loses when it restarts. Its requests stay until their
+    /// callers end them.
     pub(super) fn restart(&mut self, now: Duration) {
         self.incarnation = self.incarnation.wrapping_add(1);
         self.context = 0.0;
@@ -386,7 +400,7 @@ impl EngineAccount {
         self.prefills.discard_sample();
     }
 
-    /// Lets `elapsed` pass.
+    /// Decays context and faults by `elapsed`, and expires the warm-up and stale scrapes.
     pub(super) fn age(&mut self, now: Duration, elapsed: Duration) {
         self.context *= context_left(elapsed);
         self.warm_up.take_if(|warm_up| warm_up.until <= now);

@@ -7,16 +7,17 @@ use crate::assignment::Placement;
 use crate::engine_set::EngineId;
 use crate::request::Request;
 
-/// How a request came into the ledger.
+/// How a request entered the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// This scheduler has placed it.
+    /// This scheduler placed the request.
     Scheduled {
         arrived: Duration,
         /// The tokens that were charged to its flow.
         charge: u64,
     },
-    /// A caller says that it has placed it. It counts as load, but nothing is learnt from it.
+    /// A caller reported placing the request. It counts as load, but the estimator does not learn
+    /// from it.
     Announced,
 }
 
@@ -25,20 +26,23 @@ pub(crate) struct Flight {
     pub(crate) request: Request,
     pub(crate) placement: Placement,
     pub(crate) origin: Origin,
-    /// Whether its caller has announced it, or has moved it from the engines that this scheduler chose.
+    /// Whether the caller announced the request, or moved it away from the engines that this
+    /// scheduler chose.
     pub(super) is_placed_by_caller: bool,
     /// Whether the caller has confirmed the engines that this scheduler chose.
     pub(super) is_reported_sent: bool,
     pub(crate) reserved_at: Duration,
-    /// When its prompt was seen to be computed.
+    /// When the end of the prefill was observed.
     pub(crate) prefilled_at: Option<Duration>,
-    /// When the index last showed more of its prompt, which proves that the engine has it.
+    /// When the index last showed more of the prompt, which proves that the engine received the
+    /// request.
     pub(super) confirmed_at: Option<Duration>,
-    /// The last report of its generated tokens.
+    /// The latest report of generated tokens.
     pub(crate) output: Option<Output>,
-    /// The engine whose metrics do not show it. It then counts nowhere.
+    /// The engine whose metrics do not show the request. If set, the request counts as load on no
+    /// engine.
     pub(crate) discounted_by: Option<EngineId>,
-    /// What it has added to its engine's context, and the turn that it has replaced.
+    /// The request's contribution to its engine's context, and the turn that it replaced.
     pub(super) turn: PlacedTurn,
     pub(super) previous_turn: Option<PlacedTurn>,
 }
@@ -50,7 +54,8 @@ pub(crate) struct Output {
 }
 
 impl Flight {
-    /// Returns its arrival, if the estimate may learn from it: this scheduler has placed it, and its engine has it.
+    /// Returns the arrival time if the estimator may learn from the request: this scheduler placed
+    /// it, and it is not discounted.
     pub(crate) fn arrival(&self) -> Option<Duration> {
         match (self.origin, self.discounted_by) {
             (Origin::Scheduled { arrived, .. }, None) => Some(arrived),
@@ -66,7 +71,8 @@ impl Flight {
         self.is_reported_sent && !has_begun && !may_end_unseen
     }
 
-    /// Returns the time from which `engine` should have the request. The decode engine of a pair gets it last.
+    /// Returns the time from which `engine` should have the request. A pair's decode engine
+    /// receives it after the prefill.
     pub(super) fn expected_since(&self, engine: EngineId) -> Option<Duration> {
         if engine == self.placement.first() {
             Some(self.reserved_at)

@@ -1,7 +1,8 @@
-//! The ledger: what is in flight at each engine, and where each conversation was last.
+//! The ledger: the requests in flight at each engine, and the engine that served each conversation
+//! last.
 //!
-//! Callers' reports fill it, the index shows the progress of prefills, and the engines' metrics correct it
-//! (`scrapes.rs`). It counts tokens and sequences; the estimate turns them into seconds.
+//! Callers' reports fill it, the index shows the progress of prefills, and the engines' metrics
+//! correct it (`scrapes.rs`). It counts tokens and sequences; the estimate turns them into seconds.
 
 mod announcements;
 mod batch_slots;
@@ -33,11 +34,10 @@ use prefills::PrefillProgress;
 pub(crate) use prefills::PrefillSample;
 use stalls::Stalls;
 
-/// An offer may still name a removed engine for this long. The engine's number stays unused until
-/// no request with such an offer waits.
+/// How long offers may still name a removed engine. Its id is not reused while a request with such
+/// an offer waits.
 const REUSE_DELAY: Duration = Duration::from_secs(600);
-/// An engine that has joined should get this part of an even share of the requests, until its cache is as warm as the
-/// others'.
+/// Fraction of an even share of the requests that a new engine should receive during its warm-up.
 const WARM_UP_SHARE: f64 = 0.75;
 /// A request that is served within this time may end before the index shows its prompt.
 const INDEX_DELAY: Duration = Duration::from_millis(500);
@@ -46,41 +46,42 @@ const WORKING_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    /// By number. Removed engines stay until their number is used again.
+    /// Accounts, indexed by `EngineId`. A removed engine stays until its id is reused.
     engines: Vec<EngineAccount>,
     present: EngineSet,
     /// The present engines that take new requests.
     available: EngineSet,
-    /// The engines that are drained or probably down. Each waiting request keeps the set of its arrival.
+    /// The engines that are drained or probably down. Each waiting request keeps a snapshot of this
+    /// set from its arrival.
     unwanted: Arc<EngineSet>,
-    /// Oldest first, each with the time of its removal.
+    /// Removed engines with their removal times, oldest first.
     removed: VecDeque<(EngineId, Duration)>,
     /// The engines that have changed since `take_changed`.
     changed: EngineSet,
     flights: HashMap<RequestId, Flight>,
     conversations: LastTurns,
     reservations: u64,
-    /// The requests that each engine would have got so far, if all had got equally many.
+    /// Number of requests that each engine would have received so far under an even distribution.
     even_share: f64,
-    /// The time that contexts refer to.
+    /// The time up to which the contexts are decayed.
     aged_at: Duration,
-    /// Until this time, requests that the ledger lacks may be those of another scheduler.
+    /// Until this time, requests missing from the ledger may belong to another scheduler.
     incomplete_until: Duration,
     pub(crate) stalled_prefills: u64,
     pub(crate) stalls: Stalls,
 }
 
-/// What the index has shown of a prompt.
+/// A prefill's progress according to the index.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct IndexProgress {
     pub(crate) is_complete: bool,
-    /// Whether the index will show more.
+    /// Whether the index is expected to show more of the prompt.
     pub(crate) expects_more: bool,
 }
 
-/// Engines.
 impl Ledger {
-    /// Adds an engine. No waiting request was submitted before `oldest_offer`.
+    /// Adds an engine. `oldest_offer` is a lower bound on the submission times of the waiting
+    /// requests.
     pub(crate) fn add_engine(&mut self, now: Duration, oldest_offer: Duration) -> EngineId {
         let id = self.reuse_number(now, oldest_offer).unwrap_or_else(|| {
             self.engines.push(EngineAccount::default());
@@ -101,7 +102,7 @@ impl Ledger {
         self.engine_mut(id).warm_up = (self.reservations > 0).then_some(warm_up);
     }
 
-    /// Returns the number of requests that a new engine lacks to its share.
+    /// Returns the number of requests by which a new engine is below its warm-up share.
     pub(crate) fn lacking_requests(&self, engine: &EngineAccount) -> f64 {
         let Some(warm_up) = engine.warm_up else {
             return 0.0;
@@ -184,7 +185,8 @@ impl Ledger {
         }
     }
 
-    /// Returns true if the number was ever given to an engine. Other methods panic for any other number.
+    /// Returns true if the id was ever assigned to an engine. `engine` and `engine_mut` panic on
+    /// any other id.
     pub(crate) fn exists(&self, id: EngineId) -> bool {
         id.index() < self.engines.len()
     }
@@ -216,7 +218,6 @@ impl Ledger {
     }
 }
 
-/// Conversations.
 impl Ledger {
     /// Returns the request's previous turn, unless its engine has lost it.
     pub(crate) fn last_turn(&self, request: &Request) -> Option<PlacedTurn> {
@@ -224,12 +225,12 @@ impl Ledger {
         self.is_current(turn).then_some(turn)
     }
 
-    /// Returns true if a turn's prompt is not computed yet, so that nothing can be a reply to its answer.
+    /// Returns true if a turn is still in prefill, so that no request can be a follow-up to it yet.
     pub(crate) fn is_unanswered(&self, turn: PlacedTurn) -> bool {
         self.engine(turn.engine).prefills.contains(turn.request)
     }
 
-    /// Returns true if a request in flight has its prompt computed, as far as the ledger knows or estimates.
+    /// Returns true if a request is in flight and its prefill is known or estimated to be complete.
     pub(crate) fn is_answered(&self, id: RequestId) -> bool {
         self.flight(id)
             .is_some_and(|flight| !self.is_unanswered(flight.turn))
@@ -237,8 +238,9 @@ impl Ledger {
 
     /// Ends the prefill of the previous turn if `request` repeats that turn and adds to it.
     ///
-    /// Such a request has the answer, and has overtaken its report. Only a report can end a prefill at an engine in
-    /// `unseen_caches`, so that engine would still look busy with the whole prompt.
+    /// Such a request contains the previous answer, so it overtook the report of that answer. At an
+    /// engine in `unseen_caches`, only a report can end a prefill, so the engine would still look
+    /// busy with the whole prompt.
     pub(crate) fn end_answered_turn(
         &mut self,
         now: Duration,
@@ -255,13 +257,13 @@ impl Ledger {
             && sent >= least_match_of_prefix(turn.tokens, request.prefix.block_size);
         let is_next_turn = repeats_turn && request.tokens > turn.tokens;
         if is_next_turn && unseen_caches.contains(engine) && self.is_unanswered(turn) {
-            // The time includes the answer, so it is no sample of the engine's speed.
+            // The elapsed time includes decoding, so it is not a valid sample of the prefill speed.
             self.engine_mut(engine).prefills.discard_sample();
             self.end_prefill(now, turn.request, Duration::MAX);
         }
     }
 
-    /// Returns a turn's part of its engine's context.
+    /// Returns a turn's contribution to its engine's context, in tokens.
     pub(crate) fn context_of(&self, turn: PlacedTurn) -> f64 {
         turn.context(self.aged_at)
     }
@@ -270,7 +272,7 @@ impl Ledger {
         self.engine(turn.engine).incarnation == turn.incarnation
     }
 
-    /// Takes one turn out of its engine's context, and puts another into its own.
+    /// Subtracts `old` from its engine's context, and adds `new` to its engine's context.
     fn replace_context(&mut self, old: Option<PlacedTurn>, new: Option<PlacedTurn>) {
         if let Some(turn) = old.filter(|turn| self.is_current(*turn)) {
             let tokens = self.context_of(turn);
@@ -284,7 +286,6 @@ impl Ledger {
     }
 }
 
-/// Requests.
 impl Ledger {
     pub(crate) fn flight(&self, id: RequestId) -> Option<&Flight> {
         self.flights.get(&id)
@@ -314,8 +315,8 @@ impl Ledger {
         let context_tokens = match (origin, request.conversation) {
             (Origin::Announced, _) => 0,
             (Origin::Scheduled { .. }, Some(_)) => request.tokens,
-            // Without a conversation key, add only the uncached tokens. The cached part is probably the previous turn,
-            // which is in the context already.
+            // Without a conversation key, add only the uncached tokens. The cached part is probably
+            // the previous turn, which is in the context already.
             (Origin::Scheduled { .. }, None) => request.tokens.saturating_sub(placement.cached.all),
         };
         let capacity = engine.cache_tokens.unwrap_or(u64::MAX);
@@ -359,12 +360,14 @@ impl Ledger {
         }
     }
 
-    /// Remembers a reserved prompt beyond its request, because the index cannot see the engine's cache.
+    /// Keeps a reserved prompt after its request ends, because the index cannot see the engine's
+    /// cache.
     pub(crate) fn keep_prompt(&mut self, id: RequestId, engine: EngineId) {
         self.engine_mut(engine).recent_prompts.keep(id);
     }
 
-    /// Reserves the engines that a caller has named, unless the metrics of one have made such claims incredible.
+    /// Reserves the engines that a caller named, unless the metrics of one of them contradicted
+    /// recent announcements.
     pub(crate) fn announce(
         &mut self,
         now: Duration,
@@ -402,8 +405,8 @@ impl Ledger {
             self.changed.insert(engine_id);
         }
         if let Some(flight) = self.flights.get_mut(&id) {
-            // Check the flight too, not only `progress`: the prefill may count as ended before the index first shows
-            // it.
+            // Check the flight too, not only `progress`: the prefill may count as ended before the
+            // index first shows it.
             let is_first_sign = flight.confirmed_at.is_none()
                 && flight.placement.first() == engine_id
                 && tokens > flight.placement.cached.device;
@@ -421,7 +424,8 @@ impl Ledger {
         }
     }
 
-    /// Records that a prompt has just been computed. Returns a sample of its engine's speed, at most `max_period` apart.
+    /// Records the end of a prefill. Returns a sample of the engine's speed if the engine now
+    /// pauses, or was busy for `max_period`.
     pub(crate) fn end_prefill(
         &mut self,
         now: Duration,
@@ -485,7 +489,8 @@ impl Ledger {
             for engine in flight.placement.engines() {
                 self.engine_mut(engine).record_fault();
             }
-            // Keep counting its context. An engine that fails every request would otherwise always have the emptiest cache.
+            // Keep counting the request's context. An engine that fails every request would
+            // otherwise always have the emptiest cache.
             self.replace_context(None, Some(flight.turn));
         }
         Some(flight)
@@ -506,8 +511,8 @@ impl Ledger {
         if let Some(key) = flight.request.conversation {
             let last_turn = self.conversations.get(key);
             if last_turn != Some(flight.turn) {
-                // A retry may be reserved before the end of its first attempt is known. If the retry fails too, it must
-                // not bring back that attempt.
+                // A retry may be reserved before the end of its first attempt is known. If the
+                // retry fails too, it must not restore that attempt as the last turn.
                 if let Some(later) = last_turn.and_then(|turn| self.flights.get_mut(&turn.request))
                     && later.previous_turn == Some(flight.turn)
                 {
@@ -521,9 +526,9 @@ impl Ledger {
     }
 }
 
-/// Time.
 impl Ledger {
-    /// Drops the prefills that should have ended. `expected` and `longest` give the time for some work at an engine.
+    /// Drops the prefills that should have ended. `expected` and `longest` return the expected and
+    /// the worst-case duration of work at an engine.
     pub(crate) fn expire_prefills(
         &mut self,
         now: Duration,
@@ -564,7 +569,8 @@ impl Ledger {
         self.stalls.end(engine);
     }
 
-    /// O(engines) while an engine is stalled.
+    /// Recomputes which stalled engines are discredited or avoided. O(engines) while an engine is
+    /// stalled.
     fn update_stalls(&mut self, now: Duration) {
         if self.stalls.is_empty() {
             return;
@@ -579,7 +585,8 @@ impl Ledger {
         self.stalls.update(now, working_engines);
     }
 
-    /// Ages contexts, faults and scrapes. No waiting request was matched before `oldest_match`. O(engines).
+    /// Ages contexts, faults and scrapes. `oldest_match` is a lower bound on the times at which the
+    /// waiting requests were matched. O(engines).
     pub(crate) fn age(&mut self, now: Duration, oldest_match: Duration) {
         let elapsed = now.saturating_sub(self.aged_at);
         self.aged_at = now;

@@ -7,17 +7,20 @@ use crate::matches::Cached;
 use crate::request::{Request, RequestId, Urgency};
 use crate::work::Work;
 
-/// Number of prefills that count in an engine's backlog. Bounds the time of each change.
+/// Maximum number of prefills tracked in an engine's backlog. Bounds the cost of each update.
 const MAX_PREFILLS: usize = 1024;
-/// A prefill expires when its engine has shown no progress for this long, plus `STALL_FACTOR` times the backlog.
+/// A prefill expires when its engine has shown no progress for this long, plus `STALL_FACTOR` times
+/// the backlog.
 const STALL_TIME: Duration = Duration::from_secs(2);
 const STALL_FACTOR: u32 = 3;
-/// The longest time that vLLM waits for the source of a pull: 8 s for the lookup, 10 s for the load, 5 s for its abort.
+/// The longest time that vLLM waits for the source of a pull: 8 s for the lookup, 10 s for the
+/// load, 5 s for its abort.
 const PULL_TIMEOUT: Duration = Duration::from_secs(23);
-/// After the index has missed a prompt, it must show this many before requests wait for its word again.
+/// Number of prompts that the index must show after missing one, before it is trusted again to
+/// signal the end of prefills.
 const PROMPTS_TO_REGAIN_TRUST: u32 = 20;
 
-/// A time in which an engine has computed prompts without a pause, and their work.
+/// The duration and work of a period in which an engine computed prompts without a pause.
 ///
 /// Single prompts cannot be timed, because they share the engine's steps.
 #[derive(Debug, Clone, Copy)]
@@ -26,7 +29,7 @@ pub(crate) struct PrefillSample {
     pub(crate) time: Duration,
 }
 
-/// What a match in the index says about a prefill.
+/// The progress of a prefill, as indicated by a match in the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PrefillProgress {
     Unchanged,
@@ -36,21 +39,23 @@ pub(super) enum PrefillProgress {
 
 #[derive(Debug, Default)]
 pub(crate) struct Prefills {
-    /// Oldest first.
+    /// Pending prefills, oldest first.
     list: Vec<Prefill>,
-    /// The work that is left of all, of those whose end will be seen, and of the longest of those.
+    /// Remaining work of all prefills, of those whose end can be observed, and of the longest
+    /// observable one.
     pub(crate) left: Work,
     pub(crate) observed: Work,
     pub(crate) longest: Work,
     pub(crate) tokens_left: u64,
     pub(crate) sequences: u32,
-    /// The work of all prompts so far.
+    /// Cumulative work of all prompts sent to the engine.
     pub(crate) given: Work,
     /// When the engine began the first prompt, or last showed progress.
     advanced_at: Duration,
-    /// `None` if the time since the last pause includes anything but the computing of known prompts.
+    /// The current busy period. `None` if the time since the last pause includes anything other
+    /// than computing known prompts.
     period: Option<BusyPeriod>,
-    /// The prompts that the index has yet to show, before it counts as a signal of their ends.
+    /// Number of prompts that the index must still show before `EndSignal::Index` is used again.
     owed_prompts: u32,
 }
 
@@ -62,7 +67,7 @@ struct Prefill {
     /// The match, which grows as the index receives blocks.
     cached: Cached,
     pull: PullState,
-    /// Length of the match that shows the prefill's end.
+    /// The match length at which the prefill counts as complete.
     complete_at: u32,
     /// Length of the longest match that the index can show.
     visible_tokens: u32,
@@ -74,16 +79,18 @@ struct Prefill {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PullState {
     None,
-    /// This many tokens beyond the match should arrive.
+    /// The pull is expected to deliver this many tokens beyond the match.
     Expected(u32),
-    /// The index has shown more than the engine had, so the match tells what is left to compute.
+    /// The index shows more than the engine's original match, so the match alone determines the
+    /// remaining work.
     Over,
 }
 
 /// How the end of a prefill becomes known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EndSignal {
-    /// The caller reports the first token, or an end that comes with it, unless the index shows the last block earlier.
+    /// The caller reports the first token, or the end of a request that stops there. The index may
+    /// show the last block earlier.
     FirstToken,
     /// The index shows the last block.
     Index,
@@ -94,7 +101,7 @@ enum EndSignal {
 #[derive(Debug, Clone, Copy)]
 struct BusyPeriod {
     began: Duration,
-    /// Of the prompts that have ended.
+    /// Total work of the prefills that ended in this period.
     work: Work,
 }
 
@@ -151,7 +158,7 @@ impl Prefills {
             .count()
     }
 
-    /// Returns true if a prefill has shown no sign of its pull, and its end will be seen.
+    /// Returns true if a prefill's pull is still outstanding and the prefill's end can be observed.
     pub(crate) fn awaits_pull(&self, id: RequestId) -> bool {
         let prefill = self.position(id).map(|position| &self.list[position]);
         prefill.is_some_and(|prefill| prefill.is_pulling() && prefill.end != EndSignal::Estimate)
@@ -252,8 +259,8 @@ impl Prefills {
         position.is_some_and(|position| tokens < self.list[position].visible_tokens)
     }
 
-    /// Ends a prefill that has just been computed. Returns a sample if the engine now pauses, or has been busy for
-    /// `max_period`.
+    /// Ends a prefill that has just been computed. Returns a sample if the engine now pauses, or
+    /// has been busy for `max_period`.
     pub(super) fn end(
         &mut self,
         now: Duration,
@@ -292,8 +299,9 @@ impl Prefills {
         self.add_up();
     }
 
-    /// Records that a prompt is overdue in the index. The engine may send no events, or have other tokens than the caller.
-    /// Requests would then wait for ends that never show, so those are estimated instead.
+    /// Records that a prompt is overdue in the index, and switches to estimating the ends of
+    /// prefills. The engine may send no events, or use different tokens than the caller, so
+    /// requests would wait for ends that never appear.
     pub(super) fn record_missed(&mut self, id: RequestId) {
         let position = self.position(id);
         if position.is_none_or(|position| self.list[position].end != EndSignal::Index) {
@@ -314,7 +322,7 @@ impl Prefills {
         self.owed_prompts = self.owed_prompts.saturating_sub(1);
     }
 
-    /// Keeps the present busy period from becoming a sample.
+    /// Prevents the current busy period from being used as a sample.
     pub(super) fn discard_sample(&mut self) {
         self.period = None;
     }
@@ -326,7 +334,7 @@ impl Prefills {
         self.period = self.list.iter().all(is_known).then(|| BusyPeriod::new(now));
     }
 
-    /// Removes the first prefill if its end will not be seen, and its expected time is over.
+    /// Removes the first prefill if its end cannot be observed and its expected time has elapsed.
     pub(super) fn pop_estimated(
         &mut self,
         now: Duration,
@@ -352,7 +360,8 @@ impl Prefills {
         // A short prompt may share its step with a long one, so the whole backlog counts.
         let mut limit = STALL_TIME + STALL_FACTOR * time_of(self.left);
         if first.is_pulling() {
-            // It is not this engine's fault if it waits for the source in vain, and then computes those tokens too.
+            // Allow for a failed pull, which is not this engine's fault: it waits for the timeout
+            // and then computes those tokens too.
             let whole = Work::of_prompt(first.tokens, first.cached);
             limit += PULL_TIMEOUT + STALL_FACTOR * time_of(whole);
         }
@@ -365,7 +374,7 @@ impl Prefills {
         Some(id)
     }
 
-    /// Records that the engine has a reason not to advance.
+    /// Restarts the stall timer, because the engine has a legitimate reason not to advance.
     pub(super) fn postpone_stall(&mut self, now: Duration) {
         let first = self.list.first();
         if first.is_some_and(|first| first.end != EndSignal::Estimate) {

@@ -1,7 +1,7 @@
 //! The prompts that an engine is about to cache, or has cached since a request was matched.
 //!
-//! The index never shows the prompts of an unseen cache. They stay here, so that requests about one document find each
-//! other without events.
+//! If the index cannot see an engine's cache, its prompts stay here, so that requests about the
+//! same document match each other without KV events.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,14 +10,16 @@ use crate::matches::Cached;
 use crate::prefix::Prefix;
 use crate::request::{Request, RequestId};
 
-/// Number of an engine's last prompts that a new one is compared with. Bounds the time of a choice.
+/// Number of an engine's recent prompts that a new one is compared with. Bounds the time that a
+/// choice takes.
 const COMPARED_PROMPTS: usize = 64;
 /// How long a computed prompt counts as cached while the index does not show it.
 const UNCONFIRMED_TIME: Duration = Duration::from_secs(2);
-/// The same after the index has shown it. A request may have been matched just before.
+/// How long a prompt still counts as cached after the index shows it. A request may have been
+/// matched just before.
 const CONFIRMED_TIME: Duration = Duration::from_millis(100);
 
-/// Newest first.
+/// The prompts recently sent to one engine, newest first.
 #[derive(Debug, Default)]
 pub(crate) struct RecentPrompts(VecDeque<RecentPrompt>);
 
@@ -26,14 +28,14 @@ struct RecentPrompt {
     id: RequestId,
     prefix: Prefix,
     visible_tokens: u32,
-    /// A match from this time on tells whether the engine has the prompt.
+    /// The time from which a match from the index is authoritative for this prompt.
     indexed_at: Duration,
-    /// Whether it went to an unseen cache.
+    /// Whether the prompt is retained because the index cannot see the engine's cache.
     is_kept: bool,
 }
 
 impl RecentPrompts {
-    /// Returns a match with the prompts that the index could not show at the time `matched_at`.
+    /// Extends `cached` with the prompts that the index could not yet show at `matched_at`.
     pub(crate) fn extend_match(
         &self,
         prefix: &Prefix,
@@ -51,7 +53,8 @@ impl RecentPrompts {
         cached.map(|tokens| tokens.max(common))
     }
 
-    /// Returns the match of an unseen cache: with its last prompts, as far as they fit into `cache_tokens`.
+    /// Estimates the match for a cache that the index cannot see, from as many recent prompts as
+    /// fit into `cache_tokens`.
     pub(crate) fn unseen_match(&self, prefix: &Prefix, cache_tokens: Option<u64>) -> u32 {
         let mut room = cache_tokens.unwrap_or(u64::MAX);
         let prompts = self.0.iter().map(|prompt| &prompt.prefix);
@@ -63,7 +66,7 @@ impl RecentPrompts {
         prefix.longest_common(fitting.filter(|other| other.scope == prefix.scope), 0)
     }
 
-    /// Keeps a prompt until newer ones take its place.
+    /// Keeps a prompt until newer ones displace it.
     pub(super) fn keep(&mut self, id: RequestId) {
         if let Some(prompt) = self.0.iter_mut().find(|prompt| prompt.id == id) {
             prompt.is_kept = true;
@@ -84,7 +87,7 @@ impl RecentPrompts {
         self.0.truncate(COMPARED_PROMPTS);
     }
 
-    /// Records the tokens of a prompt that the index shows. Returns true if it should show more soon.
+    /// Records how many tokens of a prompt the index shows. Returns true if more are expected soon.
     pub(super) fn record_cached(&mut self, now: Duration, id: RequestId, tokens: u32) -> bool {
         let Some(prompt) = self.0.iter_mut().find(|prompt| prompt.id == id) else {
             return false;
@@ -96,7 +99,7 @@ impl RecentPrompts {
         false
     }
 
-    /// Records that the engine has computed a prompt, or no longer will.
+    /// Records that a prompt's prefill completed or was abandoned.
     pub(super) fn record_end(&mut self, now: Duration, id: RequestId) {
         if let Some(prompt) = self.0.iter_mut().find(|prompt| prompt.id == id) {
             prompt.indexed_at = prompt.indexed_at.min(now + UNCONFIRMED_TIME);
@@ -108,7 +111,7 @@ impl RecentPrompts {
         self.0.retain(|prompt| prompt.id != id);
     }
 
-    /// Removes the prompts that every match since `oldest_match` has seen in the index.
+    /// Removes the prompts for which the index was already authoritative at `oldest_match`.
     pub(super) fn forget_indexed(&mut self, oldest_match: Duration) {
         self.0
             .retain(|prompt| prompt.is_kept || prompt.indexed_at > oldest_match);

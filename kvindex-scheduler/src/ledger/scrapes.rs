@@ -1,12 +1,14 @@
-//! Compares an engine's metrics with the ledger. Measurements outrank claims.
+//! Reconciles the ledger with an engine's metrics, which take precedence over callers' reports.
 //!
-//! If the engine shows more sequences than the ledger, other clients use it, and they count as load. If it shows fewer,
-//! a caller has invented or abandoned a reservation. The metrics do not tell which one, so those with the least
-//! evidence are *discounted*: they stay reserved until their callers end them, but count nowhere. If that hits a real
-//! request, the engine's metrics still count it.
+//! If the engine shows more sequences than the ledger, other clients use it, and they count as
+//! load. If it shows fewer, a caller invented or abandoned a reservation. The metrics do not
+//! identify which one, so those with the least evidence are *discounted*: they stay reserved until
+//! their callers end them, but do not count as load. A real request that is discounted by mistake
+//! still counts through the engine's metrics.
 //!
-//! A caller could evade that by replacing or moving its announced requests before they are due. So an engine at which
-//! they are missing again and again takes no more announcements (`announcements.rs`).
+//! A caller could evade this by replacing or moving its announced requests before they are due. So
+//! the ledger stops accepting announcements for an engine at which they are repeatedly missing
+//! (`announcements.rs`).
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -18,16 +20,20 @@ use crate::engine_set::{EngineId, EngineSet};
 use crate::reports::EngineScrape;
 use crate::request::RequestId;
 
-/// The time that a request may need to appear in its engine's metrics: it is sent and tokenized first.
+/// The time that a request may need to appear in its engine's metrics: it is sent and tokenized
+/// first.
 const TRANSIT_TIME: Duration = Duration::from_secs(1);
-/// The same for a request that was sent as planned. vLLM updates its gauges only after a step, and
-/// a step with a prefill can take seconds.
+/// The time that a request sent as planned may need to appear in the metrics. vLLM updates its
+/// gauges only after a step, and a step with a prefill can take seconds.
 const FIRST_STEP_TIME: Duration = Duration::from_secs(15);
-/// For this long after the index has shown progress, a request is at its engine, whatever the metrics say.
+/// How long progress in the index proves that a request is at its engine, regardless of the
+/// metrics.
 const PROOF_TIME: Duration = Duration::from_secs(3);
-/// The time in which callers announce their open requests to a scheduler that has taken over. They do so once a second.
+/// The time that callers have to announce their open requests after a failover. They do so once a
+/// second.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(3);
-/// More sequences than any engine has. Keeps sums from overflowing.
+/// Cap on the sequence counts in a scrape, above that of any real engine. Keeps sums from
+/// overflowing.
 const MAX_SHOWN: u32 = 1_000_000;
 
 /// A request that a scrape should show.
@@ -39,16 +45,18 @@ struct ExpectedRequest {
     evidence: ClaimSupport,
 }
 
-/// The evidence for a request, in the order in which requests explain missing sequences.
+/// Evidence that a request is at its engine, weakest first. Missing sequences are attributed to
+/// requests in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ClaimSupport {
-    /// Only its caller says where it is.
+    /// The only evidence is the caller's announcement.
     Announced,
     /// The request may be in a step that has not ended. It explains missing sequences, but is not
     /// discounted.
     InFirstStep,
     Scheduled,
-    /// The index shows that its engine is computing it, or has done so and the answer still grows.
+    /// The index shows that the engine is computing the prompt, or it did so earlier and the answer
+    /// is still growing.
     Proven,
 }
 
@@ -71,7 +79,8 @@ impl Ledger {
         self.incomplete_until = now + ANNOUNCEMENT_TIME;
     }
 
-    /// The engine may also have `connecting` requests, which open connections for pulls. O(requests of these ranks).
+    /// Reconciles the ledger with a scrape that covers `ranks`. The scrape may include `connecting`
+    /// extra requests, which open connections for pulls. O(requests of these ranks).
     pub(crate) fn record_scrape(
         &mut self,
         now: Duration,
@@ -90,8 +99,8 @@ impl Ledger {
         self.discount_missing(now, &ranks, shown);
         self.check_announcements(now, &ranks, shown);
 
-        // Use the peak of own sequences since the last scrape, because the metrics may still show a request that has
-        // ended.
+        // Use the peak of own sequences since the last scrape, because the metrics may still show a
+        // request that has ended.
         let mut own = connecting;
         let mut discounted = 0_u32;
         for rank in &ranks {
@@ -130,8 +139,9 @@ impl Ledger {
         }
     }
 
-    /// Takes a change of a rank's KV usage as progress. A rank that hangs under load keeps showing
-    /// a queue, which excuses its prefills, so only the frozen usage reveals its stall.
+    /// Treats a change in a rank's KV usage as progress. A rank that hangs under load keeps
+    /// reporting a queue, which keeps its prefills from expiring, so only the frozen usage reveals
+    /// the stall.
     fn check_progress(&mut self, now: Duration, rank: EngineId, usage: Option<f64>) {
         let engine = self.engine(rank);
         let Some((before, after)) = engine.measured.kv_usage.zip(usage) else {
@@ -156,8 +166,8 @@ impl Ledger {
         }
     }
 
-    /// Other clients' requests would hide an invented one from the count. So beside them, a prompt stays in the backlog
-    /// only for a short time on its caller's word alone.
+    /// Removes announced prompts from a shared engine's backlog if they are unconfirmed after
+    /// `PROOF_TIME`. Other clients' requests would mask an invented one in the sequence count.
     fn drop_unproven_prompts(&mut self, now: Duration, engine: EngineId) {
         for request in self.expected_requests(now, &[engine]) {
             let is_old = self.flights[&request.id].reserved_at + PROOF_TIME <= now;
@@ -167,7 +177,8 @@ impl Ledger {
         }
     }
 
-    /// Compares a scrape with the announced requests that are too young to be expected one by one.
+    /// Compares a scrape with the announced requests that are too recent to be checked
+    /// individually.
     fn check_announcements(&mut self, now: Duration, ranks: &[EngineId], shown: u32) {
         let mut young = Vec::new();
         let mut unexplained = shown;
@@ -175,7 +186,8 @@ impl Ledger {
             for running in &self.engine(engine).requests {
                 let flight = &self.flights[&running.id];
                 match flight.expected_since(engine) {
-                    // An older request explains only one sequence, because its other answers may have ended.
+                    // An older request explains only one sequence, because its other answers may
+                    // have ended.
                     Some(since) if since + TRANSIT_TIME <= now => {
                         unexplained = unexplained.saturating_sub(1);
                     }
@@ -187,7 +199,8 @@ impl Ledger {
         if young.is_empty() {
             return;
         }
-        // Half of the young requests are enough, because a few are always on their way or have just ended.
+        // The scrape only needs to show half of the recent requests, because a few are always in
+        // transit or just ended.
         let are_shown = 2 * unexplained as usize >= young.len();
         for &rank in ranks {
             let announcements = &mut self.engine_mut(rank).announcements;
@@ -204,7 +217,7 @@ impl Ledger {
         }
     }
 
-    /// Discounts as many sequences as this scrape and the one before have both lacked.
+    /// Discounts as many sequences as are missing from both this scrape and the previous one.
     fn discount_missing(&mut self, now: Duration, ranks: &[EngineId], shown: u32) {
         let mut expected = self.expected_requests(now, ranks);
         let sequences = expected.iter().map(|request| request.sequences);
@@ -212,8 +225,8 @@ impl Ledger {
         let certain = missing.min(self.engine(ranks[0]).measured.missing_sequences);
         let mut unexplained = certain;
         if unexplained > 0 {
-            // First assume that requests with several answers have finished some. Those answers end at different times,
-            // and no caller reports that.
+            // First assume that requests with several answers have finished some. Those answers end
+            // at different times, and no caller reports that.
             expected.sort_by_key(|request| (request.evidence, Reverse(request.sequences)));
             for request in &expected {
                 let ended = unexplained.min(request.sequences - 1);
@@ -230,7 +243,8 @@ impl Ledger {
                 if request.evidence == ClaimSupport::InFirstStep {
                     continue;
                 }
-                // The gauges of a hung rank are frozen. A sum over ranks does not name that rank.
+                // Missing requests can indicate a hung rank, whose gauges are frozen. A sum over
+                // several ranks does not identify which one hangs.
                 let is_stalled = ranks.len() == 1 && self.flights[&request.id].awaits_first_step();
                 if is_stalled && self.is_present(request.engine) {
                     let since = now.max(self.engine(request.engine).working_until);
@@ -267,7 +281,8 @@ impl Ledger {
             return;
         };
         if flight.placement.plan.is_pair() && flight.prefilled_at.is_none() {
-            // The prefill of a pair may have ended unseen. The decode engine's metrics will tell.
+            // A pair's prefill may have ended unobserved. Assume so, and let the decode engine's
+            // metrics verify the request.
             flight.prefilled_at = Some(now);
             self.engine_mut(engine).remove_request(now, id);
         } else if flight.discounted_by.is_none() {

@@ -1,21 +1,23 @@
-//! Tracks the engines that have left a prompt uncomputed, and have shown no progress since.
+//! Tracks the engines that failed to compute a prompt and have shown no progress since.
 //!
-//! A router's circuit breaker judges an address, so the healthy ranks behind it hide a hung one.
-//! The hung rank still has the best match for its conversations, and would get all their retries.
-//! So a *stalled* engine gets no credit for its cache or for a conversation.
+//! A router's circuit breaker covers a whole address, so healthy ranks mask a hung one. The hung
+//! rank still has the best match for its conversations, and would receive all their retries. The
+//! cost of a *stalled* engine therefore ignores its cache and its conversations.
 //!
-//! A hung rank also looks idle, because its gauges are frozen and its clients leave. So it is
-//! avoided too, except for one trial request every 10 to 30 s. Its first token ends the stall.
+//! A hung rank also looks idle, because its gauges are frozen and its clients leave. So it is also
+//! avoided, except for one trial request every 10 to 30 s. The trial's first token ends the stall.
 //!
-//! A fleet-wide pause is no evidence against one engine. Stalled engines therefore keep their
-//! credit while no other engine works, and are avoided only while at least as many others work.
+//! A fleet-wide pause does not indicate a fault in one engine. The matches of stalled engines
+//! therefore still count while no other engine works, and stalled engines are avoided only while at
+//! least as many others work.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::engine_set::{EngineId, EngineSet};
 
-/// Bounds of the time between two trial requests. Within them, it is the stall's length so far.
+/// Bounds on the interval between trial requests, which otherwise equals the stall's duration so
+/// far.
 const MIN_TRIAL_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_TRIAL_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -38,7 +40,7 @@ impl Stalls {
         &self.discredited
     }
 
-    /// Returns the engines that get only the requests which have no other engine.
+    /// Returns the engines that are used only if a request has no alternative.
     pub(crate) fn avoided(&self) -> &EngineSet {
         &self.avoided
     }
@@ -67,7 +69,8 @@ impl Stalls {
         }
     }
 
-    /// Records that an engine gets a request, which is a trial if the engine is stalled.
+    /// Records that a request is sent to an engine. If the engine is stalled, the request counts as
+    /// a trial.
     pub(super) fn record_request(&mut self, now: Duration, engine: EngineId) {
         if let Some(stall) = self.stalls.get_mut(&engine) {
             let length = now.saturating_sub(stall.since);
@@ -75,7 +78,7 @@ impl Stalls {
         }
     }
 
-    /// Recomputes both sets, given the number of other engines that work.
+    /// Recomputes `discredited` and `avoided`, given the number of working engines.
     pub(super) fn update(&mut self, now: Duration, working_engines: usize) {
         self.discredited = EngineSet::default();
         self.avoided = EngineSet::default();

@@ -1,9 +1,11 @@
-//! Keeps an engine out of pulls for a while, after a pull has failed or was slow.
+//! Temporarily excludes an engine from pulls after a failed or slow pull.
 //!
-//! One bad pull does not tell whether the source, the puller or the request was at fault. The source gets a cooldown at
-//! once, because a frozen one delays each request by seconds. Two rules limit the harm if that was wrong:
+//! One bad pull does not show whether the source, the puller or the request was at fault. The
+//! source enters cooldown immediately, because a frozen source delays each request by seconds. Two
+//! rules limit the harm if that is wrong:
 //!
-//! - At most half of a mesh is in cooldown. A further source replaces the one whose cooldown would end first.
+//! - At most half of a mesh is in cooldown. A further source replaces the one whose cooldown would
+//!   end first.
 //! - If a puller fails with a third source in a row, the puller gets the cooldown instead.
 
 use std::collections::BTreeMap;
@@ -11,14 +13,15 @@ use std::time::Duration;
 
 use crate::engine_set::EngineId;
 
-/// The first cooldown. It is longer than the 8 s and 10 s that vLLM waits for a frozen source.
+/// Length of the first cooldown. Exceeds the 8 s and 10 s that vLLM waits for a frozen source.
 const FIRST_COOLDOWN: Duration = Duration::from_secs(30);
-/// A cooldown doubles with each failure in a row, at most this often: up to four minutes.
+/// Maximum number of times that consecutive failures double the cooldown, which caps it at four
+/// minutes.
 const MAX_DOUBLINGS: u32 = 3;
-/// A puller that has failed with this many sources in a row is itself at fault.
+/// A puller is blamed once it fails with this many different sources in a row.
 const SOURCES_TO_BLAME_PULLER: usize = 3;
 
-/// Has only the engines whose last pull was bad.
+/// Cooldown state of the engines whose last pull failed or was slow.
 #[derive(Debug, Default)]
 pub(crate) struct Cooldowns {
     sources: BTreeMap<EngineId, Cooldown>,
@@ -34,19 +37,19 @@ struct Cooldown {
 
 #[derive(Debug, Default)]
 struct PullerFailures {
-    /// The last sources that it has failed with since its last good pull.
+    /// The most recent sources that the puller failed with since its last good pull.
     sources: Vec<EngineId>,
     cooldown: Cooldown,
 }
 
-/// What a bad pull has caused.
+/// The consequence of a failed or slow pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PullBlame {
-    /// One of its engines was in cooldown already.
+    /// The source or the puller was already in cooldown.
     Known,
-    /// The source gets a cooldown.
+    /// The source enters cooldown.
     Source,
-    /// This engine gets a cooldown, and has failed before. It may have lost its connections.
+    /// This engine enters cooldown after repeated failures. It may have lost its connections.
     Repeated(EngineId),
 }
 
@@ -58,7 +61,7 @@ impl Cooldown {
 }
 
 impl Cooldowns {
-    /// Returns the time for which an engine is no source.
+    /// Returns an engine's remaining cooldown as a source.
     pub(crate) fn cooldown_of_source(&self, now: Duration, source: EngineId) -> Option<Duration> {
         let until = self.sources.get(&source)?.until;
         (now < until).then(|| until - now)
@@ -77,7 +80,7 @@ impl Cooldowns {
         failures.is_some_and(|failures| now < failures.cooldown.until)
     }
 
-    /// Records a bad pull. `mesh` has the source and its peers.
+    /// Records a failed or slow pull. `mesh` contains the source and its peers.
     pub(super) fn record_failure(
         &mut self,
         now: Duration,
@@ -108,7 +111,7 @@ impl Cooldowns {
         }
     }
 
-    /// Ends cooldowns until one more engine of the mesh may get one.
+    /// Ends cooldowns early, so that one more can start without exceeding half of the mesh.
     fn make_room(&mut self, now: Duration, mesh: &[EngineId]) {
         let cooldown_of =
             |source: &EngineId| Some((self.cooldown_of_source(now, *source)?, *source));
@@ -120,7 +123,8 @@ impl Cooldowns {
         }
     }
 
-    /// Records a good pull. It ends no cooldown, because it may be older than the failure.
+    /// Records a successful pull. An active cooldown continues, because the pull may predate the
+    /// failure.
     pub(super) fn record_success(&mut self, now: Duration, source: EngineId, puller: EngineId) {
         if self.cooldown_of_source(now, source).is_none() {
             self.sources.remove(&source);

@@ -1,11 +1,12 @@
-//! How much of a prompt the engines could give to their peers.
+//! How much of a prompt peers could pull from each engine.
 
 use crate::engine_set::{EngineId, EngineSet};
 
-/// The prefixes of one prompt that engines have on their host tier alone. Engines with equal lengths form one group.
+/// The prefixes of one prompt that engines have on their host tier alone. Engines with equal
+/// lengths form one group.
 ///
-/// A peer can read only that tier. So these lengths can be shorter than [`Cached::host`](crate::Cached::host), which
-/// includes the blocks on the GPU.
+/// A peer can read only that tier. So these lengths can be shorter than
+/// [`Cached::host`](crate::Cached::host), which includes the blocks on the GPU.
 ///
 /// ```
 /// use kvindex_scheduler::{EngineId, HostPrefixes};
@@ -16,12 +17,13 @@ use crate::engine_set::{EngineId, EngineSet};
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostPrefixes {
-    /// Longest first.
+    /// Engines grouped by prefix length in tokens, longest first.
     groups: Vec<(u32, EngineSet)>,
 }
 
 impl HostPrefixes {
-    /// Adds engines whose host tier has the first `tokens` of the prompt. An engine may be added only once.
+    /// Adds engines whose host tier has the first `tokens` of the prompt. An engine may be added
+    /// only once.
     pub fn push(&mut self, tokens: u32, engines: EngineSet) {
         if tokens == 0 || engines.is_empty() {
             return;

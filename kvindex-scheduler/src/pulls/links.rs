@@ -1,4 +1,5 @@
-//! The queue on each engine's link: it sends one transfer at a time, and receives one at a time.
+//! Models the queue on each engine's network link, which sends one transfer and receives one at a
+//! time.
 
 use std::time::Duration;
 
@@ -6,11 +7,11 @@ use crate::engine_set::EngineId;
 
 #[derive(Debug, Default)]
 pub(crate) struct Links {
-    /// By engine.
+    /// Link state, indexed by `EngineId`.
     links: Vec<Link>,
 }
 
-/// The times at which the planned transfers should be over.
+/// The expected end times of an engine's planned transfers.
 #[derive(Debug, Clone, Copy, Default)]
 struct Link {
     sends_until: Duration,
@@ -40,12 +41,12 @@ impl Links {
         self.link_mut(transfer.puller).receives_until = end;
     }
 
-    /// Gives back the time that a transfer no longer needs, because it is over or will not happen.
+    /// Releases the unused link time of a finished or cancelled transfer.
     pub(super) fn release(&mut self, now: Duration, transfer: Transfer) {
         let end = transfer.begins + transfer.length;
         let unused = end.saturating_sub(now);
-        // A transfer that has not begun also reserves the time in which one link waits for the other. A link gets that
-        // time back only if this transfer is the last in its queue.
+        // A transfer that has not begun also reserves the time in which one link waits for the
+        // other. A link gets that time back only if this transfer is the last in its queue.
         let shorten = |until: &mut Duration| {
             let freed = if *until == end {
                 unused

@@ -2,7 +2,8 @@
 //!
 //! - `peers.rs` knows which engines may pull from each other, and which of them are connected.
 //! - `price.rs` learns how long a pull takes, and `links.rs` how long it waits for other pulls.
-//! - `outcomes.rs` follows each pull to its end, and `cooldowns.rs` keeps failing engines out of further pulls.
+//! - `outcomes.rs` follows each pull to its end, and `cooldowns.rs` keeps failing engines out of
+//!   further pulls.
 //!
 //! `choice/pulls.rs` puts a pull into the cost of a request. Decision 0074 has the reasons.
 
@@ -37,7 +38,8 @@ pub(crate) struct Pulls {
 }
 
 impl Pulls {
-    /// Returns the seconds that a trial with this many tokens may be expected to lose.
+    /// Returns the maximum expected loss in seconds that is acceptable for a trial pull of
+    /// `tokens`.
     pub(crate) fn trial_budget(&self, tokens: u32) -> f64 {
         if self.open.is_empty() {
             self.price.trial_budget() + self.price.benefit_of_doubt(tokens)
@@ -46,7 +48,8 @@ impl Pulls {
         }
     }
 
-    /// Returns those of `holders` that a request may name as sources. Its prefixes were looked up at `matched_at`.
+    /// Returns the `holders` that a request may pull from. `matched_at` is when their prefixes were
+    /// looked up.
     pub(crate) fn readable(
         &self,
         now: Duration,
@@ -75,14 +78,15 @@ impl Pulls {
 
     /// Returns the connections to open now.
     ///
-    /// A source in cooldown gets none. It may be frozen, and the request that names it would succeed all the same.
+    /// Sources in cooldown are skipped. They may be frozen, and the connecting request would
+    /// succeed regardless.
     pub(crate) fn take_connections(&mut self, now: Duration, ledger: &Ledger) -> Vec<Connection> {
         let in_cooldown = EngineSet::from_iter(self.cooldowns.sources_in_cooldown(now));
         let healthy = self.peers.sources().difference(&in_cooldown);
         self.peers.begin_round(now, ledger, &healthy)
     }
 
-    /// Forgets all that an engine loses when it restarts or leaves.
+    /// Clears the state that an engine loses when it restarts or leaves.
     pub(crate) fn restart_engine(&mut self, now: Duration, engine: EngineId) {
         self.peers.restart(now, engine);
         self.cooldowns.forget(engine);

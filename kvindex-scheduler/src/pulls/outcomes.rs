@@ -1,14 +1,15 @@
 //! Follows each pull from its plan to its outcome.
 //!
-//! No engine reports a pull by itself, so two things are derived.
+//! Engines do not report individual pulls, so a pull's duration and size are inferred.
 //!
-//! **Its time** is the request's time to its first token, less what the request would have needed anyway. For example,
-//! the first token comes after 0.9 s, and the rest of the prompt takes 0.2 s. Other prompts of 0.3 s were at the engine,
-//! and may or may not have delayed the request. So the pull took between 0.4 s and 0.7 s. A pull that brings nothing
-//! seems to take as long as computing its tokens, so failures raise the price too.
+//! **The duration** is the request's TTFT minus the time that the request would have needed anyway.
+//! For example, the TTFT is 0.9 s, and the rest of the prompt takes 0.2 s. The engine also had
+//! 0.3 s of other prompts, which may or may not have delayed the request. So the pull took between
+//! 0.4 s and 0.7 s. A pull that delivers nothing appears to take as long as computing its tokens,
+//! so failures raise the price too.
 //!
-//! **Its tokens** are those by which the puller's counter of pulled tokens grows. If the engine's metrics have no such
-//! counter, they follow from the response's `cached_tokens`.
+//! **The size** is the increase of the puller's counter of pulled tokens. If the engine's metrics
+//! have no such counter, the size is derived from the response's `cached_tokens`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -26,31 +27,35 @@ use crate::reports::Ending;
 use crate::request::{Request, RequestId};
 use crate::work::Work;
 
-/// A pull is slow if it takes this many seconds longer than both its price and the computing of its tokens. That is
-/// more than a step of a busy source, and well below the 8 s that vLLM waits for a frozen one.
+/// A pull is slow if it takes this many seconds longer than both its price and the computing of its
+/// tokens. That is more than a step of a busy source, and well below the 8 s that vLLM waits for a
+/// frozen one.
 const SLOW_SECONDS: f64 = 3.0;
-/// Before a source is blamed, the puller may take this many times longer for its prompts than expected.
+/// Factor by which the puller's own prefills may exceed their expected time before the source is
+/// blamed.
 const PULLER_ALLOWANCE: f64 = 2.0;
-/// Number of scrapes after a first token that the counter may need. The first may have been read before it.
+/// Number of scrapes after the first token within which the counter must show a pull. The first of
+/// them may have been read before that token.
 const SCRAPES_TO_COUNT: u32 = 2;
-/// A pull waits this long for those scrapes.
+/// How long a finished pull waits for scrapes of its counter.
 const COUNTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of reports that are kept for an owner that does not take them.
+/// Maximum number of reports buffered until `take_reports` is called.
 const MAX_REPORTS: usize = 4096;
 
-/// How a pull has ended.
+/// How a pull ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(strum::VariantArray))]
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum PullOutcome {
-    /// It came in time, and nothing shows that it lacked tokens.
+    /// The pull finished in time, with no sign of missing tokens.
     Done,
-    /// It took seconds longer than computing the tokens would have.
+    /// The pull took seconds longer than computing the tokens would have.
     Slow,
-    /// It brought less than half of its tokens. The engine has computed the others.
+    /// The pull delivered less than half of its tokens. The engine computed the rest.
     Failed,
-    /// Its request was cancelled or moved, or neither its time nor its tokens were seen.
+    /// The request was cancelled or moved, or neither the pull's duration nor its size was
+    /// observed.
     Unknown,
 }
 
@@ -58,14 +63,14 @@ impl PullOutcome {
     /// All outcomes, in the order of their declaration.
     pub const ALL: &[Self] = &[Self::Done, Self::Slow, Self::Failed, Self::Unknown];
 
-    /// Returns one word for logs and metrics.
+    /// Returns the outcome's name, for logs and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
     }
 }
 
-/// What is known about a pull that is over.
+/// A report on a finished pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PullReport {
@@ -75,17 +80,19 @@ pub struct PullReport {
     pub source: EngineId,
     /// The engine that fetched it.
     pub puller: EngineId,
-    /// The tokens of the plan's step.
+    /// The number of tokens that the plan expected to pull.
     pub planned_tokens: u32,
-    /// Those of them that arrived; `None` if neither the metrics nor the response has told.
+    /// The number of tokens that arrived; `None` if neither the metrics nor the response reported
+    /// it.
     pub pulled_tokens: Option<u32>,
-    /// An estimate: the time to the first token, less what the request needed besides. `None` if that was not seen.
+    /// The pull's estimated duration: the TTFT minus the request's other work. `None` if the first
+    /// token was not observed.
     pub time: Option<Duration>,
-    /// How it has ended.
+    /// How the pull ended.
     pub outcome: PullOutcome,
 }
 
-/// What a pull's time is compared with.
+/// The scheduler state needed to estimate and judge a pull's duration.
 #[derive(Clone, Copy)]
 pub(crate) struct Observer<'a> {
     now: Duration,
@@ -103,13 +110,13 @@ impl<'a> Observer<'a> {
     }
 }
 
-/// The puller and the request.
+/// Identifies a pull by its puller and request.
 type PullKey = (EngineId, RequestId);
 
 #[derive(Debug, Default)]
 pub(super) struct OpenPulls {
     pulls: BTreeMap<PullKey, OpenPull>,
-    /// By each rank of the engine that has the counter.
+    /// Counters of pulled tokens, keyed by rank. Each rank stores a copy of its engine's counter.
     counters: BTreeMap<EngineId, Counter>,
     reports: VecDeque<PullReport>,
 }
@@ -118,7 +125,7 @@ pub(super) struct OpenPulls {
 #[derive(Debug, Clone, Copy)]
 struct Counter {
     value: u64,
-    /// Its growth that belongs to open pulls.
+    /// The part of the counter's increase that is not yet attributed to one of the open pulls.
     unassigned: u64,
     read_at: Duration,
 }
@@ -127,25 +134,28 @@ struct Counter {
 struct OpenPull {
     transfer: Transfer,
     tokens: u32,
-    /// Those of them that the index has shown. The others are an estimate, so their lack proves nothing.
+    /// The part of `tokens` that the index confirmed. The rest is an estimate, so its absence does
+    /// not prove a failure.
     indexed_tokens: u32,
     /// The puller's match without the pull.
     own_tokens: u32,
     planned_at: Duration,
-    /// The rest of the prompt, and the work that the pull saves.
+    /// The work for the rest of the prompt, and the work that the pull saves.
     rest: Work,
     saved: Work,
-    /// The puller's other prompts at the plan, and all work that it had been given by then.
+    /// The puller's backlog of other prompts, and its cumulative prefill work, when the pull was
+    /// planned.
     ahead: Work,
     given_before: Work,
-    /// Whether the puller has been full. The request may then have waited for any time.
+    /// Whether the puller was full at some point. The request may then have queued for an unknown
+    /// time.
     was_full: bool,
     /// Whether the puller's counter was known before the pull.
     is_counted: bool,
-    /// Set once the engine must be done with the pull.
+    /// The end of the pull, set once the engine is known to be done with it.
     end: Option<PullEnd>,
     is_slow: bool,
-    /// The pulled tokens by the response.
+    /// The pulled tokens according to the response's `cached_tokens`.
     claimed: Option<u32>,
     blame: Option<PullBlame>,
     is_request_over: bool,
@@ -172,7 +182,8 @@ impl OpenPulls {
         self.pulls.range(range).map(|(key, _)| *key)
     }
 
-    /// Returns the pull of a request in flight. An earlier request with that id may have left one too.
+    /// Returns the pull of a request in flight. Ignores a pull left by an ended request with the
+    /// same id.
     fn of_request(&mut self, key: PullKey) -> Option<&mut OpenPull> {
         self.pulls
             .get_mut(&key)
@@ -185,13 +196,13 @@ impl OpenPull {
         pulled_tokens < self.indexed_tokens / 2
     }
 
-    /// Returns the work of the other prompts that the puller has had since the plan.
+    /// Returns the work of the puller's other prompts since the pull was planned.
     fn other_work(&self, ledger: &Ledger) -> Work {
         let given = ledger.engine(self.transfer.puller).prefills.given;
         self.ahead + (given - self.given_before)
     }
 
-    /// Returns the seconds since the plan, less those that any request takes.
+    /// Returns the seconds since the pull was planned, minus the fixed overhead per request.
     fn elapsed(&self, observer: Observer<'_>) -> f64 {
         let elapsed = observer.now.saturating_sub(self.planned_at);
         elapsed.as_secs_f64() - observer.estimator.speeds.overhead()
@@ -201,7 +212,7 @@ impl OpenPull {
         (self.transfer.begins - self.planned_at).as_secs_f64()
     }
 
-    /// Returns the seconds that the pull took, if the first token comes now.
+    /// Returns bounds on the pull's duration, assuming that the first token arrives now.
     fn time_range(&self, observer: Observer<'_>) -> TimeRange {
         let seconds = |work| {
             observer
@@ -218,7 +229,8 @@ impl OpenPull {
         TimeRange { least, most }
     }
 
-    /// Looks at a pull whose first token has not come before now. `price` is its expected seconds.
+    /// Checks whether a pull is slow, given that no first token arrived before now. `price` is its
+    /// expected duration in seconds.
     fn observe(&mut self, observer: Observer<'_>, price: f64) {
         let puller = self.transfer.puller;
         let engine = observer.ledger.engine(puller);
@@ -244,7 +256,7 @@ impl OpenPull {
     }
 }
 
-/// The reports about a request. Each does nothing if the request has no open pull.
+/// Handlers for reports about a request. Each does nothing if the request has no open pull.
 impl Pulls {
     /// Records the pull of a request that has just been reserved, if it has one.
     pub(crate) fn begin(&mut self, observer: Observer<'_>, id: RequestId) {
@@ -301,7 +313,7 @@ impl Pulls {
         self.open.pulls.insert((puller, id), open);
     }
 
-    /// Learns from the time at which a request's prompt was computed.
+    /// Estimates a pull's duration from the time of the first token, and updates the price.
     pub(crate) fn record_first_token(&mut self, observer: Observer<'_>, key: PullKey) {
         let now = observer.now;
         let Some(pull) = self.open.of_request(key).filter(|pull| pull.end.is_none()) else {
@@ -353,9 +365,9 @@ impl Pulls {
     }
 }
 
-/// Metrics and time.
 impl Pulls {
-    /// Records the counter of an engine with these ranks, and shares its growth among their pulls.
+    /// Records an engine's counter of pulled tokens, and distributes its increase among the pulls
+    /// of `ranks`.
     pub(crate) fn record_counter(&mut self, now: Duration, ranks: &[EngineId], value: u64) {
         let before = ranks.first().and_then(|rank| self.open.counters.get(rank));
         let mut unassigned = before.and_then(|before| {
@@ -363,8 +375,8 @@ impl Pulls {
             Some(before.unassigned.saturating_add(growth))
         });
         let mut keys = Vec::from_iter(ranks.iter().flat_map(|rank| self.open.keys_of(*rank)));
-        // The counter does not tell which of several pulls has failed. Assign its growth to the fastest pulls first,
-        // because a failed one takes longest.
+        // The counter does not identify which of several pulls failed. Attribute its increase to
+        // the fastest pulls first, because a failed one takes longest.
         keys.sort_by_key(|key| {
             let pull = &self.open.pulls[key];
             let time = pull.end.and_then(|end| end.time);
@@ -377,7 +389,7 @@ impl Pulls {
             let Some(pull) = self.open.pulls.get_mut(&key) else {
                 continue;
             };
-            // A counter that is new, or has gone back, says nothing about earlier pulls.
+            // A new or reset counter says nothing about earlier pulls.
             pull.is_counted &= unassigned.is_some();
             let (Some(end), Some(left), true) = (&mut pull.end, &mut unassigned, pull.is_counted)
             else {
@@ -403,7 +415,8 @@ impl Pulls {
         self.open.counters.extend(counters);
     }
 
-    /// Finds the pulls that are overdue, and those whose counter is. O(open pulls).
+    /// Blames overdue pulls, and closes those that timed out waiting for their counter. O(open
+    /// pulls).
     pub(crate) fn age(&mut self, observer: Observer<'_>) {
         let Observer { now, ledger, .. } = observer;
         self.peers.age(now, ledger);
@@ -435,16 +448,16 @@ impl Pulls {
     }
 }
 
-/// Consequences.
 impl Pulls {
-    /// Gives an engine a cooldown for a bad pull, once.
+    /// Puts an engine into cooldown for a failed or slow pull, at most once per pull.
     fn blame(&mut self, now: Duration, key: PullKey) {
         let Some(pull) = self.open.pulls.get_mut(&key) else {
             return;
         };
         let Transfer { source, puller, .. } = pull.transfer;
         let mesh = self.peers.mesh_of(source);
-        // An engine that has left or restarted since the plan explains the failure, and will not repeat it.
+        // Assign no blame if an engine left or restarted since the pull was planned. That explains
+        // the failure, which will not recur.
         let is_involved = |engine| engine == source || engine == puller;
         let is_explained =
             !mesh.contains(&puller) || self.peers.emptied_after(pull.planned_at).any(is_involved);
@@ -460,7 +473,8 @@ impl Pulls {
         }
     }
 
-    /// Ends a pull with a report. `counted` has its tokens by the engine's metrics.
+    /// Closes a pull and queues its report. `counted` is the number of pulled tokens according to
+    /// the engine's metrics.
     fn close(&mut self, now: Duration, key: PullKey, counted: Option<u32>) {
         let Some(pull) = self.open.pulls.get(&key) else {
             return;
@@ -478,7 +492,7 @@ impl Pulls {
         };
         match (report.outcome, pull.blame) {
             (PullOutcome::Failed | PullOutcome::Slow, _) => self.blame(now, key),
-            // The response has claimed a failure, and the counter refutes it.
+            // Lift the cooldown: the response indicated a failure, but the counter refutes it.
             (PullOutcome::Done, Some(PullBlame::Source)) => self.cooldowns.forget(source),
             (PullOutcome::Done, Some(PullBlame::Repeated(engine))) => self.cooldowns.forget(engine),
             _ => {}

@@ -1,11 +1,11 @@
 //! Which engines may pull from each other, and which of them are connected.
 //!
-//! The first pull between two engines only opens their connection, and brings nothing. So the scheduler asks its owner
-//! to open each connection ahead. An engine keeps only so many, so a large group is split into *meshes*, in each of which
-//! all engines are connected to each other.
+//! The first pull between two engines only opens their connection, and transfers nothing. So the
+//! scheduler asks its owner to open each connection in advance. An engine keeps a limited number of
+//! connections, so a large group is split into fully connected *meshes*.
 //!
-//! For example, the 97th engine of a group splits it into meshes of 48 and 49. Further engines join the smaller one.
-//! If both shrink to 72 together, they become one again.
+//! For example, the 97th engine of a group splits it into meshes of 48 and 49. Further engines join
+//! the smaller one. If both shrink to 72 together, they become one again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,27 +14,32 @@ use std::time::Duration;
 use crate::engine_set::{EngineId, EngineSet};
 use crate::ledger::Ledger;
 
-/// The most engines of a mesh. vLLM keeps 128 peers, and drops idle ones from 120 on. The rest is for engines that have
-/// left, and for the partners of P/D pairs.
+/// Maximum number of engines in a mesh. vLLM keeps 128 peers, and drops idle ones from 120 on. The
+/// headroom is for engines that left, and for the partners of P/D pairs.
 const MAX_MESH: usize = 96;
-/// Two meshes with at most this many engines together become one. The distance to `MAX_MESH` prevents flapping.
+/// Two meshes are merged if their combined size is at most this. The gap to `MAX_MESH` prevents
+/// flapping.
 const MERGED_MESH: usize = 72;
-/// The least time between two rounds of attempts. In a round, each engine begins at most one.
+/// Minimum interval between rounds of connection attempts. Each engine starts at most one attempt
+/// per round.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
-/// The most attempts at one time. Each is a request that the owner has to send.
+/// Maximum number of concurrent connection attempts. Each is a request that the scheduler's owner
+/// has to send.
 const MAX_ATTEMPTS: usize = 256;
-/// An attempt without a report fails after this long. Its request may wait behind long prompts.
+/// Timeout for the report of a connection attempt, whose request may wait behind long prompts.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Limits of an engine's pause after a failed attempt. It doubles with each failure in a row.
+/// Bounds on an engine's backoff after a failed connection attempt. The backoff doubles with each
+/// consecutive failure.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// The share of their tokens that conversations in use have in the contexts, which fade between two turns. With this
-/// value, copies end where they began to cost more than they gain in the simulation.
+/// Share of an active conversation's tokens that its engine's context reflects, given the decay
+/// between turns. With this value, copying stops where it began to cost more than it gained in the
+/// simulation.
 const CONTEXT_WEIGHT: f64 = 0.7;
 /// A restart is remembered for this long, so a request with older matches does not pull.
 pub(super) const RESTART_MEMORY: Duration = Duration::from_secs(300);
 
-/// Says that an engine can pull from its peers' host tiers, and they from its own.
+/// Declares that an engine can pull from its peers' host tiers, and they from its own.
 ///
 /// ```
 /// use kvindex_scheduler::PeerTier;
@@ -45,8 +50,9 @@ pub(super) const RESTART_MEMORY: Duration = Duration::from_secs(300);
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerTier {
-    /// Engines pull from each other only if this is equal. Engines do not check what they receive, so it must cover the
-    /// tenant, the weights and the format of the KV cache.
+    /// The compatibility key: only engines of the same group pull from each other. Engines do not
+    /// check what they receive, so the key must cover the tenant, the weights and the format of the
+    /// KV cache.
     pub group: Arc<str>,
 }
 
@@ -64,35 +70,38 @@ impl PeerTier {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Connection {
-    /// The engine that gets a request of one token.
+    /// The engine to send a one-token request to.
     pub from: EngineId,
     /// The engine that this request names as its source.
     pub to: EngineId,
-    /// Tells this attempt from an earlier one, such as before a restart.
+    /// When the attempt times out. Also distinguishes it from an earlier attempt, such as one
+    /// before a restart.
     deadline: Duration,
 }
 
-/// How an attempt to open a [`Connection`] has ended.
+/// How an attempt to open a [`Connection`] ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConnectionOutcome {
-    /// The engine has served the request.
+    /// The engine served the request.
     Opened,
-    /// It has not. The connection is asked for again later.
+    /// The engine did not serve the request. The scheduler asks for the connection again later.
     Failed,
 }
 
-/// The state of an engine that has a [`PeerTier`], for people.
+/// The state of an engine that has a [`PeerTier`], for display.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct PeerStatus {
-    /// The engines that it should be connected to.
+    /// The number of peers that the engine should be connected to.
     pub peers: usize,
-    /// Those that it is connected to.
+    /// The number of peers that the engine is connected to.
     pub connected: usize,
-    /// The time for which it is no source, because a pull from it has failed or was slow.
+    /// The remaining time for which the engine is not used as a source, after a failed or slow pull
+    /// from it.
     pub cooldown: Option<Duration>,
-    /// An estimate of the share of its own and its peers' host tiers that recent conversations fill. From 1 on, no prefix is copied.
+    /// The estimated share of the engine's and its peers' host tiers that recent conversations
+    /// fill. At 1 or above, no prefix is copied.
     pub host_fill: f64,
 }
 
@@ -102,7 +111,7 @@ pub(crate) struct Peers {
     meshes: BTreeMap<MeshId, Mesh>,
     last_mesh: MeshId,
     sources: EngineSet,
-    /// The engines that have lost their host tier or changed their group, each with the time. Oldest first.
+    /// The engines that lost their host tier or changed their group, and when. Oldest first.
     restarts: VecDeque<(EngineId, Duration)>,
     next_round: Duration,
 }
@@ -120,7 +129,7 @@ struct Mesh {
 struct Peer {
     tier: PeerTier,
     mesh: MeshId,
-    /// A part of its mesh. Both ends have each connection.
+    /// The members of the mesh that this engine is connected to. Both ends record each connection.
     connected: EngineSet,
     attempt: Option<Connection>,
     backoff: Duration,
@@ -128,7 +137,6 @@ struct Peer {
     host_fill: f64,
 }
 
-/// What a choice reads.
 impl Peers {
     pub(super) fn sources(&self) -> &EngineSet {
         &self.sources
@@ -161,7 +169,6 @@ impl Peers {
     }
 }
 
-/// Meshes.
 impl Peers {
     pub(crate) fn set_sources(&mut self, engines: &EngineSet) {
         self.sources.clone_from(engines);
@@ -242,7 +249,7 @@ impl Peers {
         }
     }
 
-    /// Returns the meshes of a group, each after its size.
+    /// Returns the size and id of each mesh in a group.
     fn meshes_of(&self, group: &str) -> impl Iterator<Item = (usize, MeshId)> {
         let meshes = self.meshes.iter();
         let of_group = meshes.filter(move |(_, mesh)| *mesh.group == *group);
@@ -259,7 +266,7 @@ impl Peers {
         self.last_mesh
     }
 
-    /// Returns its members, which the caller must move to other meshes.
+    /// Removes a mesh and returns its members, which the caller must move to other meshes.
     fn remove_mesh(&mut self, mesh: MeshId) -> Vec<EngineId> {
         let removed = self.meshes.remove(&mesh);
         removed.map(|mesh| mesh.members).unwrap_or_default()
@@ -292,7 +299,8 @@ impl Peers {
         }
     }
 
-    /// Returns the conversations' tokens ÷ capacities, over the members whose capacity is known.
+    /// Returns the mesh's conversation tokens divided by its capacity, over the members whose
+    /// capacity is known.
     fn fill_of(&self, mesh: &Mesh, ledger: &Ledger) -> f64 {
         let mut contexts = 0.0;
         let mut capacities = 0.0_f64;
@@ -307,7 +315,6 @@ impl Peers {
     }
 }
 
-/// Connections.
 impl Peers {
     /// Forgets an engine's connections, so that they are opened again.
     pub(super) fn disconnect(&mut self, engine: EngineId) {
@@ -328,7 +335,7 @@ impl Peers {
         self.change_peers(&[other], |peer| peer.connected.remove(one));
     }
 
-    /// Returns true if an engine may have a request that opens a connection.
+    /// Returns true if a connection attempt from this engine is outstanding.
     pub(crate) fn is_connecting(&self, engine: EngineId) -> bool {
         let peer = self.peers.get(&engine);
         peer.is_some_and(|peer| peer.attempt.is_some())
@@ -385,7 +392,7 @@ impl Peers {
             let is_on_its_way = || self.peers[to].attempt.is_some_and(|other| other.to == from);
             !peer.connected.contains(*to) && healthy.contains(*to) && !is_on_its_way()
         };
-        // Each engine begins with its successor, so that a round names every engine about once.
+        // Each engine starts with its successor, so that a round targets every engine about once.
         let position = members.iter().position(|member| *member == from)?;
         let others = members[position + 1..].iter().chain(&members[..position]);
         others.copied().find(is_needed)

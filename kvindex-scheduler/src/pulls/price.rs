@@ -1,34 +1,39 @@
 //! Learns how long a pull takes: `fixed + per_token × tokens`.
 //!
-//! Each timed pull moves the price a part of the way to what it took, as a factor. The two terms share that move by
-//! their parts of the pull's price, so short pulls teach the fixed time, and long ones the time for a token.
+//! Each timed pull scales the price part of the way towards the measured duration. The two terms
+//! share the adjustment in proportion to their parts of the pull's price, so short pulls mostly
+//! update `fixed`, and long ones `per_token`.
 //!
-//! For example, the price of 50,000 tokens starts at 5 s, which assumes a slow link. The first such pull takes 2 s,
-//! and a first sample counts in full. The second counts half, and later ones less, down to a tenth.
+//! For example, the price of 50,000 tokens starts at 5 s, which assumes a slow link. The first such
+//! pull takes 2 s, and a first sample counts in full. The second counts half, and later ones less,
+//! down to a tenth.
 //!
-//! A price that is too high stops all pulls, and nothing would correct it. So a pull that seems to lose time is still
-//! planned now and then, as a *trial*. Trials may lose 2 % of the time that the requests need anyway. Until the
-//! first sample, one pull at a time is also tried if it would gain time on a fast link.
+//! A price that is too high stops all pulls, and nothing would correct it. So a pull that seems to
+//! lose time is still planned now and then, as a *trial*. Trials may lose 2 % of the time that the
+//! requests need anyway. Until the first sample, one pull at a time is also tried if it would gain
+//! time on a fast link.
 
 use std::time::Duration;
 
-/// Seconds for a pull, and for each of its tokens, until they are learnt. The second is for a dense model of about 30 B
-/// parameters at 20 Gbit/s. A price that is too low would start many slow pulls before the first has ended.
+/// Priors in seconds per pull and per token. The latter is for a dense model of about 30 B
+/// parameters at 20 Gbit/s. Too low a prior would start many slow pulls before the first one ends.
 const FIXED_PRIOR: f64 = 0.03;
 const PER_TOKEN_PRIOR: f64 = 100e-6;
-/// The same at 100 Gbit/s.
+/// Seconds per token at 100 Gbit/s, for the same model as `PER_TOKEN_PRIOR`.
 const PER_TOKEN_ON_FAST_LINK: f64 = 20e-6;
-/// Limits of the two, in seconds. From both ends, a few samples lead back.
+/// Bounds on the fixed and per-token times, in seconds. A few samples suffice to recover from
+/// either bound.
 const MIN_FIXED: f64 = 0.001;
 const MAX_FIXED: f64 = 2.0;
 const MIN_PER_TOKEN: f64 = 0.1e-6;
 const MAX_PER_TOKEN: f64 = 0.01;
-/// One sample counts as at most this many times longer or shorter than the price, so that a false one does little harm.
+/// Samples are clamped to within this factor of the price, to limit the effect of a false one.
 const MAX_ERROR: f64 = 4.0;
-/// The price counts as at least and at most this many samples, beside a new one.
+/// Bounds on the weight of the current price, relative to a new sample.
 const MIN_WEIGHT: f64 = 1.0;
 const MAX_WEIGHT: f64 = 9.0;
-/// The time in which the price loses two thirds of its weight. Rare samples, such as trials, then count more.
+/// Time constant of the decay of the price's weight, so that infrequent samples such as trials
+/// count more.
 const MEMORY: Duration = Duration::from_secs(120);
 /// The share of the requests' own prefill time that trials may lose.
 const TRIAL_SHARE: f64 = 0.02;
@@ -38,13 +43,14 @@ pub(crate) struct Price {
     fixed: f64,
     per_token: f64,
     weight: f64,
-    /// `None` before the first sample.
+    /// When the price was last updated. `None` before the first sample.
     sampled_at: Option<Duration>,
-    /// Seconds that the next pull may be expected to lose.
+    /// Maximum expected loss in seconds that is acceptable for the next trial pull.
     trial_budget: f64,
 }
 
-/// What is known about the seconds of a pull. Its request has also waited for other things, whose time is uncertain.
+/// Bounds on a pull's duration in seconds. The exact value is unknown, because the request also had
+/// other, uncertain delays.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TimeRange {
     pub(super) least: f64,
@@ -69,7 +75,7 @@ impl Price {
         self.fixed + self.link_seconds(tokens)
     }
 
-    /// Returns the part of that time in which the links are in use.
+    /// Returns the seconds for which a pull occupies the links.
     pub(super) fn link_seconds(&self, tokens: u32) -> f64 {
         self.per_token * f64::from(tokens)
     }
@@ -78,7 +84,8 @@ impl Price {
         self.trial_budget
     }
 
-    /// Returns the seconds by which the price would be too high on a fast link; 0 once a pull has been timed.
+    /// Returns the seconds by which the price would be too high on a fast link; 0 once a pull has
+    /// been timed.
     pub(super) fn benefit_of_doubt(&self, tokens: u32) -> f64 {
         match self.sampled_at {
             None => (PER_TOKEN_PRIOR - PER_TOKEN_ON_FAST_LINK) * f64::from(tokens),
@@ -86,17 +93,19 @@ impl Price {
         }
     }
 
-    /// Records the seconds of the prefill of a request that was offered sources.
+    /// Adds to the trial budget for the prefill of a request that was offered pull sources.
     pub(crate) fn earn_trial(&mut self, prefill_seconds: f64) {
         self.trial_budget += TRIAL_SHARE * prefill_seconds;
     }
 
-    /// Records that a pull is planned. It will give a sample, so no trial is needed for now.
+    /// Resets the trial budget when a pull is planned. That pull yields a sample, so no trial is
+    /// needed for now.
     pub(super) fn spend_trial(&mut self) {
         self.trial_budget = 0.0;
     }
 
-    /// Learns from a pull. Returns its most probable seconds: those in `range` that are nearest to the price.
+    /// Learns from a pull. Returns its most likely duration in seconds: the value in `range`
+    /// closest to the price.
     pub(super) fn record(&mut self, now: Duration, tokens: u32, range: TimeRange) -> f64 {
         let expected = self.seconds(tokens);
         if (range.least..=range.most).contains(&expected) {
@@ -115,7 +124,8 @@ impl Price {
         let step = error.ln() / (weight + 1.0);
         let fixed_share = self.fixed / expected;
         let token_share = 1.0 - fixed_share;
-        // With this divisor, the price of this pull moves by the whole step, however the terms share it.
+        // With this divisor, the price of this pull moves by the whole step, however the terms
+        // share it.
         let squares = fixed_share * fixed_share + token_share * token_share;
         let factor = |share: f64| (step * share / squares).exp();
         self.fixed = (self.fixed * factor(fixed_share)).clamp(MIN_FIXED, MAX_FIXED);

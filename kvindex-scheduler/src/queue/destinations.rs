@@ -15,7 +15,7 @@ pub(crate) struct PlannedLoad {
     pub(crate) work: Work,
 }
 
-/// A waiting request at its best engine.
+/// A waiting request's current best engine, and the load that the request would add to it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Destination {
     pub(crate) engine: EngineId,

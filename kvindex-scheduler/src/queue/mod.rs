@@ -1,7 +1,9 @@
-//! The queue: which requests wait (`backpressure.rs`), in which order (`order.rs`), and for which engines (`destinations.rs`).
+//! The queue: which requests wait (`backpressure.rs`), in which order (`order.rs`), and for which
+//! engines (`destinations.rs`).
 //!
-//! A request waits either for its best engine, or for [admission](crate::admission). The second kind is *held*. It has no
-//! engine yet, so it counts as no engine's load, and it has an order of its own.
+//! A request waits either for its best engine, or for [admission](crate::admission). The latter
+//! kind is *held*. Held requests have no engine yet, so they count as no engine's load and are
+//! ordered separately.
 
 mod backpressure;
 mod destinations;
@@ -24,15 +26,17 @@ pub(crate) use destinations::{Destination, Destinations, PlannedLoad};
 use order::{Order, OrderKey};
 use places::{KeptPlaces, Place};
 
-/// Memory for the waiting requests: about 7,000 prompts of 100,000 tokens. Further requests do not wait.
+/// Memory limit for waiting requests: about 7,000 prompts of 100,000 tokens. Further requests do
+/// not wait.
 const MAX_BYTES: usize = 32 << 20;
 /// Estimated bytes of a waiting request in the queue's tables.
 const TABLE_BYTES: usize = 256;
-/// The largest claimed age that counts in the order and in the reported wait.
+/// Cap on a request's claimed age, for ordering and for the reported wait.
 const MAX_AGE: Duration = Duration::from_secs(3600);
-/// A sheddable request is refused if it would wait longer than this, or has done so. Users notice such a wait.
+/// A sheddable request is refused if its expected or actual wait exceeds this. Users notice such a
+/// wait.
 pub(crate) const SHEDDING_WAIT: Duration = Duration::from_secs(2);
-/// If engines have changed but none has opened, the waiting requests are priced again after this time.
+/// Interval at which waiting requests are repriced when engines change but no backpressure eases.
 const REPRICING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request that has no engine yet.
@@ -41,11 +45,12 @@ pub(crate) struct Pending {
     pub(crate) id: RequestId,
     pub(crate) request: Request,
     pub(crate) offer: Offer,
-    /// Also the time of its matches.
+    /// The arrival time, which is also when the request was matched.
     pub(crate) arrived: Duration,
-    /// The unwanted engines at its arrival. Its offer has decided about these.
+    /// The engines that were unwanted when the request arrived. The offer already accounts for
+    /// them.
     pub(crate) unwanted: Arc<EngineSet>,
-    /// The engines that may compute its prompt, if admission limits them.
+    /// The engines that may compute the prompt, if admission restricts them.
     pub(crate) admitted_to: Option<EngineSet>,
 }
 
@@ -63,7 +68,7 @@ impl Pending {
         self.request.at_deadline == DeadlineAction::Refuse || self.request.precedence.is_sheddable
     }
 
-    /// Returns the request's whole wait so far.
+    /// Returns the request's total wait so far, including its claimed age.
     pub(crate) fn waited(&self, now: Duration) -> Duration {
         self.claimed_age() + now.saturating_sub(self.arrived)
     }
@@ -72,7 +77,7 @@ impl Pending {
         self.request.age.min(MAX_AGE)
     }
 
-    /// Returns its memory without the candidates, which many requests share.
+    /// Returns the request's memory use, excluding the candidates, which many requests share.
     fn bytes(&self) -> usize {
         let offer = &self.offer;
         let offer_bytes = offer.excluded.heap_bytes()
@@ -86,19 +91,19 @@ impl Pending {
     }
 }
 
-/// The size of a request, as the order sees it.
+/// The size of a request, for ordering the queue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RequestSize {
-    /// Its prefill time at the engine with the best match.
+    /// The prefill time, given the best match.
     pub(crate) prefill_time: Duration,
-    /// The tokens that it will probably be charged.
+    /// The tokens that the request's flow is expected to be charged.
     pub(crate) tokens: u64,
 }
 
 /// A request that waits for admission.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeldRequest {
-    /// The room that it needs.
+    /// The free cache capacity that the request needs, in tokens.
     pub(crate) own_tokens: u32,
     /// When this scheduler first held the request, or an earlier attempt of it.
     pub(crate) since: Duration,
@@ -119,12 +124,13 @@ struct Entry {
     key: OrderKey,
     awaited: Awaited,
     bytes: usize,
-    /// Whether a short prompt has overtaken it to join a long backlog, after it had waited for its own prefill time.
+    /// Whether a short prompt overtook this request to join a long backlog, after this request had
+    /// waited longer than its own prefill time.
     is_passed: bool,
 }
 
-/// Orders the requests of each engine by priority, and then as in a flow. It spans flows, so it
-/// ignores claimed ages.
+/// Sort key for each engine's requests: by priority, then as within a flow. Claimed ages are
+/// ignored, because this order spans flows.
 type EngineKey = (EngineId, Reverse<i32>, OrderKey);
 
 impl Entry {
@@ -139,23 +145,25 @@ impl Entry {
 pub(crate) struct Queue {
     entries: HashMap<RequestId, Entry>,
     order: Order,
-    /// The order of the held requests. It gets the same charges, so that flows share the admissions as they do the tokens.
+    /// The order of the held requests. Charged like `order`, so that flows share admissions in the
+    /// same way as tokens.
     held_order: Order,
     held: HeldLoad,
     kept_places: KeptPlaces,
-    /// When the held requests were last compared with the engines' room.
+    /// When the held requests were last checked against the engines' free capacity.
     held_passed_at: Duration,
     deadlines: BTreeSet<(Duration, RequestId)>,
     destinations: Destinations,
-    /// The requests by the engine of their destination.
+    /// The waiting requests, sorted by destination engine.
     by_engine: BTreeSet<EngineKey>,
-    /// The number of requests that share each set of candidates, by its address. Each set counts once in `bytes`.
+    /// Reference count of each candidate set, keyed by its address. Each set counts once in
+    /// `bytes`.
     candidate_users: HashMap<usize, usize>,
     bytes: usize,
     overflows: u64,
-    /// By engine: its state when it last changed.
+    /// Each engine's backpressure as of its last change, indexed by `EngineId`.
     backpressures: Vec<Backpressure>,
-    /// The engines that have begun to take more requests since the last pass.
+    /// The engines whose backpressure eased since the last pass.
     opened: EngineSet,
     has_changes: bool,
     passed_at: Duration,
@@ -168,31 +176,31 @@ struct HeldLoad {
     tokens: u64,
 }
 
-/// One look at the waiting requests.
+/// One repricing pass over the waiting requests.
 #[derive(Debug)]
 pub(crate) struct Pass {
     pub(crate) cause: PassCause,
-    /// The engines that have begun to take more requests since the last pass.
+    /// The engines whose backpressure eased since the last pass.
     pub(crate) opened: EngineSet,
 }
 
 /// Why the waiting requests are priced again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PassCause {
-    /// Engines take requests again. The pass ends when they no longer do.
+    /// Backpressure eased at some engines. The pass ends once all of them are under backpressure
+    /// again.
     Opened,
-    /// Engines have changed, so requests may prefer others.
+    /// Engine state changed, so requests may prefer other engines.
     Changed,
 }
 
-/// Requests.
 impl Queue {
     pub(crate) fn record_arrival(&mut self, now: Duration, precedence: Precedence) {
         self.order.record_arrival(now, precedence);
         self.held_order.record_arrival(now, precedence);
     }
 
-    /// Returns what a request would wait for.
+    /// Returns the rule that decides whether a request waits.
     pub(crate) fn wait_rule(&self, now: Duration, pending: &Pending) -> WaitRule {
         if pending.request.policy != Policy::Cost || pending.request.queue_timeout.is_zero() {
             WaitRule::Never
@@ -209,10 +217,11 @@ impl Queue {
         }
     }
 
-    /// Records that a new request goes to an engine at once.
+    /// Records that a new request is sent to an engine without waiting.
     ///
-    /// Short prompts could keep a backlog long for ever. So each that joins it lets the first request for that engine go
-    /// too, if that is of the same flow and priority, and has waited for longer than its own prefill time.
+    /// Short prompts could keep a backlog long indefinitely. So each one that joins a long backlog
+    /// also releases the first request waiting for that engine, if that request has the same flow
+    /// and priority and has waited longer than its own prefill time.
     pub(crate) fn record_passing(
         &mut self,
         now: Duration,
@@ -235,7 +244,7 @@ impl Queue {
         self.bytes + pending.bytes() + self.unshared_bytes(pending) <= MAX_BYTES
     }
 
-    /// Returns the memory of a request's candidates, unless a request in the queue has them too.
+    /// Returns the memory use of a request's candidates, or 0 if a queued request shares them.
     fn unshared_bytes(&self, pending: &Pending) -> usize {
         if self
             .candidate_users
@@ -247,7 +256,7 @@ impl Queue {
         }
     }
 
-    /// Counts a request that should have waited, but did not fit.
+    /// Counts a request that should have waited, but exceeded the queue's memory limit.
     pub(crate) fn count_overflow(&mut self) {
         self.overflows += 1;
     }
@@ -280,7 +289,7 @@ impl Queue {
         self.entries.insert(key.id, entry);
     }
 
-    /// Records the deadline and the memory of a request.
+    /// Creates a request's entry, registering its deadline and memory use.
     fn new_entry(&mut self, pending: Pending, key: OrderKey, awaited: Awaited) -> Entry {
         let bytes = pending.bytes();
         // A held request is never sent at its deadline, because it would evict an admitted context.
@@ -301,7 +310,7 @@ impl Queue {
         }
     }
 
-    /// Removes a request. A held one keeps its place for its next attempt.
+    /// Removes a request. If it was held, its queue position is saved for a retry.
     pub(crate) fn remove(&mut self, now: Duration, id: RequestId) -> Option<Pending> {
         if let Some((pending, held)) = self.get_held(id) {
             let place = Place {
@@ -316,7 +325,7 @@ impl Queue {
         self.take_admitted(id)
     }
 
-    /// Removes a request that needs its place no longer.
+    /// Removes a request without saving its queue position.
     pub(crate) fn take_admitted(&mut self, id: RequestId) -> Option<Pending> {
         let entry = self.entries.remove(&id)?;
         let precedence = entry.pending.request.precedence;
@@ -356,7 +365,8 @@ impl Queue {
         }
     }
 
-    /// Returns true if a request of this conversation and length has a kept place. O(places of the conversation).
+    /// Returns true if a queue position is saved for this conversation and prompt length. O(saved
+    /// positions of the conversation).
     pub(crate) fn has_held_before(&self, request: &Request) -> bool {
         let mut places = self.kept_places.of(request.conversation);
         request.conversation.is_some() && places.any(|place| place.prompt_tokens == request.tokens)
@@ -417,19 +427,20 @@ impl Queue {
         self.order.front(count)
     }
 
-    /// Returns a request whose time is over.
+    /// Returns a request that has reached its deadline.
     pub(crate) fn overdue(&self, now: Duration) -> Option<RequestId> {
         let (deadline, id) = self.deadlines.first()?;
         (*deadline <= now).then_some(*id)
     }
 
-    /// Charges a flow for a request that goes to an engine. Call it while the request is still in the queue.
+    /// Charges a flow for a request that goes to an engine. Call it while the request is still in
+    /// the queue.
     pub(crate) fn charge(&mut self, precedence: Precedence, tokens: u64) {
         self.order.charge(precedence, tokens);
         self.held_order.charge(precedence, tokens);
     }
 
-    /// Replaces a charge by the tokens that were really computed.
+    /// Corrects a flow's estimated charge to the tokens actually computed.
     pub(crate) fn settle(&mut self, precedence: Precedence, charged: u64, computed: u64) {
         self.order.settle(precedence, charged, computed);
         self.held_order.settle(precedence, charged, computed);
@@ -446,9 +457,8 @@ impl Queue {
     }
 }
 
-/// Engines and time.
 impl Queue {
-    /// Returns an engine's state when it last changed.
+    /// Returns an engine's backpressure as of its last change.
     pub(crate) fn backpressure(&self, engine: EngineId) -> Backpressure {
         self.backpressures
             .get(engine.index())
@@ -488,7 +498,8 @@ impl Queue {
         Some(Pass { cause, opened })
     }
 
-    /// Returns true if the held requests should be compared with the engines' room now. Room also comes with time alone.
+    /// Returns true if the held requests are due for a check against the engines' free capacity.
+    /// The check is periodic, because capacity is also freed by time alone.
     pub(crate) fn begin_held_pass(&mut self, now: Duration) -> bool {
         let is_due = self.held.requests > 0 && now >= self.held_passed_at + REPRICING_INTERVAL;
         if is_due {

@@ -1,12 +1,14 @@
 //! The order of the waiting requests: priority first, then the flow's share, then size and age.
 //!
-//! Shares follow start-time fair queueing (Goyal, Vin and Cheng, 1996), with tokens for bytes. Each flow counts the
-//! tokens that were computed for it, and the flow with the lowest count goes next. A flow that had nothing waiting
-//! starts at the level's *clock*, which follows that lowest count. So it can neither save up a share, nor be punished
-//! for using an idle fleet, nor start far behind the flows that wait.
+//! Shares follow start-time fair queueing (Goyal, Vin and Cheng, 1996), with tokens for bytes. Each
+//! flow counts the tokens that were computed for it, and the flow with the lowest count goes next.
+//! A flow that had nothing waiting starts at the level's *clock*, which follows that lowest count.
+//! So it can neither save up a share, nor be punished for using an idle fleet, nor start far behind
+//! the flows that wait.
 //!
-//! For example, flow A has 30 prompts of 5,000 tokens waiting, and its count and the clock are at 100,000. Flow B
-//! arrives with one prompt, and starts at 100,000. At most one prompt of A goes before it.
+//! For example, flow A has 30 prompts of 5,000 tokens waiting, and its count and the clock are at
+//! 100,000. Flow B arrives with one prompt, and starts at 100,000. At most one prompt of A goes
+//! before it.
 
 use foldhash::HashMap;
 use std::cmp::Reverse;
@@ -18,17 +20,19 @@ use crate::request::{FlowId, Precedence, RequestId};
 
 /// A flow or a priority counts as active for this long after its last request.
 const ACTIVE_TIME: Duration = Duration::from_secs(10);
-/// A refund takes a flow at most this many tokens below the clock: the answers of a few dozen requests. It would
-/// otherwise gain from charges that the clock has since forgiven.
+/// Maximum number of tokens by which a refund can put a flow below the clock: the answers of a few
+/// dozen requests. Without this cap, the flow would be refunded for charges that the clock has
+/// already caught up with.
 const MAX_CREDIT_TOKENS: u64 = 16_384;
 
-/// A request's place among those of its flow. Lower goes first.
+/// A request's queue position within its flow. Lower goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct OrderKey {
     pub(super) request_priority: Reverse<i64>,
-    /// `due` less the claimed age, plus a constant that keeps it positive on a young clock.
+    /// `due` minus the claimed age, plus a constant that prevents underflow shortly after startup.
     pub(super) aged_due: Duration,
-    /// Its arrival plus its prefill time. So only requests that arrive within its prefill time can pass it.
+    /// The arrival time plus the prefill time, so that only requests arriving within that prefill
+    /// time can overtake this one.
     pub(super) due: Duration,
     pub(super) id: RequestId,
 }
@@ -66,7 +70,8 @@ pub(super) struct Order {
 /// The flows of one priority.
 #[derive(Debug, Default)]
 struct Level {
-    /// The lowest count of the waiting flows at the last charge. If none waited, the count of the charged flow.
+    /// Virtual time: the lowest `served_tokens` of the waiting flows at the last charge, or that of
+    /// the charged flow if none waited.
     clock: u64,
     flows: HashMap<FlowId, Flow>,
     /// The next request of each flow that has one.
@@ -76,20 +81,20 @@ struct Level {
 #[derive(Debug, Default)]
 struct Flow {
     served_tokens: u64,
-    /// With the tokens that each will be charged.
+    /// Maps each waiting request to the tokens that it will be charged.
     waiting: BTreeMap<OrderKey, u64>,
     active_until: Duration,
-    /// The highest request priority that is active, and the time at which that ends.
+    /// The highest active request priority, and when it expires.
     top_priority: i64,
     top_until: Duration,
 }
 
-/// A request's place in its level. Lower goes first.
+/// A request's queue position within its priority level. Lower goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
-    /// Its flow's count when its turn comes.
+    /// The flow's `served_tokens` when the request's turn comes.
     served_tokens: u64,
-    /// Breaks ties between flows, so it excludes the claimed age.
+    /// The due time, which breaks ties between flows and therefore excludes the claimed age.
     due: Duration,
     flow: FlowId,
     key: OrderKey,
@@ -114,7 +119,7 @@ impl Flow {
 }
 
 impl Level {
-    /// Changes a flow, and keeps `heads` in step.
+    /// Modifies a flow, and keeps `heads` in sync.
     fn change(&mut self, id: FlowId, change: impl FnOnce(&mut Flow)) {
         let flow = self.flows.entry(id).or_default();
         let lowest = self.heads.first().map(|head| head.served_tokens);
@@ -127,7 +132,7 @@ impl Level {
         self.heads.extend(flow.head(id));
     }
 
-    /// Appends the first requests, in the order in which they would go, until `front` has `count`.
+    /// Appends requests in dispatch order until `front` holds `count` of them.
     fn extend_front(&self, front: &mut Vec<RequestId>, count: usize) {
         let heads = self.heads.iter().take(count - front.len());
         let mut next = BinaryHeap::from_iter(heads.copied().map(Reverse));
@@ -163,7 +168,8 @@ impl Order {
         }
     }
 
-    /// Returns true if a higher priority is configured or active, or another flow of the same one is active.
+    /// Returns true if a higher priority is configured or active, or another flow of the same
+    /// priority is active.
     pub(super) fn has_rival(&self, now: Duration, precedence: Precedence) -> bool {
         if precedence.is_outranked {
             return true;
@@ -193,7 +199,8 @@ impl Order {
         });
     }
 
-    /// Charges a flow for a request that goes to an engine. If it has waited, call this before `remove`.
+    /// Charges a flow for a dispatched request. If the request was queued, call this before
+    /// `remove`.
     pub(super) fn charge(&mut self, precedence: Precedence, tokens: u64) {
         let level = self.level(precedence);
         let lowest = level.heads.first().map(|head| head.served_tokens);
@@ -201,12 +208,12 @@ impl Order {
         level.clock = lowest.unwrap_or(level.flows[&precedence.flow].served_tokens);
     }
 
-    /// Replaces a charge by the tokens that were really computed.
+    /// Corrects a flow's estimated charge to the tokens actually computed.
     pub(super) fn settle(&mut self, precedence: Precedence, charged: u64, computed: u64) {
         let Some(level) = self.levels.get_mut(&LevelKey::of(precedence)) else {
             return;
         };
-        // The count of a flow that does not wait says nothing about shares.
+        // Skip flows without waiting requests, whose token counts say nothing about fair shares.
         let flow = level.flows.get(&precedence.flow);
         if flow.is_some_and(|flow| !flow.waiting.is_empty()) {
             let floor = level.clock.saturating_sub(MAX_CREDIT_TOKENS);

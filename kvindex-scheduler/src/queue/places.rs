@@ -1,30 +1,31 @@
-//! The places of held requests that have left the queue without being admitted.
+//! Saved queue positions of held requests that left the queue without being admitted.
 //!
-//! A held request may be refused at its timeout, and its client may give up earlier. If it is sent again, it gets its old
-//! place. It would otherwise start behind all others each time, and might never reach the front.
+//! A held request may be refused at its timeout, or its client may give up earlier. A retry regains
+//! the old queue position. It would otherwise start at the back each time, and might never reach
+//! the front.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::request::RequestId;
 
-/// The time within which a request must return. Clients back off for up to a minute.
+/// How long a queue position is saved. Clients back off for up to a minute.
 const RETURN_TIME: Duration = Duration::from_secs(120);
-/// The most places that are kept. They take about 6 MiB.
+/// Maximum number of saved queue positions. They take about 6 MiB.
 const MAX_PLACES: usize = 65_536;
 
-/// Ordered by conversation, and then by the start of the wait.
+/// A saved queue position. Ordered by conversation, then by the start of the wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     pub(super) conversation: Option<u64>,
     pub(super) since: Duration,
     pub(super) claimed_age: Duration,
-    /// Tells the rollouts of one task apart, which share a key.
+    /// Distinguishes the rollouts of one task, which share a conversation key.
     pub(super) id: RequestId,
     pub(super) prompt_tokens: u32,
 }
 
-/// With the time at which each expires.
+/// Maps each saved queue position to its expiry.
 #[derive(Debug, Default)]
 pub(super) struct KeptPlaces(BTreeMap<Place, Duration>);
 
@@ -35,14 +36,14 @@ impl KeptPlaces {
         }
     }
 
-    /// Removes and returns the best place of a conversation.
+    /// Removes and returns a conversation's earliest saved queue position.
     pub(super) fn take(&mut self, conversation: Option<u64>) -> Option<Place> {
         let place = self.of(conversation).next()?;
         self.0.remove(&place);
         Some(place)
     }
 
-    /// Returns the places of a conversation, best first.
+    /// Returns a conversation's saved queue positions, earliest first.
     pub(super) fn of(&self, conversation: Option<u64>) -> impl Iterator<Item = Place> {
         let lowest = Place {
             conversation,

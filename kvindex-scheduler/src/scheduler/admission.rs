@@ -1,4 +1,5 @@
-//! Applies [admission](crate::admission) to requests: holds them on arrival, and admits them when an engine has room.
+//! Applies [admission](crate::admission) to requests: holds them on arrival, and admits them when
+//! an engine has free capacity.
 
 use std::time::Duration;
 
@@ -16,36 +17,43 @@ use crate::queue::{HeldRequest, Pending};
 use crate::request::{Hint, Request, RequestId};
 use crate::work::Work;
 
-/// A request is short if its own tokens fill at most this share of a KV cache, so that it evicts little.
+/// A request is short if its unshared tokens fill at most this share of a KV cache, so that it
+/// evicts little.
 const SHORT_SHARE: f64 = 0.01;
-/// In a small cache, a request is also short within both of these limits. Recomputing it takes
-/// about a tenth of a second.
+/// In a small cache, a request is also short if it needs at most `SHORT_TOKENS` and at most
+/// `1 / SHORT_PARTS` of the capacity. Recomputing it takes about 0.1 s.
 const SHORT_TOKENS: u64 = 2048;
 const SHORT_PARTS: u64 = 16;
-/// An engine that has admitted no held request for this long takes one without room, so that conversations which
-/// never end starve no others. That evicts an admitted conversation, which is then held in its turn.
+/// An engine that has admitted no held request for this long admits one without free capacity, so
+/// that endless conversations cannot starve others. That evicts an admitted conversation, which is
+/// then held in turn.
 const MIN_TIME_SLICE: Duration = Duration::from_secs(60);
-/// A time slice also lasts this many times the request's prefill, so that such swaps take little of an engine's time.
+/// Minimum time slice as a multiple of the request's prefill time, so that swapping conversations
+/// takes little of an engine's time.
 const PREFILLS_PER_SLICE: u32 = 20;
-/// After a request has been held for this long, other prompts have probably evicted what it had matched.
+/// How long a held request's matches stay valid. After that, other prompts have probably evicted
+/// the blocks.
 const MATCH_LIFETIME: Duration = Duration::from_secs(1);
-/// A refused request keeps its place in the queue, so it should return soon.
+/// Retry delay for a request that is not admitted. Short, because the retry keeps the queue
+/// position.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) const NOT_ADMITTED: Decision = Decision::Refused {
     retry_after: RETRY_AFTER,
 };
 
-/// What the contexts say about a request that is not short.
+/// The cache capacity that a request needs, and the context that it continues. Not used for short
+/// requests.
 #[derive(Debug)]
 struct RoomNeed {
-    /// Its tokens that no other conversation has.
+    /// The request's tokens that no other conversation shares.
     own_tokens: u32,
     continued: Option<ContinuedContext>,
 }
 
 impl Scheduler {
-    /// Holds a new request, or passes it on with the engines that may take it. `choice` ignores admission.
+    /// Holds a new request, or schedules it among the engines that can admit it. `choice` is the
+    /// best choice without regard to admission.
     pub(super) fn admit_or_hold(
         &mut self,
         now: Duration,
@@ -94,7 +102,8 @@ impl Scheduler {
         Ok(self.admit(now, pending, choice, need))
     }
 
-    /// Removes the context that a request continues. Returns `None` and does nothing if the request is short.
+    /// Computes the capacity that a request needs, and removes the context that it continues.
+    /// Returns `None` without side effects if the request is short.
     fn take_need(&mut self, now: Duration, request: &Request, choice: &Choice) -> Option<RoomNeed> {
         let chosen = choice.assignment.plan.first();
         let hinted = match request.hint {
@@ -109,11 +118,13 @@ impl Scheduler {
         // A request that was held has no context, and must not take that of another rollout.
         previous.take_if(|_| self.queue.has_held_before(request));
 
-        // The match alone does not tell what a request adds: a conversation that grows in small steps always has one.
+        // The match alone does not show how much capacity a request adds: a conversation that grows
+        // in small steps always has a match.
         let in_contexts = self
             .admission
             .shared_tokens(chosen.engine, &request.prefix, previous);
-        // Without a key, the turns of one conversation make its own prompt look popular.
+        // Without a conversation key, a conversation's own turns would make its prompt look
+        // popular.
         let popular = match request.conversation {
             Some(_) => self.estimator.popularity.shared_tokens(&request.prefix),
             None => 0,
@@ -157,7 +168,8 @@ impl Scheduler {
         Submission::Decided(NOT_ADMITTED)
     }
 
-    /// Adds a request's context to its engine. The request may still wait there behind long prompts.
+    /// Adds a request's context to its engine. The request may still wait there behind long
+    /// prompts.
     fn admit(
         &mut self,
         now: Duration,
@@ -181,10 +193,10 @@ impl Scheduler {
         submission
     }
 
-    /// Admits the held requests that have room, in their order.
+    /// Admits the held requests that fit into a cache, in queue order.
     ///
-    /// A request without room keeps later ones away from the engine that has the most. Smaller contexts would otherwise
-    /// take all room as soon as it is free.
+    /// A request that does not fit blocks later ones from the engine with the most free capacity.
+    /// Smaller contexts would otherwise take all capacity as soon as it is freed.
     pub(super) fn admit_held(&mut self, now: Duration, decisions: &mut Decisions) {
         let mut unclaimed = self.ledger.available().clone();
         let mut rooms = Rooms::default();
@@ -193,7 +205,8 @@ impl Scheduler {
                 continue;
             };
             let Ok(usable) = Usable::of(pending, &self.ledger) else {
-                // The request stays held while its engines only sleep, as for new weights.
+                // Keep holding the request if its engines are merely asleep, for example to load
+                // new weights.
                 if Usable::new(&pending.offer, self.ledger.present(), false).is_err() {
                     self.queue.remove(now, id);
                     decisions.push((id, Err(NoEngine)));
@@ -219,7 +232,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns those of `engines` that have room for a held request, or else those whose time slice is over.
+    /// Returns the `engines` with enough free capacity for a held request, or else those whose time
+    /// slice has expired.
     fn engines_for(
         &self,
         now: Duration,
@@ -269,8 +283,8 @@ impl Scheduler {
         Ok(self.admit(now, pending, choice, need))
     }
 
-    /// Adds the context of a request that another scheduler has placed, or moves a known one. After a fail-over, that
-    /// comes before any request asks for admission.
+    /// Adds the context of a request that another scheduler placed, or moves a known context. After
+    /// a failover, this happens before any request asks for admission.
     pub(super) fn follow_announced(&mut self, now: Duration, id: RequestId) {
         let Some(flight) = self.ledger.flight(id) else {
             self.admission.cancel(now, &self.ledger, id);
@@ -292,11 +306,11 @@ impl Scheduler {
     }
 }
 
-/// The room of each engine for one priority, during one pass.
+/// Caches each engine's free capacity for one priority during a pass.
 #[derive(Debug, Default)]
 struct Rooms {
     priority: Option<i32>,
-    /// By engine.
+    /// Free capacity in tokens, indexed by `EngineId`.
     tokens: Vec<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Takes requests out of the queue: when their engine takes them, and when their time is over.
+//! Dequeues requests when their engine can accept them, or at their deadline.
 
 use std::time::Duration;
 
@@ -9,14 +9,16 @@ use crate::choice::Choice;
 use crate::queue::{Destinations, Pass, PassCause, WaitRule};
 use crate::request::RequestId;
 
-/// Number of requests at the front of the queue that a pass prices. Bounds its time, however long the queue is.
+/// Number of requests at the front of the queue that a pass prices. Bounds the cost of a pass,
+/// however long the queue is.
 pub(super) const FRONT_LENGTH: usize = 128;
 
 /// The decisions of one call of [`Scheduler::dispatch`].
 pub(super) type Decisions = Vec<(RequestId, Result<Decision, NoEngine>)>;
 
 impl Scheduler {
-    /// Prices waiting requests in their order, and assigns those whose best engine takes them.
+    /// Reprices waiting requests in queue order, and assigns those whose best engine can accept
+    /// them.
     pub(super) fn run_pass(&mut self, now: Duration, pass: &Pass, decisions: &mut Decisions) {
         let mut ahead = Destinations::default();
         let mut open = Vec::from_iter(pass.opened.iter());
@@ -32,8 +34,8 @@ impl Scheduler {
                 return;
             }
         }
-        // Some engines still take requests, because the front of the queue prefers others or may not use them. Give
-        // them the requests from further back that are planned for them.
+        // Some engines can still accept requests, because the front of the queue prefers other
+        // engines or may not use these. Look further back for requests planned for them.
         for engine in open {
             while !self.queue.backpressure(engine).is_active()
                 && let Some(id) = self.queue.first_planned_at(engine)
@@ -46,7 +48,8 @@ impl Scheduler {
         }
     }
 
-    /// Assigns a waiting request, or adds its new destination to those that are `ahead` of the next requests.
+    /// Reprices a waiting request and assigns it if possible. Otherwise adds its new destination to
+    /// `ahead`, so that later requests count it as load.
     fn price_again(
         &mut self,
         now: Duration,
@@ -67,7 +70,7 @@ impl Scheduler {
         }
     }
 
-    /// Decides about a request whose time is over.
+    /// Assigns or refuses a request that reached its deadline.
     pub(super) fn end_wait(&mut self, now: Duration, id: RequestId, decisions: &mut Decisions) {
         let Some(pending) = self.queue.get(id) else {
             return;
@@ -84,8 +87,8 @@ impl Scheduler {
             decisions.push((id, choice.map(|choice| refusal(&choice))));
             return;
         }
-        // The timed-out request overtakes the whole queue. To keep their share, other flows and priorities at the front
-        // may first send as many tokens.
+        // The timed-out request overtakes the whole queue. To keep their share, other flows and
+        // priorities at the front may first send as many tokens.
         let mut allowance = self.queue.planned_tokens(id);
         for first in self.queue.front(FRONT_LENGTH) {
             let first_precedence = self.queue.get(first).map(|other| other.request.precedence);

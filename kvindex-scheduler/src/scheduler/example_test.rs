@@ -1,4 +1,5 @@
-//! Computes the worked example of `docs/scheduling.md`, and compares it with the table on that page.
+//! Computes the worked example of `docs/scheduling.md`, and compares it with the table on that
+//! page.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,8 @@ fn offer(engines: &[EngineId]) -> Offer {
     }
 }
 
-/// Returns the scheduler and its time. A computes one prompt, B generates four answers, and C three.
+/// Returns the scheduler and its time. A computes one prompt, B generates four answers, and C
+/// three.
 fn busy_fleet() -> (Scheduler, Duration) {
     let mut scheduler = Scheduler::default();
     let mut now = Duration::ZERO;

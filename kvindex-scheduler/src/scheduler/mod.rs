@@ -1,4 +1,4 @@
-//! Joins the ledger, the estimate, admission and the queue.
+//! Combines the ledger, the estimator, admission and the queue.
 
 mod admission;
 mod dispatch;
@@ -27,21 +27,21 @@ use crate::work::Work;
 
 /// Time between two updates of contexts, speeds and means.
 const AGEING_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits of the time after which a refused request should be sent again.
+/// Bounds on the `retry_after` of a refused request.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
-/// The most sequences of one request. Keeps sums from overflowing.
+/// Maximum number of sequences per request. Keeps sums from overflowing.
 const MAX_SEQUENCES: u32 = 16_384;
-/// More tokens each second than any engine generates for one sequence. Bounds what a caller can claim.
+/// Cap on the output rate that a caller can report for one sequence. No engine is this fast.
 const MAX_TOKENS_PER_SECOND: f64 = 5000.0;
 
 /// The engines of one model, their requests in flight, and the requests that wait for them.
 ///
-/// Create it with `Scheduler::default()`. The [crate's first page](crate) has an example, and says what to call when.
-/// To share it between threads, put it into a mutex; no call blocks.
+/// Create it with `Scheduler::default()`. The [crate's first page](crate) has an example, and says
+/// what to call when. To share it between threads, put it into a mutex; no call blocks.
 ///
-/// Reports about unknown requests and engines do nothing, because a report may arrive after its request has ended or
-/// its engine has left.
+/// Reports about unknown requests and engines do nothing, because a report may arrive after its
+/// request has ended or its engine has left.
 #[derive(Debug, Default)]
 pub struct Scheduler {
     ledger: Ledger,
@@ -54,10 +54,9 @@ pub struct Scheduler {
     aged_at: Duration,
 }
 
-/// Engines.
 impl Scheduler {
-    /// Adds an engine, and returns its number. The number of a removed engine is used again after ten minutes at the
-    /// earliest.
+    /// Adds an engine, and returns its number. The number of a removed engine is used again after
+    /// ten minutes at the earliest.
     ///
     /// The engine gets requests as soon as an [`Offer`] names it.
     ///
@@ -79,9 +78,11 @@ impl Scheduler {
         engine
     }
 
-    /// Removes an engine. No request goes there any more, whatever its offer says. Its requests stay until they end.
+    /// Removes an engine. No request goes there any more, whatever its offer says. Its requests
+    /// stay until they end.
     ///
-    /// Amortized O(1). The requests that wait for it are placed again by [`dispatch`](Self::dispatch).
+    /// Amortized O(1). The requests that wait for it are placed again by
+    /// [`dispatch`](Self::dispatch).
     ///
     /// ```
     /// # use kvindex_scheduler::*;
@@ -100,8 +101,8 @@ impl Scheduler {
         self.ledger.remove_engine(now, engine);
     }
 
-    /// Sets whether an engine takes new requests. An engine that sleeps does not, for example. Unlike an exclusion in
-    /// an offer, this also applies to the requests that wait already.
+    /// Sets whether an engine takes new requests. An engine that sleeps does not, for example.
+    /// Unlike an exclusion in an offer, this also applies to the requests that wait already.
     ///
     /// O(1).
     ///
@@ -124,19 +125,22 @@ impl Scheduler {
         self.ledger.set_available(engine, is_available);
     }
 
-    /// Sets the engines that are drained or probably down. A waiting request avoids those that have become so since its
-    /// arrival, unless it has no others. For a new request, only its offer counts.
+    /// Sets the engines that are drained or probably down. A waiting request avoids those that have
+    /// become so since its arrival, unless it has no others. For a new request, only its offer
+    /// counts.
     pub fn set_unwanted(&mut self, engines: &EngineSet) {
         self.ledger.set_unwanted(engines);
     }
 
-    /// Sets the capacity of an engine's KV cache. An engine without one is never full of KV.
+    /// Sets the capacity of an engine's KV cache. Without a capacity, the cache never counts as
+    /// full.
     pub fn set_cache_tokens(&mut self, engine: EngineId, tokens: Option<u64>) {
         self.ledger.set_cache_tokens(engine, tokens);
     }
 
-    /// Sets the capacity of an engine's host tier, the second cache in the memory of its machine. Admission counts the
-    /// larger of the two caches, because a host tier also has the blocks of the device.
+    /// Sets the capacity of an engine's host tier, the second cache in the memory of its machine.
+    /// Admission counts the larger of the two caches, because a host tier also has the blocks of
+    /// the device.
     pub fn set_host_tokens(&mut self, engine: EngineId, tokens: Option<u64>) {
         self.ledger.set_host_tokens(engine, tokens);
     }
@@ -148,17 +152,19 @@ impl Scheduler {
         self.pulls.restart_engine(now, engine);
     }
 
-    /// Records that another scheduler is in charge. Call it before each scrape for as long as that is so. Its requests
-    /// then count as load, but not as other clients, so that requests can wait here right after a fail-over.
+    /// Records that another scheduler is in charge. Call it before each scrape while that is the
+    /// case. That scheduler's requests then count as load, but not as other clients, so that
+    /// requests can wait here right after a failover.
     pub fn stand_by(&mut self, now: Duration) {
         self.ledger.expect_announcements(now);
     }
 
-    /// Records the metrics of an engine with these ranks. Call it about once a second, and only with numbers that the
-    /// engine has really published: they correct the scheduler's own count of the requests at each engine.
+    /// Records the metrics of an engine with these ranks. Call it about once a second, and only
+    /// with numbers that the engine has really published: they correct the scheduler's own count of
+    /// the requests at each engine.
     ///
-    /// Requests that the scheduler does not know count as load, and no request waits for such an engine. Requests that
-    /// the engine does not know stop counting after two scrapes.
+    /// Requests that the scheduler does not know count as load, and no request waits for such an
+    /// engine. Requests that the engine does not know stop counting after two scrapes.
     ///
     /// It takes O(requests at these ranks).
     ///
@@ -194,12 +200,12 @@ impl Scheduler {
     }
 }
 
-/// Choosing.
 impl Scheduler {
-    /// Decides about a new request, or puts it into the queue. Cancels an earlier request with the same id.
+    /// Assigns, refuses or queues a new request. Cancels an earlier request with the same id.
     ///
-    /// A waiting request needs no new matches, because the ledger knows the prompts that were sent meanwhile. The call
-    /// takes a few nanoseconds for each candidate, and does not depend on the length of the queue.
+    /// A waiting request needs no new matches, because the ledger knows the prompts that were sent
+    /// meanwhile. The call takes a few nanoseconds for each candidate, and does not depend on the
+    /// length of the queue.
     ///
     /// ```
     /// # use kvindex_scheduler::*;
@@ -219,7 +225,8 @@ impl Scheduler {
     /// ```
     ///
     /// # Errors
-    /// Returns [`NoEngine`] if no candidate is left, or only prefill engines. The request is then not recorded.
+    /// Returns [`NoEngine`] if no candidate is left, or only prefill engines. The request is then
+    /// not recorded.
     pub fn submit(
         &mut self,
         now: Duration,
@@ -245,11 +252,13 @@ impl Scheduler {
         self.admit_or_hold(now, pending, choice)
     }
 
-    /// Returns the waiting requests that wait no longer, each with its decision. Call it after each batch of other calls.
+    /// Returns the requests that leave the queue, each with its decision. Call it after each batch
+    /// of other calls.
     ///
-    /// It does nothing unless an engine has changed or a request's time is over. It then prices up to 128 requests at the
-    /// front of the queue, each at about the cost of [`submit`](Self::submit). Of the others, it prices only those that
-    /// wait for an engine that has become free, and those whose time is over.
+    /// The call does nothing unless an engine has changed or a request has reached its deadline. It
+    /// then prices up to 128 requests at the front of the queue, each at about the cost of
+    /// [`submit`](Self::submit). Of the others, it prices only those that wait for an engine that
+    /// has become free, and those at their deadline.
     ///
     /// ```
     /// # use kvindex_scheduler::*;
@@ -290,8 +299,8 @@ impl Scheduler {
         decisions
     }
 
-    /// Lets time pass: ends prefills that make no progress, and updates the estimates. Call it at least once a second,
-    /// and every 50 ms while requests wait. O(engines + waiting requests).
+    /// Advances time: ends prefills that make no progress, and updates the estimates. Call it at
+    /// least once a second, and every 50 ms while requests wait. O(engines + waiting requests).
     ///
     /// ```
     /// # use kvindex_scheduler::*;
@@ -329,9 +338,8 @@ impl Scheduler {
     }
 }
 
-/// The steps of `submit` and `dispatch`.
 impl Scheduler {
-    /// Tells the queue and the shortlist which engines have changed.
+    /// Updates the backpressure and the rough costs of the engines that changed.
     fn absorb_changes(&mut self, now: Duration) {
         let changed = self.ledger.take_changed();
         for id in changed.iter() {
@@ -401,13 +409,14 @@ impl Scheduler {
         Submission::Decided(self.reserve(now, pending, choice, tokens))
     }
 
-    /// Takes a request out of the queue that goes to no engine.
+    /// Removes a waiting request that will not be sent to an engine.
     fn drop_waiting(&mut self, now: Duration, id: RequestId) {
         self.queue.remove(now, id);
         self.admission.cancel(now, &self.ledger, id);
     }
 
-    /// Returns the tokens that an engine will compute for a request: the rest of its prompt, and its answers.
+    /// Returns the tokens that an engine will compute for a request: the rest of its prompt, and
+    /// its answers.
     fn expected_tokens(&self, request: &Request, choice: &Choice) -> u64 {
         let answers = f64::from(request.sequences) * self.estimator.traffic.answer_of(request);
         choice.destination.load.tokens + answers as u64
@@ -474,23 +483,26 @@ fn refusal(choice: &Choice) -> Decision {
     }
 }
 
-/// Reports.
 impl Scheduler {
-    /// Records a request that was placed without this scheduler, or moves a known one to other engines.
+    /// Records a request that was placed without this scheduler, or moves a known one to other
+    /// engines.
     ///
     /// With the placement that this scheduler has assigned, the call confirms that the request was
     /// sent. Only such a request can mark its engine as [stalled](EngineLoad::stalled_since).
     ///
-    /// Repeat the call once a second while the request runs, because the scheduler may ignore it. If three
-    /// [scrapes](Self::record_scrape) in a row lack the requests that were announced for an engine, it ignores further
-    /// announcements for that engine, until a scrape shows requests that may be the announced ones.
+    /// Repeat the call once a second while the request runs, because the scheduler may ignore it.
+    /// If three [scrapes](Self::record_scrape) in a row lack the requests that were announced for
+    /// an engine, it ignores further announcements for that engine, until a scrape shows requests
+    /// that may be the announced ones.
     ///
-    /// The call does nothing if the placement sends the request to an unknown engine. [`placement`](Self::placement) tells
-    /// whether the request is recorded. A pull lowers the request's work, but nothing is learnt from it. If a
-    /// request was sent without its planned pull, announce that, so that the source is not blamed.
+    /// The call does nothing if the placement sends the request to an unknown engine.
+    /// [`placement`](Self::placement) shows whether the request is recorded. A pull lowers the
+    /// request's work, but nothing is learnt from it. If a request was sent without its planned
+    /// pull, announce that, so that the source is not blamed.
     ///
-    /// A repetition for a recorded request is O(1). Otherwise O(requests at its engines + log waiting requests), plus a
-    /// comparison of its prefix with those of a bounded number of these requests.
+    /// A repetition for a recorded request is O(1). Otherwise O(requests at its engines + log
+    /// waiting requests), plus a comparison of its prefix with those of a bounded number of these
+    /// requests.
     ///
     /// ```
     /// # use kvindex_scheduler::*;
@@ -541,8 +553,8 @@ impl Scheduler {
         }
     }
 
-    /// Records how many tokens of a prompt the index shows on its engine's device. The prefill ends with the last block.
-    /// Returns false when further calls are of no use.
+    /// Records how many tokens of a prompt the index shows on its engine's device. The prefill ends
+    /// with the last block. Returns false when further calls are of no use.
     ///
     /// O(requests at the engine).
     ///
@@ -576,7 +588,8 @@ impl Scheduler {
 
     /// Records that a prompt has just been computed. Releases the prefill engine of a pair.
     ///
-    /// Call it when the first token arrives. The scheduler learns the engine's speed from that time.
+    /// Call it when the first token arrives. The scheduler learns the engine's speed from that
+    /// time.
     ///
     /// O(requests at the prefill engine). The release of a pair's engine also compares prefixes, as
     /// [`finish`](Self::finish) does.
@@ -613,8 +626,8 @@ impl Scheduler {
         }
     }
 
-    /// Records the tokens that a request has generated so far, in all its answers. Call it about once a second for a
-    /// stream, and just before [`finish`](Self::finish) if the number is known.
+    /// Records the tokens that a request has generated so far, in all its answers. Call it about
+    /// once a second for a stream, and just before [`finish`](Self::finish) if the number is known.
     ///
     /// O(requests at the engine).
     ///
@@ -657,11 +670,11 @@ impl Scheduler {
 
     /// Ends a request that waits or is in flight.
     ///
-    /// Call it once for each request that was assigned, announced or put into the queue. Until then, the request counts as
-    /// load and uses memory.
+    /// Call it once for each request that was assigned, announced or put into the queue. Until
+    /// then, the request counts as load and uses memory.
     ///
-    /// O(requests at its engines + log waiting requests), plus a comparison of its prefix with those of a bounded
-    /// number of these requests.
+    /// O(requests at its engines + log waiting requests), plus a comparison of its prefix with
+    /// those of a bounded number of these requests.
     ///
     /// ```
     /// # use kvindex_scheduler::*;
@@ -708,7 +721,7 @@ impl Scheduler {
                 answers.map_or(charge, |answers| u64::from(prompt) + answers as u64)
             }
             (Ending::Failed, _) => 0,
-            // A client that leaves has still made its engine compute.
+            // Keep the charge: a client that disconnects still caused work for its engine.
             _ => charge,
         };
         self.queue
@@ -716,7 +729,6 @@ impl Scheduler {
     }
 }
 
-/// State.
 impl Scheduler {
     /// Returns where a request in flight is, or `None` if it waits or is unknown. O(1).
     #[must_use]
@@ -737,7 +749,8 @@ impl Scheduler {
         self.queue.load()
     }
 
-    /// Returns the state of admission; `None` if no request has asked for it in the last ten minutes. O(conversations).
+    /// Returns the state of admission; `None` if no request has asked for it in the last ten
+    /// minutes. O(conversations).
     #[must_use]
     pub fn admission_load(&self, now: Duration) -> Option<AdmissionLoad> {
         self.admission.is_in_use(now).then(|| AdmissionLoad {
@@ -773,7 +786,7 @@ impl Scheduler {
         }
     }
 
-    /// Returns the time that the usual engine needs to compute a prompt of which nothing is cached.
+    /// Returns the time that a typical engine needs to compute an uncached prompt.
     #[must_use]
     pub fn prefill_time(&self, tokens: u32) -> Duration {
         let speeds = &self.estimator.speeds;

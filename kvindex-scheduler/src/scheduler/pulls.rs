@@ -8,12 +8,12 @@ use crate::estimate::duration;
 use crate::pulls::{Connection, ConnectionOutcome, PeerStatus, PeerTier, PullReport};
 use crate::request::RequestId;
 
-/// Pulls.
 impl Scheduler {
-    /// Sets with which engines an engine may exchange prefixes. With `None`, it neither pulls nor is a source.
+    /// Sets the group of peers with which an engine may exchange prefixes. With `None`, it neither
+    /// pulls nor is a source.
     ///
-    /// An engine that changes its group loses its connections. If its peers must reach it at another address, set `None`
-    /// first. The call does nothing for an engine that was removed.
+    /// An engine that changes its group loses its connections. If its peers must reach it at
+    /// another address, set `None` first. The call does nothing for an engine that was removed.
     ///
     /// O(log engines) if the group stays the same.
     ///
@@ -47,21 +47,24 @@ impl Scheduler {
         }
     }
 
-    /// Sets the engines whose host tiers may be read now. This also applies to the requests that wait already. By
-    /// default there are none.
+    /// Sets the engines whose host tiers may be read now. This also applies to the requests that
+    /// wait already. By default there are none.
     ///
-    /// Include engines that are drained or terminating, because they still hand over their prefixes. Leave out those that
-    /// sleep, stall or may be down: a pull waits for seconds for such a source.
+    /// Include engines that are drained or terminating, because they still hand over their
+    /// prefixes. Leave out those that sleep, stall or may be down: a pull waits for seconds for
+    /// such a source.
     pub fn set_sources(&mut self, engines: &EngineSet) {
         self.pulls.peers.set_sources(engines);
     }
 
     /// Returns the connections to open now. Call it about once a second, and report each with
-    /// [`record_connection`](Self::record_connection). Pulls are planned only between connected engines.
+    /// [`record_connection`](Self::record_connection). Pulls are planned only between connected
+    /// engines.
     ///
-    /// Each engine gets at most one such request at a time and four each second, and at most 256 are open. Both ends are
-    /// [sources](Self::set_sources) that are not in cooldown, and the engine that gets the request is available and wanted. Do not announce these
-    /// requests: the scheduler expects them in the engine's metrics.
+    /// Each engine gets at most one such request at a time and four each second, and at most 256
+    /// are open. Both ends are [sources](Self::set_sources) that are not in cooldown, and the
+    /// engine that gets the request is available and wanted. Do not announce these requests: the
+    /// scheduler expects them in the engine's metrics.
     ///
     /// O(engines with a peer tier).
     #[must_use = "each connection is returned once, and then only after a minute without a report"]
@@ -69,7 +72,8 @@ impl Scheduler {
         self.pulls.take_connections(now, &self.ledger)
     }
 
-    /// Records how an attempt to open a connection has ended. After a failure, its engine pauses for 1 to 60 s.
+    /// Records the outcome of a connection attempt. After a failure, the engine's attempts back off
+    /// for 1 to 60 s.
     ///
     /// The call does nothing if one of the engines has restarted or left since the attempt began.
     pub fn record_connection(
@@ -81,10 +85,12 @@ impl Scheduler {
         self.pulls.peers.record_connection(now, connection, outcome);
     }
 
-    /// Records the `cached_tokens` that the [first](crate::Plan::first) engine of a request has reported. They tell
-    /// whether its pull has arrived, and whether its context was evicted. Call it before [`finish`](Self::finish).
+    /// Records the `cached_tokens` that the [first](crate::Plan::first) engine of a request
+    /// reported. They show whether the pull arrived, and whether the request's context was evicted.
+    /// Call it before [`finish`](Self::finish).
     ///
-    /// [`EngineScrape::pulled_tokens`](crate::EngineScrape::pulled_tokens) outranks this report.
+    /// [`EngineScrape::pulled_tokens`](crate::EngineScrape::pulled_tokens) takes precedence over
+    /// this report.
     pub fn record_cached_tokens(&mut self, now: Duration, id: RequestId, tokens: u32) {
         if let Some(placement) = self.placement(id) {
             let puller = *placement.plan.first();
@@ -95,8 +101,8 @@ impl Scheduler {
 
     /// Returns the pulls that have ended since the last call, at most the last 4,096.
     ///
-    /// Each pull that this scheduler has planned gets one report: when the puller's metrics have shown its tokens, or
-    /// else when its request ends.
+    /// Each pull that this scheduler has planned gets one report: when the puller's metrics have
+    /// shown its tokens, or else when its request ends.
     #[must_use = "the reports are returned only once"]
     pub fn take_pull_reports(&mut self) -> Vec<PullReport> {
         self.pulls.take_reports()
@@ -115,7 +121,8 @@ impl Scheduler {
         })
     }
 
-    /// Returns the time that a pull of this many tokens is expected to take, if no other pull is ahead of it.
+    /// Returns the time that a pull of this many tokens is expected to take, if no other pull is
+    /// ahead of it.
     #[must_use]
     pub fn pull_time(&self, tokens: u32) -> Duration {
         duration(self.pulls.price.seconds(tokens))

@@ -141,7 +141,8 @@ fn engine_that_fails_at_once_gets_no_more_than_with_round_robin() {
                 running.push_back(rig.last());
             }
         }
-        // Under load, the failures count. Without load, only the fill does, and it takes a few requests to settle.
+        // Under load, the failures count. Without load, only the fill does, and it takes a few
+        // requests to settle.
         let limit = if clients >= 16 { 500 } else { 1020 };
         assert!(
             failed <= limit / engines,

@@ -14,7 +14,8 @@ fn announce(rig: &mut Rig, id: RequestId, engine: u32, tokens: u32) {
         .announce(rig.now, id, request(id.0, tokens), placement);
 }
 
-/// Reads an engine's metrics once a second for four seconds. Returns the requests that leave the queue.
+/// Reads an engine's metrics once a second for four seconds. Returns the requests that leave the
+/// queue.
 fn observe(rig: &mut Rig, engine: u32, running: u32) -> Vec<(u64, u32)> {
     let mut dispatched = Vec::new();
     for _ in 0..4 {

@@ -1,7 +1,7 @@
 //! Simulated engines behind a scheduler.
 //!
-//! An engine computes one prompt at a time, in the order of arrival, when it has a free batch slot and enough KV. It never
-//! evicts a block. The fleet reports to the scheduler as a node does.
+//! An engine computes one prompt at a time, in the order of arrival, when it has a free batch slot
+//! and enough KV. It never evicts a block. The fleet reports to the scheduler as a node does.
 
 use kvindex_scheduler::{Decision, Ending, EngineId, EngineScrape, Precedence, Request, RequestId};
 use std::collections::{HashSet, VecDeque};
@@ -217,7 +217,8 @@ impl Fleet {
         }
     }
 
-    /// Submits unrelated prompts until `count` jobs with this precedence are open, as a batch job does.
+    /// Submits unrelated prompts until `count` jobs with this precedence are open, as a batch job
+    /// does.
     pub(crate) fn keep_open(&mut self, count: usize, precedence: Precedence, tokens: u32) {
         let is_open = |job: &&Job| !job.has_ended && job.request.precedence == precedence;
         for _ in self.jobs.iter().filter(is_open).count()..count {

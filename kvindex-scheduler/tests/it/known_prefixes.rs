@@ -64,7 +64,8 @@ fn rest_is_in_no_faster_tier_than_the_prefix() {
 
 #[test]
 fn last_turn_at_another_engine_counts_only_if_the_caller_can_have_missed_it() {
-    // Another replica has sent the first. The others belong to a branch with the same key and prefix.
+    // Another replica has sent the first. The others belong to a branch with the same key and
+    // prefix.
     for (last_tokens, engine, cached_tokens) in [
         (70_001, 1, 70_000),
         (50_000, 0, 60_000),

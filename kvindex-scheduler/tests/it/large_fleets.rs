@@ -1,4 +1,5 @@
-//! Fleets in which the scheduler does not price every engine. It must still find the one that matters.
+//! Fleets in which the scheduler does not price every engine. It must still find the one that
+//! matters.
 
 use kvindex_scheduler::{Ending, EngineId, Hint, Request, RequestId, Role};
 

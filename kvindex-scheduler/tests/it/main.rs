@@ -1,7 +1,8 @@
 //! Tests of the scheduler through its public API.
 //!
-//! [`rig`] drives a scheduler call by call. [`fleet`] adds simulated engines, for behaviour that takes many requests.
-//! The tests assert what users rely on, and leave margins for the tuning of constants.
+//! [`rig`] drives a scheduler call by call. [`fleet`] adds simulated engines, for behaviour that
+//! takes many requests. The tests assert what users rely on, and leave margins for the tuning of
+//! constants.
 #![allow(clippy::unwrap_used)]
 
 mod fleet;

@@ -22,7 +22,8 @@ fn request_with(precedence: Precedence, text: u64, tokens: u32) -> Request {
     request(text, tokens).with_precedence(precedence)
 }
 
-/// Lets prompts of these lengths wait for one engine. Returns their positions in the order in which they leave.
+/// Lets prompts of these lengths wait for one engine. Returns their positions in the order in which
+/// they leave.
 fn order_of(waiting: &[(Precedence, u32)]) -> Vec<u64> {
     let requests = (2..).zip(waiting);
     let requests =
@@ -113,7 +114,8 @@ fn new_flow_does_not_wait_for_the_flood_of_another() {
     assert!(order[..2].contains(&30), "{order:?}");
 }
 
-/// Runs two batch jobs for two minutes. Returns the share of flow 1 in the tokens that are computed meanwhile.
+/// Runs two batch jobs for two minutes. Returns the share of flow 1 in the tokens that are computed
+/// meanwhile.
 fn share_of_first_flow(fleet: &mut Fleet, open: [usize; 2], tokens: [u32; 2]) -> f64 {
     let start = fleet.rig.now;
     while fleet.rig.now < start + 120 * SECOND {
@@ -393,7 +395,8 @@ fn sheddable_request_is_not_refused_for_its_own_number_of_sequences() {
     }
 }
 
-/// Computes prompts, from `computing` on, until `awaited` leaves the queue. Returns how many have left before it.
+/// Computes prompts, from `computing` on, until `awaited` leaves the queue. Returns how many have
+/// left before it.
 fn departures_before(rig: &mut Rig, mut computing: RequestId, awaited: RequestId) -> usize {
     let mut count = 0;
     loop {

@@ -12,7 +12,8 @@ use crate::rig::{Prompt, Rig, SECOND, cached, empty, excluding, in_groups, only,
 /// The prefix that sources have, and a prompt that continues it.
 const PREFIX: u32 = 40_000;
 const TOKENS: u32 = 40_400;
-/// Far longer than a pull of `PREFIX` or its computing: the time that vLLM waits for a frozen source, and then computes.
+/// Far longer than a pull of `PREFIX` or its computing: the time that vLLM waits for a frozen
+/// source, and then computes.
 const FROZEN: Duration = Duration::from_secs(11);
 const FAST: Duration = Duration::from_millis(200);
 
@@ -108,7 +109,8 @@ fn would_pull(rig: &mut Rig, source: u32, puller: u32) -> bool {
     source.is_some()
 }
 
-/// Lets the latest request have its first token after a pull of this time, and the rest of its prompt.
+/// Lets the latest request have its first token after a pull of this time, and the rest of its
+/// prompt.
 fn first_token_after(rig: &mut Rig, pull_time: Duration) {
     let scheduler = &rig.scheduler;
     let rest = scheduler.prefill_time(TOKENS) - scheduler.prefill_time(PREFIX);
@@ -146,7 +148,8 @@ fn read_one_waiting(rig: &mut Rig, engine: u32) {
     }
 }
 
-/// Gives engine 0 a backlog of about 1.5 s: longer than a pull of `PREFIX`, and shorter than its computing.
+/// Gives engine 0 a backlog of about 1.5 s: longer than a pull of `PREFIX`, and shorter than its
+/// computing.
 fn occupy_holder(rig: &mut Rig) {
     rig.send(request(9, 28_000), &only(0));
 }
@@ -477,7 +480,8 @@ fn fixed_time_and_time_for_a_token_are_learnt_despite_false_reports() {
     }
 }
 
-/// Serves requests that could pull over a link on which that takes `pull_time`. Returns how many did.
+/// Serves requests that could pull over a link on which that takes `pull_time`. Returns how many
+/// did.
 fn count_pulls(rig: &mut Rig, requests: usize, pull_time: Duration) -> usize {
     let mut pulls = 0;
     for _ in 0..requests {

@@ -67,7 +67,8 @@ impl KnownPeers {
 /// A scheduler, and what its caller knows about it.
 struct Run {
     random: Rng,
-    /// Whether one value in 20 is absurd. Such values hide the usual states, so half of the runs have none.
+    /// Whether one value in 20 is absurd. Such values hide the usual states, so half of the runs
+    /// have none.
     is_hostile: bool,
     pulling: Pulling,
     peers: KnownPeers,
@@ -419,7 +420,8 @@ impl Run {
         }
     }
 
-    /// Takes the next attempts. With `Pulling::On`, they end at the next call, so that other calls come between.
+    /// Takes the next attempts. With `Pulling::On`, they end at the next call, so that other calls
+    /// come between.
     fn connect(&mut self) {
         let failing = self.any_engine();
         match self.pulling {

@@ -149,7 +149,8 @@ impl Prompt {
         empty.followed_by(text, tokens)
     }
 
-    /// Returns the first turn of the conversation `text`, which has this prompt as its system prompt.
+    /// Returns the first turn of the conversation `text`, which has this prompt as its system
+    /// prompt.
     pub(crate) fn followed_by(&self, text: u64, tokens: u32) -> Self {
         let tokens = self.tokens + tokens;
         let mut hashes = self.hashes.clone();

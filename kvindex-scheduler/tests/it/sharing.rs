@@ -1,4 +1,5 @@
-//! Prefixes that several requests share: which are copied to further engines, and which stay where they are.
+//! Prefixes that several requests share: which are copied to further engines, and which stay where
+//! they are.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -37,7 +37,8 @@ fn equal_engines_with_different_prompts_are_equally_fast() {
     }
 }
 
-/// Serves an embedding of 10,000 tokens at each engine, which needs that many seconds. It has no match.
+/// Serves an embedding of 10,000 tokens at each engine, which needs that many seconds. It has no
+/// match.
 fn serve_embeddings(rig: &mut Rig, seconds: [u32; 2]) {
     for (engine, seconds) in (0..).zip(seconds) {
         let embedding = Request::unmatched(10_000).with_max_output_tokens(1);
