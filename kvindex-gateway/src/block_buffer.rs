@@ -1,12 +1,13 @@
 //! Collects the bytes of an upload.
 //!
-//! One growing vector would leave its earlier copies with the allocator, which doubles the memory of large uploads. The
-//! pieces as they arrive are not kept either: a small piece can keep a whole read buffer alive.
+//! A single growing vector would leave its old allocations with the allocator, which doubles the
+//! memory use of large uploads. The incoming chunks are not retained either, because a small chunk
+//! can keep a whole read buffer alive.
 
-/// A further block is started at this size.
+/// Maximum size of a block.
 const BLOCK_BYTES: usize = 128 << 10;
 
-/// Bytes in blocks of limited size.
+/// A byte buffer made of blocks of up to `BLOCK_BYTES`.
 #[derive(Debug, Default)]
 pub(crate) struct BlockBuffer {
     full: Vec<Box<[u8]>>,
@@ -27,7 +28,8 @@ impl BlockBuffer {
     /// Adds bytes that fit into the last block.
     fn append(&mut self, bytes: &[u8]) {
         self.len += bytes.len();
-        // Only the first block grows, so that a small upload takes little memory and a large one is not copied again.
+        // Only the first block grows, so that a small upload takes little memory and a large one is
+        // not copied again.
         let capacity = self.len.next_power_of_two().min(BLOCK_BYTES);
         self.last.reserve_exact(capacity - self.last.len());
         self.last.extend_from_slice(bytes);
@@ -45,7 +47,7 @@ impl BlockBuffer {
         self.len - self.last.len() + self.last.capacity()
     }
 
-    /// Returns `prefix` and all bytes in one piece, and empties the buffer.
+    /// Returns `prefix` followed by the buffered bytes, and empties the buffer.
     pub(crate) fn take_after(&mut self, prefix: &[u8]) -> Vec<u8> {
         let Self { full, last, len } = std::mem::take(self);
         let mut all = Vec::with_capacity(prefix.len() + len);

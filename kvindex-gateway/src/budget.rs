@@ -1,11 +1,13 @@
 //! Bounds the memory and the time that requests take.
 //!
-//! Each connection and request has a [`Lease`] on its bytes. A complete request is *accepted* if it passes
-//! [`Admission`], and is refused otherwise. An accepted request is never ended to free memory.
+//! Each connection and request holds a [`Lease`] on its bytes. A complete request is *accepted* if
+//! it passes load shedding ([`Admission`]), and is refused otherwise. An accepted request is never
+//! ended to free memory.
 //!
-//! Unused connections and uploads share what the accepted requests leave. If that is full, the unused ones are ended,
-//! and then the lease with the largest product of bytes and waiting time. An upload that passes quickly has a small
-//! product, however many uploads another client leaves open. See docs/decisions/0056-refuse-on-arrival.md.
+//! Unused connections and uploads share the memory that accepted requests leave free. When that
+//! runs out, the unused connections are evicted first, and then the lease with the largest product
+//! of bytes and waiting time. A fast upload has a small product, however many uploads another
+//! client leaves open. See docs/decisions/0056-refuse-on-arrival.md.
 
 use futures_util::task::AtomicWaker;
 use kvindex_resilience::{Admission, Charge, Overloaded};
@@ -25,29 +27,35 @@ use crate::refusal::{Refusal, RefusalReason};
 
 /// Default size of the budget for connections and requests: four bodies of the maximum size.
 pub const DEFAULT_MEMORY_BUDGET_BYTES: usize = 256 << 20;
-/// A request is accepted with this multiple of its body: its token ids are about as large as the body.
+/// An accepted request is charged this multiple of its body size, because its token ids are about
+/// as large as the body.
 const BODY_COPIES: usize = 2;
-/// Time for a client to send a whole request, or to read the next piece of a response.
+/// Timeout for a client to send a whole request, or to read the next chunk of a response.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which a request waits at an engine that shows no work at all. Longer than a pause for new weights.
+/// Timeout for a request at an engine that shows no progress at all. Longer than a pause to load
+/// new weights.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Time for which a connection may wait for its next request. A load balancer must close first, or it may send a
-/// request just as the connection closes. Envoy's default of one hour is the longest of the common ones.
+/// Keep-alive timeout between the requests of a connection. A load balancer must close first, or it
+/// may send a request just as the connection closes. Envoy's default of one hour is the longest of
+/// the common ones.
 const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(3900);
-/// Time for a new connection or stream to start its request, before it counts as unused.
+/// Grace period for a new connection or stream to start its request, before it counts as unused.
 const START_TIME: Duration = Duration::from_millis(500);
-/// One scan of all leases chooses victims for this fraction of the budget, and the choice is valid for this long.
+/// One scan of all leases selects victims worth `1 / SCANS_PER_BUDGET` of the budget. The selection
+/// stays valid for `SCAN_LIFETIME`.
 const SCANS_PER_BUDGET: usize = 64;
 const SCAN_LIFETIME: Duration = Duration::from_millis(100);
-/// New connections leave this fraction of the budget free, so that the requests on the open ones can arrive.
+/// New connections must leave `1 / HEADROOMS_PER_BUDGET` of the budget free for requests on the
+/// open ones.
 const HEADROOMS_PER_BUDGET: usize = 64;
-/// Requests that only a retry would need may use this fraction of the budget. The rest is for new requests.
+/// Requests that are kept only for a retry may use `1 / KEPT_SHARES_PER_BUDGET` of the budget. The
+/// rest is for new requests.
 const KEPT_SHARES_PER_BUDGET: usize = 4;
 
 /// What the holder of a lease waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// The rest of a request, or a client that reads its response.
+    /// The client, to send the rest of its request or to read its response.
     Client,
     /// The choice of an engine. The scheduler's queue has its own deadlines.
     Scheduler,
@@ -90,7 +98,7 @@ impl LeaseEnd {
     }
 }
 
-/// A number of bytes that leases share.
+/// A memory budget shared by leases.
 #[derive(Debug)]
 pub(crate) struct Budget {
     max_bytes: usize,
@@ -104,14 +112,15 @@ pub(crate) struct Budget {
     are_deadlines_suspended: std::sync::atomic::AtomicBool,
 }
 
-/// The permission to keep a request that its engine has, for a retry. Returned when dropped.
+/// A permit to keep an already sent request in memory for a retry. Released on drop.
 #[derive(Debug)]
 pub(crate) struct KeptBytes<'a> {
     budget: &'a Budget,
     bytes: usize,
 }
 
-/// The last time at which an engine has worked. The [`IDLE_TIMEOUT`] of its requests counts from then.
+/// The last time that an engine made progress. The [`IDLE_TIMEOUT`] of its requests counts from
+/// then.
 #[derive(Debug, Default)]
 pub(crate) struct LastProgress(Mutex<Option<Instant>>);
 
@@ -136,13 +145,13 @@ impl LastProgress {
 
 #[derive(Debug)]
 struct LeaseTable {
-    /// Has the bytes of the entries with a charge.
+    /// Load shedding state. Tracks the bytes of the entries that have a `charge`.
     admission: Admission,
     entries: HashMap<u64, LeaseEntry>,
-    /// Sum over all entries.
+    /// Total bytes of all entries.
     bytes: usize,
     next_id: u64,
-    /// The leases to evict next, and the time of their choice.
+    /// The leases to evict next, and when they were selected.
     victims: VecDeque<u64>,
     scanned_at: Option<Instant>,
 }
@@ -151,23 +160,26 @@ struct LeaseTable {
 struct LeaseEntry {
     /// Bytes that the holder needs for as long as it exists.
     base: usize,
-    /// Bytes that HTTP needs beyond `base`: for many headers, or for a connection's table of streams.
+    /// Bytes that HTTP needs beyond `base`: for many headers, or for a connection's table of
+    /// streams.
     overhead: usize,
-    /// Bytes of its request.
+    /// Bytes of the holder's request.
     request: usize,
-    /// Bytes of its response that the client has not accepted yet.
+    /// Response bytes that the client has not read yet.
     unread: usize,
     wait: Wait,
     since: Instant,
-    /// The engine that has its request.
+    /// The progress of the engine that serves the request.
     engine: Option<Arc<LastProgress>>,
-    /// The connection of an HTTP/2 stream.
+    /// For an HTTP/2 stream, the lease id of its connection.
     connection: Option<u64>,
-    /// Number of open streams. A connection with streams is never ended, because it may carry many clients.
+    /// Number of open streams. A connection with streams is never ended, because it may carry many
+    /// clients.
     streams: usize,
-    /// How many of them are accepted.
+    /// Number of open streams with an accepted request.
     accepted_streams: usize,
-    /// Set while the holder has an accepted request. A connection's charge is for the flow of its first accepted stream.
+    /// The load shedding charge, while the holder has an accepted request. A connection is charged
+    /// to the flow of its first accepted stream.
     charge: Option<Charge>,
     signal: Arc<LeaseEndSignal>,
 }
@@ -219,23 +231,24 @@ impl Budget {
         self.table.lock().bytes
     }
 
-    /// Returns true if all leases together have more than the budget, because accepted requests have grown.
+    /// Returns true if the leases exceed the budget, which happens when accepted requests grow.
     pub(crate) fn is_exceeded(&self) -> bool {
         self.used_bytes() > self.max_bytes
     }
 
-    /// Returns the bytes of the accepted requests. Idle connections and uploads do not count, because they give way.
+    /// Returns the bytes of the accepted requests. Excludes idle connections and uploads, because
+    /// they can be evicted.
     pub(crate) fn accepted_bytes(&self) -> usize {
         self.table.lock().admission.accepted_bytes()
     }
 
-    /// Creates a lease on `base` bytes that waits for its client. A full budget costs a sort of all
-    /// leases for each 64th of it that is evicted.
+    /// Creates a lease on `base` bytes that waits for its client. While the budget is full, all
+    /// leases are sorted once per 1/64 of the budget evicted.
     pub(crate) fn lease(self: &Arc<Self>, base: usize) -> Lease {
         self.insert_and_evict(base, None)
     }
 
-    /// Creates a lease on further bytes of a request that has been accepted.
+    /// Creates a lease on additional bytes for an accepted request.
     pub(crate) fn accepted_lease(self: &Arc<Self>, flow: FlowId, bytes: usize) -> Lease {
         let mut table = self.table.lock();
         let lease = self.insert(&mut table, bytes, None);
@@ -244,9 +257,11 @@ impl Budget {
         lease
     }
 
-    /// Creates the lease of a new connection, and ends older connections and uploads until it fits.
+    /// Creates the lease for a new connection, evicting older connections and uploads until it
+    /// fits.
     ///
-    /// Returns `None` if one would have to end that is new itself. That passes within [`START_TIME`].
+    /// Returns `None` if that would evict a lease that is itself new. A lease is new for
+    /// [`START_TIME`].
     pub(crate) fn try_lease(self: &Arc<Self>, base: usize) -> Option<Lease> {
         let needed_bytes = base + self.max_bytes / HEADROOMS_PER_BUDGET;
         let mut table = self.table.lock();
@@ -309,12 +324,12 @@ impl Budget {
 
 #[cfg(test)]
 impl Budget {
-    /// Stops all leases from expiring, for a test that a slow machine can keep running beyond a deadline.
+    /// Disables lease expiry, for tests that may outlast a deadline on a slow machine.
     pub(crate) fn suspend_deadlines(&self) {
         self.are_deadlines_suspended.store(true, Ordering::Relaxed);
     }
 
-    /// Makes all leases older, in place of a long sleep.
+    /// Backdates all leases by `time`, so that tests need not sleep.
     pub(crate) fn age(&self, time: Duration) {
         let mut table = self.table.lock();
         table
@@ -441,7 +456,7 @@ impl LeaseTable {
         arriving_bytes + bytes <= self.admission.bytes_for_arrivals()
     }
 
-    /// Ends leases without an accepted request until the others of them fit.
+    /// Evicts leases without an accepted request until the remaining ones fit.
     fn evict(&mut self, max_bytes: usize) {
         while !self.can_grow(0)
             && let Some(id) = self.next_victim(max_bytes, Instant::now())
@@ -450,7 +465,8 @@ impl LeaseTable {
         }
     }
 
-    /// Ends leases until `bytes` more fit, or none is left to end. Returns false if the next victim is new.
+    /// Evicts leases until `bytes` more fit or no victim is left. Returns false if the next victim
+    /// is still within its `START_TIME`.
     fn evict_for(&mut self, bytes: usize, max_bytes: usize) -> bool {
         let now = Instant::now();
         while !self.can_grow(bytes)
@@ -465,7 +481,8 @@ impl LeaseTable {
         true
     }
 
-    /// Returns the next victim of the last scan that has made no progress since. Scans again if there is none.
+    /// Returns the next victim of the last scan that has made no progress since. Scans again if
+    /// there is none.
     fn next_victim(&mut self, max_bytes: usize, now: Instant) -> Option<u64> {
         if let Some(scanned_at) = self.scanned_at.filter(|at| now - *at < SCAN_LIFETIME) {
             let still_waits =
@@ -481,7 +498,8 @@ impl LeaseTable {
         self.victims.pop_front()
     }
 
-    /// Returns the next leases to evict, the most costly first. If there are unused leases, it returns only those.
+    /// Returns the next leases to evict, the most costly first. If there are unused leases, it
+    /// returns only those.
     fn choose_victims(&self, max_bytes: usize, now: Instant) -> VecDeque<u64> {
         let mut leases: Vec<_> = self
             .endable()
@@ -506,7 +524,7 @@ impl LeaseTable {
         victims
     }
 
-    /// Returns the bytes of a lease, with a stream's share of its connection.
+    /// Returns the bytes of a lease, including a stream's share of its connection.
     fn share_of(&self, entry: &LeaseEntry) -> usize {
         let connection = entry.connection.and_then(|id| self.entries.get(&id));
         entry.bytes() + connection.map_or(0, |connection| connection.bytes() / connection.streams)
@@ -515,7 +533,8 @@ impl LeaseTable {
 
 impl LeaseEntry {
     fn bytes(&self) -> usize {
-        // Half of the fixed amount is for the response, so that a client that stops reading takes no further memory.
+        // Half of `base` is reserved for the response, so that a client that stops reading needs no
+        // additional memory.
         let further_unread = self.unread.saturating_sub(self.base / 2);
         self.base + self.overhead + self.request + further_unread
     }
@@ -536,12 +555,13 @@ impl LeaseEntry {
         now - self.since <= START_TIME
     }
 
-    /// Returns true if the holder has had time to send a request, and has neither a body nor a response.
+    /// Returns true if the holder has had time to send a request, and has neither a body nor a
+    /// response.
     fn is_unused(&self, now: Instant) -> bool {
         self.request + self.unread == 0 && !self.is_new(now)
     }
 
-    /// Returns `bytes` times milliseconds of waiting.
+    /// Returns the eviction score: `bytes` times the milliseconds waited.
     fn cost(&self, bytes: usize, now: Instant) -> u128 {
         let waited = now - self.since;
         bytes as u128 * (waited.as_millis() + 1)
@@ -579,8 +599,8 @@ impl Lease {
         table.check(self.id, flow, BODY_COPIES * body_bytes)
     }
 
-    /// Accepts a complete request, which then waits for an engine. Until [`Lease::finish_request`], only a deadline
-    /// ends the lease.
+    /// Accepts a complete request, which then waits for an engine. Until [`Lease::finish_request`],
+    /// only a deadline ends the lease.
     pub(crate) fn accept(&self, flow: FlowId, body_bytes: usize) -> Result<(), Overloaded> {
         let request_bytes = BODY_COPIES * body_bytes;
         let mut table = self.budget.table.lock();
@@ -590,8 +610,8 @@ impl Lease {
         Ok(())
     }
 
-    /// Returns the answer to a request that was not accepted: 413 if an empty budget would refuse it too, because no
-    /// retry can succeed, and 429 otherwise.
+    /// Returns the refusal for a request that was not accepted: 413 if it would not fit even into
+    /// an empty budget, so that no retry can succeed, and 429 otherwise.
     pub(crate) fn refusal(&self, flow: FlowId, body_bytes: usize) -> Refusal {
         let fixed_bytes = self.budget.table.lock().fixed_bytes(self.id);
         let bytes = fixed_bytes + BODY_COPIES * body_bytes;
@@ -618,17 +638,19 @@ impl Lease {
         table.evict(self.budget.max_bytes);
     }
 
-    /// Sets the bytes of the request that are in memory. May end leases without an accepted request, also this one.
+    /// Sets the request's size in memory. May evict leases without an accepted request, including
+    /// this one.
     pub(crate) fn set_request_bytes(&self, bytes: usize) {
         self.update(|entry| entry.request = bytes);
     }
 
-    /// Sets the bytes that HTTP needs beyond the fixed amount. May end leases in the same way.
+    /// Sets the bytes that HTTP needs beyond the base amount. May evict leases without an accepted
+    /// request, including this one.
     pub(crate) fn set_overhead(&self, bytes: usize) {
         self.update(|entry| entry.overhead = bytes);
     }
 
-    /// Starts a new waiting time.
+    /// Sets what the lease waits for, and restarts its timeout.
     pub(crate) fn wait_for(&self, wait: Wait) {
         self.update(|entry| {
             entry.wait = wait;
@@ -636,7 +658,7 @@ impl Lease {
         });
     }
 
-    /// Starts to wait for an engine. The lease has no deadline while that engine works.
+    /// Starts waiting for an engine. The lease does not time out while that engine makes progress.
     pub(crate) fn wait_for_engine(&self, engine: &Arc<LastProgress>) {
         self.update(|entry| {
             entry.wait = Wait::Engine;
@@ -645,7 +667,8 @@ impl Lease {
         });
     }
 
-    /// Returns the permission to keep the request for a retry, or `None` if too much is kept already.
+    /// Returns a permit to keep the request for a retry, or `None` if kept requests would exceed
+    /// their share of the budget.
     pub(crate) fn keep_request(&self) -> Option<KeptBytes<'_>> {
         let budget = &*self.budget;
         let bytes = budget.table.lock().entries.get(&self.id)?.request;
@@ -658,7 +681,8 @@ impl Lease {
         Some(KeptBytes { budget, bytes })
     }
 
-    /// Adds a piece of the response. The lease waits for the client until [`Lease::remove_unread`], then for the engine.
+    /// Accounts for an unread response chunk. The lease waits for the client until
+    /// [`Lease::remove_unread`], then for the engine.
     pub(crate) fn add_unread(&self, bytes: usize) {
         self.update(|entry| {
             if entry.unread == 0 {
@@ -686,8 +710,8 @@ impl Lease {
         self.signal.end.get().copied()
     }
 
-    /// Runs `work` until the lease is ended. Then polls it once more, so that it can tell its client, and drops it.
-    /// Call it once for each lease.
+    /// Runs `work` until it completes or the lease is ended. In the latter case, `work` is polled
+    /// once more so that it can notify its client, and then dropped. Call this only once per lease.
     pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, LeaseEnd> {
         let mut work = pin!(work);
         poll_fn(|context| {
@@ -739,7 +763,7 @@ mod tests {
             let budget = Budget::new(100_000);
             let uploads: Vec<_> = (0..100_000 / size).map(|_| budget.lease(size)).collect();
             advance(10 * SECOND).await;
-            // Sending a little does not make an upload new.
+            // Sending a few bytes does not reset an upload's age.
             uploads
                 .iter()
                 .for_each(|upload| upload.set_request_bytes(0));

@@ -17,7 +17,8 @@ pub(crate) const DECODE: &str = "x-openfuyao-decode-pod-address-port";
 /// Header names with their values.
 pub(crate) type HeaderList = Vec<(&'static str, String)>;
 
-/// Returns true for headers with which a client could choose an engine, or a host that an engine connects to.
+/// Returns true for headers with which a client could choose an engine, or a host that an engine
+/// connects to.
 pub(crate) fn is_reserved(name: &str) -> bool {
     const LLMD: [&str; 3] = [
         "x-prefiller-url",

@@ -1,17 +1,21 @@
 //! Routes requests to LLM engines by cached prefix and load, in two forms:
 //!
 //! - [`picker`]: an endpoint picker for Kubernetes gateways.
-//! - [`Router`]: a proxy for fleets without Kubernetes. The engines check credentials; it has no rate limits.
+//! - [`Router`]: a proxy for fleets without Kubernetes. The engines check credentials; it has no
+//!   rate limits.
 //!
-//! Each layer imports only those to its right: `router/`, `picker/` → `pipeline/` → `fleet/` → `records/`.
+//! Each layer imports only those to its right: `router/`, `picker/` → `pipeline/` → `fleet/` →
+//! `records/`.
 //!
 //! Both fronts are thin, and follow these principles:
 //! - **They fail open.** Without a node, a request goes to its conversation's engine, on
 //!   which all replicas agree. If the list of workers cannot be refreshed, the last one is used.
-//! - **Nothing is silent.** Each request counts as matched, estimated or not understood, with a reason.
-//! - **Replicas act as one.** A node's scheduler knows the requests of all of them, and chooses for all.
-//! - **Callers are separate.** None can end the others' accepted requests (`budget.rs`), or see their prompts
-//!   (`pipeline/caller.rs`).
+//! - **Nothing is silent.** Each request counts as matched, estimated or not understood, with a
+//!   reason.
+//! - **Replicas act as one.** A node's scheduler knows the requests of all of them, and chooses for
+//!   all.
+//! - **Callers are separate.** None can end the others' accepted requests (`budget.rs`), or see
+//!   their prompts (`pipeline/caller.rs`).
 //!
 //! Both need a multi-threaded tokio runtime.
 

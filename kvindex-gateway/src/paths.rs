@@ -1,8 +1,9 @@
-//! The engines' routes that router and picker let pass.
+//! The allowlist of engine routes that router and picker forward.
 //!
-//! An engine serves inference and administration on one port, and each release adds routes of both kinds. So this module
-//! lists the inference routes, and all others are refused. It also leaves out `/invocations` and `/vertex_generate`, which
-//! wrap other routes: vLLM checks no key for the first, and the second nests fields that clients must not set.
+//! An engine serves inference and administration on one port, and each release adds routes of both
+//! kinds. So this module lists the inference routes, and all others are refused. It also leaves out
+//! `/invocations` and `/vertex_generate`, which wrap other routes: vLLM checks no key for the
+//! first, and the second nests fields that clients must not set.
 
 use axum::http::{HeaderMap, Uri, header};
 use kvindex_engines::{Api, RequestForm};
@@ -13,13 +14,14 @@ use crate::refusal::{Refusal, RefusalReason};
 /// The path at which a stored response is read and deleted.
 pub(crate) const STORED_RESPONSE: &str = "/v1/responses/{id}";
 
-/// The path at which vLLM tells its release. Any engine may answer.
+/// The path at which vLLM reports its version. Any engine may answer.
 pub(crate) const VERSION: &str = "/version";
 
-/// Routes of vLLM and SGLang with a JSON body, besides those of [`Api`]. They have no prompt that is matched.
+/// Routes of vLLM and SGLang with a JSON body, besides those of [`Api`]. Their input is not matched
+/// against the index.
 const JSON_PATHS: [&str; 30] = [
     "/v1/responses/{id}/cancel",
-    // Embeddings, classes and scores.
+    // Embeddings, classification and scoring.
     "/v1/embeddings",
     "/v2/embed",
     "/encode",
@@ -56,13 +58,14 @@ const JSON_PATHS: [&str; 30] = [
 /// Routes whose body is a form.
 const FORM_PATHS: [&str; 2] = ["/v1/audio/transcriptions", "/v1/audio/translations"];
 
-/// Routes that only a picker lets pass: the router answers the first three itself, and serves no WebSockets.
+/// Routes that only a picker forwards: the router answers the first three itself, and does not
+/// support WebSockets.
 const PICKER_PATHS: [&str; 4] = ["/health", "/ping", "/v1/models", "/v1/realtime"];
 
-/// Routes for which vLLM checks no key, although it does for the same route below `/v1`.
+/// Routes for which vLLM checks no API key, although it does for their equivalents under `/v1`.
 const PATHS_WITH_TWIN: [&str; 2] = ["/score", "/rerank"];
 
-/// Routes for which vLLM checks no key, and has no such twin.
+/// Routes for which vLLM checks no API key, and that have no protected equivalent under `/v1`.
 const UNPROTECTED_PATHS: [&str; 5] = [
     "/pooling",
     "/classify",
@@ -71,7 +74,8 @@ const UNPROTECTED_PATHS: [&str; 5] = [
     "/detokenize",
 ];
 
-/// Returns the path and query that the engine gets: those of the protected twin, if the route has one.
+/// Returns the path and query to send to the engine, rewritten to the protected `/v1` equivalent if
+/// the route has one.
 pub(crate) fn at_engine(uri: &Uri) -> String {
     let target = uri.path_and_query().map_or("/", |target| target.as_str());
     if PATHS_WITH_TWIN.contains(&uri.path()) {
@@ -86,7 +90,8 @@ pub(crate) fn is_unprotected(path: &str) -> bool {
     UNPROTECTED_PATHS.contains(&path)
 }
 
-/// Returns the answer to a request for an unprotected route whose key no engine has accepted.
+/// Returns the refusal for a request to an unprotected route with an API key that no engine has
+/// accepted.
 pub(crate) fn key_not_accepted() -> Refusal {
     let message = "this route needs an API key that the engines accept; \
         check the key with GET /v1/models, or send a prompt with it first";
@@ -99,14 +104,15 @@ pub(crate) fn posted() -> impl Iterator<Item = &'static str> {
     with_prompt.chain(JSON_PATHS).chain(FORM_PATHS)
 }
 
-/// Returns the answer to a request for any other route.
+/// Returns the refusal for a route that is not on the allowlist.
 pub(crate) fn not_forwarded() -> Refusal {
     let message = "the router forwards only inference routes, such as POST /v1/chat/completions; \
         check the method and the path, and call administrative routes at the engine";
     Refusal::new(RefusalReason::OtherRoute, message)
 }
 
-/// Refuses a path that could lead to another route. A proxy in front of an engine may resolve the id `..%2f..%2fsleep`.
+/// Refuses a path that could lead to another route. A proxy in front of an engine may resolve the
+/// id `..%2f..%2fsleep`.
 pub(crate) fn check_plain(path: &str) -> Result<(), Refusal> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/_-.:".contains(&byte);
     let has_dot_segment = path.split('/').any(|segment| matches!(segment, "." | ".."));
@@ -117,7 +123,8 @@ pub(crate) fn check_plain(path: &str) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses a picker's request unless its path ends with a listed route. A gateway may remove a prefix after the pick.
+/// Refuses a picker's request unless its path ends with a listed route. A gateway may remove a
+/// prefix after the pick.
 pub(crate) fn check_for_picker(path_and_query: &str) -> Result<(), Refusal> {
     let path = path_and_query.split('?').next().unwrap_or_default();
     check_plain(path)?;
@@ -142,8 +149,9 @@ fn ends_with_route(path: &str, route: &str) -> bool {
     })
 }
 
-/// Keeps the `content-type` only for a form at a route for forms. Without that header, both the pipeline and the engine
-/// read a body as JSON, so no type lets reserved fields pass.
+/// Removes `content-type`, except for a form sent to a form route. Without the header, both the
+/// pipeline and the engine parse the body as JSON, so no content type can smuggle in reserved
+/// fields.
 pub(crate) fn settle_content_type(path: &str, headers: &mut HeaderMap) {
     let Some(content_type) = headers.remove(header::CONTENT_TYPE) else {
         return;

@@ -16,29 +16,30 @@ pub(crate) const MAX_BODY: usize = 64 << 20;
 pub(crate) struct Refusal {
     pub(crate) reason: RefusalReason,
     message: String,
-    /// When a new attempt may succeed; zero if that is unknown.
+    /// Delay after which a retry may succeed; zero if unknown.
     retry_after: Duration,
-    /// The API whose format the body has; `None` for OpenAI's.
+    /// The API whose error format to use; `None` for OpenAI's.
     api: Option<Api>,
 }
 
-/// Why the gateway answers a request by itself.
+/// The reason why the gateway refuses a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum RefusalReason {
     InvalidBody,
     UnknownModel,
     OtherRoute,
-    /// A browser sends the request for a web page that may not call the gateway.
+    /// The request comes from a web page whose origin is not allowed.
     OtherOrigin,
-    /// The engines check keys, but not at this route, and none has accepted the request's key.
+    /// The engines require API keys but do not check them on this route, and no engine has accepted
+    /// the request's key.
     UnverifiedKey,
     SlowClient,
     BodyTooLarge,
     CompressedBody,
     /// The request is sheddable, and would have to wait long.
     Saturated,
-    /// No engine's cache has had room for the conversation within the queue timeout.
+    /// No engine had enough free cache capacity for the conversation within the queue timeout.
     NotAdmitted,
     MemoryFull,
     HeadersTooLarge,
@@ -57,7 +58,8 @@ impl RefusalReason {
         self.into()
     }
 
-    /// Returns true if the request would be refused whatever the state of the gateway and its engines.
+    /// Returns true if the request would be refused whatever the state of the gateway and its
+    /// engines.
     pub(crate) fn is_fault_of_request(self) -> bool {
         let status = self.status();
         status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS
@@ -179,7 +181,8 @@ impl IntoResponse for Refusal {
                 .insert(header::RETRY_AFTER, seconds.into());
         }
         if self.reason == RefusalReason::MemoryFull {
-            // The connection's memory is needed for the next client. hyper removes this header in HTTP/2.
+            // Close the connection to free its memory for the next client. hyper removes this
+            // header in HTTP/2.
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);
         }

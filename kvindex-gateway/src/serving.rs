@@ -1,4 +1,4 @@
-//! Ends picker and router: when they have shut down, or when one of their background tasks fails.
+//! Runs a picker or router until it shuts down, or one of its background tasks fails.
 
 use kvindex_client::Client;
 use kvindex_net::{Tasks, TlsError};
@@ -6,16 +6,18 @@ use std::error::Error;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Time limit for the last reports. A node that works takes milliseconds, and one that hangs must not delay the exit.
+/// Timeout for flushing reports at shutdown. A healthy node takes milliseconds, and a hung one must
+/// not delay the exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a picker or a router has not started, or has stopped by itself.
+/// The reason why a picker or router failed to start, or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The certificate or its key cannot be used.
     #[error(transparent)]
     Certificate(#[from] TlsError),
-    /// The certificate of [`ServingTls::SelfSigned`](crate::ServingTls::SelfSigned) cannot be created.
+    /// The certificate of [`ServingTls::SelfSigned`](crate::ServingTls::SelfSigned) cannot be
+    /// created.
     #[error("cannot create a self-signed certificate; give one in files")]
     SelfSigned(#[source] Box<dyn Error + Send + Sync>),
     /// The picker has a pool, and cannot find the API server.
@@ -29,10 +31,12 @@ pub enum ServeError {
     },
 }
 
-/// Runs `serving` to its end, waits briefly for the last reports of `client`, and then aborts `tasks`.
+/// Runs `serving` to its end, waits briefly for the last reports of `client`, and then aborts
+/// `tasks`.
 ///
 /// # Errors
-/// As soon as one of `tasks`, or a task of `client`, ends or panics. The error names it, and is logged.
+/// As soon as one of `tasks`, or a task of `client`, ends or panics. The error names it, and is
+/// logged.
 pub(crate) async fn serve_until_failure(
     tasks: Tasks,
     client: &Client,
@@ -50,11 +54,12 @@ pub(crate) async fn serve_until_failure(
     Err(ServeError::Task { task })
 }
 
-/// Sends the ends of the last requests. Without them, a node counts those as load until their leases expire.
+/// Flushes the pending reports. Without them, a node counts finished requests as load until their
+/// leases expire.
 async fn flush_reports(client: &Client) {
     match timeout(FLUSH_TIMEOUT, client.flush()).await {
         Ok(Ok(())) => {}
-        // The loss may be days old.
+        // Do not warn: the reports may have been lost days ago.
         Ok(Err(error)) => {
             tracing::info!(%error, "some reports since the start have reached no node");
         }

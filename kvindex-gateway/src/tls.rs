@@ -1,4 +1,5 @@
-//! TLS of picker and router: the certificate that they serve, and the authorities for the engines' certificates.
+//! TLS for picker and router: the certificate that they serve, and the CAs that verify the engines'
+//! certificates.
 
 use kvindex_net::{ClientAuth, NetMetrics, PublicTls, Tasks, TlsError, TlsFile, TlsFiles};
 use std::error::Error;
@@ -17,14 +18,16 @@ pub enum ServingTls {
     /// No TLS.
     #[default]
     Plaintext,
-    /// A certificate that is created at start, for gateways that use TLS without checking the picker's identity.
+    /// A certificate that is created at start, for gateways that use TLS without checking the
+    /// picker's identity.
     SelfSigned,
     /// The certificate in these files. If they change, new connections get the new one.
     Files(TlsFiles),
 }
 
 impl ServingTls {
-    /// Loads or creates the certificate, and adds the task that reloads it to `tasks`. Returns `None` for plain text.
+    /// Loads or creates the certificate, and adds the task that reloads it to `tasks`. Returns
+    /// `None` for plain text.
     pub(crate) fn start(
         &self,
         tasks: &mut Tasks,
@@ -52,7 +55,7 @@ pub(crate) enum Acceptor {
 }
 
 impl Acceptor {
-    /// Returns the handshake with the current certificate.
+    /// Starts a handshake with the current certificate.
     pub(crate) fn accept(&self, socket: TcpStream) -> Accept<TcpStream> {
         match self {
             Self::Fixed(acceptor) => acceptor.accept(socket),
@@ -73,7 +76,8 @@ fn self_signed() -> Result<TlsAcceptor, Box<dyn Error + Send + Sync>> {
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// Returns the authorities in a PEM file, for [`GatewayOptions::engine_trust`](crate::GatewayOptions::engine_trust).
+/// Reads the CA certificates in a PEM file, for
+/// [`GatewayOptions::engine_trust`](crate::GatewayOptions::engine_trust).
 ///
 /// # Errors
 /// If the file cannot be read, has no certificate, or has an invalid one.

@@ -1,4 +1,5 @@
-//! InferNex's proxy, which calls both engines of a pair and links them itself. It has no header for a rank or a pull.
+//! InferNex's proxy, which calls both engines of a pair and links them itself. It has no header for
+//! a rank or a pull.
 //!
 //! ```text
 //! x-openfuyao-prefill-pod-address-port: HOST:PORT
@@ -12,7 +13,7 @@ use kvindex_scheduler::Plan;
 use crate::headers::{DECODE, HeaderList, PREFILL};
 use crate::pipeline::RouteTarget;
 
-/// Returns the headers that name a pair; none for another plan.
+/// Returns the headers that name a pair's engines, or none if the plan is not a pair.
 pub(crate) fn headers(plan: &Plan<RouteTarget>) -> HeaderList {
     let Some(decode) = plan.decoder() else {
         return HeaderList::new();

@@ -1,4 +1,5 @@
-//! Turns a plan into the requests for its engines, without any I/O. Each KV connector has a module with its fields.
+//! Turns a plan into the requests for its engines, without any I/O. Each KV connector has a module
+//! with its fields.
 //!
 //! | module | carries out | requests |
 //! | --- | --- | --- |
@@ -8,8 +9,9 @@
 //! | `sglang` | a pair | both at once |
 //! | `llm_d`, `infernex` | a pair that a sidecar or a proxy calls | one, with headers |
 //!
-//! For example, the plan "pull from A, prefill at B, decode at C" with NIXL becomes a request to B with the fields of
-//! `offloading` and of `nixl`, and then one to C with the fields from B's response. A gets no request.
+//! For example, the plan "pull from A, prefill at B, decode at C" with NIXL becomes a request to B
+//! with the fields of `offloading` and of `nixl`, and then one to C with the fields from B's
+//! response. A gets no request.
 //!
 //! See docs/decisions/0076-one-module-for-each-connector.md.
 
@@ -35,7 +37,8 @@ pub(crate) use offloading::{MAX_PULL_WAIT, may_repeat_pull};
 /// The requests that the router sends for a plan.
 #[derive(Debug)]
 pub(crate) enum Dispatch {
-    /// One request to the engine that responds. A client's request without JSON has no body here.
+    /// One request to the responding engine. The body is `None` if the client's request is not
+    /// JSON.
     Single(Option<RequestBody>),
     /// One request to the proxy at this `host:port`, which calls the pair.
     ToProxy(String, HeadedRequest),
@@ -45,7 +48,7 @@ pub(crate) enum Dispatch {
     AtOnce(PairBodies),
 }
 
-/// A request with further headers.
+/// A request body with additional headers.
 #[derive(Debug)]
 pub(crate) struct HeadedRequest {
     pub(crate) headers: HeaderList,
@@ -62,17 +65,19 @@ pub(crate) struct PairBodies {
 /// How a decode engine learns where the prompt's blocks are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handover {
-    /// Its body tells that already, or it finds them in a shared store.
+    /// The decode request already contains the location, or the engine finds the blocks in a shared
+    /// store.
     Prepared,
-    /// Its body tells that already, but the blocks may be gone; see [`mooncake::unlink_if_stopped`].
+    /// The decode request already contains the location, but the blocks may be gone; see
+    /// [`mooncake::unlink_if_stopped`].
     UnlessStopped,
-    /// The prefill response tells it; see [`nixl::pass_on`].
+    /// The prefill response contains the location; see [`nixl::pass_on`].
     InResponse,
-    /// Not at all, so it computes the prompt again.
+    /// The location cannot be passed on, so the decode engine recomputes the prompt.
     Missing(MissingLink),
 }
 
-/// Why a decode engine cannot be told where the prompt's blocks are.
+/// Why the location of the prompt's blocks cannot be passed to a decode engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 pub(crate) enum MissingLink {
     #[strum(to_string = "the two engines have no KV connector in common; run `kvindex doctor`")]
@@ -121,8 +126,8 @@ pub(crate) fn for_router(
     }
 }
 
-/// Returns the request that a gateway sends to the group's proxy, or else to the engine that responds. The picker cannot
-/// see whether that has a sidecar, or whose, so the request suits each.
+/// Returns the request that a gateway sends to the group's proxy, or else to the responding engine.
+/// The picker cannot see which sidecar that has, if any, so the request works with all of them.
 pub(crate) fn for_gateway(
     plan: &Plan<RouteTarget>,
     api: Option<Api>,
@@ -166,9 +171,9 @@ fn for_pair(plan: &Plan<RouteTarget>, api: Api, body: RequestBody) -> Dispatch {
         Some(Connector::Offloading) => offloading::link(prefill, &mut bodies),
         Some(Connector::Mooncake) => mooncake::link(prefill, api, &mut bodies),
         Some(Connector::SharedStore) => Handover::Prepared,
-        // A decode engine would wait for ever for blocks that another connector has announced.
+        // A decode engine would wait forever for blocks announced through a different connector.
         None if is_known => Handover::Missing(MissingLink::NoCommonConnector),
-        // The other connectors ignore NIXL's fields, or use them alike.
+        // The other connectors ignore NIXL's fields, or use them in the same way.
         _ => nixl::link(&mut bodies),
     };
     Dispatch::InSequence(bodies, handover)

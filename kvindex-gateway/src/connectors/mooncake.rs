@@ -1,4 +1,5 @@
-//! vLLM's `MooncakeConnector`: the caller names the transfer, and the decode engine asks the prefill engine for it.
+//! vLLM's `MooncakeConnector`: the caller names the transfer, and the decode engine asks the
+//! prefill engine for it.
 //!
 //! ```text
 //! to prefill   "kv_transfer_params": {"do_remote_decode": true, "transfer_id": ID}
@@ -6,10 +7,12 @@
 //!                                     "remote_bootstrap_addr": "http://HOST:8998"}
 //! ```
 //!
-//! Each rank of the prefill engine has its own id, which a node has read from `GET /query` at that address.
+//! Each rank of the prefill engine has its own id, which a node has read from `GET /query` at that
+//! address.
 //!
-//! The prefill engine keeps the blocks only if its answer ends by its length. After a stop token, a decode engine that asks
-//! for them fails, or waits for minutes. So the prefill request has no stop tokens, if its API can say that.
+//! The prefill engine keeps the blocks only if its answer ends at the length limit. After a stop
+//! token, a decode engine that asks for them fails or waits for minutes. So the prefill request
+//! disables stop tokens if its API allows that.
 //!
 //! Source: vLLM 0.36, `distributed/kv_transfer/kv_connector/v1/mooncake/mooncake_connector.py`.
 
@@ -20,7 +23,7 @@ use super::vllm::{add_transfer, new_transfer_id};
 use super::{Handover, MissingLink, PairBodies};
 use crate::pipeline::RouteTarget;
 
-/// The fields with which no token ends an answer, each with its JSON text.
+/// The fields that disable stop tokens, with their JSON values.
 const NO_STOP_TOKENS: [(&str, &str); 2] = [("ignore_eos", "true"), ("stop_token_ids", "[]")];
 
 pub(super) fn link(prefill: &RouteTarget, api: Api, bodies: &mut PairBodies) -> Handover {
@@ -58,7 +61,8 @@ pub(super) fn link(prefill: &RouteTarget, api: Api, bodies: &mut PairBodies) -> 
     Handover::Prepared
 }
 
-/// Has the decode engine compute the prompt if the prefill engine's response, of Messages, ends with a stop token.
+/// Makes the decode engine compute the prompt itself if the prefill engine's Messages response
+/// ended with a stop token.
 pub(crate) fn unlink_if_stopped(response: &[u8], decode: &mut RequestBody) {
     let message: Value = serde_json::from_slice(response).unwrap_or_default();
     if message["stop_reason"] == "end_turn" {

@@ -1,4 +1,5 @@
-//! vLLM's `NixlConnector`: the prefill engine returns an object that tells the decode engine where to read.
+//! vLLM's `NixlConnector`: the prefill engine returns an object that points the decode engine to
+//! the blocks.
 //!
 //! ```text
 //! to prefill   "kv_transfer_params": {"do_remote_decode": true, "do_remote_prefill": false}
@@ -6,7 +7,8 @@
 //! to decode    that object, unchanged
 //! ```
 //!
-//! The object names the rank that has computed the prompt. If no decode engine reads the blocks, their lease expires.
+//! The object names the rank that has computed the prompt. If no decode engine reads the blocks,
+//! their lease expires.
 //!
 //! Source: vLLM 0.36, `distributed/kv_transfer/kv_connector/v1/nixl/pull_scheduler.py`.
 
@@ -24,17 +26,18 @@ pub(super) fn link(bodies: &mut PairBodies) -> Handover {
     Handover::InResponse
 }
 
-/// Adds the object of a prefill response to the decode request.
+/// Copies `kv_transfer_params` from a prefill response into the decode request.
 ///
 /// # Errors
-/// If the response has none. The decode request is valid all the same.
+/// Fails if the response lacks that field. The decode request remains valid.
 pub(crate) fn pass_on(response: &[u8], decode: &mut RequestBody) -> Result<(), MissingLink> {
     let keys = transfer_of(response).ok_or(MissingLink::NotInResponse)?;
     decode.add_transfer(&keys);
     Ok(())
 }
 
-/// Parses only the one field, because a response may have megabytes of log probabilities.
+/// Extracts `kv_transfer_params`. Parses only that field, because a response may contain megabytes
+/// of log probabilities.
 fn transfer_of(response: &[u8]) -> Option<Map<String, Value>> {
     let fields: HashMap<String, &RawValue> = serde_json::from_slice(response).ok()?;
     serde_json::from_str(fields.get(TRANSFER)?.get()).ok()

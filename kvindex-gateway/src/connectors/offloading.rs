@@ -6,8 +6,9 @@
 //! to decode       "kv_transfer_params": {"remote_prefiller": {"kv_request_id": B, "remote_host": .., "remote_port": ..}}
 //! ```
 //!
-//! A prefill engine that pulls gets the first two keys, also if another connector links the pair. Each rank has its own
-//! port. An engine computes whatever it does not get, and the prefill engine keeps unread blocks for 60 s.
+//! A prefill engine that pulls gets the first two keys, also if another connector links the pair.
+//! Each rank has its own port. An engine computes whatever it does not get, and the prefill engine
+//! keeps unread blocks for 60 s.
 //!
 //! Source: vLLM 0.36, `v1/kv_offload/tiering/p2p/manager.py`.
 
@@ -21,7 +22,8 @@ use super::{Handover, MissingLink, PairBodies};
 use crate::fleet::Engine;
 use crate::pipeline::RouteTarget;
 
-/// The time for which vLLM waits for a source before it computes the prefix: 8 s for the lookup, and 10 s for the load.
+/// The time for which vLLM waits for a source before it computes the prefix: 8 s for the lookup,
+/// and 10 s for the load.
 pub(crate) const MAX_PULL_WAIT: Duration = Duration::from_secs(18);
 
 /// Adds the plan's pull, if it has one, to the body for its first engine.
@@ -32,8 +34,8 @@ pub(super) fn add_pull(plan: &Plan<RouteTarget>, body: &mut RequestBody) {
     add_transfer(body, &pull_params(peer, fastrand::u64(..)));
 }
 
-/// Returns true if `other` may get the request that was made for the plan's first engine. Nothing in vLLM checks that
-/// it has the source's weights.
+/// Returns true if the request built for the plan's first engine, including its pull, may be sent
+/// to `other`. vLLM does not check that the puller has the same weights as the source.
 pub(crate) fn may_repeat_pull(plan: &Plan<RouteTarget>, other: &Engine) -> bool {
     let Some(pull) = plan.pull() else {
         return true;

@@ -1,16 +1,17 @@
-//! SGLang's bootstrap: both engines get the same request with a random number, the *room*, and meet under that number at
-//! the prefill engine's bootstrap port.
+//! SGLang's bootstrap protocol: both engines receive the same request with a random
+//! `bootstrap_room`, and use that number to find each other at the prefill engine's bootstrap port.
 //!
 //! ```text
 //! to both   "bootstrap_host": HOST, "bootstrap_port": 8998, "bootstrap_room": ROOM
 //! ```
 //!
-//! The prefill engine begins only once the decode engine has memory for the prompt, so both requests must be open at
-//! once. It stops after one token by itself. The prompts of a batch use the rooms from `ROOM` upwards. SGLang refuses
-//! `n` above 1 for a pair. Only the prefill engine's response has the log probabilities of the prompt.
+//! The prefill engine begins only once the decode engine has memory for the prompt, so both
+//! requests must be open at once. It stops after one token by itself. The prompts of a batch use
+//! the rooms from `ROOM` upwards. SGLang refuses `n` above 1 for a pair. Only the prefill engine's
+//! response has the log probabilities of the prompt.
 //!
-//! Source: SGLang 1.0.1, `PDRoutingFields` in `srt/entrypoints/openai/protocol.py`, which all its APIs share, and
-//! `_normalize_bootstrap_params` in `srt/managers/io_struct.py`.
+//! Source: SGLang 1.0.1, `PDRoutingFields` in `srt/entrypoints/openai/protocol.py`, which all its
+//! APIs share, and `_normalize_bootstrap_params` in `srt/managers/io_struct.py`.
 
 use kvindex_engines::{Api, RequestBody};
 use kvindex_scheduler::Plan;
@@ -20,7 +21,8 @@ use std::ops::Range;
 use super::PairBodies;
 use crate::pipeline::RouteTarget;
 
-/// SGLang's health checks use the smallest numbers, and the rooms of a batch must still fit 63 bits.
+/// Range of `bootstrap_room` values. SGLang's health checks use the smallest numbers, and the
+/// consecutive values of a batch must still fit 63 bits.
 const ROOMS: Range<u64> = (1 << 32)..(1 << 62);
 
 pub(super) fn pair(plan: &Plan<RouteTarget>, api: Api, mut decode: RequestBody) -> PairBodies {
@@ -29,7 +31,7 @@ pub(super) fn pair(plan: &Plan<RouteTarget>, api: Api, mut decode: RequestBody) 
     decode.set("bootstrap_host", json!(engine.address.host()).to_string());
     decode.set("bootstrap_port", port.to_string());
     decode.set("bootstrap_room", fastrand::u64(ROOMS).to_string());
-    // Without this field, both engines expect the rank that follows from the room.
+    // Without this field, both engines derive the prefill rank from `bootstrap_room`.
     if let Some(rank) = plan.first().rank {
         decode.set("disagg_prefill_dp_rank", rank.to_string());
     }
@@ -45,7 +47,7 @@ pub(super) fn pair(plan: &Plan<RouteTarget>, api: Api, mut decode: RequestBody) 
     PairBodies { prefill, decode }
 }
 
-/// Names the target's rank in a body. The generate call does not read the rank header.
+/// Writes the target's rank into the body, because the generate call ignores the rank header.
 pub(super) fn add_rank(target: &RouteTarget, body: &mut RequestBody) {
     if let Some(rank) = target.rank {
         body.set_rank(rank);
@@ -58,8 +60,8 @@ pub(crate) fn returns_logprobs(body: &RequestBody) -> bool {
     value.is_some_and(|json| json != "false")
 }
 
-/// Returns the decode engine's response to a generate call, with the prompt's log probabilities from that of the prefill
-/// engine. These are the lists `meta_info.input_*`. The response to a batch is a list of such responses.
+/// Merges the prompt's log probabilities (the lists `meta_info.input_*`) from the prefill response
+/// into the decode response of a generate call. For a batch, both are lists of responses.
 pub(crate) fn merge_logprobs(prefill: &[u8], decode: &[u8]) -> serde_json::Result<String> {
     let mut prefill: Value = serde_json::from_slice(prefill)?;
     let mut decode: Value = serde_json::from_slice(decode)?;

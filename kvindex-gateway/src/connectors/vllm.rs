@@ -1,14 +1,15 @@
-//! What the requests for all of vLLM's connectors have in common.
+//! Request building shared by all of vLLM's connectors.
 //!
-//! Source: vLLM 0.35 and 0.36, `entrypoints/**/protocol.py`. Chat, completions, Messages, Responses and generate all read
-//! `kv_transfer_params` at the top of the body.
+//! Source: vLLM 0.35 and 0.36, `entrypoints/**/protocol.py`. Chat, completions, Messages, Responses
+//! and generate all read `kv_transfer_params` at the top of the body.
 
 use kvindex_engines::{Api, RequestBody};
 use serde_json::{Value, json};
 
 use super::PairBodies;
 
-/// The fields that contradict one whole answer of one token.
+/// Fields removed from a prefill request, because they conflict with a non-streamed answer of one
+/// token.
 const ANSWER_FIELDS: [&str; 4] = [
     "stream_options",
     "min_tokens",
@@ -16,7 +17,8 @@ const ANSWER_FIELDS: [&str; 4] = [
     "background",
 ];
 
-/// Returns the bodies of a pair before a connector links them. The prefill engine is asked for one token.
+/// Returns the bodies of a pair before a connector links them. The prefill engine is asked for one
+/// token.
 pub(super) fn pair(api: Api, decode: RequestBody) -> PairBodies {
     let mut prefill = decode.clone();
     match api {
@@ -30,7 +32,7 @@ pub(super) fn pair(api: Api, decode: RequestBody) -> PairBodies {
         }
         _ => prefill.set("max_tokens", "1"),
     }
-    // Only with this key does vLLM accept a budget for thinking that exceeds the one token.
+    // vLLM needs this key to accept a thinking budget above the one-token limit.
     if api == Api::Messages && prefill.raw("thinking").is_some() {
         add_transfer(&mut prefill, &json!({"do_remote_decode": true}));
     }
@@ -48,7 +50,8 @@ pub(super) fn add_transfer(body: &mut RequestBody, keys: &Value) {
     }
 }
 
-/// Returns a name for one transfer. The request's own id would not do: a client can choose it, and a retry repeats it.
+/// Returns a random transfer id. The request id is unsuitable, because a client can choose it and a
+/// retry repeats it.
 pub(super) fn new_transfer_id() -> String {
     format!("{:032x}", fastrand::u128(..))
 }

@@ -19,7 +19,7 @@ const MAX_LOOKUPS: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AddressForm {
     HostPort,
-    /// Envoy does not resolve the address of a pick.
+    /// An IP address and port, because Envoy does not resolve the address of a pick.
     IpPort,
 }
 
@@ -36,12 +36,13 @@ struct CheckedAddress {
 }
 
 impl AddressTable {
-    /// Returns `None` if the address is invalid, or its name has never been resolved.
+    /// Returns the usable form of an address, or `None` if it is invalid or its name never
+    /// resolved.
     pub(crate) fn get(&self, registered: &str) -> Option<&HostPort> {
         self.entries.get(registered)?.usable.as_ref()
     }
 
-    /// Returns the table for these addresses. Logs each unusable one once.
+    /// Builds a table for `addresses`, reusing recent results. Logs each unusable address once.
     pub(crate) async fn updated(&self, addresses: Vec<String>, form: AddressForm) -> Self {
         let entry = |address: String| async move {
             let checked = self.check(&address, form).await;
@@ -103,8 +104,8 @@ async fn usable_address(text: &str, form: AddressForm) -> Result<HostPort, Unusa
     }
 }
 
-/// Returns the address of a name. Of several, returns the first that accepts a connection: engines often listen on only
-/// one address family.
+/// Resolves a host name. If it has several addresses, prefers the first that accepts a connection,
+/// because engines often listen on only one address family.
 async fn resolve(name: &str, port: u16) -> Result<SocketAddr, UnusableAddress> {
     let found = timeout(TIMEOUT, lookup_host((name, port)))
         .await

@@ -1,4 +1,4 @@
-//! One request's account with the breakers.
+//! Reports the attempts of one request to the circuit breakers.
 
 use kvindex_resilience::{
     Attempt, AttemptWork, Breakers, Failure, History, OpenAttempt, Outcome, RetryTargets, Verdict,
@@ -13,24 +13,25 @@ use tokio::sync::Notify;
 use super::supervisor::{Supervisor, keys_of};
 use super::{Engine, LoadGuard};
 
-/// The attempts of a request. Dropping it tells the breakers that no further one follows.
+/// The attempts of a request. Dropping this value notifies the breakers that no more follow.
 #[derive(Debug)]
 pub(crate) struct Attempts {
     supervisor: Arc<Supervisor>,
-    /// `None` only while this value is dropped.
+    /// The breakers' record of the request. `None` only during drop.
     history: Mutex<Option<History>>,
     pub(crate) signals: Arc<RequestSignals>,
 }
 
-/// Whom a response waits for.
+/// The party that a response is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AwaitedParty {
     Engine,
-    /// The client has not taken the last piece, so the engine's silence proves nothing.
+    /// The client has not read the last chunk, so a lack of output is not the engine's fault.
     Client,
 }
 
-/// What a request and the supervisor tell each other. A verdict is repeated in each tick for which it holds.
+/// Signals between a request and the supervisor. The supervisor repeats a verdict on every tick
+/// while it holds.
 #[derive(Debug, Default)]
 pub(crate) struct RequestSignals {
     waits_for_client: AtomicBool,
@@ -50,7 +51,8 @@ impl Attempts {
         })
     }
 
-    /// Records that the request is sent to the engine of `load`. Returns `None` if that has no breaker.
+    /// Records that the request is sent to the engine of `load`. Returns `None` if that engine has
+    /// no breaker.
     pub(crate) fn begin(&self, load: &LoadGuard, work: AttemptWork) -> Option<Attempt> {
         let key = load.engine_key()?;
         Some(self.with_history(|breakers, now, history| {
@@ -67,12 +69,12 @@ impl Attempts {
         self.with_history(Breakers::first_output);
     }
 
-    /// Ends an attempt. Returns what the schedulers are to be told.
+    /// Ends an attempt, and returns the `Ending` to report to the schedulers.
     pub(crate) fn end(&self, attempt: Attempt, outcome: Outcome) -> Ending {
         self.with_history(|breakers, now, history| breakers.end(now, history, attempt, outcome))
     }
 
-    /// Returns the candidates that may get the request if its newest attempt ends, or has ended, with `after`. They are
+    /// Returns the candidates that may receive a retry if the latest attempt fails with `after`,
     /// sorted by key.
     pub(crate) fn retry_targets<'a>(
         &self,
@@ -83,7 +85,7 @@ impl Attempts {
         self.with_history(|breakers, _, history| breakers.retry_targets(history, after, &keys))
     }
 
-    /// Takes the cost of a retry from the budget.
+    /// Charges the retry budget for one retry.
     pub(crate) fn pay(&self, targets: &RetryTargets) {
         self.with_history(|breakers, _, history| breakers.pay(history, targets));
     }
@@ -123,12 +125,12 @@ impl RequestSignals {
         }
     }
 
-    /// Resolves when the engine hangs, and the request should go to another one if it can.
+    /// Resolves when the engine hangs and the request should fail over if possible.
     pub(crate) async fn should_leave(&self) {
         self.leave.notified().await;
     }
 
-    /// Resolves when the engine hangs, and its begun answer is given up.
+    /// Resolves when the engine hangs and the partial response should be aborted.
     pub(crate) async fn should_end(&self) {
         self.end.notified().await;
     }

@@ -1,8 +1,10 @@
-//! Decides what a usage without `cached_tokens` means: no hit, or no report.
+//! Decides whether a missing `cached_tokens` field means a cache miss, or that the engine does not
+//! report hits.
 //!
-//! Engines differ by API. vLLM 0.35 always has the field in Responses, but in the other APIs only with a flag. SGLang's
-//! Messages and older releases of both engines also leave it out if it is 0. So a missing field means 0 only if the same
-//! engine has lately sent the field in the same kind of response, and never with the value 0.
+//! Engines differ by API. vLLM 0.35 always has the field in Responses, but in the other APIs only
+//! with a flag. SGLang's Messages and older releases of both engines also leave it out if it is 0.
+//! So a missing field means 0 only if the same engine has lately sent the field in the same kind of
+//! response, and never with the value 0.
 
 use kvindex_engines::{Api, ResponseUsage};
 use kvindex_resilience::ResponseForm;
@@ -10,23 +12,24 @@ use parking_lot::Mutex;
 
 use super::Engine;
 
-/// Responses in a row without the field that count as misses. After that, the engine has probably restarted without its
-/// flag, which nothing else shows if it has no events.
+/// Maximum number of consecutive responses without the field that count as misses. After that, the
+/// engine probably restarted without its flag, which is otherwise undetectable without KV events.
 const MAX_OMISSIONS: u32 = 8;
 
-/// The responses of an engine that have the same fields.
+/// A class of responses that contain the same usage fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ResponseKind {
     pub(crate) api: Api,
     pub(crate) form: ResponseForm,
 }
 
-/// What an engine has shown in one kind of response.
+/// How an engine reports `cached_tokens` in one kind of response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reporting {
-    /// It sends the field even for a miss.
+    /// The engine sends the field even for a miss.
     Always,
-    /// It has sent the field only for hits, and has left it out so many times since the last one.
+    /// The engine has sent the field only for hits. `omissions` counts the responses without it
+    /// since the last hit.
     OnlyHits { omissions: u32 },
 }
 
@@ -37,11 +40,12 @@ pub(super) struct CachedTokenReports(Mutex<GenerationReports>);
 #[derive(Debug, Default)]
 struct GenerationReports {
     generation: u64,
-    /// At most two entries for each API.
+    /// The observed behaviour for each kind of response. At most two entries per API.
     kinds: Vec<(ResponseKind, Reporting)>,
 }
 
-/// Returns the cached tokens of a response of `engine`; `None` if it does not tell. Call it once for each response.
+/// Returns the cached tokens of a response from `engine`, or `None` if the engine does not report
+/// them. Call it once per response.
 pub(crate) fn cached_tokens(
     engine: &Engine,
     kind: ResponseKind,
@@ -105,7 +109,7 @@ mod tests {
         is_final: true,
     };
 
-    /// Returns an engine in its generation 1 that has sent these numbers.
+    /// Returns the state after an engine in generation 1 reported these values of `cached_tokens`.
     fn after(kind: ResponseKind, numbers: &[u64]) -> CachedTokenReports {
         let reports = CachedTokenReports::default();
         for &number in numbers {

@@ -1,14 +1,15 @@
-//! Tells an engine that has closed its port from one whose host has vanished.
+//! Distinguishes an engine that closed its port from one whose host is gone.
 
 use kvindex_engines::EngineError;
 use std::io::ErrorKind;
 
-/// Returns true if the engine's host has refused the connection, which shows that the host is alive.
+/// Returns true if the connection was refused, which shows that the engine's host is alive.
 pub(super) fn is_closed_port(error: &EngineError) -> bool {
     let EngineError::Unreachable(cause) = error else {
         return false;
     };
-    // Compare texts, because `EngineError` keeps only the operating system's message, not its `ErrorKind`.
+    // Compare texts, because `EngineError` keeps only the operating system's message, not its
+    // `ErrorKind`.
     let refused = ErrorKind::ConnectionRefused.to_string();
     cause.to_lowercase().contains(&refused)
 }

@@ -1,7 +1,8 @@
-//! Turns the workers of the index, and the pods of an `InferencePool`, into the engines that requests are sent to.
+//! Turns the workers of the index, and the pods of an `InferencePool`, into the engines that
+//! requests are sent to.
 //!
-//! Several workers may share an address: the pods of a multi-pod engine. One worker may have several: a port for each
-//! data-parallel rank.
+//! Several workers may share an address: the pods of a multi-pod engine. One worker may have
+//! several: a port for each data-parallel rank.
 
 use axum::http::HeaderMap;
 use kvindex_client::v1;
@@ -22,31 +23,34 @@ use super::transfer::{EngineTransfer, peer_of_rank};
 /// An engine that can serve requests: one HTTP address.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Engine {
-    /// The id of the engine's worker, or of the first of them; empty if the index does not know the engine.
+    /// The id of the engine's worker, or of the first of them; empty if the index does not know the
+    /// engine.
     pub worker: String,
     /// Where the engine serves HTTP.
     pub address: EngineAddress,
-    /// The registered address at which a node reads the metrics of exactly these ranks; `None` if there is none.
+    /// The registered address at which a node reads the metrics of exactly these ranks; `None` if
+    /// there is none.
     pub(super) metrics_address: Option<String>,
     pub(crate) model: EngineModel,
     pub(crate) role: Role,
-    /// Whether the worker's definition has a role. A pod's label counts only otherwise.
+    /// Whether the worker's definition sets a role. If so, it overrides the pod's label.
     has_defined_role: bool,
     pub(crate) group: Option<Arc<str>>,
-    /// The `host:port` of the proxy that calls the pairs of its group.
+    /// The `host:port` of the P/D proxy for the engine's group.
     pub(crate) proxy: Option<String>,
     pub(crate) transfer: EngineTransfer,
     /// The data-parallel ranks behind the address. Empty if the index knows none yet.
     pub(crate) ranks: Vec<EngineRank>,
-    /// Tokens per block by the engine's own account; 0 if unknown.
+    /// Tokens per block as reported by the engine; 0 if unknown.
     pub(crate) block_size: u32,
-    /// Capacity of each rank's KV cache, by the engine's own account.
+    /// Capacity of each rank's KV cache as reported by the engine.
     pub(super) cache_tokens: Option<u64>,
-    /// The highest generation of its ranks. It increases when the engine restarts.
+    /// The highest generation of the engine's ranks. Increases when the engine restarts.
     pub(super) generation: u64,
     is_drained: bool,
     is_pod_unready: bool,
-    /// Whether `model` has names from this process's own reading, which no node has told yet.
+    /// Whether `model` includes names that this process fetched itself and no node has reported
+    /// yet.
     pub(super) has_own_list: bool,
     /// The uid of the worker's pod.
     pod: Option<String>,
@@ -59,13 +63,13 @@ pub(crate) struct EngineRank {
     /// The rank's worker.
     pub(crate) worker: String,
     pub(crate) dp_rank: u32,
-    /// The value of the rank header that reaches it.
+    /// The value of the rank header that selects this rank.
     pub(crate) header: u32,
-    /// Its peer tier. The ranks of a multi-pod engine have different hosts.
+    /// The address of the rank's peer tier. The ranks of a multi-pod engine have different hosts.
     peer: Option<PeerAddress>,
 }
 
-/// How schedulers and the engine know a rank.
+/// The identifiers of a rank for the schedulers and for its engine.
 #[derive(Debug)]
 pub(crate) struct RankName {
     /// The rank's worker, or the address of an engine that the index does not know.
@@ -123,7 +127,7 @@ impl Engine {
         }
     }
 
-    /// Creates an engine that is in no fleet, and of which only its addresses are known.
+    /// Creates an engine outside any fleet from its addresses alone.
     pub(crate) fn unlisted(authority: String, peer: Option<PeerAddress>) -> Self {
         let mut engine = Self::new(&v1::Worker::default(), authority);
         engine.transfer.peer = peer;
@@ -151,7 +155,8 @@ impl Engine {
         self.ranks.len() > 1
     }
 
-    /// Returns its ranks. An engine without known ranks counts as one.
+    /// Returns the identifiers of the engine's ranks. An engine without known ranks counts as one
+    /// rank.
     pub(super) fn rank_names(&self) -> impl Iterator<Item = RankName> {
         let name = if self.worker.is_empty() {
             &self.address.authority
@@ -171,8 +176,8 @@ impl Engine {
         whole.into_iter().chain(known)
     }
 
-    /// Waits until the limit on the engine's answers allows another reading, and returns the engine for it. A reading
-    /// serves all clients, so it has no credential.
+    /// Waits until the engine's `ReadMeter` allows another read, and returns the target for that
+    /// call. The call carries no credential, because its result serves all clients.
     pub(crate) async fn next_reading(&self) -> AskedEngine {
         let meter = Arc::clone(&self.state.read_meter);
         meter.until_allowed().await;
@@ -184,7 +189,8 @@ impl Engine {
         }
     }
 
-    /// Returns true if the engine must get no new requests, because it is drained or its pod is not ready.
+    /// Returns true if the engine must get no new requests, because it is drained or its pod is not
+    /// ready.
     pub(crate) fn is_withdrawn(&self) -> bool {
         self.is_drained || self.is_pod_unready
     }
@@ -232,7 +238,8 @@ pub(super) fn of_workers<'a>(
                 engines.push(Engine::new(worker, address.to_string()));
             }
             let engine: &mut Engine = &mut engines[position];
-            // The leader of a multi-pod engine has the first rank, and is the pod that a pool selects.
+            // The leader of a multi-pod engine has the first rank, and is the pod that a pool
+            // selects.
             let is_first = |rank: &v1::WorkerRank| {
                 engine
                     .ranks
@@ -249,7 +256,8 @@ pub(super) fn of_workers<'a>(
                 };
             }
             engine.metrics_address = Some(registered.clone());
-            // One drained worker drains the whole address, because the engine may give a request to any of its ranks.
+            // One drained worker drains the whole address, because the engine may give a request to
+            // any of its ranks.
             engine.is_drained |= worker.drained;
             engine.ranks.extend(rank.map(|rank| EngineRank {
                 worker: worker.worker_id.clone(),
@@ -279,7 +287,8 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
                 .iter()
                 .map(|port| SocketAddr::new(pod.ip, *port).to_string()),
         );
-        // A sidecar may serve the pool's ports, so the workers' own addresses may be others.
+        // Look up by pod uid first: if a sidecar serves the pool's ports, the workers have
+        // different addresses.
         let of_pod = find(&pod.uid)
             .or_else(|| addresses.iter().find_map(find))
             .map_or(&[][..], Vec::as_slice);
@@ -296,7 +305,8 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
                     ..(*only).clone()
                 },
                 (_, Some(engine)) => (*engine).clone(),
-                // A sidecar serves the pool's ports: either a single port, or one for each port of the engine.
+                // A sidecar serves the pool's ports: either a single port, or one for each port of
+                // the engine.
                 ([only], None) if addresses.len() == 1 => (*only).clone(),
                 (all, None) if all.len() == addresses.len() && find(&pod.uid).is_some() => {
                     all[i].clone()
@@ -313,7 +323,8 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
             if engine.group.is_none() {
                 engine.group = pod.group.as_deref().map(Arc::from);
             }
-            // Use only a proxy that is in the pool, because a gateway sends requests only to the pods of its pool.
+            // Use only a proxy that is in the pool, because a gateway sends requests only to the
+            // pods of its pool.
             engine.proxy = proxies.get(&pod.group).cloned();
             engines.push(engine);
         }
@@ -321,7 +332,8 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
     engines
 }
 
-/// Returns the address of each group's proxy. Of several, every replica takes the same one.
+/// Returns the address of each group's proxy. If a group has several, all replicas choose the same
+/// one.
 fn proxies_of(pods: &[PoolPod]) -> HashMap<&Option<String>, String> {
     let mut proxies = Vec::from_iter(pods.iter().filter(|pod| pod.is_proxy));
     proxies.sort_by_key(|pod| pod.ip);
@@ -337,7 +349,8 @@ mod tests {
     use super::super::address::AddressForm;
     use super::*;
 
-    /// Returns a worker of the pod `id`. A rank is its number, and its own port if it has one.
+    /// Returns a worker of the pod `id`. Each entry of `ranks` is a rank number and its optional
+    /// port.
     fn worker(id: &str, address: &str, ranks: &[(u32, Option<u16>)]) -> v1::Worker {
         let rank = |(dp_rank, port): &(u32, Option<u16>)| v1::WorkerRank {
             dp_rank: *dp_rank,
@@ -356,7 +369,8 @@ mod tests {
         }
     }
 
-    /// Returns `port=worker+rank…` for each engine. With `ports`, the engines are those of the pod `a`.
+    /// Returns `port=worker+rank…` for each engine. With `ports`, the engines are those of the pod
+    /// `a`.
     async fn engines(workers: &[v1::Worker], ports: &[u16]) -> String {
         let addresses = workers
             .iter()

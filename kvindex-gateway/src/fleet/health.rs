@@ -1,63 +1,68 @@
-//! Decides whether an engine is reachable and awake, and keeps its last metrics: a state machine without socket and clock.
+//! Tracks whether an engine is reachable and awake, and keeps its latest metrics. A state machine
+//! without I/O or a clock.
 //!
-//! The metrics usually come from a node's scrape. If that fails, it is no evidence against the engine, and the gateway
-//! scrapes the engine itself. Only the gateway's own scrape makes an engine unreachable.
+//! The metrics usually come from a node's scrape. If that fails, the engine is not blamed, and the
+//! gateway scrapes it directly. Only the gateway's own scrape can mark an engine unreachable.
 //!
-//! Metrics are optional. Without them, an engine's load is unknown, and only its requests and probes can eject it.
+//! Metrics are optional. Without them, an engine's load is unknown, and only its requests and
+//! probes can eject it.
 
 use kvindex_engines::EngineMetrics;
 use kvindex_resilience::{MetricsView, Presence};
 use std::time::{Duration, Instant};
 
-/// Time limit of the gateway's own scrape. Metrics of this age are forgotten when a scrape fails.
+/// Timeout of the gateway's own scrape. When a scrape fails, metrics of at least this age are
+/// discarded.
 pub(super) const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Age up to which a node's scrape replaces the gateway's own. It is usually below 2.3 s: a second until the next scrape, a
-/// quarter until another node has that, and a second until this process asks again.
+/// Maximum age at which a node's scrape makes the gateway's own unnecessary. The age is usually
+/// below 2.3 s: 1 s until the next scrape, 0.25 s to reach another node, and 1 s until this process
+/// polls again.
 const MAX_SCRAPE_AGE: Duration = Duration::from_secs(3);
 
-/// The result of a call for an engine's metrics.
+/// The result of the gateway's own scrape of an engine.
 #[derive(Debug, Clone)]
 pub(super) enum Scrape {
-    /// An engine without metrics answers with an empty body.
+    /// The engine responded. One without metrics responds with an empty body.
     Answered(EngineMetrics),
-    /// The host has refused the connection. The engine may be finishing its requests before it exits.
+    /// The connection was refused. The engine may be finishing its requests before it exits.
     NotListening,
-    /// No connection, for any other reason.
+    /// The connection failed for any other reason.
     Unreachable,
     Failed,
     /// No answer within [`SCRAPE_TIMEOUT`].
     TimedOut,
 }
 
-/// A node's attempt to read an engine's metrics.
+/// The result of a node's scrape of an engine.
 #[derive(Debug, Clone)]
 pub(super) struct NodeScrape {
     pub(super) id: u64,
     pub(super) taken_at: Instant,
-    /// `None` if the node could not read them.
+    /// The scraped metrics, or `None` if the scrape failed.
     pub(super) metrics: Option<EngineMetrics>,
 }
 
-/// What follows from a node's scrape.
+/// The outcome of recording a node's scrape.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScrapeUse {
-    /// It has the newest metrics.
+    /// The scrape provides the newest metrics.
     Newest,
-    /// It is known already, or older than what is known.
+    /// The scrape is a duplicate, or older than the known metrics.
     Outdated,
-    /// It is the node's first failed scrape, so the gateway should scrape the engine itself at once.
+    /// The node's scrapes just started failing, so the gateway should scrape the engine itself
+    /// immediately.
     ScrapeNow,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Health {
-    /// The last metrics, and their time.
+    /// The latest metrics, and when they were scraped.
     metrics: Option<(EngineMetrics, Instant)>,
-    /// The newest scrape of a node.
+    /// The latest scrape by a node.
     node_scrape: Option<NodeScrape>,
     /// The time of the last scrape whose step counters had changed.
     stepped_at: Option<Instant>,
-    /// Whether the gateway's own last scrape has failed although the engine's host answers.
+    /// Whether the gateway's own last scrape failed although the engine's host responded.
     has_failed_scrape: bool,
     is_unreachable: bool,
 }
@@ -73,12 +78,14 @@ impl Health {
         }
     }
 
-    /// Returns when the metrics last showed a step. That includes output which this process does not see.
+    /// Returns when the metrics last showed a step. That includes output which this process does
+    /// not see.
     pub(super) fn stepped_at(&self) -> Option<Instant> {
         self.stepped_at
     }
 
-    /// Records that the engine accepts no connection. It is unreachable until it answers the gateway's own scrape.
+    /// Records a failed connection. The engine stays unreachable until it answers the gateway's own
+    /// scrape.
     pub(super) fn record_unreachable(&mut self) {
         self.is_unreachable = true;
     }
@@ -88,7 +95,8 @@ impl Health {
         self.metrics.as_ref().map(|(metrics, _)| metrics)
     }
 
-    /// Returns true unless a node's scrape tells all that the gateway's own would.
+    /// Returns true if the gateway must scrape the engine itself, because it is unreachable or no
+    /// node has recent metrics.
     pub(super) fn needs_scrape(&self, now: Instant) -> bool {
         self.is_unreachable || !self.is_read_by_node(now)
     }
@@ -147,7 +155,8 @@ impl Health {
             .is_some_and(|(_, at)| now >= *at + age)
     }
 
-    /// Returns whether the metrics would show work that has no output. Old ones show nothing.
+    /// Returns whether the metrics can reveal progress that produces no output. Stale metrics
+    /// cannot.
     pub(super) fn metrics_view(&self, now: Instant) -> MetricsView {
         let is_old = self.has_metrics_older_than(MAX_SCRAPE_AGE, now);
         let has_no_requests =
@@ -206,7 +215,8 @@ mod tests {
         }
     }
 
-    /// Returns a scrape that was taken at this second, which is also its progress.
+    /// Returns a scrape taken `second` seconds after `start`, with `second` as its progress
+    /// counter.
     fn scrape(start: Instant, second: u32) -> NodeScrape {
         let metrics = EngineMetrics {
             progress: Some(second.into()),

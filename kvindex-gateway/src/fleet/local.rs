@@ -1,5 +1,6 @@
-//! This replica's own scheduler. It knows the requests of this replica and the engines' metrics, and chooses when no node
-//! does. No request waits in its queue, but it refuses sheddable ones.
+//! This replica's fallback scheduler. It tracks the replica's requests and the engines' metrics,
+//! and chooses an engine when no node does. It never queues requests, but may refuse sheddable
+//! ones.
 
 use kvindex_engines::{ScheduledRank, ScrapedLoad};
 use kvindex_scheduler::{
@@ -15,12 +16,12 @@ use super::Engine;
 #[derive(Debug)]
 pub(crate) struct LocalScheduler {
     scheduler: Mutex<Scheduler>,
-    /// The scheduler's number for each rank of the fleet. Locked before `scheduler`.
+    /// Maps each rank of the fleet to its `EngineId`. Locked before `scheduler`.
     ids: Mutex<HashMap<RankKey, EngineId>>,
     started: Instant,
 }
 
-/// Identifies a rank from one list of the fleet to the next.
+/// Identifies a rank across refreshes of the fleet.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct RankKey {
     address: String,
@@ -53,13 +54,15 @@ impl LocalScheduler {
         })
     }
 
-    /// Calls `call` with the time. The clock is read under the lock, so that the scheduler's time never goes back.
+    /// Runs `call` with the scheduler and the current time. The clock is read under the lock, so
+    /// that the scheduler's time is monotonic.
     fn with_scheduler<T>(&self, call: impl FnOnce(&mut Scheduler, Duration) -> T) -> T {
         let mut scheduler = self.scheduler.lock();
         call(&mut scheduler, self.started.elapsed())
     }
 
-    /// Makes these the scheduler's engines. Returns the numbers of each engine's ranks; a known rank keeps its number.
+    /// Replaces the scheduler's engines, and returns the ids of each engine's ranks. A known rank
+    /// keeps its id.
     pub(super) fn set_engines(&self, engines: &[Arc<Engine>]) -> Vec<Vec<EngineId>> {
         let mut ids = self.ids.lock();
         let mut former = std::mem::take(&mut *ids);
@@ -142,7 +145,8 @@ impl LocalReservation {
         self.local.with_scheduler(submit).ok()?.decision()
     }
 
-    /// Records the engines that a node or a gateway has chosen. `request` is ignored if it had engines before.
+    /// Records the engines that a node or a gateway chose. `request` is ignored if the reservation
+    /// was already placed.
     pub(crate) fn place(&self, request: Request, placement: Placement) {
         self.local
             .with_scheduler(|scheduler, now| scheduler.announce(now, self.id, request, placement));

@@ -1,5 +1,5 @@
-//! The engines that can serve requests. They are the workers of the index or, for a picker, the endpoints of an
-//! `InferencePool` with the workers that belong to them.
+//! The engines that can serve requests. They are the workers of the index or, for a picker, the
+//! endpoints of an `InferencePool` with the workers that belong to them.
 
 mod address;
 mod attempts;
@@ -53,11 +53,12 @@ use crate::refusal::Refusal;
 
 /// Interval at which the list of workers is refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Path that shows whether the engine of a lost worker still runs. Unlike SGLang's `/health`, it computes nothing.
+/// Path used to check whether a lost worker's engine still runs. Unlike SGLang's `/health`, it
+/// computes nothing.
 const CHECK_PATH: &str = "/v1/models";
-/// Time limit of that check.
+/// Timeout of a request to `CHECK_PATH`.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Tokens per block if neither the index nor the engine tells: vLLM's default.
+/// Tokens per block if neither the index nor the engine reports a size: vLLM's default.
 const DEFAULT_BLOCK_SIZE: u32 = 16;
 
 /// The list of engines.
@@ -82,9 +83,9 @@ struct FleetState {
     /// Whether the node's configuration lists an engine that has never answered.
     has_awaited_engines: bool,
     addresses: Arc<AddressTable>,
-    /// `None` if every worker with an address is an engine.
+    /// The pods of the `InferencePool`. With `None`, every worker with an address is an engine.
     pods: Option<Vec<PoolPod>>,
-    /// The proxy of the prefill and decode engines whose workers name none.
+    /// The P/D proxy for prefill and decode engines whose workers specify none.
     default_proxy: Option<String>,
     own_lists: OwnLists,
     snapshot: Arc<FleetSnapshot>,
@@ -109,7 +110,7 @@ impl Fleet {
         })
     }
 
-    /// Refreshes the list periodically, without end. Calls `on_refresh` after each success.
+    /// Refreshes the list periodically, and never returns. Calls `on_refresh` after each success.
     pub(crate) async fn refresh_loop(self: Arc<Self>, on_refresh: impl Fn()) {
         let mut was_ok = true;
         loop {
@@ -162,7 +163,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns the usable addresses of the known workers and of further ones.
+    /// Returns the usable addresses of the known workers and of those in `further`.
     async fn addresses_with(&self, further: &[v1::Worker]) -> AddressTable {
         let (known, registered) = {
             let state = self.state.read();
@@ -178,7 +179,7 @@ impl Fleet {
         known.updated(registered, self.form).await
     }
 
-    /// Replaces the workers with those that an earlier process has saved.
+    /// Replaces the workers with those saved by an earlier process.
     async fn restore_workers(&self, saved: SavedWorkers) {
         let _refreshing = self.refreshing.lock().await;
         self.state.write().workers = WorkerList::restore(saved);
@@ -188,7 +189,7 @@ impl Fleet {
         state.update_engines(&self.scheduler, &self.supervisor);
     }
 
-    /// Returns a copy of the workers for a later process. O(workers).
+    /// Returns a copy of the workers to persist across restarts. O(workers).
     fn saved_workers(&self) -> SavedWorkers {
         self.state.read().workers.to_saved()
     }
@@ -234,7 +235,7 @@ impl Fleet {
         state.update_engines(&self.scheduler, &self.supervisor);
     }
 
-    /// Adds the names that this process has just read from engines, by their `host:port`.
+    /// Adds the model lists that this process just fetched from engines, keyed by `host:port`.
     pub(crate) fn record_lists(&self, lists: HashMap<String, ServedModels>) {
         let mut state = self.state.write();
         for (address, served) in lists {
@@ -251,7 +252,8 @@ impl Fleet {
         }
     }
 
-    /// Sets the proxy of the groups for which discovery has found none. Call it before the first refresh.
+    /// Sets the proxy of the groups for which discovery has found none. Call it before the first
+    /// refresh.
     pub(crate) fn set_default_proxy(&self, address: Option<String>) {
         self.state.write().default_proxy = address;
     }
@@ -269,21 +271,21 @@ impl Fleet {
         self.snapshot().engines().cloned().collect()
     }
 
-    /// Returns the engines as they are now. O(1).
+    /// Returns the current snapshot of the fleet. O(1).
     pub(crate) fn snapshot(&self) -> Arc<FleetSnapshot> {
         Arc::clone(&self.state.read().snapshot)
     }
 
-    /// Returns a refusal for a request whose model no engine serves, if the model may still be loading. SDKs retry its
-    /// status 503, but not a 404.
+    /// Returns a refusal for a request whose model no engine serves, if the model may still be
+    /// loading. SDKs retry its status 503, but not a 404.
     pub(crate) fn refusal_while_loading(&self) -> Option<Refusal> {
         let message = "no ready engine serves this model, but a listed engine has not answered yet and may be loading it";
         let has_awaited_engines = self.state.read().has_awaited_engines;
         has_awaited_engines.then(|| Refusal::no_endpoints(message))
     }
 
-    /// Returns how the index hashes a model's prompts; `None` if that differs between its engines. Before the first
-    /// event, `engine` tells the block size.
+    /// Returns how the index hashes a model's prompts; `None` if that differs between its engines.
+    /// Before the first event, uses the block size of `engine`.
     pub(crate) fn hashing(&self, model: &str, engine: &Engine) -> Option<BlockHashing> {
         let state = self.state.read();
         let hashings = Vec::from_iter(
@@ -298,7 +300,7 @@ impl Fleet {
         let shape = |hashing: &&v1::BlockHashing| (hashing.block_size, hashing.lookahead);
         let first = hashings.first().map_or((told, 0), shape);
         let (block_size, lookahead) = first;
-        // A prompt without a salt has the same hashes, whether they would cover a salt or not.
+        // A prompt without a salt has the same hashes whether or not the scheme includes salts.
         let salt = hashings.iter().all(|hashing| hashing.salt);
         let has_items = engine.model.kind == EngineKind::Vllm
             && hashings.iter().all(|hashing| hashing.item_offsets);
@@ -334,8 +336,8 @@ impl FleetState {
                 .entry(engine.address.authority.clone())
                 .or_insert_with(|| Arc::new(Engine::with_new_state(engine)));
             engine.state = Arc::clone(&before.state);
-            // Keep the known model names if the new list has none: a node that has just started has not asked the
-            // engine yet.
+            // Keep the known model names if the new list has none: a node that has just started has
+            // not asked the engine yet.
             let was_told_by_node = engine.worker == before.worker && !before.has_own_list;
             if engine.model.served.is_none() && was_told_by_node {
                 engine.model.served.clone_from(&before.model.served);

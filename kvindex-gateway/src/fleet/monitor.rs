@@ -1,5 +1,6 @@
-//! Watches the engines. Their metrics, which include the requests of other replicas, come
-//! from a node with the list of workers. This process reads only those for which no node has a recent scrape.
+//! Monitors the engines. Their metrics, which include the requests of other replicas, arrive from a
+//! node along with the list of workers. This process scrapes only the engines for which no node has
+//! a recent scrape.
 
 use kvindex_client::v1;
 use kvindex_engines::{EngineError, EngineMetrics, MetricsError, RankLoad};
@@ -16,7 +17,7 @@ use super::health::{NodeScrape, SCRAPE_TIMEOUT, Scrape, ScrapeUse};
 use super::{Engine, Fleet};
 
 impl Fleet {
-    /// Checks each engine once in each interval, without end.
+    /// Checks each engine once per tick. Never returns.
     pub(crate) async fn monitor_loop(self: Arc<Self>) {
         let mut checks = JoinSet::new();
         loop {
@@ -31,7 +32,7 @@ impl Fleet {
             let began = tokio::time::Instant::now();
             engines.sort_by(|one, other| one.address.authority.cmp(&other.address.authority));
             engines.dedup_by(|one, other| Arc::ptr_eq(&one.state, &other.state));
-            // Spread over the interval, so that no burst delays a request.
+            // Spread the checks over the interval, so that no burst delays a request.
             let pause = TICK / engines.len().max(1) as u32;
             for (i, engine) in (0..).zip(engines) {
                 sleep_until(began + pause * i).await;
@@ -42,7 +43,7 @@ impl Fleet {
         }
     }
 
-    /// Takes over the scrapes of a node, which was asked for them at `asked_at`.
+    /// Records the scrapes that a node returned for a call made at `asked_at`.
     pub(super) fn record_engine_states(&self, states: &[v1::EngineState], asked_at: Instant) {
         let by_target: HashMap<_, _> = states
             .iter()
@@ -75,7 +76,7 @@ impl Fleet {
         }
     }
 
-    /// Reads the engine's metrics if no node does, or if the node stops within one interval.
+    /// Scrapes the engine if no node does, or if the node's scrape fails within one tick.
     async fn scrape_if_needed(&self, engine: &Engine) {
         let node_failed = engine.state.node_failed.notified();
         let is_needed = engine.state.health.lock().needs_scrape(Instant::now());
@@ -84,7 +85,7 @@ impl Fleet {
         }
     }
 
-    /// Reads the engine's metrics, unless the last call is still open.
+    /// Scrapes the engine, unless the previous scrape is still in progress.
     async fn scrape(&self, engine: &Engine) {
         let Ok(_scraping) = engine.state.scraping.try_lock() else {
             return;
@@ -114,7 +115,8 @@ impl Fleet {
     }
 }
 
-/// Returns `None` if the scrape is older than this machine's clock.
+/// Converts a node's report to a `NodeScrape`. Returns `None` if the scrape is too old to represent
+/// as an `Instant`.
 fn node_scrape(state: &v1::EngineState, asked_at: Instant) -> Option<NodeScrape> {
     let rank_load = |gauges: &v1::RankGauges| RankLoad {
         rank: gauges.rank,

@@ -1,5 +1,5 @@
-//! Lists of models that this process has read from engines. The nodes own these facts, but learn of a new adapter only
-//! with their next poll. An own list fills that gap, and then expires.
+//! Model lists that this process fetched directly from engines. The nodes are authoritative, but
+//! learn of a new adapter only at their next poll. These lists bridge that gap, and then expire.
 
 use kvindex_engines::ServedModels;
 use std::collections::{HashMap, HashSet};
@@ -8,7 +8,8 @@ use tokio::time::Instant;
 
 use super::Engine;
 
-/// Time for which a list counts. A node asks an engine every 3 s, and this process asks a node every second.
+/// How long a list stays valid. A node polls an engine every 3 s, and this process polls a node
+/// every second.
 const LIFETIME: Duration = Duration::from_secs(8);
 
 /// The recent lists, by the engine's `host:port`.
@@ -35,7 +36,7 @@ impl OwnLists {
         self.0.is_empty()
     }
 
-    /// Adds the names that an engine has listed, and that no node has told.
+    /// Adds the names that an engine listed but no node has reported.
     pub(super) fn complete(&self, engine: &mut Engine) {
         let Some(OwnList { served: own, .. }) = self.0.get(&engine.address.authority) else {
             return;

@@ -1,6 +1,8 @@
-//! Asks doubtful engines for two tokens. Their health route would not tell whether they compute.
+//! Probes suspect engines with a request for two tokens. Their health route would not show whether
+//! they can compute.
 //!
-//! A probe never has a client's credential: that client's quota or rights must not decide about an engine.
+//! A probe never carries a client's credential, because that client's quota or permissions must not
+//! affect an engine's health.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use futures_util::StreamExt;
@@ -18,12 +20,13 @@ use super::{Engine, Fleet};
 /// Maximum size of the response to a probe.
 const MAX_PROBE_BYTES: usize = 1 << 20;
 
-/// The operator's API key for the engines, which only probes have. The default is no key.
+/// The operator's API key for the engines, which the gateway sends only with probes. The default is
+/// no key.
 #[derive(Debug, Clone, Default)]
 pub struct ProbeKey(HeaderMap);
 
 impl ProbeKey {
-    /// Returns the key in a text, or `None` if that is not one line of text.
+    /// Parses a key. Returns `None` unless `text` is a single non-empty line.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let key = Some(text.trim()).filter(|key| !key.is_empty())?;
@@ -39,7 +42,7 @@ impl ProbeKey {
     }
 }
 
-/// Sends the probes that the breakers ask for, without end.
+/// Sends the probes that the breakers request. Never returns.
 pub(crate) async fn probe_loop(fleet: Arc<Fleet>, key: ProbeKey) {
     let mut open = FuturesUnordered::new();
     loop {
@@ -79,7 +82,8 @@ async fn ask_for_tokens(fleet: &Fleet, key: &ProbeKey, engine: &Engine) -> Probe
     }
 }
 
-/// vLLM needs no key for its health route, and answers 503 there once its core has died.
+/// Returns true if `/health` responds with 503, as vLLM does once its core has died. That route
+/// needs no API key.
 async fn has_dead_core(fleet: &Fleet, engine: &Engine) -> bool {
     let answer = fleet.http.send(&engine.address, EngineCall::get("/health"));
     let answer = timeout(PROBE_TIMEOUT, answer).await;

@@ -1,7 +1,8 @@
 //! Keeps the list of workers in a file, so that a router can restart while no node answers.
 //!
-//! The file has [`HEADER`], the XXH3 hash of the rest in 8 little-endian bytes, and a [`SavedWorkers`] in protobuf. It is
-//! replaced by a rename, so a reader sees the old list or the new one.
+//! The file consists of [`HEADER`], the XXH3 hash of the rest in 8 little-endian bytes, and a
+//! [`SavedWorkers`] in protobuf. It is replaced by a rename, so a reader sees the old list or the
+//! new one.
 
 use kvindex_client::v1;
 use prost::Message;
@@ -17,13 +18,14 @@ use super::{Fleet, FleetSnapshot};
 
 /// Names the format and its version.
 const HEADER: &[u8] = b"kvindex engines 1\n";
-/// The list decides where prompts and credentials go, so only its owner may change it.
+/// Owner-only permissions, because the list decides where prompts and credentials are sent.
 const FILE_MODE: u32 = 0o600;
 
-/// All that a restarted process needs to judge the next list of a node as a running one would.
+/// The persisted worker list, with enough state for a restarted process to evaluate a node's next
+/// list as a running one would.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SavedWorkers {
-    /// The followed cluster, and the position in each of its shards.
+    /// The followed cluster, and the log position of each of its shards.
     #[prost(message, optional, tag = "1")]
     pub(super) version: Option<v1::ListVersion>,
     #[prost(message, repeated, tag = "2")]
@@ -32,7 +34,8 @@ pub(super) struct SavedWorkers {
     pub(super) lost: Vec<v1::Worker>,
 }
 
-/// Tells whether the list must be saved again. The workers themselves change each second, in their counts of blocks.
+/// Detects whether the list must be saved again. Comparing the workers would not work, because
+/// their block counts change every second.
 #[derive(Debug)]
 pub(super) struct ListRevision {
     pub(super) engines: Arc<FleetSnapshot>,
@@ -48,17 +51,19 @@ impl PartialEq for ListRevision {
     }
 }
 
-/// The file with a fleet's last list. Its faults are logged, and never keep a router from serving.
+/// The file that stores a fleet's last list. Errors are logged, and never keep a router from
+/// serving.
 #[derive(Debug)]
 pub(crate) struct EnginesFile {
     path: PathBuf,
     fleet: Arc<Fleet>,
-    /// The revision at the start, and then the one that was last written.
+    /// The revision last written, or the one at startup before the first write.
     saved: ListRevision,
 }
 
 impl EnginesFile {
-    /// Gives `fleet` the list in the file, if there is one. Call it before the fleet's first refresh.
+    /// Loads the saved list into `fleet`, if the file exists. Call it before the fleet's first
+    /// refresh.
     pub(crate) async fn restore(path: PathBuf, fleet: Arc<Fleet>) -> Self {
         let source = path.clone();
         match on_own_thread(move || decode(&fs::read(source)?)).await {
@@ -76,7 +81,7 @@ impl EnginesFile {
         Self { path, fleet, saved }
     }
 
-    /// Saves the list after each refresh that has changed it, without end.
+    /// Saves the list after each refresh that changed it. Never returns.
     pub(crate) async fn save_loop(mut self, refreshed: Arc<Notify>) {
         let mut was_ok = true;
         loop {
@@ -134,7 +139,7 @@ fn decode(file: &[u8]) -> io::Result<SavedWorkers> {
 }
 
 fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    // Random, because replicas may share the file.
+    // Use a random temporary name, because replicas may share the file.
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(format!(".{:016x}.tmp", fastrand::u64(..)));
     let mut file = File::options()
@@ -147,7 +152,7 @@ fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
         .and_then(|()| file.sync_all())
         .and_then(|()| fs::rename(&temporary, path));
     if replaced.is_err() {
-        // The first error is the one to report.
+        // Ignore a failed cleanup, so that the original error is reported.
         let _ = fs::remove_file(&temporary);
     }
     replaced

@@ -1,6 +1,6 @@
-//! The fleet between two changes, prepared so that a request neither sorts nor copies its engines.
+//! A snapshot of the fleet, indexed so that a request neither sorts nor copies its engines.
 //!
-//! Each rank has the number that the local scheduler gave it, so a request's engines are a set of bits.
+//! Each rank uses its id from the local scheduler, so a request's engines form a bit set.
 
 use kvindex_client::{EngineList, EngineSelection, ListedEngine};
 use kvindex_core::EngineKind;
@@ -12,32 +12,33 @@ use std::sync::Arc;
 
 use super::{Engine, LocalScheduler};
 
-/// Number of remembered names of models and adapters. Clients choose the names, and each takes 8 bytes for each engine.
+/// Maximum number of cached selections, one per model or adapter name. Clients choose the names,
+/// and each takes 8 bytes per engine.
 const MAX_SELECTIONS: usize = 512;
 
-/// All engines. It is replaced when one of them joins, leaves, or changes its definition.
+/// A snapshot of all engines. Replaced whenever one joins, leaves, or changes its definition.
 #[derive(Debug)]
 pub(crate) struct FleetSnapshot {
     engines: Vec<Arc<NumberedEngine>>,
-    /// By [`EngineId`].
+    /// All ranks, indexed by [`EngineId`].
     ranks: Vec<Option<Rank>>,
     by_name: HashMap<String, Vec<EngineId>>,
     by_address: HashMap<String, Vec<EngineId>>,
-    /// By the model's name in the index. `None` has all engines.
+    /// The engines of each model, keyed by its name in the index. `None` maps to all engines.
     models: HashMap<Option<String>, Arc<ModelEngines>>,
-    /// By the name in a request.
+    /// Cached selections, keyed by the model name in a request.
     selections: Cache<Option<String>, Arc<Selection>>,
 }
 
-/// An engine with the numbers of its ranks.
+/// An engine with the ids of its ranks.
 #[derive(Debug)]
 pub(crate) struct NumberedEngine {
     pub(crate) engine: Arc<Engine>,
-    /// Never empty.
+    /// One id per rank. Never empty.
     pub(crate) ids: Vec<EngineId>,
 }
 
-/// What a scheduler chooses: one rank of an engine.
+/// One rank of an engine, which is the unit that a scheduler chooses.
 #[derive(Debug)]
 pub(crate) struct Rank {
     pub(crate) id: EngineId,
@@ -49,18 +50,20 @@ pub(crate) struct Rank {
     pub(crate) header: Option<u32>,
 }
 
-/// The engines that may have a model: those of its workers, and those that the index does not know.
+/// The engines that may serve a model: those of its workers, and those that the index does not
+/// know.
 #[derive(Debug)]
 pub(crate) struct ModelEngines {
-    /// For the local scheduler.
+    /// The engines as candidates for the local scheduler.
     pub(crate) candidates: Arc<Candidates>,
-    /// For a node, which gets the names once; `None` if the fleet is empty.
+    /// The engines as a list for a node, which receives the names only once. `None` if the fleet is
+    /// empty.
     list: Option<EngineList>,
     /// The position of each rank in `list`.
     positions: HashMap<EngineId, usize>,
 }
 
-/// The engines that serve the name in a request, in any condition.
+/// The engines that serve a requested model name, regardless of their health.
 #[derive(Debug)]
 pub(crate) struct Selection {
     pub(crate) engines: Vec<Arc<NumberedEngine>>,
@@ -70,20 +73,21 @@ pub(crate) struct Selection {
     /// The LoRA adapter, as the engines' events name it.
     pub(crate) adapter: Option<String>,
     pub(crate) listing: NameListing,
-    /// The smallest `max_model_len` that one of `engines` has told.
+    /// The smallest `max_model_len` reported by any of `engines`.
     pub(crate) smallest_limit: Option<u32>,
-    /// The largest one; `None` unless all have told theirs.
+    /// The largest `max_model_len`; `None` unless all engines reported theirs.
     pub(crate) largest_limit: Option<u32>,
     /// Whether all responding engines that may have a peer tier may pull from the same sources.
     pub(crate) has_equal_peers: bool,
-    /// Includes `engines`.
+    /// All engines that may serve the model: a superset of `engines`.
     pub(crate) of_model: Arc<ModelEngines>,
-    /// For a listed adapter: this selection with the engines that could load it on demand, if there are any.
+    /// For a listed adapter, this selection extended by the engines that could load it on demand,
+    /// if any.
     pub(crate) with_loaders: Option<Arc<Selection>>,
 }
 
 impl ModelEngines {
-    /// Returns these engines for a call to a node, without some ranks. O(excluded).
+    /// Returns these engines for a call to a node, without the `excluded` ranks. O(excluded).
     pub(crate) fn for_node(&self, excluded: &EngineSet) -> Option<EngineSelection> {
         let positions = excluded.iter().filter_map(|id| self.positions.get(&id));
         Some(self.list.as_ref()?.without(positions.copied()))
@@ -97,7 +101,7 @@ impl Default for FleetSnapshot {
 }
 
 impl FleetSnapshot {
-    /// Prepares `engines`, and makes them the engines of `scheduler`. O(ranks × models).
+    /// Builds a snapshot of `engines`, and registers them with `scheduler`. O(ranks × models).
     pub(super) fn new(engines: Vec<Arc<Engine>>, scheduler: &LocalScheduler) -> Self {
         let ids = scheduler.set_engines(&engines);
         let mut snapshot = Self {
@@ -140,7 +144,7 @@ impl FleetSnapshot {
         self.engines.push(Arc::new(numbered));
     }
 
-    /// Returns the ranks that may have a model, and `others`.
+    /// Returns the ranks that may serve `model`, plus `others`.
     fn model_engines(&self, model: Option<&String>, others: &EngineSet) -> ModelEngines {
         let may_have_model = |rank: &&Rank| {
             let indexed = rank.engine.model.indexed.as_ref();
@@ -176,7 +180,7 @@ impl FleetSnapshot {
         self.ranks.get(id.index())?.as_ref()
     }
 
-    /// Returns the ranks with a [name](Rank::name).
+    /// Returns the ranks with the given [name](Rank::name).
     pub(crate) fn ranks_named(&self, name: &str) -> impl Iterator<Item = &Rank> + use<'_> {
         self.ranks_of(self.by_name.get(name))
     }
@@ -232,10 +236,11 @@ impl FleetSnapshot {
     fn prepare(&self, selected: ModelSelection<Arc<NumberedEngine>>) -> Selection {
         let ids = selected.engines.iter().flat_map(|numbered| &numbered.ids);
         let ranks: EngineSet = ids.copied().collect();
-        // The model is that of an engine, or `None`, and `new` has prepared all of those.
+        // Indexing cannot panic: `new` adds an entry for each engine's model, and for `None`.
         let mut of_model = Arc::clone(&self.models[&selected.model]);
         if !ranks.difference(of_model.candidates.engines()).is_empty() {
-            // A node schedules the engines of other models like those that it does not know: by their load.
+            // A node schedules the engines of other models like those that it does not know: by
+            // their load.
             of_model = Arc::new(self.model_engines(selected.model.as_ref(), &ranks));
         }
         let limits = Vec::from_iter(
@@ -271,7 +276,8 @@ fn have_equal_peers<'a>(engines: impl Iterator<Item = &'a Engine>) -> bool {
     keys.all(|key| Some(key) == first)
 }
 
-/// An engine that no node has asked may have a peer tier, and any weights.
+/// Returns true unless the engine is known to lack a peer tier. One that no node has polled may
+/// have a peer tier, and any weights.
 fn may_have_peer_tier(engine: &Engine) -> bool {
     let is_known = engine.model.indexed.is_some() && engine.model.served.is_some();
     !is_known || engine.transfer.has_peer_tier()

@@ -1,4 +1,4 @@
-//! What this process knows about the engine at one address: its load and its health.
+//! The load and health of the engine at one address, as seen by this process.
 
 use kvindex_engines::ReadMeter;
 use kvindex_resilience::{Blame, Condition, EngineKey, GroupId, Hang, MetricsView, OpenAttempt};
@@ -20,35 +20,37 @@ use crate::budget::LastProgress;
 pub(crate) struct LiveState {
     load: Mutex<Load>,
     pub(super) health: Mutex<Health>,
-    /// Written only by the [`Supervisor`](super::Supervisor). `None` until the engine is in a fleet.
+    /// The engine's circuit breaker, written only by the [`Supervisor`](super::Supervisor). `None`
+    /// until the engine is in a fleet.
     breaker: Mutex<Option<KnownBreaker>>,
     /// Whether the engine has sent output since the last tick.
     has_new_output: AtomicBool,
-    /// When the engine has last worked, or may have worked without showing it.
+    /// When the engine last made progress, or may have done so without showing it.
     pub(crate) progress: Arc<LastProgress>,
     /// Notified when the node can no longer read the metrics.
     pub(super) node_failed: Notify,
-    /// Spaces the scrapes of an engine whose metrics are costly to read.
+    /// Rate-limits the scrapes of an engine whose metrics are costly to read.
     pub(crate) read_meter: Arc<ReadMeter>,
     /// Locked during a scrape.
     pub(super) scraping: tokio::sync::Mutex<()>,
     /// The calls to the engine's tokenizer.
     pub(crate) renders: Mutex<RenderLoad>,
     pub(super) cached_token_reports: CachedTokenReports,
-    /// The attempts that the engine has served.
+    /// Number of attempts that the engine served.
     pub(crate) served: Counter,
-    /// Those that it has rejected, for example with status 400 or 401, unless a second engine has done so too.
+    /// Number of attempts that the engine rejected, for example with status 400 or 401. Excludes
+    /// requests that a second engine rejected too.
     pub(crate) rejected: Counter,
 }
 
 #[derive(Debug, Default)]
 struct Load {
-    /// The requests that this process has sent.
+    /// This process's open requests at the engine.
     requests: BTreeMap<u64, OwnRequest>,
     last_chosen: Option<Instant>,
 }
 
-/// Open calls to a tokenizer. The order is that of preference.
+/// Open calls to an engine's tokenizer. Engines with a lower value are preferred.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct RenderLoad {
     /// Calls with short prompts that have missed their deadline.
@@ -58,7 +60,7 @@ pub(crate) struct RenderLoad {
     pub(crate) with_media: usize,
 }
 
-/// An engine's breaker, with a copy of its condition, so that reading it needs no lock of the whole fleet.
+/// An engine's breaker, with a copy of its condition that can be read without the fleet-wide lock.
 #[derive(Debug, Clone, Copy)]
 struct KnownBreaker {
     key: EngineKey,
@@ -66,23 +68,25 @@ struct KnownBreaker {
     condition: Condition,
 }
 
-/// What a request asks of its engine.
+/// The kind of work that a request requires from its engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effort {
     Computation,
-    /// The engine's HTTP server answers by itself, so the request does not tell whether the engine works.
+    /// The engine's HTTP server answers by itself, so the request does not show whether the engine
+    /// can compute.
     Lookup,
 }
 
 #[derive(Debug)]
 struct OwnRequest {
-    /// `None` until it is sent. Its `waits_for_client` is in `signals`.
+    /// The attempt, once the request is sent. The current value of its `waits_for_client` is in
+    /// `signals`.
     sent: Option<OpenAttempt>,
     effort: Effort,
     signals: Arc<RequestSignals>,
 }
 
-/// What an engine has shown since the last tick.
+/// An engine's observed activity since the last tick.
 #[derive(Debug)]
 pub(super) struct Activity {
     pub(super) worked_at: Option<Instant>,
@@ -97,7 +101,7 @@ pub(crate) struct LoadGuard {
     id: u64,
 }
 
-/// A state belongs to one engine, so it equals only itself.
+/// Compares by identity, because each state belongs to one engine.
 impl PartialEq for LiveState {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
@@ -159,13 +163,15 @@ impl LiveState {
         requests.filter_map(OwnRequest::attempt).collect()
     }
 
-    /// Returns the number of waiting requests in the engine's metrics; `None` if they have none.
+    /// Returns the number of waiting requests according to the engine's metrics; `None` if they do
+    /// not report it.
     pub(crate) fn measured_waiting_requests(&self) -> Option<u64> {
         let health = self.health.lock();
         health.metrics().and_then(|metrics| metrics.waiting)
     }
 
-    /// Like [`measured_waiting_requests`](Self::measured_waiting_requests), with 0 for an unknown number.
+    /// Like [`measured_waiting_requests`](Self::measured_waiting_requests), with 0 for an unknown
+    /// number.
     pub(crate) fn waiting_requests(&self) -> u64 {
         self.measured_waiting_requests().unwrap_or(0)
     }
@@ -196,7 +202,7 @@ impl LiveState {
         });
     }
 
-    /// Returns the former condition.
+    /// Sets the engine's condition, and returns the previous one.
     pub(super) fn replace_condition(&self, condition: Condition) -> Condition {
         match &mut *self.breaker.lock() {
             Some(breaker) => std::mem::replace(&mut breaker.condition, condition),
@@ -204,7 +210,8 @@ impl LiveState {
         }
     }
 
-    /// Records that the engine has computed something. It takes no lock, because each piece of a stream calls it.
+    /// Records that the engine produced output. Lock-free, because it is called for every chunk of
+    /// a stream.
     pub(crate) fn record_output(&self) {
         if !self.has_new_output.load(Ordering::Relaxed) {
             self.has_new_output.store(true, Ordering::Relaxed);
@@ -232,7 +239,7 @@ impl LiveState {
         }
     }
 
-    /// Tells each request at the engine what becomes of it.
+    /// Sends each request at a hung engine its verdict: stay, fail over, or end with an error.
     pub(super) fn signal_hang(&self, hang: Hang) {
         for request in self.load.lock().requests.values() {
             if let Some(attempt) = request.attempt() {
@@ -253,7 +260,8 @@ impl LoadGuard {
         }
     }
 
-    /// Sets whether the engine's silence on this request is evidence by itself, or only if a probe confirms it.
+    /// Sets whether a lack of output for this request counts against the engine by itself, or only
+    /// if a probe confirms it.
     pub(crate) fn set_blame_for_silence(&self, blame: Blame) {
         let mut load = self.state.load.lock();
         let request = load.requests.get_mut(&self.id);

@@ -1,4 +1,5 @@
-//! Connects [`Breakers`] to the engines: it has their clock and their lock, and carries out their actions.
+//! Connects [`Breakers`] to the engines. The supervisor provides the breakers' clock and lock, and
+//! executes their actions.
 //!
 //! The lock of the breakers is taken before any lock of a [`LiveState`], never after one.
 
@@ -39,7 +40,7 @@ struct SupervisorState {
 impl Supervisor {
     pub(super) fn new(rules: Rules) -> Arc<Self> {
         let ejections = CountsByLabel::default();
-        // Alerts on an increase need these series from the start.
+        // Initialize the series to 0, so that alerts on an increase see the first ejection.
         for reason in Condition::FAILURES {
             ejections.get_or_create(&[("reason", reason)]).inc_by(0);
         }
@@ -57,7 +58,8 @@ impl Supervisor {
         })
     }
 
-    /// Replaces the engines. One that keeps its address, its model and its kind of role keeps its breaker.
+    /// Replaces the engines. An engine keeps its breaker unless its address, its model or
+    /// `Role::responds` changes.
     pub(super) fn set_engines<'a>(&self, engines: impl Iterator<Item = &'a Arc<Engine>>) {
         let mut state = self.state.lock();
         let mut former = std::mem::take(&mut state.members);
@@ -93,7 +95,8 @@ impl Supervisor {
         result
     }
 
-    /// Returns the candidates that must not get a request's first attempt. O(1) while all engines are ready.
+    /// Returns the candidates that must not get a request's first attempt. O(1) while all engines
+    /// are ready.
     pub(crate) fn excluded<'a>(
         &self,
         candidates: impl Iterator<Item = &'a Arc<Engine>>,
@@ -105,13 +108,14 @@ impl Supervisor {
         self.state.lock().breakers.excluded(&keys)
     }
 
-    /// Records that an engine accepts no connection. It is unreachable until it answers the gateway's own scrape.
+    /// Records a failed connection. The engine stays unreachable until it answers the gateway's own
+    /// scrape.
     pub(crate) fn record_unreachable(&self, engine: &LiveState) {
         engine.health.lock().record_unreachable();
         self.update_presence(engine);
     }
 
-    /// Tells the breakers what an engine's connections and metrics show now.
+    /// Reports to the breakers whether an engine is up, asleep or unreachable.
     pub(super) fn update_presence(&self, engine: &LiveState) {
         self.with_breakers(|breakers, now| {
             if let Some(key) = engine.key() {
@@ -120,13 +124,14 @@ impl Supervisor {
         });
     }
 
-    /// Shows the breakers all engines and their open attempts. O(engines + requests).
+    /// Reports the activity and open attempts of all engines to the breakers. O(engines +
+    /// requests).
     pub(super) fn tick(&self) {
         let members = self.state.lock().members.clone();
         let mut activities = Vec::new();
         for (key, engine) in members {
             let mut activity = engine.state.take_activity();
-            // The silence of a slow prefill is no evidence while the server still answers a scrape.
+            // Do not treat a slow prefill as a hang while the server still answers scrapes.
             if activity.metrics != MetricsView::Missing && may_hide_prefill(&engine) {
                 activity.open.clear();
             }
@@ -144,7 +149,8 @@ impl Supervisor {
         self.with_breakers(|breakers, now| breakers.tick(now, &observations));
     }
 
-    /// Waits until engines need a probe. Each must get a call of [`record_probe`](Self::record_probe). Cancel-safe.
+    /// Waits until engines need a probe. The caller must call [`record_probe`](Self::record_probe)
+    /// for each. Cancel-safe.
     pub(super) async fn due_probes(&self) -> Vec<(EngineKey, Arc<Engine>)> {
         self.has_due_probes.notified().await;
         std::mem::take(&mut self.state.lock().due_probes)
@@ -212,7 +218,7 @@ impl Supervisor {
 }
 
 impl SupervisorState {
-    /// Gives an engine a new breaker.
+    /// Creates a breaker for an engine.
     fn add(&mut self, engine: &Engine, now: Duration) -> EngineKey {
         let model = engine.model.indexed.clone();
         let group = *self.groups.entry(model).or_insert_with(|| {
@@ -227,13 +233,15 @@ impl SupervisorState {
     }
 }
 
-/// Returns true if a server other than vLLM or SGLang has a prompt to compute. Such a server often runs on a CPU, where a
-/// prefill may pause all answers, and no metrics tell that from a hang. So its requests never leave.
+/// Returns true if a server other than vLLM or SGLang has a prompt to compute. Such a server often
+/// runs on a CPU, where a prefill may pause all responses, and no metric distinguishes that from a
+/// hang. Its requests therefore do not fail over.
 fn may_hide_prefill(engine: &Engine) -> bool {
     engine.model.kind == EngineKind::Other && engine.state.awaits_first_output()
 }
 
-/// Returns the keys of engines, sorted and each once: an address may have several models.
+/// Returns the engines' breaker keys, sorted and deduplicated, because one address may serve
+/// several models.
 pub(super) fn keys_of<'a>(engines: impl Iterator<Item = &'a Arc<Engine>>) -> Vec<EngineKey> {
     let mut keys = Vec::from_iter(engines.filter_map(|engine| engine.state.key()));
     keys.sort_unstable();

@@ -1,4 +1,4 @@
-//! What a worker's definition says about moving KV blocks to or from its engine.
+//! An engine's KV transfer settings, taken from its worker's definition.
 
 use kvindex_client::v1;
 use kvindex_engines::workers::{Connector, DEFAULT_BOOTSTRAP_PORT, PeerAddress};
@@ -11,7 +11,7 @@ pub(crate) struct EngineTransfer {
     bootstrap_port: Option<u16>,
     /// Mooncake's id of each data-parallel rank.
     pub(crate) engine_ids: BTreeMap<u32, String>,
-    /// Equal for the engines that may pull from each other.
+    /// Compatibility key: only engines with the same key may pull from each other.
     pub(crate) pull_key: Option<String>,
     /// The peer tier of an engine without known ranks.
     pub(super) peer: Option<PeerAddress>,
@@ -31,12 +31,13 @@ impl EngineTransfer {
         }
     }
 
-    /// Returns the port at which a decode engine finds this prefill engine, with SGLang or Mooncake.
+    /// Returns the port at which a decode engine finds this prefill engine, with SGLang or
+    /// Mooncake.
     pub(crate) fn bootstrap_port(&self) -> u16 {
         self.bootstrap_port.unwrap_or(DEFAULT_BOOTSTRAP_PORT)
     }
 
-    /// Returns true if the engine is known to carry out a pull that a request asks for.
+    /// Returns true if the engine is known to support pulls.
     pub(crate) fn has_peer_tier(&self) -> bool {
         self.pull_key.is_some() || self.connectors.contains(&Connector::Offloading)
     }

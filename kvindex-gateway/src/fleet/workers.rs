@@ -1,11 +1,13 @@
 //! The workers of the index, and those that it has lost.
 //!
-//! Lists come from any node, also from one that is behind or cut off. So each list names its cluster and its position
-//! in the log of each shard, and a shard's workers are taken only from a list that is not older in that shard. For
-//! example, after a list at positions (7, 4), one at (6, 5) changes only the workers of the second shard.
+//! Lists can come from any node, even one that lags or is partitioned. So each list carries its
+//! cluster id and its log position in each shard, and a shard's workers are taken only from a list
+//! that is not older in that shard. For example, after a list at positions (7, 4), one at (6, 5)
+//! changes only the workers of the second shard.
 //!
-//! A worker that is missing from such a list was unregistered. But another cluster may never have known the worker, and
-//! neither may a node that was restored from a backup. The worker is then *lost*: it stays while its engine answers.
+//! A worker that is missing from such a list was unregistered. But another cluster may never have
+//! known the worker, and neither may a node that was restored from a backup. The worker is then
+//! *lost*: it stays while its engine answers.
 
 use kvindex_client::v1;
 use std::cmp::Ordering;
@@ -19,20 +21,21 @@ use super::saved::SavedWorkers;
 const MAX_FORMER_CLUSTERS: usize = 16;
 /// Failed checks in a row after which a lost worker is dropped. A busy engine may miss a few.
 const MAX_FAILED_CHECKS: u32 = 5;
-/// A node whose state is older than this is cut off from its cluster. The nodes' trust states use the same limit.
+/// A node whose state is older than this counts as partitioned from its cluster. The nodes' trust
+/// states use the same limit.
 const MAX_AGE_MS: u64 = 3_000;
-/// Time after which a version that no node has shown again counts as gone for good. A node that is not cut off may then
-/// replace it by an earlier one.
+/// A version is abandoned if no node reports it for this long. A node that is not partitioned may
+/// then replace it with an earlier one.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The workers that requests may be sent to.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerList {
-    /// Sorted by id, the lost ones last.
+    /// All workers, sorted by id, with the lost ones last.
     workers: Vec<KnownWorker>,
-    /// The cluster whose lists are followed; `None` before the first list of a member.
+    /// The cluster whose lists are followed; `None` until a cluster member sends a list.
     cluster: Option<FollowedCluster>,
-    /// Ids of the clusters that were followed before, the last one first.
+    /// Ids of previously followed clusters, most recent first.
     former_clusters: VecDeque<String>,
 }
 
@@ -41,9 +44,10 @@ struct FollowedCluster {
     id: String,
     origin: u64,
     recoveries: u32,
-    /// When the last list came from a node that was not cut off.
+    /// When a list last arrived from a node that was not partitioned.
     heard_at: Instant,
-    /// The position from which each shard's workers were taken, and when a list last had it.
+    /// Maps each shard to the log position that its workers came from, and when a list last
+    /// reported that position.
     positions: BTreeMap<u32, (Option<u64>, Instant)>,
 }
 
@@ -62,9 +66,10 @@ enum Listing {
 /// How much of a list was used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ListAge {
-    /// All of it.
+    /// The whole list was used.
     Newest,
-    /// Not all of it, because it is older in some shards, or is of a cluster that was replaced.
+    /// The list was ignored at least in part, because it is older in some shards or comes from a
+    /// replaced cluster.
     Outdated,
 }
 
@@ -73,7 +78,7 @@ fn is_current(position: &v1::ShardPosition) -> bool {
 }
 
 impl WorkerList {
-    /// Returns the list that [`to_saved`](Self::to_saved) has described.
+    /// Rebuilds a list from the output of [`to_saved`](Self::to_saved).
     pub(super) fn restore(saved: SavedWorkers) -> Self {
         let mut list = Self::default();
         list.update(saved.listed, &saved.version.unwrap_or_default());
@@ -117,7 +122,7 @@ impl WorkerList {
         self.workers.iter().map(|known| &known.worker)
     }
 
-    /// Returns the workers whose engines must be checked.
+    /// Returns the workers that the index lost, whose engines must be checked.
     pub(crate) fn lost(&self) -> impl Iterator<Item = &v1::Worker> {
         self.workers
             .iter()
@@ -125,7 +130,7 @@ impl WorkerList {
             .map(|known| &known.worker)
     }
 
-    /// Takes over those parts of a node's list that are not older than the known ones.
+    /// Applies a node's list, except for the shards in which it is older than the known one.
     pub(crate) fn update(
         &mut self,
         workers: Vec<v1::Worker>,
@@ -164,7 +169,8 @@ impl WorkerList {
         }
     }
 
-    /// Returns true if a list is of the followed cluster, or if its cluster is followed from now on.
+    /// Returns true if a list comes from the followed cluster, switching to the list's cluster
+    /// first if appropriate.
     fn follow(&mut self, version: &v1::ListVersion) -> bool {
         let id = &version.cluster_id;
         let is_member = !version.shards.is_empty();
@@ -205,7 +211,8 @@ impl WorkerList {
         true
     }
 
-    /// Records the positions of a list of the followed cluster. Returns the shards in which it is outdated.
+    /// Records the log positions of a list from the followed cluster. Returns the shards in which
+    /// the list is outdated.
     fn advance_shards(&mut self, positions: &[v1::ShardPosition]) -> HashSet<u32> {
         let mut outdated = HashSet::new();
         let Some(cluster) = &mut self.cluster else {
@@ -220,8 +227,8 @@ impl WorkerList {
                     outdated.insert(shard);
                     continue;
                 }
-                // A node that is not cut off would have reached the known position by now. So the shard's log has gone
-                // back, as after a restore from a backup.
+                // A node that is not partitioned would have reached the known position by now. So
+                // the shard's log was rolled back, for example by a restore from a backup.
                 restored.insert(shard);
             }
             cluster
@@ -240,7 +247,7 @@ impl WorkerList {
         }
     }
 
-    /// Drops the lost workers whose id or address a listed worker has.
+    /// Drops the lost workers that share an id or address with a listed worker.
     fn drop_replaced(&mut self) {
         let mut ids = HashSet::new();
         let mut addresses = HashSet::new();
@@ -257,7 +264,8 @@ impl WorkerList {
         });
     }
 
-    /// Records a check of all lost workers. `answering` has the ids of those whose engines answered.
+    /// Records a check of all lost workers. `answering` contains the ids of those whose engines
+    /// responded.
     pub(crate) fn record_check(&mut self, answering: &HashSet<String>) {
         self.workers.retain_mut(|KnownWorker { worker, listing }| {
             let Listing::Lost { failed_checks } = listing else {
@@ -306,7 +314,8 @@ mod tests {
         }
     }
 
-    /// Applies a list in which each letter is a worker, and returns all workers. Letter case differs only in the id.
+    /// Applies a list in which each letter is a worker, and returns all workers. `a` and `A` differ
+    /// only in their id.
     fn update(list: &mut WorkerList, node: NodeAt, workers: &str) -> String {
         let worker = |letter: char| v1::Worker {
             worker_id: letter.into(),
@@ -377,7 +386,8 @@ mod tests {
         assert_eq!(update(&mut list, current("new", [2, 0]), "ac"), "acb");
     }
 
-    /// In any order of lists, each shard has the workers of its highest position so far.
+    /// Whatever order the lists arrive in, each shard keeps the workers from its highest position
+    /// so far.
     #[test]
     fn each_shard_follows_its_newest_list() {
         let histories = [["a", "ab", "b"], ["x", "", "y"]];

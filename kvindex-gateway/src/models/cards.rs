@@ -1,4 +1,4 @@
-//! Merges the cards that engines have sent with the names that the index knows.
+//! Merges the model cards from the engines with the model names that the index knows.
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -12,7 +12,8 @@ use super::{ModelAnswer, ModelQuery};
 use crate::fleet::Engine;
 use crate::refusal::Refusal;
 
-/// Maximum size of the cards in a merged list: about 8,000 of vLLM's cards. It bounds the memory of each credential's list.
+/// Maximum size of the cards in a merged list: about 8,000 of vLLM's cards. It bounds the memory of
+/// each credential's list.
 pub(super) const MAX_MERGED_BYTES: usize = 4 << 20;
 const LIST_START: &[u8] = br#"{"object":"list","data":["#;
 const LIST_END: &[u8] = b"]}";
@@ -35,19 +36,20 @@ pub(super) struct EngineReply {
 
 #[derive(Debug, Clone)]
 pub(super) enum ReplyContent {
-    /// The cards as the engine has sent them.
+    /// The cards as the engine sent them.
     Cards(Arc<[Card]>),
-    /// The engine needs a credential, and has not accepted this one. This is the client's answer.
+    /// The engine requires a credential and did not accept this one. Contains the response for the
+    /// client.
     Denial(ModelAnswer),
 }
 
-/// The names that the index knows, by its name of their model.
+/// The served names and adapters that the index knows, keyed by its name for the model.
 #[derive(Debug)]
 pub(super) struct KnownNames(BTreeMap<String, NamesOfModel>);
 
 #[derive(Debug, Default)]
 struct NamesOfModel {
-    /// Empty if no engine has told the index its names.
+    /// The served model names. Empty if no engine has reported any to the index.
     names: BTreeSet<String>,
     adapters: BTreeSet<String>,
 }
@@ -57,7 +59,7 @@ struct NamesOfModel {
 pub(super) enum CardList {
     Listed {
         body: Bytes,
-        /// Parts of `body`.
+        /// Maps each id to its card, as a slice of `body`.
         by_id: HashMap<String, Bytes>,
         /// Number of cards that did not fit [`MAX_MERGED_BYTES`].
         omitted: usize,
@@ -74,7 +76,7 @@ struct MergedCards<'a> {
 }
 
 impl Card {
-    /// Returns `None` if the value has no id.
+    /// Reads a card from JSON. Returns `None` if the value has no id.
     fn of(value: &Value) -> Option<Self> {
         Some(Self {
             id: value["id"].as_str()?.to_owned(),
@@ -84,7 +86,8 @@ impl Card {
         })
     }
 
-    /// Returns a card with the fields that OpenAI's schema requires. As in vLLM, `created` is the time of the answer.
+    /// Returns a card with the fields that OpenAI's schema requires. As in vLLM, `created` is the
+    /// time of the answer.
     fn plain(id: &str, parent: Option<&str>) -> Self {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         let json = json!({
@@ -105,7 +108,8 @@ impl Card {
 }
 
 impl EngineReply {
-    /// Returns the reply that stands for an engine which needs a credential, and did not answer the call with one.
+    /// Returns a placeholder reply (503) for an engine that requires a credential, but did not
+    /// answer the authenticated call.
     pub(super) fn unanswered(engine: &Arc<Engine>) -> Self {
         let refusal = Refusal::no_endpoints("no engine has sent its list of models; retry later");
         Self {
@@ -127,7 +131,8 @@ impl EngineReply {
 }
 
 impl ReplyContent {
-    /// Returns `None` if the response is neither a list with cards nor a refusal of the credential.
+    /// Parses an engine's response. Returns `None` if it is neither a list with cards nor a
+    /// rejection of the credential.
     pub(super) fn parse(status: StatusCode, body: Bytes) -> Option<Self> {
         let parsed = serde_json::from_slice::<Value>(&body);
         if status == StatusCode::UNAUTHORIZED || status == StatusCode::FORBIDDEN {
@@ -163,7 +168,8 @@ impl KnownNames {
         Self(models)
     }
 
-    /// Returns a card without details for each name, except those of models whose engines have refused the client.
+    /// Returns a card without details for each name, except those of models whose engines have
+    /// refused the client.
     fn plain_cards(&self, replies: &[EngineReply]) -> Vec<Card> {
         let mut listed = HashSet::<&String>::new();
         let mut denied = HashSet::<&String>::new();
@@ -198,8 +204,8 @@ impl KnownNames {
 }
 
 impl CardList {
-    /// Returns the engines' cards, and plain ones for the other known names. If engines have refused the client and
-    /// none has sent cards, returns the first refusal.
+    /// Returns the engines' cards, and plain ones for the other known names. If engines have
+    /// refused the client and none has sent cards, returns the first refusal.
     pub(super) fn merge(known: &KnownNames, replies: &[EngineReply]) -> Self {
         let mut merged = MergedCards::default();
         let mut denials = Vec::new();
@@ -222,7 +228,7 @@ impl CardList {
         if cards.is_empty() {
             return Self::Empty;
         }
-        // Many clients take the first card, which is a base model in an engine's own list.
+        // Put base models first, as engines do, because many clients use the first card.
         cards.sort_by_key(|card| card.is_adapter);
         Self::listing(&cards)
     }
@@ -256,7 +262,7 @@ impl CardList {
         }
     }
 
-    /// Returns about the memory of the list.
+    /// Returns the list's approximate memory use.
     pub(super) fn memory_bytes(&self) -> usize {
         match self {
             Self::Listed { body, by_id, .. } => {
@@ -285,7 +291,8 @@ impl CardList {
 }
 
 impl<'a> MergedCards<'a> {
-    /// Adds a card. Of two with one id, keeps the one with the longer context: a prompt goes to an engine that it fits.
+    /// Adds a card. For a duplicate id, keeps the card with the longer context, because prompts are
+    /// routed to an engine that they fit.
     fn add(&mut self, card: &'a Card) {
         let position = *self
             .positions
@@ -299,7 +306,7 @@ impl<'a> MergedCards<'a> {
     }
 }
 
-/// Returns the error for an engine whose own is no JSON.
+/// Returns a JSON error body to replace an engine's non-JSON one.
 fn denial_body(status: StatusCode) -> Bytes {
     let message = "the engines need a valid credential; send it in the header authorization";
     let error =

@@ -1,8 +1,10 @@
-//! Answers `GET /v1/models` and `GET /v1/models/ID` with the cards of all models, although each engine has only its own.
+//! Answers `GET /v1/models` and `GET /v1/models/ID` with the cards of all models, although each
+//! engine has only its own.
 //!
-//! A sample of the engines (`sample.rs`) is asked without a credential, at most once a second for all clients together.
-//! Only the engines that refuse that call get a client's credential, and only that client sees their cards.
-//! `cards.rs` merges the answers. See docs/decisions/0059-router-in-place-of-an-engine.md.
+//! A sample of the engines (`sample.rs`) is asked without a credential, at most once a second for
+//! all clients together. Only the engines that refuse that call get a client's credential, and only
+//! that client sees their cards. `cards.rs` merges the answers. See
+//! docs/decisions/0059-router-in-place-of-an-engine.md.
 
 mod cards;
 mod sample;
@@ -31,24 +33,26 @@ use crate::records::{RequestEnd, RequestRecord};
 use crate::refusal::Refusal;
 use cards::{CardList, EngineReply, KnownNames, MAX_MERGED_BYTES, ReplyContent};
 
-/// The path of the list. A model's card is below it.
+/// The path of the model list. Individual cards are at `/v1/models/ID`.
 pub(crate) const MODELS_PATH: &str = "/v1/models";
-/// Time for which a list is reused. The list of engines is refreshed as often.
+/// How long a model list is cached. Equals the refresh interval of the list of engines.
 const LIST_LIFETIME: Duration = Duration::from_secs(1);
 /// Time limit of the calls to engines. An API server that renders long prompts can take a second.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time that the other engines get once each model has an answer, so that a hanging engine delays a list only briefly.
+/// How long to wait for the remaining engines once every model has a reply, so that a hung engine
+/// delays the list only briefly.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum size of an engine's list: about 2,000 of vLLM's cards.
 const MAX_LIST_BYTES: usize = 1 << 20;
-/// Number of credentials whose lists are kept. A list that is forgotten is read again.
+/// Maximum number of credentials with a cached list. An evicted list is fetched again.
 const MAX_CREDENTIALS: usize = 64;
-/// Memory of those lists together: enough for several of the maximum size.
+/// Memory limit for all per-credential lists: enough for several of the maximum size.
 const MAX_PRIVATE_BYTES: usize = 8 * MAX_MERGED_BYTES;
-/// Calls that an [`Allowance`] grants in each second. Together they cost the engines about a fifth of one core.
+/// Calls that an [`Allowance`] grants in each second. Together they cost the engines about a fifth
+/// of one core.
 const CALLS_PER_SECOND: usize = 200;
 
-/// What a request asks about the models.
+/// A request for the model list or for one model's card.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ModelQuery {
     List,
@@ -59,7 +63,7 @@ pub(crate) enum ModelQuery {
 #[derive(Debug, Clone)]
 pub(crate) struct ModelAnswer {
     pub(crate) status: StatusCode,
-    /// JSON.
+    /// The JSON response body.
     pub(crate) body: Bytes,
 }
 
@@ -68,11 +72,11 @@ pub(crate) struct ModelAnswer {
 pub(crate) struct ModelCatalog {
     fleet: Arc<Fleet>,
     public: Arc<ReadingSlot<PublicReading>>,
-    /// By the hash of a credential.
+    /// Per-credential lists, keyed by the credential's hash.
     private: Cache<u64, PrivateList, ByListBytes>,
     hasher: RandomState,
-    /// For credentials that the first engine accepts, and for the others. So invented keys cannot use up the calls of
-    /// real ones.
+    /// Separate rate limits for credentials that the first engine accepts and for all others, so
+    /// that made-up keys cannot exhaust the limit of real ones.
     accepted_calls: Allowance,
     unproven_calls: Allowance,
     failed_calls: LogThrottle,
@@ -81,7 +85,7 @@ pub(crate) struct ModelCatalog {
     cut_lists: LogThrottle,
 }
 
-/// The list of one credential.
+/// The cached model list for one credential.
 #[derive(Debug, Clone, Default)]
 struct PrivateList {
     slot: Arc<ReadingSlot<CardList>>,
@@ -89,7 +93,7 @@ struct PrivateList {
     bytes: usize,
 }
 
-/// Counts a small list as its share of the memory, so that at most [`MAX_CREDENTIALS`] are kept.
+/// Weighs a list by its size, with a minimum weight so that at most [`MAX_CREDENTIALS`] are cached.
 #[derive(Debug, Clone, Copy)]
 struct ByListBytes;
 
@@ -99,7 +103,7 @@ impl Weighter<u64, PrivateList> for ByListBytes {
     }
 }
 
-/// Locked during a reading, so that simultaneous requests share one.
+/// A cached value. Locked during a fetch, so that concurrent requests share that fetch.
 type ReadingSlot<T> = tokio::sync::Mutex<Option<Dated<T>>>;
 
 #[derive(Debug)]
@@ -108,7 +112,7 @@ struct Dated<T> {
     at: Instant,
 }
 
-/// What the engines tell a client without a credential.
+/// The engines' replies to an unauthenticated request, and the merged list.
 #[derive(Debug)]
 struct PublicReading {
     known: KnownNames,
@@ -116,7 +120,8 @@ struct PublicReading {
     list: Arc<CardList>,
 }
 
-/// Limits the calls that credentials cause beyond the one that a plain load balancer would make for each request.
+/// Rate-limits authenticated calls to engines, beyond the one call per request that a plain load
+/// balancer would make.
 #[derive(Debug, Default)]
 struct Allowance {
     window: Mutex<Option<AllowanceWindow>>,
@@ -129,7 +134,8 @@ struct AllowanceWindow {
 }
 
 impl ModelQuery {
-    /// Returns the query of a GET request; `None` for another route. The path may have a prefix that a gateway removes.
+    /// Parses the path of a GET request; returns `None` for other routes. The path may have a
+    /// prefix that a gateway removes.
     pub(crate) fn of_path(path: &str) -> Option<Self> {
         let path = path.split_once('?').map_or(path, |(path, _)| path);
         let (_, rest) = path.split_once(MODELS_PATH)?;
@@ -178,7 +184,8 @@ impl ModelCatalog {
         })
     }
 
-    /// Returns the cards that a client has asked for. Of its `headers`, only the credential is used.
+    /// Returns the cards that a client has asked for. Of its `headers`, only the credential is
+    /// used.
     ///
     /// # Errors
     /// If no model is known, or none has the id.
@@ -195,7 +202,8 @@ impl ModelCatalog {
         self.private_list(&public, &credential).await.answer(query)
     }
 
-    /// Returns true if engines need a credential for their lists, and the one in `headers` gets a list.
+    /// Returns true if some engines require a credential for their lists, and the one in `headers`
+    /// yields a list.
     pub(crate) async fn accepts_credential(self: &Arc<Self>, headers: &HeaderMap) -> bool {
         let credential = credential_of(headers);
         if credential.is_empty() {
@@ -211,7 +219,7 @@ impl ModelCatalog {
         matches!(*list, CardList::Listed { .. })
     }
 
-    /// Returns the memory of the lists that are kept for credentials, as the cache has weighed them.
+    /// Returns the total cache weight of the per-credential lists, in bytes.
     #[cfg(test)]
     pub(crate) fn private_bytes(&self) -> u64 {
         self.private.weight()
@@ -233,7 +241,8 @@ impl ModelCatalog {
             return Ok(reading);
         }
         let catalog = Arc::clone(self);
-        // A task, because clients that leave at once would otherwise start one reading each.
+        // Fetch in a task that survives cancellation. Otherwise each client that disconnects
+        // immediately would start a new fetch.
         let reading = tokio::spawn(async move {
             let engines = catalog.fleet.all();
             let known = KnownNames::of(&engines);
@@ -274,7 +283,7 @@ impl ModelCatalog {
         replies.extend(self.ask_guarded(&guarded, credential).await);
         let list = self.merge(&public.known, &replies);
         *slot = Some(Dated::now(&list));
-        // The cache weighs an entry only when it is inserted.
+        // Reinsert the entry, because the cache computes its weight only on insertion.
         let weighed = PrivateList {
             slot: Arc::clone(&private.slot),
             bytes: list.memory_bytes(),
@@ -298,7 +307,8 @@ impl ModelCatalog {
         Arc::new(list)
     }
 
-    /// Asks engines that need a credential: the first one always, and the others if an allowance covers them.
+    /// Queries engines that require a credential: always the first one, and the others if the rate
+    /// limit allows.
     async fn ask_guarded(
         &self,
         engines: &[Arc<Engine>],
@@ -321,13 +331,15 @@ impl ModelCatalog {
             );
         }
         if !is_accepted && replies.is_empty() {
-            // These engines show their names only to an accepted credential, and this one is not known to be.
+            // Withhold the known model names: these engines show them only to a valid credential,
+            // and this one is unverified.
             replies.extend(first.iter().map(EngineReply::unanswered));
         }
         replies
     }
 
-    /// Asks the engines at once. Returns the replies that arrive in time, in the order of `engines`.
+    /// Queries the engines concurrently. Returns the replies that arrive in time, in the order of
+    /// `engines`.
     async fn ask(&self, engines: &[Arc<Engine>], credential: &HeaderMap) -> Vec<EngineReply> {
         let mut unanswered_models = HashSet::new();
         let mut calls = FuturesUnordered::new();
@@ -380,7 +392,8 @@ impl<T> Dated<T> {
 }
 
 impl Allowance {
-    /// Returns true, and counts the calls, if this second has enough left.
+    /// Takes `calls` from the current second's quota. Returns false and takes nothing if too few
+    /// are left.
     fn take(&self, calls: usize, now: Instant) -> bool {
         let mut window = self.window.lock();
         window.take_if(|window| now - window.began >= Duration::from_secs(1));

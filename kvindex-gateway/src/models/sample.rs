@@ -1,4 +1,5 @@
-//! Chooses the engines that are asked for their cards. Their number depends on the models, not on the engines.
+//! Chooses the engines to query for model cards. The sample's size depends on the number of models,
+//! not of engines.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -6,21 +7,22 @@ use std::sync::Arc;
 
 use crate::fleet::{Condition, Engine};
 
-/// Number of models of which an engine is asked. Further models are listed by name.
+/// Maximum number of models for which an engine is queried. Other models are listed by name only.
 const MAX_MODELS: usize = 64;
-/// Number of further engines. They add their adapters, and stand in for an engine that does not answer.
+/// Maximum number of additional engines to query. They contribute their adapters, and stand in for
+/// an engine that does not answer.
 const MAX_FURTHER_ENGINES: usize = 16;
 
 struct FurtherEngine {
     engine: Arc<Engine>,
-    /// Whether the engines before it have all names that it is known to have.
+    /// Whether earlier engines already cover all of this engine's known names.
     is_redundant: bool,
-    /// Number of engines of its model before it.
+    /// The engine's position among the engines of its model.
     turn: usize,
 }
 
-/// Returns for each model its working engine with the longest context, and then some further engines.
-/// O(engines × their names), and a sort.
+/// Returns each model's healthy engine with the longest context, followed by some additional
+/// engines. O(engines × their names), plus a sort.
 pub(super) fn of(mut engines: Vec<Arc<Engine>>) -> Vec<Arc<Engine>> {
     engines.retain(|engine| engine.state.condition() != Condition::Unreachable);
     engines.sort_by_cached_key(|engine| {

@@ -1,13 +1,14 @@
-//! Reads and rewrites the start of a gRPC message with a piece of a body, so that the piece can pass in parts.
+//! Reads and rewrites the start of a gRPC message that carries a body chunk (a *piece*), so that
+//! the chunk can be forwarded in parts.
 //!
-//! prost decodes only whole messages, and waiting for those would cost each stream up to 1 MiB. Protobuf writes such a
-//! message as follows, where the lengths after the tags are varints:
+//! prost decodes only whole messages, and waiting for those would cost each stream up to 1 MiB.
+//! Protobuf writes such a message as follows, where the lengths after the tags are varints:
 //!
 //! ```text
 //! 0, message length (4 bytes), tag of the piece, piece length, tag of `body`, body length, body, further fields
 //! ```
 //!
-//! Without the first bytes of the body, the message differs only in these three lengths.
+//! Removing the first bytes of the body only requires updating these three lengths.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::{decode_length_delimiter, encode_length_delimiter, length_delimiter_len};
@@ -16,28 +17,32 @@ use super::messages::PREFIX_BYTES;
 use super::wire::processing_request::Request as Incoming;
 use super::wire::{HttpBody, ProcessingRequest};
 
-/// The tags of `request_body` and `response_body` in a `ProcessingRequest`, and of `body` in an `HttpBody`.
+/// The tags of `request_body` and `response_body` in a `ProcessingRequest`, and of `body` in an
+/// `HttpBody`.
 const REQUEST_BODY_TAG: u8 = (4 << 3) | LENGTH_DELIMITED;
 const RESPONSE_BODY_TAG: u8 = (5 << 3) | LENGTH_DELIMITED;
 const BODY_TAG: u8 = (1 << 3) | LENGTH_DELIMITED;
 const LENGTH_DELIMITED: u8 = 2;
-/// The prefix of gRPC, and two tags with the longest varints.
+/// Maximum size of a `BodyStart` on the wire: the gRPC prefix, and two tags with the longest
+/// varints.
 pub(super) const MAX_START_BYTES: usize = PREFIX_BYTES + 2 * (1 + 10);
 
-/// All that a message has before the first byte of its body.
+/// The framing of a message up to the first byte of its body.
 #[derive(Debug)]
 pub(super) struct BodyStart {
-    /// The length of this start.
+    /// The encoded length of the framing.
     pub(super) encoded_bytes: usize,
     tag: u8,
     body_bytes: usize,
-    /// The lengths of the fields that follow the body in the piece, and of those that follow the piece in the message.
+    /// The lengths of the fields that follow the body in the piece, and of those that follow the
+    /// piece in the message.
     bytes_after_body: usize,
     bytes_after_piece: usize,
 }
 
 impl BodyStart {
-    /// Returns `None` if the message starts in any other way.
+    /// Parses the start of a message. Returns `None` if the message does not begin with a body
+    /// chunk.
     pub(super) fn read(message: &[u8]) -> Option<Self> {
         let mut rest = message.strip_prefix(&[0])?;
         let message_bytes = rest.try_get_u32().ok()? as usize;
@@ -62,7 +67,8 @@ impl BodyStart {
         })
     }
 
-    /// Returns the start of the message that lacks the first `part_bytes` of the body; `None` if no byte would be left.
+    /// Encodes the start of the message with the first `part_bytes` of the body removed. Returns
+    /// `None` if no body would remain.
     pub(super) fn encode_without(&self, part_bytes: usize) -> Option<Vec<u8>> {
         if part_bytes >= self.body_bytes {
             return None;
@@ -79,7 +85,7 @@ impl BodyStart {
         Some(start)
     }
 
-    /// Returns a message of this kind with a part of the body that is not its last one.
+    /// Wraps a non-final part of the body in a message of the same kind.
     pub(super) fn message_with(&self, part: Bytes) -> ProcessingRequest {
         let piece = HttpBody {
             body: part,
@@ -97,7 +103,7 @@ impl BodyStart {
     }
 }
 
-/// Returns the length of a field with its tag.
+/// Returns the encoded size of a field, including its tag and length.
 fn field_bytes(value_bytes: usize) -> usize {
     1 + length_delimiter_len(value_bytes) + value_bytes
 }

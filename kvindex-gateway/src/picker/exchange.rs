@@ -1,7 +1,9 @@
-//! The messages about one HTTP request, between gateway and picker: a state machine without socket and clock.
+//! The `ext_proc` exchange between gateway and picker for one HTTP request. A state machine without
+//! I/O or a clock.
 //!
-//! The gateway keeps no copy of a body, so every piece must be sent back. The request's pieces wait for the pick, and
-//! those of the response return at once. Source: the endpoint picker protocol of the Gateway API Inference Extension.
+//! The gateway keeps no copy of a body, so every chunk must be sent back. Request chunks are
+//! buffered until the pick, and response chunks are echoed immediately. Source: the endpoint picker
+//! protocol of the Gateway API Inference Extension.
 
 use bytes::Bytes;
 use prost::Message;
@@ -21,15 +23,16 @@ pub(crate) const NONE: i32 = 0;
 pub(crate) const FULL_DUPLEX_STREAMED: i32 = 4;
 /// Value of Envoy's `HeaderAppendAction`.
 const OVERWRITE_IF_EXISTS_OR_ADD: i32 = 2;
-/// Some gateways reject messages above 64 KiB.
+/// Maximum size of a body chunk in one message. Some gateways reject messages above 64 KiB.
 pub(super) const MAX_PIECE: usize = 62_000;
-/// Added to the size of each piece, for the memory that it takes besides its bytes.
+/// Memory overhead per body chunk.
 const PIECE_OVERHEAD: usize = 64;
-/// The same for a header, and for a message in the output, whose queue may be twice as large as needed.
+/// Memory overhead per header and per output message. Doubled, because a container may be twice as
+/// large as needed.
 const HEADER_OVERHEAD: usize = 2 * size_of::<wire::HeaderValue>();
 const MESSAGE_OVERHEAD: usize = 2 * size_of::<ProcessingResponse>();
 
-/// What the picker must do or know after a message.
+/// An event that the picker must handle after a message.
 #[derive(Debug, PartialEq)]
 pub(super) enum ExchangeEvent {
     /// The request is complete. Call [`Exchange::forward`] or [`Exchange::refuse`].
@@ -38,11 +41,11 @@ pub(super) enum ExchangeEvent {
     Invalid(Refusal),
     /// The response has begun. Call [`Exchange::respond`].
     Response { status: u16, served: Option<String> },
-    /// A piece of the response has passed.
+    /// A chunk of the response was forwarded.
     ResponsePiece(Bytes),
 }
 
-/// A client's request, as far as it has arrived.
+/// The part of a client's request received so far.
 #[derive(Debug, Default)]
 pub(super) struct GatewayRequest {
     headers: wire::HttpHeaders,
@@ -68,7 +71,8 @@ impl GatewayRequest {
         header_values(&self.headers, name)
     }
 
-    /// Returns true for the start of a WebSocket. A POST is none: an engine would ignore the upgrade, and read the body.
+    /// Returns true for a WebSocket handshake. A POST never counts, because an engine would ignore
+    /// the upgrade and read the body.
     pub(super) fn is_upgrade(&self) -> bool {
         let asks = |name| self.header(name).is_some();
         match self.header(":method") {
@@ -78,8 +82,8 @@ impl GatewayRequest {
         }
     }
 
-    /// Returns the query of a request that the picker answers by itself. With a subset hint it answers none: the list
-    /// would show the models of engines that the gateway has excluded.
+    /// Returns the model query if the picker should answer it itself. Returns `None` with a subset
+    /// hint, because the list would reveal the models of engines that the gateway excluded.
     pub(super) fn model_query(&self) -> Option<ModelQuery> {
         let is_plain_get = self.header(":method") == Some("GET") && !self.is_upgrade();
         if !is_plain_get || self.subset.is_some() {
@@ -107,18 +111,20 @@ pub(super) struct Exchange {
     pub(super) request: GatewayRequest,
     /// Messages for the gateway.
     pub(super) output: VecDeque<ProcessingResponse>,
-    /// Memory of all output since [`Exchange::release_output`]. Pieces of one body are freed together.
+    /// Memory of all output since [`Exchange::release_output`]. Pieces of one body are freed
+    /// together.
     output_bytes: usize,
     request_has_ended: bool,
     response_has_begun: bool,
-    /// Whether the gateway has shown the end of the response.
+    /// Whether the gateway signalled the end of the response.
     pub(super) response_has_ended: bool,
-    /// Whether the stream may end once `output` is sent. Otherwise only the gateway ends it: pieces of the response that
-    /// are on their way would be lost.
+    /// Whether the picker may close the stream once `output` is sent. Otherwise only the gateway
+    /// closes it, because response chunks in transit would be lost.
     pub(super) may_close: bool,
-    /// Whether the gateway shows only the headers of responses.
+    /// Whether the gateway sends the picker only the response headers.
     pub(super) skips_response_body: bool,
-    /// Whether the request was picked at its headers. Its pieces then return at once.
+    /// Whether the request is an upgrade, which is picked from its headers alone. Its body chunks
+    /// are echoed immediately.
     is_tunnel: bool,
 }
 
@@ -131,13 +137,14 @@ impl Exchange {
             + self.output_bytes
     }
 
-    /// Returns true while a response passes the picker by. The gateway closes the stream when that response is over, if
-    /// it is set to send trailers. Otherwise it closes the stream after the headers.
+    /// Returns true while a response body bypasses the picker. If the gateway is configured to send
+    /// trailers, it closes the stream when that response ends. Otherwise it closes the stream after
+    /// the headers.
     pub(super) fn has_hidden_response(&self) -> bool {
         self.skips_response_body && self.response_has_begun && !self.response_has_ended
     }
 
-    /// Returns true from new output until [`Exchange::release_output`].
+    /// Returns true if output was queued since the last [`Exchange::release_output`].
     pub(super) fn has_output(&self) -> bool {
         self.output_bytes > 0
     }
@@ -147,7 +154,7 @@ impl Exchange {
         self.output_bytes
     }
 
-    /// Frees the queue. Call it when all output has been passed on.
+    /// Frees the output queue. Call it once all output is sent.
     pub(super) fn release_output(&mut self) {
         self.output = VecDeque::new();
         self.output_bytes = 0;
@@ -258,7 +265,8 @@ impl Exchange {
         self.request_has_ended.then_some(ExchangeEvent::Request)
     }
 
-    /// Sends the request to `destination`, with further headers, and with another body if one is given.
+    /// Instructs the gateway to send the request to `destination` with additional `headers`.
+    /// `body`, if given, replaces the original.
     pub(super) fn forward(
         &mut self,
         destination: &str,
@@ -314,7 +322,8 @@ impl Exchange {
         }
     }
 
-    /// The gateway sends this response to the client, with further headers, and calls no engine.
+    /// Instructs the gateway to send `refusal` to the client with additional `headers`, without
+    /// calling an engine.
     pub(super) fn refuse(&mut self, refusal: &Refusal, mut headers: HeaderList) {
         let reason = refusal.reason.name();
         headers.extend([
@@ -333,7 +342,7 @@ impl Exchange {
         });
     }
 
-    /// Like [`Exchange::refuse`], with the answer to a request for the models.
+    /// Like [`Exchange::refuse`], but sends the answer to a model query.
     pub(super) fn answer(&mut self, answer: ModelAnswer, mut headers: HeaderList) {
         headers.push(("content-type", "application/json".into()));
         self.end_with(wire::ImmediateResponse {
@@ -353,7 +362,7 @@ impl Exchange {
         self.may_close = true;
     }
 
-    /// Lets the response's headers pass, with further ones.
+    /// Forwards the response headers, adding `headers`.
     pub(super) fn respond(&mut self, headers: HeaderList) {
         self.send(Outgoing::ResponseHeaders(headers_response(
             headers,
@@ -419,7 +428,7 @@ fn header<'a>(headers: &'a wire::HttpHeaders, name: &str) -> Option<&'a str> {
     std::str::from_utf8(header_values(headers, name).next()?).ok()
 }
 
-/// Reads a list of strings, or one string with commas.
+/// Parses a list of strings, or one comma-separated string.
 fn strings(value: &Value) -> Vec<String> {
     match &value.kind {
         Some(Kind::ListValue(list)) => list.values.iter().flat_map(strings).collect(),

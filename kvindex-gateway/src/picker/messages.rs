@@ -1,7 +1,7 @@
 //! Reads and writes the gRPC messages of an `ext_proc` stream.
 //!
-//! tonic is not used for this: it neither shows the memory of a message that is still arriving, nor allows a check before
-//! a message is decoded. Source: gRPC's PROTOCOL-HTTP2.md.
+//! tonic is not used here, because it neither exposes the memory of a partially received message
+//! nor allows a check before decoding. Source: gRPC's PROTOCOL-HTTP2.md.
 
 use axum::body::{Body, BodyDataStream};
 use bytes::BufMut;
@@ -13,17 +13,19 @@ use super::wire::{BodyFields, ProcessingRequest, ProcessingResponse};
 use crate::block_buffer::BlockBuffer;
 use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 
-/// A flag for compression, and the length of the message.
+/// Size of the gRPC prefix: a compression flag and the message length.
 pub(super) const PREFIX_BYTES: usize = 5;
-/// Limit on all that a message has besides a piece of a body. Decoding can multiply this part by a hundred. Envoy allows
-/// 60 KiB of headers by default, and a subset of 5,000 endpoints takes 125 KiB.
+/// Maximum size of a message, excluding its body chunk. Decoding can expand this part a
+/// hundredfold. Envoy allows 60 KiB of headers by default, and a subset of 5,000 endpoints takes
+/// 125 KiB.
 pub(super) const MAX_STRUCTURE_BYTES: usize = 256 << 10;
-/// A piece of a body is passed on once this much of it has arrived. Envoy sends pieces of up to 1 MiB.
+/// An incomplete body chunk is forwarded once this much of it has arrived. Envoy sends chunks of up
+/// to 1 MiB.
 const PART_BYTES: usize = 16 << 10;
 
-/// The messages from the gateway.
+/// Decodes the messages from the gateway.
 pub(super) struct MessageReader {
-    /// `None` after its end or its first error.
+    /// The incoming byte stream. `None` after its end or first error.
     body: Option<BodyDataStream>,
     /// The bytes that follow those in `buffer`.
     arriving: BlockBuffer,
@@ -56,7 +58,8 @@ impl MessageReader {
         let Some(body) = &mut self.body else {
             return std::future::pending().await;
         };
-        // A sender that never pauses must not keep the task from noticing its end.
+        // Yield regularly, so that a sender that never pauses cannot keep the task from noticing
+        // that it should stop.
         tokio::task::coop::consume_budget().await;
         match body.next().await {
             Some(Ok(data)) => self.arriving.push(&data),
@@ -64,8 +67,8 @@ impl MessageReader {
         }
     }
 
-    /// Returns the next message, if all of it has been read, or else the beginning of a large piece of a body as a
-    /// message of its own. The message shares no memory with the buffer.
+    /// Returns the next complete message, or else the received part of a large body chunk as a
+    /// separate message. The message shares no memory with the buffer.
     pub(super) fn next_message(&mut self) -> Result<Option<ProcessingRequest>, Refusal> {
         let Some(length) = self.buffer_next_message()? else {
             return Ok(self.split_off_part());
@@ -73,14 +76,15 @@ impl MessageReader {
         let message = decode(&self.buffer[self.decoded..][PREFIX_BYTES..length]);
         self.decoded += length;
         if 2 * self.decoded >= self.buffer.len() {
-            // A new buffer, because the old one may have grown for a large message.
+            // Allocate a new buffer, because the old one may have grown for a large message.
             self.buffer = self.buffer[self.decoded..].to_vec();
             self.decoded = 0;
         }
         message.map(Some)
     }
 
-    /// Returns the arrived bytes of an incomplete piece of a body, and leaves a message that has only the others.
+    /// Returns the received part of an incomplete body chunk, and rewrites the buffered message to
+    /// cover only the remainder.
     fn split_off_part(&mut self) -> Option<ProcessingRequest> {
         let rest = &self.buffer[self.decoded..];
         let arrived_bytes = rest.len() + self.arriving.len();
@@ -157,7 +161,7 @@ pub(super) fn write(message: &ProcessingResponse, buffer: &mut Vec<u8>) {
     buffer.reserve(PREFIX_BYTES + length);
     buffer.put_u8(0);
     buffer.put_u32(length as u32);
-    // Cannot fail: a vector grows.
+    // Encoding into a `Vec` cannot fail.
     let _ = message.encode(buffer);
 }
 

@@ -1,7 +1,8 @@
-//! The endpoint picker: tells a Kubernetes gateway which engine serves each request (docs/picker.md).
+//! The endpoint picker, which chooses the engine for each request on behalf of a Kubernetes gateway
+//! (docs/picker.md).
 //!
-//! `service.rs` receives the gateway's messages, `exchange.rs` decides the replies, and `pick.rs` picks the endpoint.
-//! This file starts and stops the picker.
+//! `service.rs` receives the gateway's messages, `exchange.rs` decides the replies, and `pick.rs`
+//! picks the endpoint. This file starts and stops the picker.
 
 mod body_start;
 pub(crate) mod exchange;
@@ -42,7 +43,7 @@ use service::SERVICE_NAME;
 /// Names under which the gRPC health service reports readiness. `liveness` is always `SERVING`.
 const READINESS: [&str; 3] = ["", "readiness", SERVICE_NAME];
 
-/// Maximum size of a health check's request, which has only one of those names.
+/// Maximum size of a health check request, which contains only a service name.
 const MAX_HEALTH_BYTES: usize = 1024;
 /// Time for which a new picker waits for the index's workers, before it becomes ready without them.
 const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,15 +51,17 @@ const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Options of a picker.
 #[derive(Debug, Clone, Default)]
 pub struct PickerOptions {
-    /// The options that a router has too.
+    /// The options shared with the router.
     pub gateway: GatewayOptions,
-    /// The `InferencePool`, as `NAME` or `NAMESPACE/NAME`. `None`: all workers of the index that have an address.
+    /// The `InferencePool`, as `NAME` or `NAMESPACE/NAME`. `None`: all workers of the index that
+    /// have an address.
     pub pool: Option<String>,
     /// TLS of the gateway's connections.
     pub tls: ServingTls,
-    /// Number of further addresses in a pick. Some gateways accept none.
+    /// Number of fallback addresses in a pick. Some gateways accept none.
     pub fallbacks: usize,
-    /// Whether to support the headers of the Gateway API's conformance tests. They let clients choose engines.
+    /// Whether to support the headers of the Gateway API's conformance tests. They let clients
+    /// choose engines.
     pub test_headers: bool,
     /// Time that gateways need to notice that a picker is not ready.
     pub drain_delay: Duration,
@@ -69,16 +72,16 @@ pub(crate) struct Picker {
     options: PickerOptions,
     pub(crate) pipeline: Arc<Pipeline>,
     models: Arc<ModelCatalog>,
-    /// Each stream holds a receiver.
+    /// Tracks the open streams for draining. Each stream holds a receiver.
     open_streams: Mutex<watch::Sender<()>>,
 }
 
-/// Serves gateways on `listener`, and health, metrics and the status page on `admin`. After `shutdown` has resolved, it
-/// returns when the last response has ended.
+/// Serves gateways on `listener`, and health, metrics and the status page on `admin`. After
+/// `shutdown` has resolved, it returns when the last response has ended.
 ///
 /// # Errors
-/// If the certificate is invalid, a pool is given and no Kubernetes API server is configured, or a background task
-/// fails.
+/// If the certificate is invalid, a pool is given and no Kubernetes API server is configured, or a
+/// background task fails.
 pub fn serve(
     client: Client,
     options: PickerOptions,
@@ -187,8 +190,8 @@ impl Picker {
             pool_of_objectives.watch_objectives(&update).await;
         });
         tasks.spawn("InferencePool watch", async move {
-            // Wait for the index's workers first. Without them, pods would get requests for models that they do not
-            // serve.
+            // Wait for the index's workers first. Without them, pods would get requests for models
+            // that they do not serve.
             let _ = tokio::time::timeout(FIRST_LIST_TIMEOUT, first_list.notified()).await;
             let update = move |pods| {
                 fleet.set_pods(pods);
@@ -199,8 +202,9 @@ impl Picker {
         Ok(tasks)
     }
 
-    /// Keeps serving until gateways know that the picker is not ready, and the responses begun until then have ended.
-    /// The server then sends GOAWAY to gateways that still use it, and waits for their responses too.
+    /// Keeps serving until gateways know that the picker is not ready, and the responses begun
+    /// until then have ended. The server then sends GOAWAY to gateways that still use it, and waits
+    /// for their responses too.
     async fn drain(&self) {
         tracing::info!("stopping; waiting for open responses");
         tokio::time::sleep(self.options.drain_delay).await;

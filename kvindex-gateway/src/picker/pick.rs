@@ -1,4 +1,5 @@
-//! Picks the endpoint for one request with the pipeline, and tells the pipeline what the gateway then did.
+//! Picks the endpoint for one request with the pipeline, and reports back what the gateway then
+//! did.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use kvindex_net::trace::CONTEXT_HEADERS;
@@ -34,16 +35,16 @@ const TEST_SERVED: &str = "x-conformance-test-served-endpoint";
 pub(super) struct OpenPick {
     /// The picked engine, then its fallbacks.
     destinations: Vec<Arc<Engine>>,
-    /// The proxy that gets the request in place of the picked pair.
+    /// The P/D proxy that receives the request on behalf of the picked pair.
     proxy: Option<String>,
-    /// What the breakers have allowed as fallbacks.
+    /// The engines that the breakers allow as fallbacks.
     retry_targets: Option<RetryTargets>,
     pub(super) flight: InFlight,
     explanation: HeaderList,
 }
 
 impl OpenPick {
-    /// Makes the lease last for as long as the engine with the request works.
+    /// Keeps the lease alive while the responding engine makes progress.
     pub(super) fn extend_deadline(&self, lease: &Lease) {
         if let Some(engine) = self.flight.responder() {
             lease.wait_for_engine(&engine.state.progress);
@@ -93,7 +94,8 @@ impl Picker {
         let attempts = request.open_attempts(&pipeline.fleet.supervisor, &route);
         let mut flight =
             InFlight::begin(pipeline, &request, &matched, &route, reservations, attempts);
-        // Check the retry budget now, because the gateway retries at the fallbacks without asking the picker.
+        // Check the retry budget now, because the gateway retries at the fallbacks without asking
+        // the picker.
         let fallbacks = possible_fallbacks(&route);
         let retry_targets = if fallbacks.is_empty() {
             None
@@ -182,7 +184,8 @@ impl Picker {
         chosen
     }
 
-    /// Records the start of a response, which the engine at `served` has sent. Returns the headers to add to it.
+    /// Records the start of a response from the engine at `served`. Returns the headers to add to
+    /// it.
     pub(super) fn on_response(
         &self,
         pick: &mut OpenPick,
@@ -222,8 +225,9 @@ impl Picker {
             }
             Some(position) => {
                 status.count_served(ServedBy::Fallback);
-                // A fallback has answered, so the engines before it have failed, with a status that the gateway does
-                // not tell. Count a refusal, not an error, if the engine may be full or lack the route.
+                // A fallback answered, so the engines before it failed, but the gateway does not
+                // report their status. Count a refusal rather than an error if the engine may be
+                // full or lack the route.
                 for step in pick.destinations[..=position].windows(2) {
                     let has_queue = step[0].state.waiting_requests() > 0;
                     let failure = if has_queue || pick.flight.may_lack_route() {
@@ -257,7 +261,8 @@ impl Picker {
     }
 }
 
-/// Returns the next best engines that may get the headers and the body of the pick. A pair has none.
+/// Returns the next best engines that can accept the pick's headers and body unchanged. A pair has
+/// no fallbacks.
 fn possible_fallbacks(route: &Route) -> Vec<&Arc<Engine>> {
     let accepts = |engine: &&Arc<Engine>| {
         let has_rank =

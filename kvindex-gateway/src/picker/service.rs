@@ -1,7 +1,8 @@
 //! The `ext_proc` service: connects each gRPC stream to an [`Exchange`].
 //!
-//! A stream's task stops reading while its output waits, so HTTP/2's flow control slows the gateway down for that stream
-//! alone. Otherwise a response that arrives faster than the gateway takes it back would accumulate here.
+//! A stream's task stops reading while its output is pending, so HTTP/2 flow control slows the
+//! gateway down for that stream alone. Otherwise a response that arrives faster than the gateway
+//! reads it back would accumulate here.
 
 use axum::Extension;
 use axum::body::{Body, Bytes};
@@ -31,9 +32,9 @@ use crate::server::STREAM_WINDOW_BYTES;
 
 /// Name of the gRPC service.
 pub(super) const SERVICE_NAME: &str = "envoy.service.ext_proc.v3.ExternalProcessor";
-/// Path of its only method, which has one stream for each HTTP request.
+/// Path of the service's only method, which uses one stream per HTTP request.
 pub(crate) const PROCESS_PATH: &str = "/envoy.service.ext_proc.v3.ExternalProcessor/Process";
-/// Messages are sent together up to this size. A stream is not read while a whole batch waits.
+/// Target size of a batch of outgoing messages. Reading pauses while a full batch is pending.
 const BATCH_BYTES: usize = 32 << 10;
 
 pub(super) async fn process(
@@ -53,7 +54,8 @@ pub(super) async fn process(
         pick: None,
     };
     tokio::spawn(async move {
-        // When the client leaves, the gateway resets the stream. That closes the channel, and drops the pick.
+        // When the client leaves, the gateway resets the stream. That closes the channel, and drops
+        // the pick.
         tokio::select! {
             biased;
             () = sender.closed() => {}
@@ -103,7 +105,7 @@ impl GatewayStream {
                 biased;
                 Ok(permit) = batches.reserve(), if has_output => match next_batch(&mut self.exchange) {
                     Some(batch) => permit.send(batch),
-                    // The channel is empty, so the last batch has passed too.
+                    // The channel is empty, so the last batch was sent too.
                     None => self.exchange.release_output(),
                 },
                 () = self.input.read(), if wants_input => {}
@@ -124,8 +126,8 @@ impl GatewayStream {
         self.check_arriving_message()
     }
 
-    /// Refuses a large message that cannot be passed on in parts, once the budget is exceeded. Nothing else limits it,
-    /// because the stream of an accepted request is never evicted.
+    /// Refuses a large message that cannot be passed on in parts, once the budget is exceeded.
+    /// Nothing else limits it, because the stream of an accepted request is never evicted.
     fn check_arriving_message(&self) -> Result<(), Refusal> {
         let budget = &self.picker.pipeline.budget;
         let is_large = self.input.memory_bytes() > MAX_STRUCTURE_BYTES;
@@ -179,14 +181,14 @@ impl GatewayStream {
             }
         }
         if let Some(mut pick) = self.pick.take_if(|_| self.exchange.response_has_ended) {
-            // If no piece has shown output, the end of the response stands for it.
+            // If no chunk contained output, count the end of the response as output.
             pick.flight.on_output();
             pick.flight.complete();
         }
         Ok(())
     }
 
-    /// Accepts the complete request, or refuses it before any work is spent on it.
+    /// Applies load shedding to the complete request, before any work is spent on it.
     fn accept(&self) -> Result<(), Refusal> {
         let flow = flow_of(&self.exchange.request);
         let bytes = self.exchange.memory_bytes() + self.input.memory_bytes();
@@ -203,8 +205,9 @@ impl GatewayStream {
         Ok(())
     }
 
-    /// Sends the merged cards to the client, or passes the request on to one engine if they do not fit one message.
-    /// It also passes on a request that the engines have refused, because the gateway may add their key later.
+    /// Answers with the merged cards, or forwards the request to one engine if they do not fit into
+    /// one message. Also forwards a request that the engines refused, because the gateway may add
+    /// their API key later.
     async fn list_models(&mut self, query: &ModelQuery) -> Result<(), Refusal> {
         let sent = headers_to_read(&self.exchange.request);
         let answer = self.picker.models.answer(query, &sent).await?;
@@ -228,7 +231,7 @@ impl GatewayStream {
     fn update_lease(&self) {
         let mut bytes = self.input.memory_bytes() + self.exchange.memory_bytes();
         if self.is_paused() {
-            // h2 keeps what the gateway sends until the window is used up.
+            // h2 buffers incoming data until the flow-control window is used up.
             bytes += STREAM_WINDOW_BYTES;
         }
         self.lease.set_request_bytes(bytes);
@@ -252,9 +255,10 @@ fn next_batch(exchange: &mut Exchange) -> Option<Bytes> {
     (!batch.is_empty()).then(|| batch.into())
 }
 
-/// The response of the gRPC call: the stream's messages, a refusal if its lease is ended, and the status.
+/// The response of the gRPC call: the stream's messages, a refusal if its lease is ended, and the
+/// status.
 struct Replies {
-    /// `None` when only the status is left.
+    /// The encoded batches to send. `None` when only the status is left.
     batches: Option<mpsc::Receiver<Bytes>>,
     lease: Arc<Lease>,
 }

@@ -1,5 +1,5 @@
-//! Separates callers. The gateway does not authenticate; it learns from the engines' responses which credentials they
-//! accept. SECURITY.md says what a caller can still find out.
+//! Isolates callers from each other. The gateway does not authenticate; it learns from the engines'
+//! responses which credentials they accept. SECURITY.md says what a caller can still find out.
 
 use axum::http::HeaderMap;
 use kvindex_engines::{HIDDEN_FIELDS, RequestBody};
@@ -13,27 +13,29 @@ use super::queueing::flow_of_credential;
 
 /// Headers that carry a credential.
 pub(crate) const CREDENTIAL_HEADERS: [&str; 3] = ["authorization", "x-api-key", "api-key"];
-/// Number of remembered credentials. One that is forgotten costs a blind pick.
+/// Number of remembered credentials. An evicted one costs one request without cache-aware routing.
 const REMEMBERED: usize = 65_536;
 
-/// The sender of a request, as hashes.
+/// Hashes that identify the sender of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Caller {
-    /// Credential and model name: engines of different models may accept different credentials.
+    /// Hash of the credential and model name, because engines of different models may accept
+    /// different credentials.
     credential: u64,
-    /// Credential, model name, adapter and salt. Part of the key of everything that is remembered about a prompt.
-    /// Equal in all replicas.
+    /// Hash of the credential, model name, adapter and salt. Scopes everything that is remembered
+    /// about a prompt. Identical in all replicas.
     pub(crate) scope: u64,
-    /// The flow of its key, whatever its further headers and its model are.
+    /// The flow of the caller's API key, regardless of its other headers and its model.
     pub(super) key: FlowId,
 }
 
-/// What engines have made of a key that at least one has served.
+/// Last known authentication state of an API key that at least one engine has served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyState {
-    /// The last prompt with it was accepted.
+    /// The last prompt with this key was accepted.
     Accepted,
-    /// It was refused since, or has only been used without a prompt, where engines may check no key.
+    /// The key was later refused, or was only used for requests without a prompt, which engines may
+    /// not authenticate.
     Known,
 }
 
@@ -86,25 +88,28 @@ impl Callers {
         }
     }
 
-    /// Returns true if the engines check credentials and have not accepted this one yet. Nothing that is cached may
-    /// then affect the request: neither its engine nor its latency.
+    /// Returns true if the engines check credentials and have not accepted this one yet. Cached
+    /// state must then affect neither the request's engine nor its latency.
     pub(crate) fn is_unverified(&self, caller: Caller) -> bool {
         self.are_checked.load(Ordering::Relaxed) && self.accepted.get(&caller.credential).is_none()
     }
 
-    /// Returns true if an engine has accepted the caller's key in some request. The caller then waits in the queue
-    /// although it is unverified, so that it cannot skip the queue by changing a header that engines ignore.
+    /// Returns true if an engine has accepted the caller's key in some request. The caller then
+    /// waits in the queue although it is unverified, so that it cannot skip the queue by changing a
+    /// header that engines ignore.
     pub(crate) fn has_accepted_key(&self, caller: Caller) -> bool {
         self.keys.get(&caller.key) == Some(KeyState::Accepted)
     }
 
-    /// Returns true if the engines check credentials, and none has accepted the key in these headers for a prompt.
+    /// Returns true if the engines check credentials, and none has accepted the key in these
+    /// headers for a prompt.
     pub(crate) fn lacks_accepted_key(&self, headers: &HeaderMap) -> bool {
         let key = flow_of_credential(headers);
         self.are_checked.load(Ordering::Relaxed) && self.keys.get(&key) != Some(KeyState::Accepted)
     }
 
-    /// Returns true if an engine has served a request with this key. An engine that refuses it may then be at fault.
+    /// Returns true if an engine has served a request with this key. An engine that refuses it may
+    /// then be at fault.
     pub(super) fn is_known(&self, key: FlowId) -> bool {
         self.keys.get(&key).is_some()
     }

@@ -1,5 +1,5 @@
-//! Finds the engines that can serve a request: they have its model, accept its length, and are neither withdrawn, asleep
-//! nor failing.
+//! Finds the engines that can serve a request: they have its model, accept its length, and are
+//! neither withdrawn, asleep nor failing.
 
 use kvindex_client::EngineSelection;
 use kvindex_core::EngineKind;
@@ -21,27 +21,30 @@ use crate::refusal::{Refusal, RefusalReason};
 pub(crate) struct EligibleEngines {
     pub(super) fleet: Arc<FleetSnapshot>,
     pub(super) selection: Arc<Selection>,
-    /// The ranks of `selection` that are left. An engine has all its ranks here, or none.
+    /// The ranks of `selection` that are still eligible. Contains either all of an engine's ranks
+    /// or none.
     pub(super) ranks: EngineSet,
-    /// The ranks that have what the request names, in any condition.
+    /// The ranks that suit the request's model, adapter and stored response, regardless of their
+    /// health.
     suitable: EngineSet,
     supervisor: Arc<Supervisor>,
-    /// `None` for a request's first attempt.
+    /// The retry state. `None` for a request's first attempt.
     retry: Option<Retry>,
     /// The engines that the breakers allow for the retry.
     pub(super) retry_targets: Option<RetryTargets>,
 }
 
-/// A further attempt at a request.
+/// The state needed to choose engines for a retry.
 #[derive(Debug, Clone)]
 pub(crate) struct Retry {
     pub(crate) attempts: Arc<Attempts>,
-    /// How the newest attempt has ended, or is going to end.
+    /// The failure with which the latest attempt ended, or is about to end.
     pub(crate) after: Failure,
 }
 
 impl EligibleEngines {
-    /// Returns the engines of `fleet` for an attempt at a request. Reads the condition of each engine of its model once.
+    /// Returns the engines of `fleet` for an attempt at a request. Reads the condition of each
+    /// engine of its model once.
     pub(crate) fn find(
         request: &ClientRequest,
         fleet: &Fleet,
@@ -110,7 +113,8 @@ impl EligibleEngines {
         eligible.without_unusable(request)
     }
 
-    /// Leaves out the engines that are withdrawn, asleep or failing, or have no role in the request.
+    /// Leaves out the engines that are withdrawn, asleep or failing, or have no role in the
+    /// request.
     fn without_unusable(mut self, request: &ClientRequest) -> Result<Self, Refusal> {
         let owner = request.owner.as_ref().map(|(address, _)| address);
         let mut left_out = Vec::new();
@@ -119,7 +123,8 @@ impl EligibleEngines {
         for numbered in self.numbered() {
             let engine = &numbered.engine;
             let condition = engine.state.condition();
-            // A stored response is nowhere else, so its engine serves it also while it is withdrawn.
+            // A stored response exists on only one engine, so that engine serves it even while
+            // withdrawn.
             let is_owner = owner == Some(&engine.address.authority);
             if condition == Condition::Asleep || engine.is_withdrawn() && !is_owner {
                 left_out.push(numbered);
@@ -152,8 +157,8 @@ impl EligibleEngines {
         if self.ranks.is_empty() {
             return Err(Refusal::nothing_decodes());
         }
-        // Without a prefill engine, leave out the decode engines that cannot compute a prompt. They would answer with
-        // status 400, which tells the client never to send this request again.
+        // Without a prefill engine, exclude the decode engines that cannot compute a prompt. They
+        // would respond with status 400, which clients never retry.
         if !needing_prefill.is_empty() && !self.has_prefill_engine() {
             let loses_logprobs = self
                 .engines()
@@ -195,12 +200,12 @@ impl EligibleEngines {
         }))
     }
 
-    /// Keeps the engines whose `max_model_len` fits the prompt and its answer. If none does, the largest ones stay, and
-    /// answer for themselves. O(1) if all fit.
+    /// Keeps the engines whose `max_model_len` fits the prompt and its answer. If none does, keeps
+    /// the largest ones and leaves the decision to them. O(1) if all fit.
     ///
     /// # Errors
-    /// If the prompt's tokens were counted, and the only engines that accept so many cannot be used now. The status 400
-    /// of a smaller engine would tell the client never to send this request again.
+    /// Fails if the prompt's tokens were counted, and all engines that accept that many are
+    /// unusable now. A smaller engine would respond with status 400, which clients never retry.
     pub(super) fn for_length(
         mut self,
         request: &ClientRequest,
@@ -225,8 +230,8 @@ impl EligibleEngines {
                 .iter()
                 .any(|numbered| numbered.engine.role.responds())
             {
-                // Apply the breakers again to the engines that accept this length, so that ejections cannot exclude all
-                // of them.
+                // Apply the breakers again to the engines that accept this length, so that
+                // ejections cannot exclude all of them.
                 self.ranks = ranks_of(accepting);
                 self = self.without_unusable(request)?;
             }
@@ -237,8 +242,9 @@ impl EligibleEngines {
         Ok(self)
     }
 
-    /// Returns the engines that should render a prompt. One of another model may have another tokenizer, one without the
-    /// adapter would load it, and one that is too small would refuse.
+    /// Returns the engines that should render a prompt. An engine of another model may use another
+    /// tokenizer, one without the adapter would load it, and one with too short a context would
+    /// refuse.
     pub(super) fn for_rendering(&self, request: &ClientRequest, length: PromptLength) -> Self {
         let mut renderers = self.clone();
         renderers.prefer(|engine| engine.model.kind != EngineKind::Other);
@@ -258,8 +264,8 @@ impl EligibleEngines {
         renderers
     }
 
-    /// Returns the numbers of tokens above which a prompt is too long for some engines, while others are larger. Leaves out
-    /// those that a prompt of `length` cannot exceed.
+    /// Returns the prompt lengths, in tokens, above which only larger engines accept the request.
+    /// Omits limits that a prompt of `length` cannot exceed.
     pub(super) fn length_limits(&self, request: &ClientRequest, length: PromptLength) -> Vec<u64> {
         let answer = answer_tokens(request);
         let most = length.at_engines(request, self).most + answer;
@@ -281,8 +287,8 @@ impl EligibleEngines {
         smallest.is_none_or(|limit| tokens <= u64::from(limit))
     }
 
-    /// Returns the engines of some roles that have told that they accept a sequence. If there is none, returns the largest
-    /// ones, and those that have told no limit.
+    /// Returns the engines with a matching role whose reported limit is at least `tokens`. If there
+    /// are none, returns the largest ones and those that reported no limit.
     fn fitting(&self, tokens: u64, has_role: impl Fn(Role) -> bool) -> EngineSet {
         let of_role = || {
             self.numbered()
@@ -325,7 +331,7 @@ impl EligibleEngines {
         self.engines().any(|engine| engine.role == Role::Prefill)
     }
 
-    /// Returns the software of the first vLLM or SGLang among the engines. One model rarely has both.
+    /// Returns the kind of the first engine that runs vLLM or SGLang. One model rarely uses both.
     pub(super) fn kind(&self) -> EngineKind {
         let mut kinds = self.engines().map(|engine| engine.model.kind);
         kinds
@@ -357,12 +363,12 @@ impl EligibleEngines {
         of_model.difference(&self.ranks)
     }
 
-    /// Returns the engines for a node.
+    /// Returns the eligible engines in the form that a node's scheduler expects.
     pub(super) fn for_node(&self) -> Option<EngineSelection> {
         self.selection.of_model.for_node(&self.excluded())
     }
 
-    /// Returns the engines for the local scheduler, which has no matches.
+    /// Returns the eligible engines as an offer for the local scheduler, without matches.
     pub(super) fn offer(&self) -> Offer {
         Offer::new(Arc::clone(&self.selection.of_model.candidates)).with_excluded(self.excluded())
     }
@@ -377,7 +383,8 @@ fn needs_prefill_engine(engine: &Engine) -> bool {
     engine.role == Role::Decode && engine.transfer.connectors.contains(&Connector::Sglang)
 }
 
-/// Returns the tokens that an engine must have left after the prompt. It refuses a limit that it cannot reach.
+/// Returns the context length needed beyond the prompt. An engine refuses a request whose output
+/// limit does not fit.
 fn answer_tokens(request: &ClientRequest) -> u64 {
     request.demand.max_output_tokens.unwrap_or(1).into()
 }

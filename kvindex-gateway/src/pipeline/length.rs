@@ -1,17 +1,18 @@
-//! How long a request's longest sequence is, which decides the engines that can serve it.
+//! Bounds the length of a request's longest sequence, which determines the engines that can serve
+//! it.
 
 use kvindex_engines::Truncation;
 
 use super::candidates::EligibleEngines;
 use super::request::ClientRequest;
 
-/// Bounds of the tokens that an engine must accept for a request's longest prompt.
+/// Bounds on the number of tokens that an engine must accept for a request's longest prompt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct PromptLength {
-    /// The tokens that have been counted, of the prompt or its prefix; `None` if the length is only estimated, or an
-    /// engine may cut the prompt to fit.
+    /// Exact token count of the prompt or its prefix; `None` if the length is only estimated, or an
+    /// engine may truncate the prompt to fit.
     pub(super) counted: Option<u64>,
-    /// A number that the prompt hardly exceeds.
+    /// Approximate upper bound on the token count.
     pub(super) most: u64,
 }
 
@@ -23,7 +24,8 @@ impl PromptLength {
         }
     }
 
-    /// Returns a bound by the size of a JSON body: a token has at least one byte. A form has sound or images.
+    /// Derives an upper bound from the size of a JSON body, since a token takes at least one byte.
+    /// The size of a form is ignored, because it contains audio or images.
     pub(super) fn of_body(request: &ClientRequest) -> Self {
         if request.body.is_none() {
             return Self::default();
@@ -32,16 +34,18 @@ impl PromptLength {
         Self::at_most(request.body_bytes.saturating_sub(shorter_prompts) as u64)
     }
 
-    /// Turns the length of a request's first prompt, as it was sent, into what an engine must accept.
+    /// Converts the length of a request's first prompt into the length that an engine must accept,
+    /// allowing for batches and truncation.
     pub(super) fn at_engines(mut self, request: &ClientRequest, engines: &EligibleEngines) -> Self {
         if request.demand.prompts > 1 {
             self.most = self.most.max(Self::of_body(request).most);
         }
         match request.demand.truncation_at(engines.kind()) {
             Truncation::Never => self,
-            // Every engine accepts the prompt, but a larger one keeps more of it.
+            // Every engine accepts the prompt, but one with a higher limit truncates less.
             Truncation::ToFit => Self::at_most(self.most),
-            // An engine that does not accept so many tokens refuses the request, however short its prompt is.
+            // An engine whose limit is below `kept` rejects the request, however short the prompt
+            // is.
             Truncation::To(kept) => Self {
                 counted: request.api.is_ok().then_some(kept.into()),
                 most: kept.into(),
@@ -50,7 +54,8 @@ impl PromptLength {
     }
 }
 
-/// Returns the most tokens that an engine can compute for all prompts of a request, whatever the client has sent.
+/// Returns the maximum number of tokens that an engine can compute for all prompts of a request,
+/// however long they are.
 pub(super) fn most_computed_tokens(request: &ClientRequest, engines: &EligibleEngines) -> u64 {
     let kept = request.demand.truncation_at(engines.kind()).tokens();
     let limits = [kept, engines.selection.largest_limit];

@@ -1,4 +1,5 @@
-//! The way of a request to an engine. Picker and router differ only in how the request arrives and leaves.
+//! The request pipeline that picker and router share. They differ only in how a request arrives and
+//! leaves.
 //!
 //! | step | function | file |
 //! | --- | --- | --- |
@@ -56,8 +57,8 @@ pub(crate) use transfers::PairCaller;
 
 /// Default time for which a prompt waits for its token ids.
 pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
-/// The `retry-after` of a full memory budget with admission. Held requests free their memory only
-/// after minutes, and the OpenAI and Anthropic SDKs honour at most about a minute.
+/// The `retry-after` for load shedding when admission is enabled. Held requests free their memory
+/// only after minutes, and the OpenAI and Anthropic SDKs honour at most about a minute.
 const ADMISSION_RETRY_AFTER: Duration = Duration::from_secs(50);
 
 /// Options that picker and router share.
@@ -65,18 +66,21 @@ const ADMISSION_RETRY_AFTER: Duration = Duration::from_secs(50);
 pub struct GatewayOptions {
     /// Time for which a prompt waits for its token ids, plus 10 ms for each 1,000 tokens.
     pub tokenize_timeout: Duration,
-    /// A prompt with fewer bytes of text is not rendered, and so not matched. With 0, every prompt is.
+    /// Prompts with fewer bytes of text are neither rendered nor matched. With 0, every prompt is
+    /// rendered.
     pub short_prompt_bytes: usize,
     /// A service that renders requests in place of the engines, such as `vllm launch render`.
     pub render_service: Option<EngineAddress>,
-    /// The engines that are accepted; by default all. With authorities, every call to an engine, a render service or a
-    /// proxy uses TLS, and the certificate must contain the host that is called, or the shared name.
+    /// The engine certificates to trust; by default all. If CAs are set, every call to an engine, a
+    /// render service or a proxy uses TLS, and the certificate must contain the called host or the
+    /// shared name.
     pub engine_trust: ServerTrust,
-    /// The API key that probes of the engines have.
+    /// The API key for probing the engines.
     pub probe_key: ProbeKey,
     /// The limits for retries and ejections.
     pub rules: Rules,
-    /// Whether accepted requests may get headers that explain the choice. They show engines and cached prefixes.
+    /// Whether responses to accepted requests may include headers that explain the routing
+    /// decision. The headers reveal engines and cached prefixes.
     pub explain_headers: bool,
     /// Memory for connections, requests and unread responses.
     pub memory_budget_bytes: usize,
@@ -84,9 +88,9 @@ pub struct GatewayOptions {
     pub policy: Policy,
     /// Priorities, and the time for which a request may wait.
     pub queue: QueueOptions,
-    /// Whether a decode engine gets even a short prompt from a prefill engine.
+    /// Whether to use prefill/decode disaggregation even for short prompts.
     pub always_split: bool,
-    /// Whether an engine may be told to pull a prefix from a peer.
+    /// Whether an engine may be asked to pull a prefix from a peer.
     pub allows_pulls: bool,
     /// The keys of `kv_transfer_params` that clients may set.
     pub transfer_options: TransferOptions,
@@ -160,7 +164,8 @@ impl Pipeline {
         })
     }
 
-    /// Starts the tasks that keep the fleet current. Calls `on_refresh` after each list of the index's workers.
+    /// Starts the tasks that keep the fleet up to date. Calls `on_refresh` after each refresh of
+    /// the worker list.
     pub(crate) fn follow_engines(&self, on_refresh: impl Fn() + Send + 'static) -> Tasks {
         let mut tasks = Tasks::default();
         tasks.spawn(

@@ -1,11 +1,14 @@
-//! Handles a request's `model` if it is no name of a base model: an adapter, or a name that no engine has listed.
+//! Resolves a request's `model` if it does not name a base model: an adapter, or a name that no
+//! engine lists.
 //!
-//! **An unlisted name** may be an adapter that was loaded a moment ago, so the engines' lists are read before the choice.
-//! Clients choose the names, so the readings have a rate limit. Above it, a request uses the known lists.
-//! A reading reaches the engines of all models and serves all clients, so it has no client's credential.
+//! **An unlisted name** may be an adapter that was just loaded, so the engines' model lists are
+//! refreshed before routing. Clients control the names, so refreshes are rate-limited; above the
+//! limit, a request uses the cached lists. A refresh calls the engines of all models on behalf of
+//! all clients, so it sends no client's credential.
 //!
-//! **An adapter that engines load on demand** may go to every vLLM engine of its model. No engine tells whether it does
-//! that. The evidence is that an engine lacks the adapter, accepts a call that names it, and then lists it:
+//! **An adapter that engines load on demand** may be routed to any vLLM engine of its model.
+//! Engines do not report this ability. It is inferred when an engine lacks the adapter, accepts a
+//! call that names it, and then lists it:
 //!
 //! ```text
 //! no engine lists `sql` → a request for it is accepted by A     → A lists `sql` → on demand
@@ -27,37 +30,43 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::fleet::{Condition, Engine, Fleet};
 
-/// Readings that may follow each other at once, for example while an operator loads several adapters.
+/// Burst limit for refreshes of the model lists, for example while an operator loads several
+/// adapters.
 const READING_BURST: u32 = 3;
-/// Mean time between two readings at least. In a large fleet, it is the time for each engine: 100 calls a second.
+/// Minimum average interval between refreshes. In a large fleet, the interval per engine applies
+/// instead, which allows 100 calls a second.
 const READING_INTERVAL: Duration = Duration::from_secs(1);
 const READING_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(10);
-/// Least time limit of a reading. A busy engine answers within it, and one that hangs delays a request no longer.
+/// Minimum timeout of a refresh. A busy engine responds within it, and a hung engine cannot delay a
+/// request beyond it.
 const MIN_READING_TIME: Duration = Duration::from_secs(1);
-/// Concurrent calls of a reading, which bounds its connections.
+/// Maximum concurrent calls in one refresh, which bounds its connections.
 const CALLS_PER_READING: usize = 64;
-/// Number of names with a finding. Only a name that an engine has accepted gets one.
+/// Maximum number of cached findings. Only names that an engine accepted are cached.
 const MAX_FINDINGS: usize = 4096;
-/// Time after which a negative finding is checked again: the engines may have restarted with other flags.
+/// Time after which a negative finding is checked again: the engines may have restarted with other
+/// flags.
 const RECHECK_TIME: Duration = Duration::from_secs(600);
-/// Concurrent checks. Each is a task that mostly sleeps.
+/// Maximum concurrent checks for on-demand loading. Each is a task that mostly sleeps.
 const MAX_CHECKS: usize = 64;
-/// Time before a trial. An adapter that an operator loads at several engines is in all their lists by then.
+/// Delay before a trial. If an operator loads an adapter on several engines, all of them list it by
+/// then.
 const TRIAL_DELAY: Duration = Duration::from_secs(5);
-/// Time limit of a call of a trial, in which the engine may download the adapter.
+/// Timeout of each call in a trial. The engine may download the adapter during the call.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// An engine's list is looked at this often for a loaded adapter: 30 s, or several polls of a node.
+/// Number of times to check an engine's model list for a newly loaded adapter. This takes 30 s, in
+/// which a node polls the engine several times.
 const LISTING_LOOKS: u32 = 120;
 const LISTING_INTERVAL: Duration = Duration::from_millis(250);
-/// A name that no engine has. An engine that accepts it accepts any name.
+/// A model name that does not exist. An engine that accepts it accepts any name.
 const CONTROL_NAME: &str = "kvindex-no-such-adapter";
 
-/// What this replica has found out about names.
+/// This replica's findings about adapters and unlisted model names.
 #[derive(Debug)]
 pub(super) struct ModelNames {
     fleet: Arc<Fleet>,
     reading_time: Duration,
-    /// Locked during a reading, so that concurrent requests share it.
+    /// Locked while the model lists are refreshed, so that concurrent requests share one refresh.
     readings: Mutex<ReadingLog>,
     findings: Cache<String, Finding>,
     checks: Arc<Semaphore>,
@@ -65,7 +74,8 @@ pub(super) struct ModelNames {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Finding {
-    /// An engine has accepted the name without listing it, as SGLang does with any name. It causes no readings.
+    /// An engine accepted the name without listing it, as SGLang does with any name. Requests for
+    /// it trigger no refresh.
     AcceptedUnlisted {
         at: Instant,
     },
@@ -78,31 +88,31 @@ enum Finding {
 
 #[derive(Debug)]
 struct ReadingLog {
-    /// The time at which the readings so far are within their rate.
+    /// Rate limiter state: the time at which the full burst is available again.
     paid_at: Instant,
     last: Option<Arc<ListReading>>,
 }
 
-/// One reading of all engines' lists.
+/// One refresh of all engines' model lists.
 #[derive(Debug)]
 struct ListReading {
     began: Instant,
-    /// The `host:port` of each engine that has answered.
+    /// The `host:port` of each engine that responded.
     answered: HashSet<String>,
 }
 
-/// The `model` of one request, which is no name of a base model.
+/// A request's `model` that does not name a base model.
 #[derive(Debug, Clone)]
 pub(super) struct RequestedName {
     names: Arc<ModelNames>,
     name: String,
     listing: NameListing,
-    /// A reading that began after the request had arrived.
+    /// A refresh of the model lists that began after the request arrived.
     reading: Option<Arc<ListReading>>,
 }
 
 impl ReadingLog {
-    /// Counts a reading and returns true, unless it would exceed the rate.
+    /// Counts a refresh and returns true, unless it would exceed the rate limit.
     fn admit(&mut self, now: Instant, engines: usize) -> bool {
         let interval = READING_INTERVAL.max(READING_INTERVAL_PER_ENGINE * engines as u32);
         let paid_at = self.paid_at.max(now) + interval;
@@ -115,7 +125,8 @@ impl ReadingLog {
 }
 
 impl ModelNames {
-    /// Creates the findings of a replica. `tokenize_timeout` is the operator's patience with the engines' HTTP servers.
+    /// Creates an instance without findings. `tokenize_timeout`, the operator's timeout for the
+    /// engines' HTTP servers, also applies to refreshes if it exceeds `MIN_READING_TIME`.
     pub(super) fn new(fleet: Arc<Fleet>, tokenize_timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             fleet,
@@ -129,16 +140,16 @@ impl ModelNames {
         })
     }
 
-    /// Looks up a request's `model`, and reads the engines' lists if none has that name. Returns
-    /// `None` for a base model, in O(1).
+    /// Looks up a request's `model`, and refreshes the engines' model lists if none contains it.
+    /// Returns `None` for a base model, in O(1).
     pub(super) async fn look_up(self: &Arc<Self>, name: &str) -> Option<RequestedName> {
         let mut listing = self.listing(name);
         let mut reading = None;
         if listing == NameListing::Unlisted
             && !matches!(self.finding(name), Some(Finding::AcceptedUnlisted { .. }))
         {
-            // Allow twice the time: the request may first wait for a read of the lists that began before it arrived,
-            // and then for its own.
+            // Allow twice the timeout: the request may first wait for a refresh that began before
+            // it arrived, and then for its own.
             let fresh = timeout(2 * self.reading_time, self.fresh_reading(name));
             reading = fresh.await.ok().flatten();
             listing = self.listing(name);
@@ -165,7 +176,8 @@ impl ModelNames {
         })
     }
 
-    /// Returns a reading that begins after this call; `None` if the name is listed by now, or the rate allows none.
+    /// Returns a refresh of the model lists that began after this call; `None` if the name is
+    /// listed by now, or the rate limit is reached.
     async fn fresh_reading(&self, name: &str) -> Option<Arc<ListReading>> {
         let called_at = Instant::now();
         let mut log = self.readings.lock().await;
@@ -192,7 +204,7 @@ impl ModelNames {
             });
             lists.extend(answer);
             if has_name {
-                // The reading is incomplete, so requests for other names must not share it.
+                // The refresh is incomplete, so requests for other names must not share it.
                 self.fleet.record_lists(lists);
                 return None;
             }
@@ -203,7 +215,8 @@ impl ModelNames {
         log.last.clone()
     }
 
-    /// Returns an engine's `host:port` and its list. A node reports why an engine lists nothing.
+    /// Fetches an engine's model list, and returns it with the engine's `host:port`. Ignores
+    /// errors, because a node reports them.
     async fn read_list(&self, engine: Arc<Engine>) -> Option<(String, ServedModels)> {
         let asked = engine.next_reading().await;
         let list = self.fleet.reader.list_models(asked).await.ok()?;
@@ -214,12 +227,12 @@ impl ModelNames {
 }
 
 impl RequestedName {
-    /// Returns true if engines that do not list the adapter may get the request.
+    /// Returns true if the request may be routed to engines that do not list the adapter.
     pub(super) fn is_on_demand(&self) -> bool {
         self.names.finding(&self.name) == Some(Finding::OnDemand)
     }
 
-    /// Learns from the status with which `engine` has answered the request.
+    /// Updates the name's finding from the status that `engine` returned.
     pub(super) fn record_status(self, engine: &Arc<Engine>, status: StatusCode) {
         if status.is_success() {
             self.record_acceptance(engine);
@@ -284,7 +297,7 @@ impl RequestedName {
         selection.is_ok_and(|selection| selection.with_loaders.is_some())
     }
 
-    /// Returns a random engine that has listed its adapters without this one, and could load it.
+    /// Returns a random engine that could load the adapter, and is known not to list it.
     fn engine_for_trial(&self) -> Option<Arc<Engine>> {
         let selection = self.names.fleet.snapshot().select(Some(&self.name)).ok()?;
         let numbered = selection.with_loaders.as_ref()?.engines.iter();
@@ -296,7 +309,8 @@ impl RequestedName {
         fastrand::choice(engines).cloned()
     }
 
-    /// Names the adapter to one engine that lacks it. No user's request depends on the answer.
+    /// Tests whether an engine that lacks the adapter loads it on demand, without risking a user's
+    /// request.
     async fn run_trial(&self) {
         sleep(TRIAL_DELAY).await;
         if self.is_on_demand() {
@@ -312,7 +326,8 @@ impl RequestedName {
         }
     }
 
-    /// Returns the status of a call that makes vLLM look for an adapter, and compute nothing. It has no credential.
+    /// Calls `/tokenize` without a credential, and returns the status. The call makes vLLM look for
+    /// the adapter without running inference.
     async fn tokenize(&self, engine: &Engine, model: &str) -> Option<StatusCode> {
         let body = json!({"model": model, "prompt": "a"}).to_string();
         let call = EngineCall::post("/tokenize", body);
@@ -321,7 +336,8 @@ impl RequestedName {
         Some(response.status())
     }
 
-    /// Records that the adapter is loaded on demand if `engine`, which has lacked and accepted it, soon lists it.
+    /// Marks the adapter as loaded on demand if `engine` soon lists it. The engine must have
+    /// accepted the adapter while lacking it.
     async fn confirm_loading(&self, engine: &Engine) {
         for _ in 0..LISTING_LOOKS {
             if self.is_listed_at(&engine.address.authority) {
@@ -343,7 +359,7 @@ impl RequestedName {
     }
 }
 
-/// Returns false for an engine that would get no request, and may not answer.
+/// Returns false if the engine is excluded from routing, and may not respond.
 fn is_usable(engine: &Engine) -> bool {
     let is_working = matches!(
         engine.state.condition(),

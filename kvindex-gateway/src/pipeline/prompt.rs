@@ -1,4 +1,4 @@
-//! Turns a request into the prompt that the index is asked about: its token ids, or its known prefix.
+//! Builds the index query for a request, from its token ids or its known prefix.
 
 use bytes::Bytes;
 use kvindex_client::v1;
@@ -21,39 +21,44 @@ use super::short_prompts::outcome_without_rendering;
 use crate::fleet::Engine;
 use crate::records::{BlindReason, Coverage, MatchedPart, OtherRequest};
 
-/// A query has at most this many tokens of a prompt. Sending and hashing millions would delay the queries of others.
+/// Maximum number of prompt tokens in a query. Sending and hashing millions would delay other
+/// queries.
 pub(crate) const MAX_QUERY_TOKENS: usize = 1 << 18;
-/// A prompt counts as at most this many tokens. An estimate has no other bound.
+/// Cap on a prompt's token count. An estimate is otherwise unbounded.
 const MAX_PROMPT_TOKENS: u64 = 1 << 21;
-/// A request that is not understood counts as at most this many tokens. A large one is mostly sound or images.
+/// Cap on the estimated tokens of a request without a recognized prompt. Large ones are mostly
+/// audio or images.
 const MAX_OTHER_TOKENS: u64 = 32_768;
 
-/// What is known about a request's prompt.
+/// A request's prompt, prepared for routing.
 #[derive(Debug)]
 pub(crate) struct PreparedPrompt {
     pub(crate) outcome: Coverage,
-    /// Length of the whole prompt. An estimate, unless it is matched.
+    /// Length of the whole prompt in tokens. Estimated unless `outcome` is `Matched`.
     pub(crate) tokens: u64,
     /// Length of the longest prompt, which an engine must accept.
     pub(super) length: PromptLength,
-    /// `None` if the request has no prompt.
+    /// The sender's identity; `None` if the request has no prompt.
     pub(super) caller: Option<Caller>,
-    /// Model and adapter, with tokens or hashes if there are any. `None` if the index does not know the model.
+    /// The index query: model and adapter, with tokens or hashes if available. `None` if the index
+    /// does not know the model.
     pub(super) query: Option<v1::Prompt>,
     pub(super) hashing: Option<BlockHashing>,
     pub(super) affinity: Option<Affinity>,
-    /// Set if the request has messages, which later turns may continue.
+    /// The conversation turn, if the request has messages that later turns may continue.
     pub(super) turn: Option<Arc<Turn>>,
-    /// Whether an engine may download media before it begins. That time would count as the time of a pull.
+    /// Whether the engine may have to download media first. The download would be measured as part
+    /// of a pull.
     pub(super) has_linked_media: bool,
-    /// Where the query's hashes come from, if it has a known prefix.
+    /// The source of the query's hashes, if the query uses a known prefix.
     source: Option<PrefixSource>,
-    /// Set if that prefix has media, and an engine has served it in an earlier turn.
+    /// The caller's media credit, if the known prefix contains media and an engine served it in an
+    /// earlier turn.
     media_credit: Option<Arc<MediaCredit>>,
 }
 
 impl PreparedPrompt {
-    /// Returns the memory of the token ids.
+    /// Returns the memory used by the token ids, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.query.as_ref().map_or(0, Message::encoded_len)
     }
@@ -64,7 +69,7 @@ impl PreparedPrompt {
         })
     }
 
-    /// Records why the index has not helped, unless there is an earlier reason.
+    /// Records why the request is routed without an index match. Keeps an earlier reason.
     pub(super) fn set_blind(&mut self, reason: BlindReason) {
         if self.outcome.unknown().is_none() {
             self.outcome = Coverage::Blind(reason);
@@ -77,8 +82,9 @@ impl PreparedPrompt {
         self.outcome == Coverage::TooShort && self.tokens < u64::from(block_size)
     }
 
-    /// Records the tokens that a node expects at the chosen engine. A known prefix that this engine lacks may be out of
-    /// date, and rendering it costs much less than the prefill that follows.
+    /// Compares the known prefix with the cache hit that the node expects at the chosen engine. A
+    /// prefix that the engine lacks may be stale, and rendering it again costs much less than the
+    /// prefill that follows.
     pub(super) fn record_match(&self, route: &Route, token_queries: &TokenQueries) {
         let (Some(source), Some(query)) = (&self.source, &self.query) else {
             return;
@@ -89,8 +95,8 @@ impl PreparedPrompt {
             return;
         }
         let is_missed = route.expected_hit() < u64::from(least);
-        // Only the index's match confirms the hashes. The node's expected hit also includes prompts that it has just
-        // routed to the engine, even if their hashes are wrong.
+        // Only the index's match confirms the hashes. The node's expected hit also includes prompts
+        // that it has just routed to the engine, even if their hashes are wrong.
         let chosen = &route.plan.first().scheduled;
         let is_confirmed = chosen.device_tokens >= u64::from(least);
         if !is_confirmed && chosen.state() == v1::TrustState::Rebuilding {
@@ -107,7 +113,7 @@ impl PreparedPrompt {
         }
     }
 
-    /// Leaves out the tokens that an engine would cut off or refuse, and so never compute.
+    /// Excludes the tokens that an engine would truncate or reject, and so never compute.
     fn limited(mut self, request: &ClientRequest, engines: &EligibleEngines) -> Self {
         self.tokens = self.tokens.min(most_computed_tokens(request, engines));
         self.length = self.length.at_engines(request, engines);
@@ -145,7 +151,7 @@ impl PreparedPrompt {
                     most: request.most_tokens(counted),
                 };
                 let is_cut = ids.len() > 4 * MAX_QUERY_TOKENS;
-                // A copy, so that the rest can be freed.
+                // Copy the truncated ids, so that the full buffer can be freed.
                 query.token_ids_le = if is_cut {
                     Bytes::copy_from_slice(&ids[..4 * MAX_QUERY_TOKENS])
                 } else {
@@ -163,7 +169,7 @@ impl PreparedPrompt {
 }
 
 impl Pipeline {
-    /// Finds a request's prompt, and has one of `engines` render it. Never fails.
+    /// Extracts a request's prompt, and renders it on one of `engines` if necessary. Never fails.
     pub(crate) async fn prepare_prompt(
         &self,
         request: &ClientRequest,
@@ -209,7 +215,7 @@ impl Pipeline {
         }
         let prompt = Arc::new(prompt);
         let mut counted = CountedPart::default();
-        // Only the engine that serves the request can put a stored response in front of its input.
+        // Only the engine that serves the request can prepend a stored response to the input.
         prepared.outcome = if request.names_stored_response() {
             Coverage::Blind(BlindReason::StoredPrompt)
         } else if prepared.query.is_none() || engines.kind() == EngineKind::Other {
@@ -264,7 +270,8 @@ impl Pipeline {
         prepared
     }
 
-    /// Returns the known prefix of a request if it includes an image. Has new images rendered for later requests.
+    /// Returns the request's known prefix if it includes an image. Renders new images in the
+    /// background, for later requests.
     fn known_media(
         &self,
         request: &ClientRequest,
@@ -288,7 +295,7 @@ impl Pipeline {
         self.rendering.known_media(job, &renderers)
     }
 
-    /// Returns the request as a turn, if it has all messages of its conversation.
+    /// Begins a conversation turn, if the request contains the full message history.
     fn begin_turn(
         &self,
         request: &ClientRequest,

@@ -1,4 +1,4 @@
-//! Decides a request's place in the scheduler's queue, and how long it may wait there.
+//! Determines a request's position in the scheduler's queue, and how long it may wait there.
 //!
 //! | value | source | who decides |
 //! | --- | --- | --- |
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use super::caller::CREDENTIAL_HEADERS;
 
-/// Headers that name a request's objective, and its flow: llm-d's, and the Gateway API's.
+/// The llm-d and Gateway API headers that name a request's objective and its flow.
 pub(crate) const OBJECTIVE_HEADERS: [&str; 2] = [
     "x-llm-d-inference-objective",
     "x-gateway-inference-objective",
@@ -25,12 +25,14 @@ pub(crate) const FAIRNESS_HEADERS: [&str; 2] = [
     "x-llm-d-inference-fairness-id",
     "x-gateway-inference-fairness-id",
 ];
-/// Time from a request's arrival after which the client of an accepted stream gets its headers. Many proxies close a connection
-/// that is silent for 30 s.
+/// Time after a request's arrival at which the headers of an accepted stream are sent, even without
+/// output. Many proxies close a connection that is silent for 30 s.
 pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(29);
-/// The part of that time that a stream may spend in the queue. In the rest, its engine must send the status.
+/// The part of `MAX_SILENCE` that a stream may spend in the queue. The engine must send its status
+/// in the remainder.
 const MAX_STREAM_WAIT: Duration = Duration::from_secs(25);
-/// The default wait for sleeping engines with admission, whose clients expect to wait for minutes.
+/// Default time to wait for sleeping engines if admission is enabled. Clients then expect to wait
+/// for minutes.
 const ADMISSION_WAKE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Options for the requests that wait in the scheduler's queue.
@@ -45,22 +47,23 @@ pub struct QueueOptions {
     /// Whether a conversation waits until it fits into an engine's cache. Without a `timeout`, it
     /// waits until its client leaves.
     pub admission: bool,
-    /// The priority of each objective. Higher goes first, other requests have 0, and negative ones are sheddable.
+    /// The priority of each objective. Higher goes first, other requests have 0, and negative ones
+    /// are sheddable.
     pub objectives: BTreeMap<String, i32>,
     /// Whether the body's `priority` also orders the requests of different flows.
     pub trusts_body_priority: bool,
 }
 
-/// The party that has written a request's headers.
+/// The party that set a request's headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HeaderAuthor {
-    /// A gateway of the operator.
+    /// A gateway that the operator controls.
     Gateway,
     /// An end user, who may lower a request's priority, but neither raise it nor choose its flow.
     EndUser,
 }
 
-/// What the operator has decided about a request.
+/// A request's priority and flow, under the operator's rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TrafficClass {
     pub(super) priority: i32,
@@ -70,7 +73,7 @@ pub(crate) struct TrafficClass {
 }
 
 impl TrafficClass {
-    /// As in the Gateway API, a negative priority is sheddable.
+    /// Returns true if the priority is negative, as in the Gateway API.
     pub(super) fn is_sheddable(self) -> bool {
         self.priority < 0
     }
@@ -79,9 +82,9 @@ impl TrafficClass {
 /// The priority of each objective.
 #[derive(Debug)]
 pub(crate) struct Objectives {
-    /// From the options. They outrank the cluster's.
+    /// Priorities from the options. They override those from the cluster.
     configured: BTreeMap<String, i32>,
-    /// From the `InferenceObjective`s of a picker's pool.
+    /// Priorities from the `InferenceObjective`s of a picker's pool.
     of_cluster: RwLock<BTreeMap<String, i32>>,
 }
 
@@ -145,7 +148,7 @@ pub(super) struct WaitTerms {
 }
 
 impl WaitTerms {
-    /// The terms of a request that goes to an engine at once.
+    /// The terms of a request that skips the queue.
     pub(super) const IMMEDIATE: Self = Self {
         timeout: Duration::ZERO,
         at_deadline: DeadlineAction::Send,
@@ -185,15 +188,15 @@ impl QueueOptions {
             let time_left = MAX_STREAM_WAIT.saturating_sub(silent_for);
             terms.timeout = terms.timeout.min(time_left.max(Duration::from_millis(1)));
         } else if class.is_outranked && !terms.timeout.is_zero() {
-            // A deadline would send a whole batch job to the engines, ahead of later requests of a
-            // higher priority.
+            // Wait without a deadline. A deadline would release a whole batch job to the engines,
+            // ahead of later requests with a higher priority.
             terms.timeout = Duration::MAX;
         }
         terms
     }
 }
 
-/// Returns the flow of a request: the fairness id that a gateway has set, or else that of its key.
+/// Derives a request's flow from the fairness id that a gateway set, or else from its API key.
 pub(crate) fn flow_of_request(headers: &HeaderMap, author: HeaderAuthor) -> FlowId {
     match (author, first_value(headers, &FAIRNESS_HEADERS)) {
         (HeaderAuthor::Gateway, Some(id)) => flow_of("fairness id", id),
@@ -201,14 +204,15 @@ pub(crate) fn flow_of_request(headers: &HeaderMap, author: HeaderAuthor) -> Flow
     }
 }
 
-/// Returns the flow of a request's key. Neither a further header nor another spelling of `Bearer` makes a new one.
+/// Derives a flow from a request's API key. An extra header or another spelling of `Bearer` does
+/// not create a new flow.
 pub(super) fn flow_of_credential(headers: &HeaderMap) -> FlowId {
     let credential = first_value(headers, &CREDENTIAL_HEADERS).unwrap_or_default();
     let key = credential.rsplit(u8::is_ascii_whitespace).next();
     flow_of("credential", key.unwrap_or_default())
 }
 
-/// Returns the value of the first of these headers that has one.
+/// Returns the first non-empty value among the headers in `names`.
 fn first_value<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a [u8]> {
     let mut values = names.iter().filter_map(|name| headers.get(*name));
     values
@@ -216,7 +220,7 @@ fn first_value<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a [u8]> {
         .map(|value| value.as_bytes())
 }
 
-/// Returns a hash that is equal in all replicas. A node sees only that.
+/// Hashes a name into a flow id that is the same on all replicas. Nodes see only the hash.
 fn flow_of(kind: &str, name: &[u8]) -> FlowId {
     let hash = Sha256::new()
         .chain_update(kind)

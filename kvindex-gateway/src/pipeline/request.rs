@@ -25,15 +25,17 @@ use crate::fleet::ResponseForm;
 use crate::records::{OtherRequest, RequestRecord, StatusRules};
 use crate::refusal::{Refusal, RefusalReason};
 
-/// The ends of the paths that an engine's HTTP server answers by itself.
+/// Path suffixes that an engine's HTTP server handles without running inference.
 const TOKENIZER_PATHS: [&str; 4] = ["tokenize", "/count_tokens", "/render", "/derender"];
 
-/// What a front knows about a request besides its body. Some gateways send neither method nor path.
+/// A request's metadata, as received by the picker or router. Some gateways send neither method nor
+/// path.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RequestHead<'a> {
     pub(crate) method: Option<&'a str>,
     pub(crate) path: Option<&'a str>,
-    /// Only [`RequestHead::HEADERS`], the credentials, the session id, the objective and the fairness id are read.
+    /// Only [`RequestHead::HEADERS`], the credentials, the session id, the objective and the
+    /// fairness id are read.
     pub(crate) headers: &'a HeaderMap,
     pub(crate) author: HeaderAuthor,
     pub(crate) body_bytes: usize,
@@ -46,37 +48,37 @@ pub(crate) struct RequestHead<'a> {
 /// A request that can be routed.
 #[derive(Debug)]
 pub(crate) struct ClientRequest {
-    /// Without its reserved fields. `None` if it is empty or no JSON.
+    /// The JSON body without its reserved fields; `None` if the body is empty or not JSON.
     pub(crate) body: Option<RequestBody>,
     pub(crate) pair_caller: PairCaller,
-    /// Whether its plan may have a pull.
+    /// Whether the request's plan may include a pull.
     pub(super) may_pull: bool,
     /// The API of a request with a prompt, or why the request is not understood.
     pub(crate) api: Result<Api, OtherRequest>,
     pub(super) demand: Demand,
     response_form: ResponseForm,
-    /// The form in which the response shows itself to this process. See [`ClientRequest::hide_response_body`].
+    /// The response's form as this process observes it. See [`ClientRequest::hide_response_body`].
     pub(super) observed_form: ResponseForm,
     pub(super) class: TrafficClass,
     pub(super) body_bytes: usize,
-    /// Whether the request makes an engine compute. Only such a request tells whether the engine works.
+    /// Whether the request runs inference. Only such requests show whether an engine works.
     pub(super) computes: bool,
     pub(super) model: Option<String>,
-    /// Set if `model` is an adapter, or no engine lists it.
+    /// The lookup result for `model`, if it is an adapter or no engine lists it.
     pub(super) requested_name: Option<RequestedName>,
     pub(super) credentials: HeaderMap,
-    /// The flow of its API key.
+    /// The flow id derived from the request's API key.
     pub(super) key: FlowId,
     pub(crate) status_rules: StatusRules,
     pub(super) session: Option<SessionId>,
     pub(super) client: ClientName,
-    /// Where the stored response is that the request names.
+    /// The engine that holds the stored response to which the request refers.
     pub(super) owner: Option<Destination>,
     pub(crate) record: RequestRecord,
     pub(crate) arrived: Instant,
 }
 
-/// What a request's body says.
+/// A request's body, and the routing inputs parsed from it.
 #[derive(Default)]
 struct ParsedBody {
     body: Option<RequestBody>,
@@ -126,7 +128,8 @@ impl RequestHead<'_> {
             .map_or(self.body_bytes > 0, |method| method == "POST")
     }
 
-    /// Parses JSON and forms at any path, so that no path lets reserved fields pass.
+    /// Parses a JSON or form body on every path, so that no path bypasses the filter for reserved
+    /// fields.
     fn parse(
         &self,
         text: &impl Fn() -> Bytes,
@@ -179,8 +182,8 @@ impl RequestHead<'_> {
 }
 
 impl ClientRequest {
-    /// Reads a request. `text` returns its body, and is called only for JSON and forms. Waits while all engines of
-    /// its model sleep.
+    /// Reads a request. `text` returns its body, and is called only for JSON and forms. Waits while
+    /// all engines of its model sleep.
     pub(crate) async fn read(
         pipeline: &Pipeline,
         head: RequestHead<'_>,
@@ -236,7 +239,8 @@ impl ClientRequest {
             class: pipeline.objectives.classify(head.headers, head.author),
             body_bytes: head.body_bytes,
             pair_caller: head.pair_caller,
-            // A gateway that sends no path, such as NGINX Gateway Fabric, may also ignore a changed body.
+            // A gateway that sends no path, such as NGINX Gateway Fabric, may also ignore a changed
+            // body.
             may_pull: suits_pull && pipeline.options.allows_pulls && head.path.is_some(),
             computes: head.is_post() && head.body_bytes > 0 && !head.is_for_tokenizer(),
             model,
@@ -272,7 +276,7 @@ impl ClientRequest {
         Ok(request)
     }
 
-    /// Returns true if the request names an adapter that engines load when they are asked for it.
+    /// Returns true if the request names an adapter that engines load on demand.
     pub(super) fn has_adapter_on_demand(&self) -> bool {
         let name = self.requested_name.as_ref();
         name.is_some_and(RequestedName::is_on_demand)
@@ -284,13 +288,13 @@ impl ClientRequest {
         body.is_some_and(|body| body.raw("previous_response_id").is_some())
     }
 
-    /// Records that the response's body will not pass through this process. For schedulers and breakers, a stream is
-    /// then an answer that comes all at once: they must not wait for its tokens.
+    /// Records that the response body will not pass through this process. Schedulers and breakers
+    /// then treat the response as unstreamed, so that they do not wait for its tokens.
     pub(crate) fn hide_response_body(&mut self) {
         self.observed_form = ResponseForm::Whole;
     }
 
-    /// Records that the request's further plans must have no pull.
+    /// Disables pulls for the request's remaining attempts.
     pub(crate) fn forgo_pulls(&mut self) {
         self.may_pull = false;
     }
@@ -304,7 +308,8 @@ impl ClientRequest {
         self.response_form
     }
 
-    /// Returns true if the request is a stream of events that may wait for longer than a client stays silent.
+    /// Returns true if the request is an SSE stream that may stay queued long enough to need
+    /// keep-alive comments.
     pub(crate) fn needs_comments(&self, queue: &QueueOptions) -> bool {
         let may_wait_long = self.class.is_outranked || queue.admission;
         may_wait_long && self.response_form == ResponseForm::Streamed && self.api.is_ok()
@@ -322,25 +327,28 @@ impl ClientRequest {
         }
         let kind = engine.model.kind;
         let has_transfer_for_each_sequence = match kind {
-            // vLLM transfers one sequence only, and the blocks of the others stay pinned. It also cuts a prompt to fit
-            // its answer, so a prefill engine, which answers one token, would compute another prompt.
+            // vLLM transfers only one sequence, and the blocks of the others stay pinned. It also
+            // truncates a prompt to fit the output, so a prefill engine, which generates one token,
+            // would compute a different prompt.
             EngineKind::Vllm => {
                 // To score the prompt, the decode engine would compute it again.
                 self.demand.is_one_sequence
                     && self.demand.truncation_at(kind) != Truncation::ToFit
                     && !self.demand.scores_prompt
             }
-            // SGLang derives a `bootstrap_room` for each prompt, and its decode engines cannot compute a prompt.
+            // SGLang derives a `bootstrap_room` for each prompt, and its decode engines cannot
+            // compute a prompt.
             EngineKind::Sglang => true,
-            // Without knowing the transfers of an engine, it is safe not to split.
+            // The engine's transfer protocol is unknown, so do not disaggregate.
             EngineKind::Other => false,
             _ => false,
         };
         self.api.is_ok() && has_transfer_for_each_sequence
     }
 
-    /// Returns true if the client would not get the prompt's log probabilities from a pair with this engine. In SGLang,
-    /// only the prefill engine has them, and the router merges only whole responses to the generate call.
+    /// Returns true if the client would not get the prompt's log probabilities from a pair with
+    /// this engine. In SGLang, only the prefill engine has them, and the router merges only whole
+    /// responses to the generate call.
     pub(super) fn loses_logprobs_in_pair(&self, engine: &Engine) -> bool {
         let is_merged = self.api == Ok(Api::SglangGenerate)
             && self.response_form == ResponseForm::Whole

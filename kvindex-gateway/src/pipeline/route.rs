@@ -1,4 +1,5 @@
-//! Chooses the engines of a request. A node does that for all replicas; without one, this replica's own scheduler does.
+//! Chooses the engines for a request. A node schedules for all replicas; if none is available, this
+//! replica's local scheduler decides.
 
 use kvindex_client::{CallError, Reservation, ScheduleError, v1};
 use kvindex_core::EngineKind;
@@ -21,45 +22,47 @@ use crate::fleet::{Engine, LocalReservation, Rank, ResponseForm};
 use crate::records::{BlindReason, Coverage, PickRecord};
 use crate::refusal::Refusal;
 
-/// The most fallbacks that a node returns.
+/// Maximum number of fallbacks that a node returns.
 const MAX_FALLBACKS: usize = 16;
 
 /// The engines for one request.
 #[derive(Debug)]
 pub(crate) struct Route {
-    /// What each engine does.
+    /// The step that each engine performs.
     pub(crate) plan: Plan<RouteTarget>,
-    /// The same plan for the local scheduler, which knows no pulls.
+    /// The plan for the local scheduler, which does not track pulls.
     local_plan: Plan<EngineId>,
-    /// The engine of each next best rank.
+    /// The engines of the next-best ranks.
     pub(crate) fallbacks: Vec<Arc<Engine>>,
     /// The longest match of any engine, in tokens.
     pub(crate) best_match: u64,
     pub(crate) reason: Reason,
     /// The time that the request has spent in the queue.
     pub(crate) waited: Duration,
-    /// Set for a retry, which must be paid if it takes place.
+    /// Set on retries. The retry budget is charged only if the retry goes ahead.
     pub(crate) retry_targets: Option<RetryTargets>,
 }
 
-/// An engine of a plan. The source of a pull gets no request and may have left the fleet, so its `engine` is
-/// [unlisted](Engine::unlisted).
+/// An engine of a plan. The source of a pull gets no request and may have left the fleet, so its
+/// `engine` is [unlisted](Engine::unlisted).
 #[derive(Debug)]
 pub(crate) struct RouteTarget {
     pub(crate) engine: Arc<Engine>,
-    /// The value of the rank header; `None` if the engine has one rank, or may choose.
+    /// The value of the rank header; `None` if the engine has one rank, or may choose the rank
+    /// itself.
     pub(crate) rank: Option<u32>,
-    /// Its match and its backlog at the time of the choice.
+    /// The engine's match and prefill backlog when it was chosen.
     pub(crate) scheduled: v1::ScheduledEngine,
 }
 
-/// A request's entries in both schedulers.
+/// A request's reservations in the local scheduler and in the node's.
 #[derive(Debug)]
 pub(crate) struct Reservations {
     pub(super) local: LocalReservation,
-    /// `None` if the request is no load for a model of the index.
+    /// The node's reservation; `None` if the request does not count as load for an indexed model.
     pub(super) shared: Option<Reservation>,
-    /// The request of an unverified caller, which a node learns only if an engine accepts it.
+    /// The pending report of an unverified caller's request. It is sent to a node only if an engine
+    /// accepts the request.
     pub(super) unannounced: Option<v1::RoutedRequest>,
 }
 
@@ -69,18 +72,19 @@ impl Reservations {
     }
 }
 
-/// What a front asks of a choice.
+/// Options for routing one request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RouteOptions {
     pub(crate) has_fallbacks: bool,
-    /// Whether an earlier choice for this request has failed. It does not wait, and is not shed.
+    /// Whether an earlier attempt failed. A retry is neither queued nor shed.
     pub(crate) is_retry: bool,
-    /// Whether the front keeps the request's stream open with comments while it waits.
+    /// Whether the client receives SSE keep-alive comments while the request is queued.
     pub(crate) sends_comments: bool,
 }
 
 impl Route {
-    /// Returns the choice for the log, the metrics and the explaining headers.
+    /// Returns a record of the routing decision, for the log, the metrics and the explanation
+    /// headers.
     pub(crate) fn pick_record(
         &self,
         request: &ClientRequest,
@@ -102,7 +106,7 @@ impl Route {
         }
     }
 
-    /// Returns the tokens that the first engine need not compute if the plan works.
+    /// Returns the expected cache hit at the first engine, in tokens, including pulled tokens.
     pub(super) fn expected_hit(&self) -> u64 {
         self.plan.first().scheduled.cached_tokens + u64::from(self.plan.pulled_tokens())
     }
@@ -124,7 +128,7 @@ impl RouteTarget {
     }
 }
 
-/// One choice for a request.
+/// The state of one routing decision.
 struct Routing<'a> {
     pipeline: &'a Pipeline,
     request: &'a ClientRequest,
@@ -132,25 +136,26 @@ struct Routing<'a> {
     engines: EligibleEngines,
     options: RouteOptions,
     terms: WaitTerms,
-    /// The time that the request has waited for engines that have then left.
+    /// Time already spent waiting for engines that then became ineligible.
     age: Duration,
 }
 
 /// Returns the engines that can serve a request at the moment.
 type FindEngines<'a> = &'a (dyn Fn() -> Result<EligibleEngines, Refusal> + Sync);
 
-/// Why a node has returned no route.
+/// The reason why a node returned no usable route.
 enum NoRoute {
     Refused(Refusal),
-    /// The node has chosen an engine that is no longer eligible.
+    /// The node chose an engine that is no longer eligible.
     EngineLeft,
-    /// This replica must choose.
+    /// The local scheduler must choose instead.
     Blind(BlindReason),
 }
 
 impl Pipeline {
-    /// Chooses and reserves engines, and waits while the request is in the queue. Corrects the prompt's outcome if the
-    /// index has not helped. `eligible` returns the engines that can serve the request at that moment.
+    /// Chooses and reserves engines, and waits while the request is queued. Updates
+    /// `prompt.outcome` if the index provided no reliable match. `eligible` returns the engines
+    /// that can currently serve the request.
     pub(crate) async fn route(
         &self,
         request: &ClientRequest,
@@ -158,7 +163,8 @@ impl Pipeline {
         eligible: impl Fn() -> Result<EligibleEngines, Refusal> + Sync,
         options: RouteOptions,
     ) -> Result<(Route, Reservations), Refusal> {
-        // The engines may have gone to sleep while the prompt was rendered, or during an earlier attempt.
+        // The engines may have gone to sleep while the prompt was rendered, or during an earlier
+        // attempt.
         wait_until_awake(self, request, request.arrived).await;
         let length = prompt.length;
         let eligible = || eligible()?.for_length(request, length);
@@ -182,20 +188,21 @@ impl Pipeline {
         prompt: &PreparedPrompt,
         options: RouteOptions,
     ) -> WaitTerms {
-        // A prompt that is too long only fetches the engine's own error.
+        // Do not queue a prompt that is too long: it is sent only to obtain the engine's own error.
         let is_too_long = prompt.outcome == Coverage::Blind(BlindReason::TooLong);
         if options.is_retry || is_too_long || !request.computes {
             return WaitTerms::IMMEDIATE;
         }
-        // Most streams get no comments while they wait. The front would have to send status 200
-        // before any engine has seen the request, and the client would lose the status of an error.
+        // Most streams receive no keep-alive comments while queued. Comments require sending status
+        // 200 before any engine sees the request, which would hide an error status from the client.
         let is_silent =
             request.response_form() == ResponseForm::Streamed && !options.sends_comments;
         let silent_for = is_silent.then(|| request.arrived.elapsed());
         let mut terms = self.options.queue.wait_terms(request.class, silent_for);
 
-        // A waiting request keeps its body in memory, and a full budget refuses requests. With
-        // admission, that refusal does less harm than sending a conversation that does not fit.
+        // Skip the queue when memory is low: queued requests keep their bodies in memory, and a
+        // full budget causes load shedding. With admission, shedding does less harm than sending a
+        // conversation that does not fit.
         let max_bytes = self.budget.max_bytes();
         let may_skip = !terms.needs_admission && !terms.timeout.is_zero();
         if may_skip && self.budget.accepted_bytes() > max_bytes / 2 {
@@ -244,8 +251,9 @@ impl Routing<'_> {
         }
         let route = self.choose_locally(&local)?;
         if matches!(route.reason, Reason::BestMatchBusy | Reason::LeastLoaded) {
-            // Do not remember an engine that was chosen by load. Other replicas do not learn of this choice, so the
-            // next turn should return to the engine where they expect the conversation.
+            // Do not remember an engine that was chosen by load. Other replicas do not learn of
+            // this choice, so the next turn should return to the engine where they expect the
+            // conversation.
             self.prompt.affinity = None;
         }
         let mut reservations = Reservations {
@@ -261,7 +269,8 @@ impl Routing<'_> {
         Ok((route, reservations))
     }
 
-    /// Returns true if the request may come from someone without a key, who must not cost a node anything.
+    /// Returns true if the caller may lack a valid API key. Such requests must not put load on a
+    /// node.
     fn is_from_stranger(&self) -> bool {
         let has_accepted_key = |caller| self.pipeline.callers.has_accepted_key(caller);
         self.prompt.outcome == Coverage::Blind(BlindReason::NewCredential)
@@ -288,7 +297,8 @@ impl Routing<'_> {
     }
 
     fn local_request(&self) -> Request {
-        // SGLang's decode engines cannot compute a prompt. Those behind a proxy may be reachable only through it.
+        // SGLang's decode engines cannot prefill, and engines behind a proxy may be reachable only
+        // through it.
         let needs_pair = |engine: &Arc<Engine>| {
             engine.model.kind == EngineKind::Sglang || engine.proxy.is_some()
         };
@@ -309,7 +319,8 @@ impl Routing<'_> {
             .with_policy(self.pipeline.options.policy)
     }
 
-    /// Returns the call for a node; `None` if the request must not cost a node anything, or has no chance there.
+    /// Builds the `Schedule` request; `None` if the request must not put load on a node, or a node
+    /// could not schedule it.
     fn message(&self) -> Option<v1::ScheduleRequest> {
         let can_decode = self.engines.engines().any(|engine| engine.role.responds());
         if !self.request.computes || !can_decode || self.is_from_stranger() {
@@ -375,8 +386,8 @@ impl Routing<'_> {
         let pipeline = self.pipeline;
         let engines = self.engines.for_node();
         let engines = engines.ok_or(NoRoute::Blind(BlindReason::NotIndexed))?;
-        // The token ids stay in memory for a resubmission. The request was accepted with as many
-        // bytes for them as its body has.
+        // The token ids stay in memory for a resubmission. The request's lease covers them up to
+        // the size of its body, so lease only the excess.
         let further_bytes = self
             .prompt
             .memory_bytes()
@@ -401,12 +412,14 @@ impl Routing<'_> {
         let call = pipeline
             .client
             .schedule_with_updates(message, engines, headers, new_engines);
-        // The request's record reports its result, after the last attempt.
+        // The reservation covers only this attempt. The request's record reports the result after
+        // the last one.
         let scheduled = call
             .await
             .map(|(response, reservation)| (response, reservation.into_attempt()));
         if self.terms.needs_admission && self.terms.at_deadline == v1::DeadlineAction::Send {
-            // A held request may outlast a sleep, whose end the node sees before this replica.
+            // The engines may sleep while a request is held, and the node sees them wake before
+            // this replica does.
             wait_until_awake(pipeline, self.request, Instant::now()).await;
         }
         let current = match eligible() {
@@ -422,7 +435,7 @@ impl Routing<'_> {
         self.engines = current;
         let (response, reservation) = scheduled.map_err(|error| self.no_route(&error))?;
         match response.blind() {
-            // The state of the index does not matter for a prompt that it was not asked about.
+            // Short prompts are not looked up, so the state of the index does not matter.
             _ if self.prompt.outcome == Coverage::TooShort => {}
             v1::BlindReason::Unspecified => {}
             v1::BlindReason::NotIndexed => self.prompt.set_blind(BlindReason::NotIndexed),
@@ -450,7 +463,7 @@ impl Routing<'_> {
         }
     }
 
-    /// Logs a failed call to a node, and returns its reason for the request's outcome.
+    /// Logs a failed call to a node, and converts the error to a `BlindReason`.
     fn explain(&self, error: &CallError) -> BlindReason {
         match error {
             CallError::Refused {
@@ -511,16 +524,18 @@ impl Routing<'_> {
         })
     }
 
-    /// Returns the eligible rank that a node has named.
+    /// Returns the rank that a node chose, if it is eligible.
     fn rank_of(&self, chosen: &v1::ScheduledEngine) -> Option<&Rank> {
         let fleet = &self.engines.fleet;
-        // The node may know the worker at an address before this replica does.
+        // Also search by address: the node may learn which worker is at an address before this
+        // replica does.
         let by_address = fleet.ranks_named(chosen.address());
         let mut named = fleet.ranks_named(&chosen.worker_id).chain(by_address);
         named.find(|rank| rank.dp_rank == chosen.dp_rank && self.engines.ranks.contains(rank.id))
     }
 
-    /// Returns `None` if a node's plan is invalid, or has an engine that is not eligible.
+    /// Converts a node's response to a route; `None` if the plan is invalid, or includes an
+    /// ineligible engine.
     fn route_of(&self, response: v1::ScheduleResponse) -> Option<Route> {
         let reason = scheduler_reason(response.reason());
         let steps = response.plan.into_iter().map(|step| self.step_of(step));
@@ -566,7 +581,7 @@ impl Routing<'_> {
         };
         let mut ranks = self.engines.fleet.ranks_named(&scheduled.worker_id);
         let listed = ranks.find(|rank| rank.dp_rank == scheduled.dp_rank);
-        // In a pool, the fleet has the address of the source's sidecar.
+        // Prefer the fleet's address, which in a pool is that of the source's sidecar.
         let address = listed.map_or(scheduled.address(), |rank| {
             rank.engine.address.authority.as_str()
         });
@@ -586,8 +601,8 @@ impl Routing<'_> {
     }
 
     fn target(&self, rank: &Rank, scheduled: v1::ScheduledEngine) -> RouteTarget {
-        // A request without a prompt names no rank, because the engine knows better which one is free. A prefill
-        // engine's rank is always named, because the decode engine must be told it.
+        // Omit the rank for a request without a prompt, because the engine knows better which one
+        // is free. Always set a prefill engine's rank, because the decode engine needs it.
         let needs_rank = self.prompt.caller.is_some() || rank.engine.role == Role::Prefill;
         RouteTarget {
             engine: Arc::clone(&rank.engine),
@@ -596,7 +611,7 @@ impl Routing<'_> {
         }
     }
 
-    /// Returns what a node must know about a local choice.
+    /// Builds the report that notifies a node of a local routing decision.
     fn record(&self, route: &Route) -> Option<v1::RoutedRequest> {
         if !self.request.computes {
             return None;

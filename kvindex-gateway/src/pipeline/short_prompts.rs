@@ -1,4 +1,5 @@
-//! Decides which prompts are routed without token ids, because a match could save less time than the ids take.
+//! Decides which prompts are routed without token ids, because tokenizing would take longer than a
+//! cache hit could save.
 
 use kvindex_engines::{PartialPrompt, PromptRequest};
 
@@ -7,13 +8,14 @@ use super::length::PromptLength;
 use super::request::ClientRequest;
 use crate::records::{BlindReason, Coverage};
 
-/// A text below this size is short by default. It has about 500 tokens, which a GPU computes in one step. Decision 0064
-/// has the numbers.
+/// Default size below which a prompt is short: about 500 tokens, which a GPU computes in one step.
+/// See decision 0064 for the numbers.
 pub(super) const SHORT_PROMPT_BYTES: usize = 2 << 10;
 /// A chat template adds at most this many tokens to a short text. Some add a whole system prompt.
 const MAX_TEMPLATE_TOKENS: u64 = 1024;
 
-/// Returns the outcome of a prompt that no engine should render, because it has less than `short_bytes` to match.
+/// Returns the outcome for a prompt that skips rendering because it has less than `short_bytes` to
+/// match; `None` for any other prompt.
 pub(super) fn outcome_without_rendering(
     request: &ClientRequest,
     prompt: &PromptRequest,

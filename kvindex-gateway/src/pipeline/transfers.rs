@@ -1,4 +1,5 @@
-//! Decides whether a request's plan may have a pull, and who calls the engines of a pair.
+//! Decides whether a request's plan may include a pull, and which component calls the engines of a
+//! pair.
 
 use kvindex_engines::{Api, Demand, RequestBody};
 use kvindex_scheduler::Plan;
@@ -7,9 +8,10 @@ use super::candidates::EligibleEngines;
 use super::route::RouteTarget;
 use crate::fleet::Engine;
 
-/// Fields that make a pull seem to fail, each with the JSON text of its harmless value. With the first two, an engine may
-/// cut off the prefix that the index has matched. The next two are the images of vLLM's generate call, which change
-/// the hashes of its tokens. With the last, an engine responds before it has pulled.
+/// Request fields that make a pull appear to fail, each with its harmless value as JSON. The first
+/// two let an engine truncate the prefix that the index matched. The next two carry the images of
+/// vLLM's generate call, which change the token hashes. The last makes an engine respond before it
+/// pulls.
 const MISLEADING_FIELDS: [(&str, &str); 5] = [
     ("truncate_prompt_tokens", "null"),
     ("truncation", r#""disabled""#),
@@ -23,9 +25,10 @@ const MISLEADING_FIELDS: [(&str, &str); 5] = [
 pub(crate) enum PairCaller {
     /// The proxy of the pair's group, or the router if the group has none.
     ProxyOrRouter,
-    /// The router, because the proxy has failed this request.
+    /// The router, after the proxy failed for this request.
     Router,
-    /// The proxy of the pair's group, or else the decode engine's sidecar. A gateway sends the picker's request there.
+    /// The proxy of the pair's group, or else the decode engine's sidecar. A gateway sends the
+    /// picker's request there.
     ProxyOrSidecar,
 }
 
@@ -38,18 +41,19 @@ impl PairCaller {
         }
     }
 
-    /// Returns the `host:port` of the proxy that gets the request in place of the plan's engines.
+    /// Returns the `host:port` of the proxy that receives the request instead of the plan's
+    /// engines.
     pub(crate) fn proxy(self, plan: &Plan<RouteTarget>) -> Option<&str> {
         self.proxy_of(&plan.decoder()?.engine)
     }
 
-    /// Returns true if each engine of the plan gets its request from the router or the gateway. Otherwise the engines
-    /// choose their ranks, and a failure may be that of either.
+    /// Returns true if the router or the gateway calls each engine of the plan directly. Otherwise
+    /// the engines choose their own ranks, and a failure may come from either engine.
     pub(crate) fn is_direct(self, plan: &Plan<RouteTarget>) -> bool {
         !plan.is_pair() || self != Self::ProxyOrSidecar && self.proxy(plan).is_none()
     }
 
-    /// Returns true if any pull that a node may plan among these engines would be carried out safely.
+    /// Returns true if every pull that a node may plan among these engines is safe to execute.
     pub(super) fn can_pull(self, engines: &EligibleEngines) -> bool {
         let has_pairs = engines.has_prefill_engine();
         // A proxy has no header for a pull.
@@ -65,17 +69,18 @@ impl PairCaller {
             Self::ProxyOrRouter | Self::Router => true,
             // The sidecar's headers cannot name a rank.
             Self::ProxyOrSidecar if has_pairs && has_ranks() => false,
-            // A gateway may repeat the request, with its pull, at an engine that the picker has not named. So every
-            // engine must be allowed to pull from the same sources.
+            // A gateway may retry the request, with its pull, on an engine that the picker did not
+            // choose. So all engines must be allowed to pull from the same sources.
             Self::ProxyOrSidecar => engines.selection.has_equal_peers,
         }
     }
 }
 
-/// Returns true if vLLM would use a pull for this request. Otherwise the pull would seem to fail, so any client could
-/// put a source into cooldown.
+/// Returns true if vLLM would use a pull for this request. Otherwise the pull would seem to fail,
+/// so any client could put a source into cooldown.
 pub(super) fn suits_pull(api: Option<Api>, demand: &Demand, body: &RequestBody) -> bool {
-    // Several sequences would share the pull's id, and their response does not tell the hit of each.
+    // Multiple sequences would share the pull's id, and the response does not report a cache hit
+    // for each.
     if matches!(api, None | Some(Api::SglangGenerate)) || !demand.is_one_sequence {
         return false;
     }

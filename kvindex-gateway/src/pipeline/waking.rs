@@ -1,7 +1,8 @@
-//! Keeps a request back while all its engines sleep.
+//! Delays a request while all its engines sleep.
 //!
-//! A trainer puts its engines to sleep for new weights, and sends requests as soon as it has woken them. Their metrics
-//! show that up to 3 s later. The request does not go to a sleeping engine, because that one may be the last to wake.
+//! A trainer puts its engines to sleep to update their weights, and sends requests right after
+//! waking them. The engines' metrics show the wake-up up to 3 s later. The request is not sent to a
+//! sleeping engine, because that engine may be the last to wake.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +10,11 @@ use super::Pipeline;
 use super::request::ClientRequest;
 use crate::fleet::{Condition, Fleet, ResponseForm};
 
-/// Time between two looks at the engines. It is short against the interval of their metrics.
+/// Interval for polling the engines' state. It is short compared with the scrape interval.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Waits until an engine of the request's model is awake, at most as long as a queue timeout from `since`.
+/// Waits until an engine of the request's model is awake, or until the wake timeout has passed from
+/// `since`.
 pub(super) async fn wait_until_awake(pipeline: &Pipeline, request: &ClientRequest, since: Instant) {
     let is_streamed = request.response_form() == ResponseForm::Streamed;
     let deadline = since + pipeline.options.queue.wake_timeout(is_streamed);
@@ -21,7 +23,8 @@ pub(super) async fn wait_until_awake(pipeline: &Pipeline, request: &ClientReques
     }
 }
 
-/// Returns true if engines could respond to the request, but all of them sleep. O(1) if the first one is awake.
+/// Returns true if engines could respond to the request, but all of them sleep. O(1) if the first
+/// one is awake.
 fn are_all_asleep(fleet: &Fleet, request: &ClientRequest) -> bool {
     let Ok(selection) = fleet.snapshot().select(request.model.as_deref()) else {
         return false;

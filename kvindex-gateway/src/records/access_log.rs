@@ -1,8 +1,10 @@
-//! The access log: one line, one count in the metrics, one report to a node, and one span for each request.
+//! The access log: one line, one count in the metrics, one report to a node, and one span for each
+//! request.
 //!
-//! A front creates a [`RequestRecord`] when a request begins, and each step adds what it learns. The record is written
-//! when its last handle is dropped, so no way of ending can skip that or do it twice. A record never has a prompt or
-//! a credential, and of a path at most the words of a refused route. See docs/decisions/0061-ends-of-requests.md.
+//! The picker or router creates a [`RequestRecord`] when a request begins, and each step adds to
+//! it. The record is written when its last handle is dropped, so it is written exactly once,
+//! however the request ends. It never contains a prompt or a credential. Paths are logged only for
+//! refused routes, with their values masked. See docs/decisions/0061-ends-of-requests.md.
 
 use axum::http::{HeaderMap, Method};
 use kvindex_client::Client;
@@ -18,12 +20,13 @@ use super::{PickRecord, RequestEnd, route_name};
 use crate::budget::Lease;
 use crate::refusal::Refusal;
 
-/// The header that names a request in the logs of client, gateway and engine.
+/// The header that identifies a request in the logs of client, gateway and engine.
 pub(crate) const REQUEST_ID: &str = "x-request-id";
-/// A longer id is replaced, so that a client cannot fill the log. A UUID has 36 bytes.
+/// Maximum length of a request id. Longer ids are replaced, so that a client cannot fill the log. A
+/// UUID has 36 bytes.
 const MAX_ID_BYTES: usize = 256;
 
-/// The tokens of a request by its engine's count, as far as the response has them.
+/// The token counts that the engine reported in its response.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TokenUsage {
     pub(crate) prompt: Option<u64>,
@@ -31,7 +34,7 @@ pub(crate) struct TokenUsage {
     pub(crate) output: Option<u64>,
 }
 
-/// Everything that counts the requests that have ended.
+/// The destinations for finished requests: metrics, and reports to a node.
 #[derive(Debug)]
 pub(crate) struct EndedRequests {
     pub(crate) metrics: ResponseMetrics,
@@ -54,52 +57,54 @@ pub(crate) struct RequestRecord(Arc<OpenRecord>);
 #[derive(Debug)]
 struct OpenRecord {
     ended: Arc<EndedRequests>,
-    /// The lease of the request's connection or stream. It tells why a request was dropped without an end.
+    /// The lease of the request's connection or stream. It supplies the reason if the request is
+    /// dropped without a recorded end.
     lease: Arc<Lease>,
     began: Instant,
     facts: Mutex<RequestFacts>,
-    /// Lasts until the response has ended. The spans of node and engine are its children.
+    /// The request's span, open until the response ends. The spans of node and engine are its
+    /// children.
     span: OnceLock<tracing::Span>,
 }
 
-/// What is known about a request. Times count from its first byte.
+/// The data collected about a request. Times are measured from its first byte.
 #[derive(Debug, Default)]
 pub(super) struct RequestFacts {
     id: String,
     api: Option<&'static str>,
-    /// The model's name in the index, which no client can choose.
+    /// The model's name in the index, which clients do not control.
     pub(super) model: Option<String>,
-    /// The name in the request, such as that of an adapter.
+    /// The model name that the client sent, for example an adapter's.
     requested_model: Option<String>,
-    /// Whether no engine lists that name.
+    /// Whether no engine lists `requested_model`.
     is_model_unlisted: bool,
     /// The method and the path of a route that the router does not forward; see [`route_name`].
     refused_route: Option<String>,
-    /// The choice for the last attempt.
+    /// The routing decision for the last attempt.
     pick: Option<PickRecord>,
     /// The address of the engine of the last attempt.
     engine: Option<String>,
-    /// Its worker; empty if it has none.
+    /// The worker id of `engine`; empty if it is not registered.
     pub(super) worker: String,
-    /// Whether the request asks an engine to compute.
+    /// Whether the request runs inference.
     pub(super) computes: bool,
     pub(super) attempts: u32,
     pub(super) rejected_by: Option<RejectingEngine>,
-    /// The status that the client has got.
+    /// The HTTP status sent to the client.
     pub(super) status: Option<u16>,
     pub(super) ttft: Option<Duration>,
     pub(super) usage: TokenUsage,
     pub(super) loss: Option<LostPrefix>,
     end: Option<RequestEnd>,
-    /// Whether the gateway may close its stream without showing a response.
+    /// Whether the gateway may close its stream without passing the response to the picker.
     is_response_hidden: bool,
 }
 
-/// An engine that has blamed the request for an error.
+/// An engine that rejected an attempt as a client error.
 #[derive(Debug)]
 pub(super) struct RejectingEngine {
     pub(super) address: String,
-    /// Empty if it is no worker.
+    /// The engine's worker id; empty if it is not registered.
     pub(super) worker: String,
 }
 
@@ -119,7 +124,7 @@ impl RequestRecord {
         }))
     }
 
-    /// Uses the id that the request has brought, if it is short and printable ASCII.
+    /// Adopts the request id that the client sent, if it is short and printable ASCII.
     pub(crate) fn adopt_id(&self, sent: Option<&str>) {
         let is_printable = |byte: u8| byte == b' ' || byte.is_ascii_graphic();
         if let Some(id) = sent
@@ -130,7 +135,7 @@ impl RequestRecord {
         }
     }
 
-    /// Returns the request's id, which is a valid value of a header.
+    /// Returns the request's id, which is a valid header value.
     pub(crate) fn id(&self) -> String {
         self.0.facts.lock().id.clone()
     }
@@ -141,12 +146,13 @@ impl RequestRecord {
         self.0.span.get_or_init(begin);
     }
 
-    /// Returns the headers that make another server's span a child of the request's; empty if traces are off.
+    /// Returns the headers that make another server's span a child of the request's; empty if
+    /// traces are off.
     pub(crate) fn trace_headers(&self) -> HeaderMap {
         self.0.span.get().map(trace::headers_of).unwrap_or_default()
     }
 
-    /// Records what the request asks for.
+    /// Records the request's API and model name.
     pub(crate) fn set_request(&self, api: Option<&'static str>, requested_model: Option<String>) {
         let mut facts = self.0.facts.lock();
         facts.api = api;
@@ -175,7 +181,7 @@ impl RequestRecord {
         self.0.facts.lock().refused_route = Some(route_name::without_values(method, path));
     }
 
-    /// Records the choice for the next attempt.
+    /// Records the routing decision for the next attempt.
     pub(crate) fn set_pick(&self, pick: PickRecord) {
         self.0.facts.lock().pick = Some(pick);
     }
@@ -200,22 +206,24 @@ impl RequestRecord {
         });
     }
 
-    /// Records that the request asks an engine to compute.
+    /// Records that the request runs inference.
     pub(crate) fn mark_computing(&self) {
         self.0.facts.lock().computes = true;
     }
 
-    /// Records that a request without an end need not have been cancelled.
+    /// Records that the response may be hidden, so that a missing end does not count as a
+    /// cancellation.
     pub(crate) fn expect_no_response(&self) {
         self.0.facts.lock().is_response_hidden = true;
     }
 
-    /// Records the status that the client gets. The first one counts, because it has been sent.
+    /// Records the status sent to the client. Later calls are ignored, because the first status is
+    /// already sent.
     pub(crate) fn set_status(&self, status: u16) {
         self.0.facts.lock().status.get_or_insert(status);
     }
 
-    /// Records that the first token of a stream passes now.
+    /// Records the TTFT of a stream as the time elapsed so far.
     pub(crate) fn mark_first_token(&self) {
         self.0.facts.lock().ttft = Some(self.0.began.elapsed());
     }
@@ -228,20 +236,22 @@ impl RequestRecord {
         self.0.facts.lock().usage
     }
 
-    /// Records what the request has lost of its conversation's previous turn.
+    /// Records the prefix that the request lost since its conversation's previous turn.
     pub(crate) fn set_loss(&self, loss: LostPrefix) {
         self.0.facts.lock().loss = Some(loss);
     }
 
-    /// Records how the request ends. The first end counts: a stream with an error event is not served when it closes.
+    /// Records how the request ends. The first end wins, so a stream with an error event does not
+    /// count as served when it closes.
     pub(crate) fn end(&self, end: RequestEnd) {
-        // A record without an end counts as cancelled anyway, and a refusal may still explain why.
+        // Do not store `Cancelled`: it is the default, and a later refusal may give a more specific
+        // reason.
         if end != RequestEnd::Cancelled {
             self.0.facts.lock().end.get_or_insert(end);
         }
     }
 
-    /// Records that the client gets a refusal.
+    /// Records a refusal as the request's status and end.
     pub(crate) fn refuse(&self, refusal: &Refusal) {
         self.set_status(refusal.status());
         self.end(RequestEnd::Refused(refusal.reason));
@@ -278,12 +288,13 @@ impl Drop for OpenRecord {
 }
 
 impl RequestFacts {
-    /// An unlisted name may be a new adapter, so engines are tried. If they lack it, the client has made the error.
+    /// Returns true for a 404 on an unlisted model, which is a client error. Such a name is still
+    /// sent to engines, because it may be a new adapter.
     fn is_unknown_model(&self, status: u16) -> bool {
         self.is_model_unlisted && status == 404
     }
 
-    /// Adds attributes to the request's span, with OpenTelemetry's names where it has them.
+    /// Adds attributes to the request's span, using OpenTelemetry's names where they exist.
     fn describe(&self, span: &tracing::Span, end: RequestEnd) {
         let attributes = [
             ("kvindex.request_id", Some(self.id.as_str())),
@@ -349,7 +360,8 @@ impl RequestFacts {
     }
 }
 
-/// Returns a time in milliseconds with three decimals: a number, which tools for logs can compare.
+/// Converts a duration to milliseconds with three decimals, so that log tools can compare it as a
+/// number.
 pub(super) fn milliseconds(time: Duration) -> f64 {
     time.as_micros() as f64 / 1000.0
 }

@@ -19,15 +19,15 @@ const LAST_PICKS: usize = 50;
 
 type CountsByOutcome = Family<[(&'static str, &'static str); 2], Counter>;
 
-/// The engine that has sent a response.
+/// The engine that served a request, relative to the pick.
 #[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum ServedBy {
     Pick,
     Fallback,
-    /// An engine that the picker has not named.
+    /// An engine that the picker did not choose.
     Other,
-    /// The gateway has not told.
+    /// The gateway did not report the engine.
     Unreported,
 }
 
@@ -68,7 +68,7 @@ impl GatewayStatus {
             net: NetMetrics::default(),
             last_picks: Mutex::default(),
         };
-        // Alerts on an increase need these series from the start.
+        // Create these series at zero, so that alerts detect their first increase.
         for reason in BlindReason::VARIANTS {
             status
                 .blind

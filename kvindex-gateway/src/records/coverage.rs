@@ -1,24 +1,25 @@
-//! How well the gateway knows where a request's prompt is cached, and why. docs/reference/routing.md has each reason.
+//! How much of a request's prompt was looked up in the index, and why. docs/reference/routing.md
+//! lists the reasons.
 
 pub(crate) use kvindex_engines::BlindReason;
 use kvindex_engines::{PartialPrompt, TOO_SHORT};
 
-/// How well the gateway knows where a request's prompt is cached.
+/// How much of a request's prompt was looked up in the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Coverage {
-    /// The index has answered for the whole prompt.
+    /// The whole prompt was looked up.
     Matched,
-    /// The index has answered for a part of the prompt.
+    /// A part of the prompt was looked up.
     Partial(MatchedPart),
-    /// The index was not asked, because a match would save less time than the token ids take.
+    /// The lookup was skipped, because tokenizing would take longer than a cache hit could save.
     TooShort,
-    /// The index has no reliable answer.
+    /// No reliable lookup result is available.
     Blind(BlindReason),
     /// The request has no prompt that the gateway can find.
     NotUnderstood(OtherRequest),
 }
 
-/// The part of a prompt that the index has answered for.
+/// The part of a prompt that was looked up in the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum MatchedPart {
@@ -58,7 +59,8 @@ impl Coverage {
         }
     }
 
-    /// Returns the name of the reason if the choice lacks an answer of the index that could have improved it.
+    /// Returns the name of the reason if the request was routed without an index lookup that could
+    /// have helped.
     pub(crate) fn unknown(self) -> Option<&'static str> {
         match self {
             Self::Matched | Self::Partial(_) | Self::TooShort => None,

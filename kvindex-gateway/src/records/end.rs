@@ -1,4 +1,5 @@
-//! How a request has ended, and who is to blame. This value is made once, and everything else follows from it:
+//! How a request ended, and which party is at fault. The end is determined once, and all other
+//! results derive from it:
 //!
 //! | end | log | the client's result | breakers | schedulers |
 //! |---|---|---|---|---|
@@ -9,7 +10,7 @@
 //! | `EngineRefused` | `engine_refused` | invalid | a rejection, if another engine may serve the request | as `EngineFailed` |
 //! | `EngineFailed` | `engine_failed` | failed | the failure | failed, if the breakers blame the engine |
 //!
-//! An attempt that fails has such a value too. It becomes that of the request if no retry follows.
+//! A failed attempt has an end too, which becomes the request's end if no retry follows.
 
 use axum::http::StatusCode;
 use kvindex_resilience::{Failure, Outcome};
@@ -19,40 +20,45 @@ use crate::refusal::RefusalReason;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum RequestEnd {
-    /// The whole answer has passed.
+    /// The whole response was forwarded.
     Served,
-    /// Picker or router has refused the request, or has ended it.
+    /// The picker or router refused or aborted the request.
     Refused(RefusalReason),
-    /// An engine has answered with an error that blames the request. With [`Failure::Rejected`], the engine may be the
-    /// cause all the same.
+    /// An engine returned an error that blames the request. With [`Failure::Rejected`], the engine
+    /// may still be the cause.
     EngineRefused(Option<Failure>),
-    /// An engine has answered with an error of its own, or has stopped answering. `None` if a proxy hides which one.
+    /// An engine returned an error of its own, or stopped responding. `None` if a proxy hides which
+    /// engine failed.
     EngineFailed(Option<Failure>),
-    /// The client has left. A picker sees the same if the gateway loses the engine within a response.
+    /// The client disconnected. To a picker, a gateway that loses the engine during a response
+    /// looks the same.
     Cancelled,
-    /// The gateway does not show the picker how responses end.
+    /// The gateway does not report to the picker how responses end.
     Unreported,
 }
 
-/// Decides what a *rejection* means for one request: an error status that blames the request, such as 400, 401 or 422.
+/// How to handle a *rejection* of one request: an error status that blames the request, such as
+/// 400, 401 or 422.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StatusRules {
     /// No other engine could serve the request, so a rejection says nothing about this one.
     Pinned,
-    /// No engine has served the request's key. Anybody can send such requests, so their 401 or 403 gets no retry.
+    /// No engine has served the request's API key. Such requests need no valid key, so a 401 or 403
+    /// is not retried.
     UnknownKey,
     KnownKey,
 }
 
 impl StatusRules {
-    /// Returns `None` for a success, and for an error that only the request can have caused.
+    /// Classifies a status; `None` for a success, or for an error that only the request can have
+    /// caused.
     fn failure_of(self, status: StatusCode) -> Option<Failure> {
         let is_error = status.is_client_error() || status.is_server_error();
         let is_rejection = is_error && self != Self::Pinned;
         Failure::of_status(status.as_u16()).or(is_rejection.then_some(Failure::Rejected))
     }
 
-    /// Returns the failure of a status after which the router may try another engine.
+    /// Returns the failure for `status` if the router may retry on another engine.
     pub(crate) fn retried_failure(self, status: StatusCode) -> Option<Failure> {
         if self == Self::UnknownKey && is_about_key(status) {
             return None;
@@ -66,7 +72,7 @@ pub(crate) fn is_about_key(status: StatusCode) -> bool {
 }
 
 impl RequestEnd {
-    /// Returns the end of a request whose engine has answered with an error.
+    /// Classifies an engine's error status.
     pub(crate) fn of_engine_error(status: StatusCode, rules: StatusRules) -> Self {
         match rules.failure_of(status) {
             None => Self::EngineRefused(None),
@@ -74,7 +80,7 @@ impl RequestEnd {
         }
     }
 
-    /// Returns the end of a request whose attempt has failed.
+    /// Classifies a failed attempt.
     pub(crate) fn of_failure(failure: Option<Failure>) -> Self {
         match failure {
             Some(Failure::Rejected) => Self::EngineRefused(failure),
@@ -82,7 +88,7 @@ impl RequestEnd {
         }
     }
 
-    /// Returns what the breakers learn.
+    /// Returns the outcome to report to the circuit breakers.
     pub(crate) fn for_breakers(self, may_retry: bool) -> Outcome {
         match self {
             Self::Served | Self::Unreported => Outcome::Served,
@@ -101,7 +107,7 @@ impl RequestEnd {
         self.into()
     }
 
-    /// Returns why the client has got an error; `None` if it has got none.
+    /// Returns the reason for the error that the client received, if any.
     pub(super) fn error_reason(self) -> Option<&'static str> {
         match self {
             Self::Refused(reason) => Some(reason.name()),

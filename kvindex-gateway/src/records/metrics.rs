@@ -13,13 +13,14 @@ use super::RequestEnd;
 use super::access_log::RequestFacts;
 use super::traffic::result_of;
 
-/// Number of models that get series of their own, about 50 each. Series stay after their model has left.
+/// Maximum number of models with their own series, about 50 each. Series remain after their model
+/// is removed.
 const MAX_MODELS: usize = 256;
-/// The label of requests for no model of the index.
+/// The label of requests whose model is not in the index.
 const UNKNOWN_MODEL: &str = "unknown";
 /// The label of the models beyond [`MAX_MODELS`].
 const OTHER_MODELS: &str = "other";
-/// The result of the requests that the four figures leave out.
+/// The `result` label of requests that the traffic statistics exclude.
 const OTHER_REQUESTS: &str = "other";
 
 pub(crate) type CountsByLabel = Family<[(&'static str, &'static str); 1], Counter>;
@@ -39,7 +40,8 @@ pub(crate) struct ResponseMetrics {
     output_tokens: ByModel<Counter>,
 }
 
-/// Returns a histogram from 10 ms, a short cached prompt, to 22 minutes, a very long answer.
+/// Creates a histogram with buckets from 10 ms (a short cached prompt) to 22 minutes (a very long
+/// response).
 fn time_histogram() -> Histogram {
     Histogram::new(exponential_buckets(0.01, 2.0, 18))
 }
@@ -68,7 +70,8 @@ impl ResponseMetrics {
             let histogram = self.ttft.get_or_create(&by_model);
             histogram.observe(time.as_secs_f64());
         }
-        // Time only served requests, because quick refusals would make an overloaded fleet look fast.
+        // Time only served requests, because quick refusals would make an overloaded fleet look
+        // fast.
         if end == RequestEnd::Served {
             let histogram = self.duration.get_or_create(&by_model);
             histogram.observe(duration.as_secs_f64());
@@ -111,7 +114,7 @@ impl ResponseMetrics {
         if labels.len() >= MAX_MODELS {
             return OTHER_MODELS.to_owned();
         }
-        // The library writes the value of a label as it is.
+        // The Prometheus client does not escape label values.
         let label = model
             .replace('\\', r"\\")
             .replace('"', r#"\""#)

@@ -1,5 +1,5 @@
-//! What a gateway writes down about its requests: the access log, the metrics, and the reports for the nodes' screens.
-//! It is the lowest layer, and knows neither engines nor the pipeline.
+//! A gateway's request records: the access log, the metrics, and the reports for the nodes' status
+//! pages. This is the lowest layer, and depends on neither the fleet nor the pipeline.
 
 mod access_log;
 mod counters;

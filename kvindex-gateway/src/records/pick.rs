@@ -1,4 +1,4 @@
-//! The choice of engines for one attempt.
+//! The record of one attempt's routing decision.
 
 use kvindex_scheduler::Plan;
 use std::time::{Duration, Instant};
@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 use super::Coverage;
 use crate::headers::HeaderList;
 
-/// One pick, as seen from the engine that computes the prompt. Lengths are in tokens.
+/// One routing decision. Per-engine values refer to the engine that computes the prompt. Lengths
+/// are in tokens.
 #[derive(Debug)]
 pub(crate) struct PickRecord {
     pub(crate) at: Instant,
-    /// Without the time in the queue.
+    /// Time from the request's arrival to the pick, excluding the time in the queue.
     pub(crate) took: Duration,
     pub(crate) waited: Duration,
-    /// The engines by their addresses.
+    /// The plan, with each engine identified by its address.
     pub(crate) plan: Plan<String>,
     pub(crate) worker: String,
     pub(crate) reason: &'static str,
@@ -59,7 +60,8 @@ impl PickRecord {
         self.plan.is_pair().then_some(self.plan.first().as_str())
     }
 
-    /// Returns a text such as `pull 10.0.0.7:8000, serve 10.0.0.8:8000`; `None` if the plan has only one step.
+    /// Returns a text such as `pull 10.0.0.7:8000, serve 10.0.0.8:8000`; `None` if the plan has
+    /// only one step.
     pub(crate) fn steps(&self) -> Option<String> {
         if !self.plan.is_pair() && self.plan.pull().is_none() {
             return None;
@@ -69,7 +71,7 @@ impl PickRecord {
         Some(Vec::from_iter(texts).join(", "))
     }
 
-    /// Returns the tokens that the plan's pull is to bring.
+    /// Returns the number of tokens that the plan pulls, if it has a pull.
     pub(crate) fn pull_tokens(&self) -> Option<u32> {
         self.plan.pull().map(|pull| pull.tokens)
     }

@@ -1,15 +1,16 @@
-//! Names a refused route for the log. An operator needs to see which route clients miss, but a path may also contain
-//! an id or a key.
+//! Formats a refused route for the log. Operators need to see which unsupported routes clients
+//! call, but a path may contain an id or a key.
 
 use axum::http::Method;
 
-/// The longest route of an engine has five segments.
+/// Maximum number of logged path segments. The longest engine route has five.
 const MAX_SEGMENTS: usize = 6;
-/// The longest word in an engine's route has about 30 letters, and the longest method 7.
+/// Maximum length of a logged segment or method. The longest word in an engine's route has about 30
+/// letters, and the longest method 7.
 const MAX_WORD_BYTES: usize = 32;
 
-/// Returns the method and the path, with `*` for each segment that is not a word or a version. For example, it returns
-/// `GET /v1/files/*` for `/v1/files/file-9f2`.
+/// Returns the method and the path, with `*` for each segment that is not a word or a version. For
+/// example, it returns `GET /v1/files/*` for `/v1/files/file-9f2`.
 pub(super) fn without_values(method: &Method, path: &str) -> String {
     let method = Some(method.as_str()).filter(|name| name.len() <= MAX_WORD_BYTES);
     let mut name = format!("{} ", method.unwrap_or("*"));

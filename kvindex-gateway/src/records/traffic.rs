@@ -26,16 +26,16 @@ impl ResultReports {
         }
     }
 
-    /// Returns the number of requests that no node has been told about.
+    /// Returns the number of requests whose report reached no node.
     pub(crate) fn lost_reports(&self) -> u64 {
         self.client.stats().lost_reports
     }
 }
 
-/// Returns how a request counts in the four figures; `None` if it does not.
+/// Returns a request's result for the traffic statistics; `None` if the request is excluded.
 ///
-/// A request counts if it asks an engine to compute, or was refused before that could be known. Lists of models and a
-/// browser's request for its icon would only dilute the figures.
+/// A request counts if it runs inference, or was refused before that was known. Requests for model
+/// lists or a favicon would only dilute the statistics.
 pub(super) fn result_of(facts: &RequestFacts, end: RequestEnd) -> Option<RequestResult> {
     let may_compute = match end {
         RequestEnd::Refused(reason) => facts.computes || reason != RefusalReason::OtherRoute,
@@ -47,17 +47,19 @@ pub(super) fn result_of(facts: &RequestFacts, end: RequestEnd) -> Option<Request
         RequestEnd::EngineRefused(_) => RequestResult::Invalid,
         RequestEnd::Refused(reason) if reason.is_fault_of_request() => RequestResult::Invalid,
         RequestEnd::EngineFailed(_) | RequestEnd::Refused(_) => RequestResult::Failed,
-        // A known status was a success here, because an error status would have given the request another end.
+        // A known status was a success here, because an error status would have given the request
+        // another end.
         RequestEnd::Unreported if facts.status.is_some() => RequestResult::Served,
         RequestEnd::Unreported => RequestResult::Unknown,
     };
     may_compute.then_some(result)
 }
 
-/// Returns the report about a request. Takes the names out of `facts`.
+/// Builds the report of a finished request. Moves the names out of `facts`.
 fn finished_request(facts: &mut RequestFacts, result: RequestResult) -> v1::RequestReport {
     let mut worker = std::mem::take(&mut facts.worker);
-    // A request that is still invalid after a retry is its client's mistake, so it counts against no engine.
+    // A request that is still invalid after a retry is its client's mistake, so it counts against
+    // no engine.
     if result == RequestResult::Invalid && facts.attempts > 1 {
         worker.clear();
     }
@@ -67,7 +69,7 @@ fn finished_request(facts: &mut RequestFacts, result: RequestResult) -> v1::Requ
     };
     v1::RequestReport {
         rejected_by,
-        // A gateway serves the default tenant of its token.
+        // Leave the tenant unset: a gateway serves the default tenant of its token.
         request: Some(v1::RoutedRequest {
             model: facts.model.take().unwrap_or_default(),
             plan: vec![v1::ReservedStep::new(v1::StepKind::Serve, worker, 0)],

@@ -1,10 +1,12 @@
-//! Tells browsers which web pages may call the router (CORS).
+//! Controls which web pages may call the router (CORS).
 //!
-//! The router decides this, and replaces the engines' CORS headers: a preflight names no model, and the router's own
-//! responses need the headers too. It never allows cookies, because a client's key is an ordinary header.
+//! The router replaces the engines' CORS headers with its own, because a preflight names no model,
+//! and the router's own responses need the headers too. It never allows cookies, because a client's
+//! key is an ordinary header.
 //!
-//! Every request of another page is refused, not only its preflight: a POST with the type `text/plain` has none, and
-//! would make an engine compute. Desktop applications send origins that no ordinary web page can have, and are always allowed.
+//! Every request from a disallowed origin is refused, not only its preflight: a `text/plain` POST
+//! needs no preflight, and would run inference. Desktop applications send origins that no ordinary
+//! web page can have, and are always allowed.
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
@@ -19,7 +21,7 @@ use crate::server::AllowedPage;
 
 /// The methods of the router's routes.
 const METHODS: &str = "GET, POST, DELETE";
-/// Seconds for which a browser may reuse the answer to a preflight, as with vLLM and SGLang.
+/// Seconds for which a browser may cache a preflight response, as with vLLM and SGLang.
 const MAX_AGE_SECONDS: u32 = 600;
 
 /// The origins of the web pages that may call the router, besides its own. The default is none.
@@ -37,7 +39,7 @@ impl Default for AllowedOrigins {
     }
 }
 
-/// A text that names no [`AllowedOrigins`].
+/// The error returned when parsing [`AllowedOrigins`] fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("must be *, none, or origins without a path, such as https://chat.example.com")]
 pub struct InvalidOrigins;
@@ -45,7 +47,7 @@ pub struct InvalidOrigins;
 impl FromStr for AllowedOrigins {
     type Err = InvalidOrigins;
 
-    /// Parses `*`, `none`, or origins with commas between them.
+    /// Parses `*`, `none`, or a comma-separated list of origins.
     fn from_str(text: &str) -> Result<Self, InvalidOrigins> {
         match text {
             "*" => return Ok(Self::Any),
@@ -104,7 +106,8 @@ impl OriginCheck {
     }
 }
 
-/// Returns true for the origin of a desktop application, such as `tauri://localhost` or `http://tauri.localhost`.
+/// Returns true for the origin of a desktop application, such as `tauri://localhost` or
+/// `http://tauri.localhost`.
 fn is_application(origin: &HeaderValue) -> bool {
     let origin = origin.to_str().unwrap_or_default().to_ascii_lowercase();
     match origin.split_once("://") {
@@ -118,7 +121,8 @@ fn is_application(origin: &HeaderValue) -> bool {
     }
 }
 
-/// Returns the response to a preflight request. Adds the CORS headers to any other response to a web page.
+/// Middleware that answers preflights, refuses disallowed origins, and adds CORS headers to
+/// responses for web pages.
 pub(super) async fn answer(
     State(check): State<Arc<OriginCheck>>,
     mut request: Request,

@@ -1,15 +1,15 @@
-//! Lets a client get only whole server-sent events, and writes the event with which each API reports an error.
+//! Buffers server-sent events until they are complete, and formats each API's error event.
 
 use axum::body::Bytes;
 use axum::http::{HeaderMap, header};
 use kvindex_engines::Api;
 use serde_json::{Value, json};
 
-/// The longest event that is kept back until it is complete. The last event of Responses repeats the whole answer, and
-/// 128,000 tokens have about 500 KiB.
+/// Maximum size of a buffered event. The last event of the Responses API repeats the whole output,
+/// and 128,000 tokens take about 500 KiB.
 const MAX_EVENT_BYTES: usize = 1 << 20;
 
-/// Returns true if a body with these headers consists of events, and is not compressed.
+/// Returns true if the headers describe an uncompressed SSE stream.
 pub(super) fn is_event_stream(headers: &HeaderMap) -> bool {
     let content_type = headers.get(header::CONTENT_TYPE);
     let content_type = content_type.and_then(|value| value.to_str().ok());
@@ -22,7 +22,7 @@ pub(super) fn is_event_stream(headers: &HeaderMap) -> bool {
 /// The form in which a client expects an error within a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ErrorForm {
-    /// That of chat and completions, which the engines' other streams use too.
+    /// The format of chat and completions, which the engines' other streams also use.
     Chat,
     Responses,
     Messages,
@@ -30,7 +30,7 @@ pub(super) enum ErrorForm {
 
 impl ErrorForm {
     pub(super) fn of_path(path: &str) -> Self {
-        // A stored response can be streamed too.
+        // Match by prefix, because a stored response can be streamed too.
         if path.starts_with(Api::Responses.path()) {
             Self::Responses
         } else if path.starts_with(Api::Messages.path()) {
@@ -40,14 +40,16 @@ impl ErrorForm {
         }
     }
 
-    /// Returns the event for `error`, an object with a `message`, in a stream that has had `earlier_events`.
+    /// Formats `error`, an object with a `message`, as an event. `earlier_events` is the number of
+    /// events already in the stream.
     pub(super) fn event(self, error: &Value, earlier_events: u64) -> String {
         let message = &error["message"];
         let kind = error["type"].as_str().unwrap_or("server_error");
         match self {
             Self::Chat => format!("data: {}\n\n", json!({"error": error})),
             Self::Responses => {
-                // The API defines all fields but `error`. OpenAI's client raises an exception only for that one.
+                // `error` is the only field that the API does not define, but OpenAI's client
+                // raises an exception only if it is present.
                 let data = json!({
                     "type": "error",
                     "code": kind,
@@ -70,18 +72,20 @@ impl ErrorForm {
     }
 }
 
-/// Lets only whole events pass, because a client that gets half of one fails on its JSON before it reads the error.
+/// Buffers each event until it is complete. A client that receives a partial event fails to parse
+/// its JSON, and never reads the error that follows.
 #[derive(Debug, Default)]
 pub(super) struct EventBuffer {
-    /// The part of the current event that has not been passed on.
+    /// The part of the current event that is not forwarded yet.
     incomplete: Vec<u8>,
-    /// Whether the current event is too long, so that a part of it has been passed on.
+    /// Whether the current event is too long to buffer, and is forwarded in parts.
     is_overlong: bool,
 }
 
 impl EventBuffer {
-    /// Adds a piece of the stream, and returns the bytes that may pass now. `incomplete_bytes` is that of a
-    /// [`ResponseReader`](kvindex_engines::ResponseReader) that has read the piece. A piece of whole events is not copied.
+    /// Adds a chunk of the stream, and returns the bytes to forward now. `incomplete_bytes` comes
+    /// from a [`ResponseReader`](kvindex_engines::ResponseReader) that has read the chunk. A chunk
+    /// of whole events is not copied.
     pub(super) fn push(&mut self, piece: &Bytes, incomplete_bytes: usize) -> Bytes {
         let mut passing = piece.len().saturating_sub(incomplete_bytes);
         if passing > 0 {
@@ -103,7 +107,8 @@ impl EventBuffer {
         earlier.into()
     }
 
-    /// Lets the current event pass with the next piece, even if it is incomplete then.
+    /// Stops buffering the current event. It is forwarded with the next chunk, even if still
+    /// incomplete.
     pub(super) fn stop_keeping_event(&mut self) {
         self.is_overlong = true;
     }
@@ -112,7 +117,7 @@ impl EventBuffer {
         self.incomplete.capacity()
     }
 
-    /// Returns the bytes that are kept back, for a stream that its engine has ended in order.
+    /// Takes the buffered bytes, after the engine ended the stream normally.
     pub(super) fn take_rest(&mut self) -> Bytes {
         std::mem::take(&mut self.incomplete).into()
     }

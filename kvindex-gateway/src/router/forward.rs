@@ -1,7 +1,8 @@
 //! Sends a request to the engines of one route, and waits for the first output.
 //!
-//! An engine sends the headers of a stream, and maybe some events, before it computes anything. Only output shows that it
-//! works, and until then the request can still go to another engine.
+//! An engine sends a stream's headers, and possibly some events, before it computes anything. Only
+//! output proves that the engine works, and until then the request can be retried on another
+//! engine.
 
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::http::StatusCode;
@@ -26,10 +27,12 @@ use crate::pipeline::{InFlight, Route, RouteTarget};
 use crate::records::StatusRules;
 use crate::refusal::{Refusal, RefusalReason};
 
-/// The most bytes that are kept back before the first output. Opening events and comments have far fewer.
+/// Maximum number of bytes buffered before the first output. Opening events and comments are far
+/// smaller.
 const MAX_KEPT_BYTES: usize = 32 << 10;
 
-/// Hop-by-hop headers (RFC 9110, 7.6.1), which are not forwarded. Headers named by `connection` are removed too.
+/// Hop-by-hop headers (RFC 9110, 7.6.1), which are not forwarded. Headers named by `connection` are
+/// removed too.
 const HOP_BY_HOP: [HeaderName; 10] = [
     header::HOST,
     header::CONNECTION,
@@ -43,7 +46,7 @@ const HOP_BY_HOP: [HeaderName; 10] = [
     header::UPGRADE,
 ];
 
-/// Is dropped when the last engine has its body.
+/// A guard that is dropped once the request body is written to the last engine.
 pub(super) type Writing = Arc<oneshot::Sender<()>>;
 
 /// One attempt at a client's request.
@@ -53,30 +56,33 @@ pub(super) struct Forwarding<'a> {
     pub(super) route: &'a Route,
     pub(super) response_form: ResponseForm,
     pub(super) status_rules: StatusRules,
-    /// Headers for the client that explain the choice.
+    /// Response headers that explain the routing decision.
     pub(super) explanation: &'a HeaderList,
     pub(super) keep_alive: &'a KeepAlive,
-    /// When a client or a proxy needs a sign of life. Equal for all attempts.
+    /// Deadline for sending the first bytes, so that the client or a proxy does not time out. The
+    /// same for all attempts.
     pub(super) silent_until: Instant,
 }
 
 /// A failed attempt.
 #[derive(Debug)]
 pub(super) struct AttemptError {
-    /// `None` if a proxy hides which engine has failed. No retry at another engine follows then.
+    /// The kind of failure; `None` if a proxy hides which engine failed, which rules out a retry on
+    /// another engine.
     pub(super) failure: Option<Failure>,
-    /// Whether the proxy is down or has refused the request, so that the router may call the engines itself.
+    /// Whether the proxy is down or has refused the request, so that the router may call the
+    /// engines itself.
     pub(super) is_proxy_unusable: bool,
-    /// The status that the engine has sent; `None` if it has sent none.
+    /// The status that the engine returned, if any.
     pub(super) engine_status: Option<StatusCode>,
-    /// For the log.
+    /// A description of the error, for the log.
     pub(super) cause: String,
-    /// What the client gets if no retry follows. It does not name the engine.
+    /// The response for the client if no retry follows. It does not name the engine.
     pub(super) response: Box<Response>,
 }
 
 impl AttemptError {
-    /// Creates the error of an engine that has sent no response.
+    /// Creates the error for an engine that sent no response.
     pub(super) fn unanswered(failure: Failure, cause: String) -> Self {
         let refusal = Refusal::new(RefusalReason::EngineFailed, cause.as_str());
         Self {
@@ -98,7 +104,7 @@ impl AttemptError {
         }
     }
 
-    /// Returns this error as that of a proxy, for which no engine is to blame.
+    /// Attributes this error to a proxy, so that no engine is blamed.
     fn of_proxy(self, is_proxy_unusable: bool) -> Self {
         Self {
             failure: None,
@@ -109,7 +115,7 @@ impl AttemptError {
     }
 }
 
-/// A body on its way to an engine. hyper drops it when it has written the last byte.
+/// A request body for an engine. hyper drops it after writing the last byte.
 struct OutgoingBody {
     text: Bytes,
     _writing: Writing,
@@ -122,7 +128,8 @@ impl AsRef<[u8]> for OutgoingBody {
 }
 
 impl Forwarding<'_> {
-    /// Returns the response for the client. Drops `writing`, and the request, when the last engine has its body.
+    /// Runs the attempt, and returns the response for the client. Drops `writing` and the request
+    /// once the body is written to the last engine.
     pub(super) async fn run(
         self,
         flight: &mut InFlight,
@@ -130,7 +137,7 @@ impl Forwarding<'_> {
         dispatch: Dispatch,
         writing: Writing,
     ) -> Result<Response, AttemptError> {
-        // The calls of a pair are boxed, so that other requests need not keep memory for them.
+        // Box the futures for pairs, so that they do not enlarge the future of every other request.
         match dispatch {
             Dispatch::Single(body) => {
                 let call = watched(with_body(call, body), writing);
@@ -164,10 +171,11 @@ impl Forwarding<'_> {
             authority,
             is_https: false,
         };
-        // A proxy does not tell which engine has rejected a request.
+        // A proxy does not report which engine rejected a request.
         let rules = StatusRules::Pinned;
         match self.exchange(&proxy, call, self.response_form, rules).await {
-            // InferNex's proxy refuses an engine that it has not discovered yet, which takes it 10 s by default.
+            // InferNex's proxy refuses an engine that it has not discovered yet, which takes it
+            // 10 s by default.
             Ok(response) if response.status() == StatusCode::BAD_REQUEST => {
                 Err(AttemptError::answered(None, response).of_proxy(true))
             }
@@ -179,7 +187,8 @@ impl Forwarding<'_> {
         }
     }
 
-    /// Returns the time for which an engine may stay without output. A pull that fails must not use that up.
+    /// Returns the timeout for the first output. It is extended for a pull, so that a failing pull
+    /// does not use it up.
     fn time_limit(&self) -> Duration {
         let limit = self.router.options.answer_timeout.unwrap_or(Duration::MAX);
         if self.route.plan.pull().is_some() {
@@ -189,7 +198,7 @@ impl Forwarding<'_> {
         }
     }
 
-    /// Adds the headers that explain the choice.
+    /// Adds the headers that explain the routing decision.
     pub(super) fn explained(&self, mut headers: HeaderMap) -> HeaderMap {
         for (name, value) in self.explanation {
             insert(&mut headers, name, value);
@@ -268,7 +277,8 @@ impl Forwarding<'_> {
     }
 }
 
-/// Returns the start of a body, and the status of the error if it ends in one.
+/// Reads a body up to its first output or error event. Returns the bytes read, and the error's
+/// status, if any.
 async fn read_until_output(
     body: &mut BodyDataStream,
     form: ResponseForm,
@@ -292,8 +302,8 @@ async fn read_until_output(
                 _ => has_output = true,
             }
         }
-        // Keep back only the start of a stream, which SSE comments can keep alive. If an engine sends whitespace to
-        // keep an unstreamed response alive, the client must get that at once.
+        // Buffer only the start of a stream, which SSE comments can keep alive. Whitespace that an
+        // engine sends to keep an unstreamed response alive must reach the client immediately.
         let may_keep_back = form == ResponseForm::Streamed && start.len() < MAX_KEPT_BYTES;
         if has_output || piece.is_none() || !may_keep_back {
             return Ok((start.into(), None));
@@ -302,7 +312,8 @@ async fn read_until_output(
     }
 }
 
-/// Returns the client's call with these fields, which then no longer keep the memory of its body.
+/// Replaces the call's body if `body` was modified. Consumes `body`, so that it no longer keeps the
+/// original bytes in memory.
 pub(super) fn with_body(mut call: EngineCall, body: Option<RequestBody>) -> EngineCall {
     if let Some(text) = body.and_then(|body| body.changed_text()) {
         call.body = text;
@@ -319,9 +330,10 @@ pub(super) fn watched(mut call: EngineCall, writing: Writing) -> EngineCall {
     call
 }
 
-/// Returns the headers of a client that an engine gets.
+/// Returns the client headers to forward to an engine.
 pub(super) fn headers_for_engine(headers: &HeaderMap) -> HeaderMap {
-    // Hop-by-hop headers go first: a `connection` header must not remove the router's own headers later.
+    // Remove hop-by-hop headers now, so that a `connection` header cannot remove the headers that
+    // the router adds later.
     let mut passed = without_hop_by_hop(headers);
     for name in headers.keys().filter(|name| is_reserved(name.as_str())) {
         passed.remove(name);
@@ -344,7 +356,7 @@ fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
     passed
 }
 
-/// Sets a header, unless the value is not valid in one.
+/// Sets a header, unless `value` is not a valid header value.
 pub(super) fn insert(headers: &mut HeaderMap, name: &'static str, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         headers.insert(name, value);

@@ -1,10 +1,11 @@
 //! Keeps a client's stream alive while its request can still move to another engine.
 //!
-//! The router keeps the start of a stream back until its first output. If that takes until [`MAX_SILENCE`] after the
-//! request's arrival, the client gets the headers of the engine that has accepted the request. From then on it gets a
-//! comment whenever an engine sends anything but output. Neither ties the request to that engine. The router sends both
-//! itself while the prefill engine of a pair computes the prompt, and while a request waits for a higher priority or
-//! for admission.
+//! The router buffers the start of a stream until its first output. If there is none within
+//! [`MAX_SILENCE`] of the request's arrival, the router forwards the headers of the engine that
+//! accepted the request. After that, it sends an SSE comment whenever an engine sends anything but
+//! output. Neither commits the request to that engine. The router generates headers and comments
+//! itself during a pair's prefill, and while a request waits behind a higher priority or for
+//! admission.
 //!
 //! [`MAX_SILENCE`]: crate::pipeline::MAX_SILENCE
 
@@ -21,14 +22,15 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::events::{ErrorForm, is_event_stream};
 use super::relay::break_off;
 
-/// An empty comment of a stream of server-sent events.
+/// An empty SSE comment.
 const COMMENT: &str = ":\n\n";
 /// Time between the router's own comments, as the standard for server-sent events suggests.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
-/// The longest error that becomes an event. Those of engines have a few hundred bytes.
+/// Maximum size of an error body that is converted to an event. Engine errors are a few hundred
+/// bytes.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
-/// Receives the signs of life of one request's engines.
+/// Records the headers and keep-alive data that a request's engines send before their first output.
 #[derive(Debug, Default)]
 pub(super) struct KeepAlive(watch::Sender<Option<AcceptedStream>>);
 
@@ -36,13 +38,15 @@ pub(super) struct KeepAlive(watch::Sender<Option<AcceptedStream>>);
 #[derive(Debug)]
 struct AcceptedStream {
     headers: HeaderMap,
-    /// When the client must get them.
+    /// Deadline for sending `headers` to the client.
     due: Instant,
-    /// Whether the engine has sent comments or opening events. Otherwise the body may be compressed, or no stream.
+    /// Whether the engine sent comments or opening events. Without them, the body may be
+    /// compressed, or not a stream.
     has_filler: bool,
 }
 
-/// Turns the signs of life into a response.
+/// Starts the client's response before the first output, from the activity that `KeepAlive`
+/// records.
 #[derive(Debug)]
 pub(super) struct EarlyResponse {
     accepted: watch::Receiver<Option<AcceptedStream>>,
@@ -75,7 +79,8 @@ impl KeepAlive {
         });
     }
 
-    /// Keeps the stream alive during `call`, which brings neither headers nor comments.
+    /// Runs `call`, which produces neither headers nor comments, and keeps the stream alive
+    /// meanwhile.
     pub(super) async fn during<T>(
         &self,
         call: impl Future<Output = T>,
@@ -92,14 +97,16 @@ impl KeepAlive {
         }
     }
 
-    /// Records that the engine has failed, so that the client can still get the status of the next one.
+    /// Discards a failed engine's headers, so that the client can still receive the next engine's
+    /// status.
     pub(super) fn record_failure(&self) {
         self.0.send_replace(None);
     }
 }
 
 impl EarlyResponse {
-    /// Returns `answer` if it comes in time. Otherwise returns a stream that continues with its body.
+    /// Returns `answer` if it is ready before the headers are due. Otherwise starts a stream of
+    /// comments that continues with the answer's body.
     pub(super) async fn or(
         mut self,
         answer: impl Future<Output = Response> + Send + 'static,
@@ -125,7 +132,8 @@ impl EarlyResponse {
         response
     }
 
-    /// Returns `None` if the request has ended.
+    /// Waits until an accepted stream's headers are due, and returns them; `None` if the request
+    /// has ended.
     async fn headers_when_due(&mut self) -> Option<HeaderMap> {
         loop {
             let due = self
@@ -142,7 +150,8 @@ impl EarlyResponse {
         }
     }
 
-    /// Returns `None` if the request has ended.
+    /// Waits until the next keep-alive comment should be sent. Returns `None` if the request has
+    /// ended.
     async fn next_filler(&mut self) -> Option<()> {
         loop {
             self.accepted.changed().await.ok()?;
@@ -160,8 +169,8 @@ pub(super) fn event_stream_headers() -> HeaderMap {
     HeaderMap::from_iter([(header::CONTENT_TYPE, content_type)])
 }
 
-/// Returns the body of a response for a stream that has begun. An error becomes an event. Without an `error_form`, the
-/// stream can have no event, and is broken off.
+/// Returns the body that continues a stream whose headers are already sent. An error response
+/// becomes an error event, or aborts the stream if `error_form` is `None`.
 async fn continuation(response: Response, error_form: Option<ErrorForm>) -> Body {
     if response.status().is_success() {
         return response.into_body();
@@ -172,7 +181,8 @@ async fn continuation(response: Response, error_form: Option<ErrorForm>) -> Body
     }
 }
 
-/// Returns the object with the `message` of an error response. Only SGLang does not put it into `error`.
+/// Extracts the object that contains `message` from an error response. All engines except SGLang
+/// nest it under `error`.
 async fn error_of(response: Response) -> Value {
     let status = response.status();
     let body = to_bytes(response.into_body(), MAX_ERROR_BYTES).await;
@@ -194,7 +204,7 @@ mod tests {
     use axum::http::StatusCode;
     use axum::response::IntoResponse;
 
-    /// What happens to a request in one second.
+    /// One second of a simulated request.
     #[derive(Debug, Clone, Copy)]
     enum Step {
         Nothing,
@@ -205,7 +215,7 @@ mod tests {
         Prefill(u64),
     }
 
-    /// What a client has seen.
+    /// The response as the client observed it.
     #[derive(Debug)]
     struct Seen {
         status: StatusCode,

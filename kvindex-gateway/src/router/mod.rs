@@ -1,4 +1,5 @@
-//! The router: a proxy that forwards each request along the pipeline's route, and to other engines while that fails.
+//! The router: a proxy that forwards each request to the engines that the pipeline chooses, and
+//! retries failures on other engines.
 
 mod cors;
 mod events;
@@ -53,26 +54,28 @@ use upload::accept_body;
 /// Options of the router.
 #[derive(Debug, Clone)]
 pub struct RouterOptions {
-    /// The options that a picker has too.
+    /// The options shared with the picker.
     pub gateway: GatewayOptions,
     /// TLS of the clients' connections.
     pub tls: ServingTls,
-    /// Proxy that calls the pairs of the groups for which discovery has found none; it gets the pair in headers. `None`:
-    /// the router calls both engines of such a pair.
+    /// Default proxy for prefill/decode pairs, in groups for which discovery found none. It
+    /// receives the pair in headers. If `None`, the router calls both engines of such a pair.
     pub proxy: Option<HostPort>,
-    /// Maximum time until a response's first token; without streaming that is the whole response. After it,
-    /// the request fails without a retry. `None`: no limit while the engine works.
+    /// Maximum time until a response's first token; without streaming that is the whole response.
+    /// After it, the request fails without a retry. `None`: no limit while the engine works.
     pub answer_timeout: Option<Duration>,
-    /// Whether a gateway in front sets the headers with a request's objective and fairness id. If not, they come from
-    /// end users, and can only lower a priority.
+    /// Whether a gateway in front sets the headers with a request's objective and fairness id. If
+    /// not, they come from end users, and can only lower a priority.
     pub trusts_gateway_headers: bool,
     /// The web pages that may call the router from a browser.
     pub allowed_origins: AllowedOrigins,
     /// The public host names by which clients may call a loopback listener, in lower case.
     pub allowed_hosts: Vec<String>,
-    /// File that keeps the last list of engines, so that the router can restart while no node answers.
+    /// File that keeps the last list of engines, so that the router can restart while no node
+    /// answers.
     pub engines_file: Option<PathBuf>,
-    /// Time for which a stopping router still accepts requests, while load balancers notice that it is not ready.
+    /// Time for which a stopping router still accepts requests, while load balancers notice that it
+    /// is not ready.
     pub drain_delay: Duration,
 }
 
@@ -101,11 +104,11 @@ pub struct Router {
     missing_links: LogThrottle,
 }
 
-/// A client's request, while it may be needed for another attempt.
+/// A client's request, kept for retries.
 struct KeptRequest {
     request: ClientRequest,
     matched: PreparedPrompt,
-    /// With the body that the client sent.
+    /// The call to forward, with the client's original body.
     call: EngineCall,
 }
 
@@ -134,8 +137,8 @@ impl Router {
         })
     }
 
-    /// Returns the file descriptors that a router uses when HTTP/1 connections fill its memory budget: one for each
-    /// client, and one for its engine.
+    /// Returns the file descriptors that a router uses when HTTP/1 connections fill its memory
+    /// budget: one for each client, and one for its engine.
     #[must_use]
     pub fn descriptors_for(memory_budget_bytes: usize) -> usize {
         2 * (memory_budget_bytes / CONNECTION_BYTES)
@@ -147,8 +150,8 @@ impl Router {
         &self.pipeline.fleet
     }
 
-    /// Serves clients on `listener`, and probes, metrics and the status page on `admin`. After `shutdown` has resolved,
-    /// it is not ready, and returns when the last response has ended.
+    /// Serves clients on `listener`, and probes, metrics and the status page on `admin`. After
+    /// `shutdown` has resolved, it is not ready, and returns when the last response has ended.
     ///
     /// # Errors
     /// If the certificate is invalid, or a background task fails.
@@ -293,17 +296,19 @@ impl Router {
         }
     }
 
-    /// Returns the list of models, or one card. The request counts as accepted while the engines are asked.
+    /// Returns the model list, or one model card. The memory budget counts the request as accepted
+    /// while the engines are queried.
     async fn list_models(&self, head: &Parts, lease: &Lease) -> Result<ModelAnswer, Refusal> {
         lease.accept(flow_of_request(&head.headers, self.header_author()), 0)?;
         let query = ModelQuery::of_path(head.uri.path()).unwrap_or(ModelQuery::List);
         let answer = self.models.answer(&query, &head.headers).await;
-        // A list can be large, and has cost no computation. If it stays unread, it must give way to other requests.
+        // Make the response evictable if the client does not read it: a model list can be large,
+        // and cost no inference.
         lease.finish_request();
         answer
     }
 
-    /// Returns the headers that explain the choice, if the options allow them.
+    /// Returns the headers that explain the routing decision, if they are enabled.
     fn explanation(
         &self,
         request: &ClientRequest,
@@ -354,7 +359,7 @@ fn begin_record(router: &Router, lease: &Arc<Lease>, request: &Request) -> Reque
     record
 }
 
-/// Records the status that the client gets, and adds the request's id.
+/// Records the response's status, and adds the request id header.
 fn identified(mut response: Response, record: &RequestRecord) -> Response {
     record.set_status(response.status().as_u16());
     insert(response.headers_mut(), REQUEST_ID, &record.id());

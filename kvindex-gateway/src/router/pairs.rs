@@ -1,7 +1,7 @@
 //! Calls the two engines of a pair.
 //!
-//! Both calls belong to the attempt, so both connections close when one call fails or the client leaves. The engines
-//! then abort their halves.
+//! The attempt owns both calls, so both connections close when one call fails or the client
+//! disconnects. The engines then abort their requests.
 
 use axum::body::{Bytes, to_bytes};
 use axum::http::header;
@@ -22,14 +22,14 @@ use crate::refusal::MAX_BODY;
 
 /// The response of a prefill engine that has not failed.
 enum PrefillAnswer {
-    /// The body of its response.
+    /// The body of a successful response.
     Computed(Bytes),
     /// An error for the client, such as that for a prompt that is too long.
     Rejected(Response),
 }
 
 impl Forwarding<'_> {
-    /// Has the prefill engine compute the prompt, and then calls the decode engine.
+    /// Calls the prefill engine, waits for its response, and then calls the decode engine.
     pub(super) async fn call_in_sequence(
         &self,
         flight: &mut InFlight,
@@ -66,8 +66,9 @@ impl Forwarding<'_> {
             .await
     }
 
-    /// Calls both engines, and returns the decode engine's response once the prefill engine has answered too. An earlier
-    /// return would close that connection while the other prompts of a batch still need it.
+    /// Calls both engines concurrently, and returns the decode engine's response once the prefill
+    /// engine has responded too. Returning earlier would close the prefill connection while the
+    /// other prompts of a batch still need it.
     pub(super) async fn call_at_once(
         &self,
         flight: &mut InFlight,
@@ -100,7 +101,8 @@ impl Forwarding<'_> {
                         return failed;
                     }
                 },
-                // One engine hangs. Excuse the other, so that the retry may use it: it may be the only one of its role.
+                // One engine hangs. Exempt the other from blame, so that the retry can use it: it
+                // may be the only one with its role.
                 () = signals.should_leave() => flight.excuse_working_halves(),
             }
         };
@@ -118,7 +120,8 @@ impl Forwarding<'_> {
                 }
                 return Ok(response);
             }
-            // Output shows that the blocks have arrived, whatever has become of the prefill engine since.
+            // Decode output proves that the blocks arrived, even if the prefill engine failed
+            // afterwards.
             (_, Some(response)) if !is_merged => return Ok(response),
             (Ok(PrefillAnswer::Rejected(response)), _) => Ok(response),
             (Err(error), _) => Err(error),
@@ -142,7 +145,8 @@ impl Forwarding<'_> {
         }
     }
 
-    /// Keeps a client's stream alive during the prefill, which brings neither headers nor comments.
+    /// Keeps a client's stream alive during the prefill, which produces neither headers nor
+    /// comments.
     async fn keeping_alive<T>(&self, prefill: impl Future<Output = T>) -> T {
         if self.response_form == ResponseForm::Whole {
             return prefill.await;
@@ -154,8 +158,8 @@ impl Forwarding<'_> {
     }
 
     fn decode_call(&self, mut call: EngineCall, body: RequestBody) -> EngineCall {
-        // Ask for an uncompressed stream: during the prefill, the client may get the router's own headers, which name
-        // no compression.
+        // Request an uncompressed stream: during the prefill, the router may send its own headers,
+        // which have no `content-encoding`.
         if self.response_form == ResponseForm::Streamed {
             call.headers.remove(header::ACCEPT_ENCODING);
         }
@@ -175,7 +179,8 @@ impl Forwarding<'_> {
     }
 }
 
-/// Returns the decode engine's response with the log probabilities that only the prefill engine has computed.
+/// Returns the decode engine's response with the log probabilities that only the prefill engine has
+/// computed.
 async fn with_prompt_logprobs(decoded: Response, prefill: &[u8]) -> Result<Response, AttemptError> {
     let incomplete = |cause: &dyn Display| {
         let cause = format!("the responses of the pair cannot be merged: {cause}");
@@ -190,7 +195,7 @@ async fn with_prompt_logprobs(decoded: Response, prefill: &[u8]) -> Result<Respo
 
 fn prefill_call(of_client: &EngineCall, body: RequestBody) -> EngineCall {
     let mut call = with_body(of_client.clone(), Some(body));
-    // The router itself reads the response.
+    // Disable compression, because the router parses this response.
     call.headers.remove(header::ACCEPT_ENCODING);
     call
 }

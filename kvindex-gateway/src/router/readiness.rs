@@ -1,7 +1,8 @@
-//! Tells load balancers whether the router can serve.
+//! The router's readiness probe for load balancers.
 //!
-//! Only facts that no client can cause make a router unready, because all its replicas would leave their load balancer
-//! together. So neither a full memory nor engines that answer with errors do.
+//! Only conditions that clients cannot cause make a router unready, because all replicas would drop
+//! out of the load balancer together. A full memory budget and engine errors therefore do not
+//! affect readiness.
 
 use axum::Router as Routes;
 use axum::http::StatusCode;
@@ -51,13 +52,13 @@ impl Readiness {
         })
     }
 
-    /// Makes the router unready for good.
+    /// Marks the router as permanently unready.
     pub(super) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the routes for probes: `/healthz` for liveness, and for readiness `/readyz`, and vLLM's `/health` and
-    /// `/ping`.
+    /// Returns the routes for probes: `/healthz` for liveness, and for readiness `/readyz`, and
+    /// vLLM's `/health` and `/ping`.
     pub(super) fn routes<S: Clone + Send + Sync + 'static>(self: &Arc<Self>) -> Routes<S> {
         let readiness = Arc::clone(self);
         let probe = move || {
@@ -73,7 +74,8 @@ impl Readiness {
             .route("/readyz", get(probe))
     }
 
-    /// Checks the engines up to the first usable one.
+    /// Checks that the router is not stopping and has a usable engine. Stops at the first such
+    /// engine.
     fn check(&self) -> Result<(), NotReady> {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err(NotReady::Stopping);

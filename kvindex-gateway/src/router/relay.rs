@@ -1,7 +1,8 @@
-//! Passes an engine's response on to the client, and tells the client if it cannot be completed.
+//! Relays an engine's response to the client, and signals an error if the response cannot be
+//! completed.
 //!
-//! The status has been sent by then. So a stream of events gets an error event, and every body is then broken off, which
-//! also a client that ignores such events notices.
+//! The status is already sent by then, so an SSE stream receives an error event. Every incomplete
+//! body is then aborted, so that even a client that ignores such events notices.
 
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::response::Response;
@@ -21,21 +22,22 @@ use crate::refusal::{Refusal, RefusalReason};
 struct Relay {
     body: BodyDataStream,
     flight: InFlight,
-    /// `None` if the body is compressed, or no stream of events.
+    /// The buffer for partial events; `None` if the body is compressed, or not an SSE stream.
     events: Option<EventBuffer>,
     error_form: ErrorForm,
     lease: Arc<Lease>,
 }
 
-/// What the client gets next.
+/// The state of the response body that the client reads.
 enum RelayState {
     Passing(Box<Relay>),
-    /// An error of the transport.
+    /// The next item is a transport error, which aborts the response.
     BreakingOff,
     Ended,
 }
 
-/// Returns an accepted response for the client. The request is in flight until the body ends, or the client leaves.
+/// Wraps an accepted response for relaying. The request stays in flight until the body ends or the
+/// client disconnects.
 pub(super) fn relay(
     response: Response,
     flight: InFlight,
@@ -54,10 +56,10 @@ pub(super) fn relay(
     Response::from_parts(head, Body::from_stream(pieces.fuse()))
 }
 
-/// Returns the error that makes the server break a response off.
+/// Returns the error that makes the server abort a response.
 pub(super) async fn break_off() -> io::Error {
-    // Yield once, so that the server sends its buffered bytes before the error. It does so only while the body is
-    // pending.
+    // Yield once, so that the server sends its buffered bytes before the error. It does so only
+    // while the body is pending.
     tokio::task::yield_now().await;
     io::Error::other("the response is incomplete")
 }
@@ -73,7 +75,7 @@ impl RelayState {
             let (bytes, state) = match relay.read().await {
                 Ok(Some(piece)) => (relay.pass(piece), Self::Passing(relay)),
                 Ok(None) => (relay.finish(), Self::Ended),
-                // The client has the whole answer.
+                // Ignore an error after the last event, because the response is complete.
                 Err(_) if relay.flight.has_last_event() => (relay.finish(), Self::Ended),
                 Err(cause) => (relay.interrupt(cause), Self::BreakingOff),
             };
@@ -86,7 +88,7 @@ impl RelayState {
 }
 
 impl Relay {
-    /// Waits for the next piece of the engine. Returns `None` at the end of the body.
+    /// Waits for the engine's next chunk. Returns `None` at the end of the body.
     async fn read(&mut self) -> Result<Option<Bytes>, Failure> {
         self.flight.wait_for(AwaitedParty::Engine);
         let signals = &self.flight.attempts().signals;
@@ -99,15 +101,15 @@ impl Relay {
         piece
     }
 
-    /// Returns the bytes that the client gets for a piece.
+    /// Processes a chunk, and returns the bytes to send to the client.
     fn pass(&mut self, piece: Bytes) -> Bytes {
         self.flight.on_piece(&piece);
         let Some(events) = &mut self.events else {
             return piece;
         };
         let bytes_before = events.memory_bytes();
-        // Once the memory budget is exceeded, stop buffering the incomplete event. Otherwise each accepted stream could
-        // grow by an event of the maximum size.
+        // Once the memory budget is exceeded, stop buffering the incomplete event. Otherwise each
+        // accepted stream could grow by an event of the maximum size.
         if bytes_before > 0 && self.lease.is_budget_exceeded() {
             events.stop_keeping_event();
         }
@@ -147,7 +149,8 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // The lease is that of the connection, which may serve further requests.
+        // Release the buffer's memory from the lease, which belongs to the connection and may
+        // outlive this request.
         self.lease.set_request_bytes(0);
     }
 }

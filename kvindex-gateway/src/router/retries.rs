@@ -1,4 +1,5 @@
-//! Sends a request to the best engine, and to others while that fails and the breakers allow it.
+//! Sends a request to the best engine, and retries failures on other engines while the breakers
+//! allow it.
 
 use axum::http::header;
 use axum::response::Response;
@@ -24,18 +25,18 @@ use crate::records::ServedBy;
 use crate::records::{RequestEnd, RequestRecord, is_about_key};
 use crate::refusal::Refusal;
 
-/// Engines that are chosen and reserved.
+/// A route and its reservations.
 #[derive(Debug)]
 struct ReservedRoute {
     route: Route,
     reservations: Reservations,
 }
 
-/// An attempt without an answer for the client.
+/// A failed attempt, and the route for its retry.
 #[derive(Debug)]
 struct FailedAttempt {
     error: AttemptError,
-    /// The engines of the retry; `None` if there is none.
+    /// The route for the retry; `None` if no retry follows.
     next: Option<Box<ReservedRoute>>,
 }
 
@@ -63,7 +64,8 @@ impl Router {
                 Err(failed) => failed,
             };
             let Some(reserved) = failed.next else {
-                // If a retry fails for another reason than the request, the rejection tells the client more.
+                // If a retry fails for a reason unrelated to the request, return the earlier
+                // rejection, which is more informative.
                 let is_invalid = failed.error.failure == Some(Failure::Rejected)
                     && !failed.error.engine_status.is_some_and(is_about_key);
                 let error = match rejection {
@@ -96,7 +98,8 @@ impl Router {
         if !kept.request.needs_comments(&self.pipeline.options.queue) {
             return self.route(kept, None).await;
         }
-        // The client may get the router's own headers, which name no compression.
+        // Request an uncompressed stream: the router may send its own headers, which have no
+        // `content-encoding`.
         kept.call.headers.remove(header::ACCEPT_ENCODING);
         let silent_until = (kept.request.arrived + MAX_SILENCE).into();
         let options = RouteOptions {
@@ -139,8 +142,8 @@ impl Router {
         })
     }
 
-    /// Chooses engines that the router calls itself. No engine has failed the request, so this costs no budget. Returns
-    /// `None` if only the proxy can reach them.
+    /// Chooses engines that the router calls directly. No engine failed the request, so the retry
+    /// budget is not charged. Returns `None` if only the proxy can reach them.
     async fn route_without_proxy(&self, kept: &mut Option<KeptRequest>) -> Option<ReservedRoute> {
         let kept = kept.as_mut()?;
         kept.request.pair_caller = PairCaller::Router;
@@ -154,8 +157,8 @@ impl Router {
         Some(reserved)
     }
 
-    /// Chooses the engines after an error that a pull may have caused. No engine has tried the request as the client has
-    /// sent it, so this costs no budget.
+    /// Chooses a route without a pull, after an error that a pull may have caused. No engine has
+    /// tried the unmodified request, so the retry budget is not charged.
     async fn route_without_pull(
         &self,
         kept: &mut Option<KeptRequest>,
@@ -166,7 +169,8 @@ impl Router {
             .await
     }
 
-    /// Chooses the engines of a retry, and pays for it. Returns `None` if the request gets no retry.
+    /// Chooses the engines for a retry, and charges the retry budget. Returns `None` if the request
+    /// cannot be retried.
     async fn route_retry(
         &self,
         kept: &mut Option<KeptRequest>,
@@ -269,8 +273,8 @@ impl Router {
         Err(failed)
     }
 
-    /// Waits for an attempt's first output, or until its engine hangs and the request has another route. Drops the kept
-    /// request once it is sent, if memory is scarce.
+    /// Waits for an attempt's first output, or until its engine hangs and the request has another
+    /// route. Drops the kept request once it is sent, if memory is scarce.
     async fn run_attempt<Sending: Future<Output = Result<Response, AttemptError>>>(
         &self,
         send: impl FnOnce(Writing) -> Sending,
@@ -279,8 +283,8 @@ impl Router {
         attempts: &Arc<Attempts>,
         lease: &Lease,
     ) -> Result<Response, FailedAttempt> {
-        // Leave a hanging engine only if the router calls it directly. Behind a proxy, a retry would use the same
-        // proxy.
+        // Abandon a hung engine only if the router calls it directly. Behind a proxy, a retry would
+        // use the same proxy.
         let may_leave = kept
             .as_ref()
             .is_some_and(|kept| kept.request.pair_caller.is_direct(&route.plan));
@@ -292,7 +296,8 @@ impl Router {
             loop {
                 tokio::select! {
                     _ = &mut written => {
-                        // The body is sent, so only a retry needs it. Drop it if other requests need the memory.
+                        // The body is sent, so only a retry needs it. Drop it if other requests
+                        // need the memory.
                         kept_bytes = lease.keep_request();
                         if kept_bytes.is_none() {
                             *kept = None;
@@ -310,7 +315,8 @@ impl Router {
             }
         };
         tokio::select! {
-            // Poll the attempt first. A failed connection drops the body too, which would look as if it was sent.
+            // Poll the attempt first. A failed connection drops the body too, which would look as
+            // if it was sent.
             biased;
             result = running => result.map_err(|error| FailedAttempt { error, next: None }),
             reserved = leaving => Err(FailedAttempt {
@@ -321,14 +327,15 @@ impl Router {
     }
 }
 
-/// Logs an attempt that has no answer, and ends it.
+/// Logs and ends a failed attempt.
 fn end_failed_attempt(
     flight: &mut InFlight,
     error: &AttemptError,
     is_body_kept: bool,
     record: &RequestRecord,
 ) {
-    // Do not warn about a client's mistake: the access log has the request, and no operator needs to act.
+    // Do not warn about a client's mistake: the access log has the request, and no operator needs
+    // to act.
     let is_unknown_model = error
         .engine_status
         .is_some_and(|status| record.is_unknown_model(status.as_u16()));

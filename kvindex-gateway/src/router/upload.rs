@@ -1,4 +1,4 @@
-//! Receives a client's body, and accepts or refuses its request before any work is spent on it.
+//! Receives a client's body, and applies load shedding before any work is spent on the request.
 
 use axum::body::{Body, Bytes};
 use futures_util::StreamExt;
@@ -9,7 +9,7 @@ use crate::block_buffer::BlockBuffer;
 use crate::budget::Lease;
 use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 
-/// Returns the body of a request that the budget has accepted.
+/// Reads a request's body, or refuses the request if it does not fit into the memory budget.
 pub(super) async fn accept_body(body: Body, flow: FlowId, lease: &Lease) -> Result<Bytes, Refusal> {
     let announced_bytes = body.size_hint().lower();
     if announced_bytes > MAX_BODY as u64 {
@@ -26,13 +26,14 @@ pub(super) async fn accept_body(body: Body, flow: FlowId, lease: &Lease) -> Resu
     Ok(text)
 }
 
-/// Reads a body without keeping it. A client that is still sending would otherwise see a reset instead of the refusal.
+/// Reads a body without keeping it. A client that is still sending would otherwise see a reset
+/// instead of the refusal.
 async fn discard(body: Body) {
     let mut pieces = body.into_data_stream();
     while let Some(Ok(_)) = pieces.next().await {}
 }
 
-/// Reads a body, and counts it in the lease as it arrives.
+/// Reads a body, and charges it to the lease as it arrives.
 async fn read_body(body: Body, lease: &Lease) -> Result<Bytes, Refusal> {
     let mut pieces = body.into_data_stream();
     let mut text = BlockBuffer::default();

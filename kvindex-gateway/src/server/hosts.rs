@@ -1,4 +1,5 @@
-//! Refuses the requests of web pages whose own name resolves to this machine. See [`HostCheck`].
+//! Refuses requests from web pages whose host name resolves to this machine (DNS rebinding). See
+//! [`HostCheck`].
 
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
@@ -10,7 +11,7 @@ use tokio::net::TcpListener;
 use super::Server;
 use crate::refusal::{Refusal, RefusalReason};
 
-/// Marks the request of a web page that the operator has allowed. It may call any name.
+/// Marks a request from an origin that the operator allowed. Such requests skip the host check.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AllowedPage;
 
@@ -22,7 +23,7 @@ struct Listener {
 }
 
 impl Server {
-    /// Returns a server that checks the header `host` of the requests on `listener`.
+    /// Returns a server that checks the `host` header of requests on `listener`.
     pub(crate) fn with_host_check(
         mut self,
         listener: &TcpListener,

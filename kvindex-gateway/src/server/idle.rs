@@ -1,8 +1,8 @@
-//! Tells an idle HTTP/1 connection from one whose client has begun a request.
+//! Distinguishes an idle HTTP/1 connection from one whose client has started a request.
 //!
-//! hyper starts its time limit for a request's head when the previous response has ended, so it would close idle
-//! connections too. With a [`HeadTimer`], the limit starts at the head's first byte. Until then the connection has only
-//! the deadline of its lease.
+//! hyper starts its header read timeout when the previous response ends, so it would close idle
+//! connections too. With a [`HeadTimer`], the timeout starts at the request's first byte. Until
+//! then, only the deadline of the connection's lease applies.
 
 use hyper::rt::{Sleep, Timer};
 use socket2::{SockRef, TcpKeepalive};
@@ -15,12 +15,15 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Silence after which TCP asks whether the client still exists. Shorter than the memory of common NAT gateways.
+/// Idle time before the first TCP keepalive probe. Shorter than the idle timeout of common NAT
+/// gateways.
 const TCP_PROBE_DELAY: Duration = Duration::from_secs(60);
-/// Time between these probes. Linux gives up after nine, so a vanished client is found within three minutes.
+/// Interval between keepalive probes. Linux gives up after nine, so a dead client is detected
+/// within three minutes.
 const TCP_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Makes TCP close the connection if its client vanishes. It would otherwise count in the budget until its deadline.
+/// Enables TCP keepalive. A dead client's connection would otherwise count against the budget until
+/// its deadline.
 pub(super) fn detect_vanished_client(socket: &TcpStream) -> Result<()> {
     let probes = TcpKeepalive::new()
         .with_time(TCP_PROBE_DELAY)
@@ -28,7 +31,8 @@ pub(super) fn detect_vanished_client(socket: &TcpStream) -> Result<()> {
     SockRef::from(socket).set_tcp_keepalive(&probes)
 }
 
-/// The timer of one HTTP/1 connection. Its sleeps begin when the client has sent a byte after the last response.
+/// The timer of one HTTP/1 connection. Its sleeps begin when the client has sent a byte after the
+/// last response.
 #[derive(Clone, Default)]
 pub(super) struct HeadTimer {
     /// Whether the socket has read bytes since it last wrote some.
@@ -36,7 +40,7 @@ pub(super) struct HeadTimer {
 }
 
 impl HeadTimer {
-    /// Returns `socket`, which now tells this timer about its reads and writes.
+    /// Wraps `socket`, so that it notifies this timer of reads and writes.
     pub(super) fn watch<S>(&self, socket: S) -> TimedSocket<S> {
         TimedSocket {
             socket,
@@ -62,7 +66,7 @@ impl Timer for HeadTimer {
 struct HeadDeadline {
     has_input: Arc<AtomicBool>,
     limit: Duration,
-    /// `None` while the connection is idle.
+    /// The running timeout; `None` while the connection is idle.
     running: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 

@@ -1,5 +1,6 @@
-//! The HTTP server of picker and router. Each connection and each HTTP/2 stream is a task with a [`Lease`], and is dropped
-//! when the lease is ended. A handler finds its lease in the request's extensions, as `Arc<Lease>`.
+//! The HTTP server of picker and router. Each connection and each HTTP/2 stream is a task with a
+//! [`Lease`], and is dropped when the lease is ended. A handler finds its lease in the request's
+//! extensions, as `Arc<Lease>`.
 
 mod hosts;
 mod idle;
@@ -34,29 +35,35 @@ use idle::{HeadTimer, detect_vanished_client};
 use response_body::LeasedBody;
 use stream_table::{StreamTable, WatchedSocket};
 
-/// Memory of a connection: its buffers, TLS, and those of the router's connection to the engine.
+/// Memory charged per connection: its buffers and TLS state, and those of the router's connection
+/// to the engine.
 pub(crate) const CONNECTION_BYTES: usize = 64 << 10;
-/// Memory of an HTTP/2 stream: its tasks and ordinary headers.
+/// Memory charged per HTTP/2 stream: its tasks and typical headers.
 const STREAM_BYTES: usize = 16 << 10;
-/// Memory of a header besides its text, in all copies of the map. HTTP/2 can send a header in one byte.
+/// Memory overhead per header, across all copies of the map. HTTP/2 can encode a header in one
+/// byte.
 const HEADER_OVERHEAD: usize = 512;
-/// Memory for headers that the fixed amounts of connections and streams include.
+/// Header memory that `CONNECTION_BYTES` and `STREAM_BYTES` already include.
 const INCLUDED_HEADER_BYTES: usize = 8 << 10;
-/// Size of the buffers of HTTP/1, and so the maximum size of a message's headers.
+/// HTTP/1 buffer size, which also limits the size of a message's headers.
 pub(crate) const BUFFER_BYTES: usize = 32 << 10;
-/// Bytes that a peer may send on an HTTP/2 stream that is not being read. With 1 ms between the two, that is 128 MiB/s.
+/// Flow-control window of an HTTP/2 stream: the bytes that a peer may send before they are read. At
+/// a 1 ms round trip, it allows about 128 MiB/s.
 pub(crate) const STREAM_WINDOW_BYTES: usize = 128 << 10;
-/// The most streams of one connection. Their windows add up to half of the largest window that HTTP/2 allows.
+/// Maximum concurrent streams per connection. Their windows add up to half of the largest window
+/// that HTTP/2 allows.
 const MAX_STREAMS: usize = 8192;
-/// A gateway resets a stream whenever a client leaves. By default, 20 such resets at once close the connection.
+/// Maximum pending stream resets per connection. A gateway resets a stream whenever a client
+/// disconnects, and by default 20 simultaneous resets close the connection.
 const MAX_PENDING_RESETS: usize = 65_536;
-/// Idle time before an HTTP/2 ping, which finds peers that vanished, and the time for its reply.
+/// Idle time before an HTTP/2 ping, which detects dead peers. Also the timeout for the reply.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval at which deadlines are checked.
+/// Interval between checks for expired leases.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a failed accept. The usual cause, a lack of file descriptors, does not pass at once.
+/// Backoff after a failed accept. The usual cause, a lack of file descriptors, takes time to clear.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
-/// Interval at which a new connection checks a full budget again. A refusal frees its memory in about this time.
+/// Interval at which a new connection checks a full budget again. A refusal frees its memory in
+/// about this time.
 const FULL_BUDGET_INTERVAL: Duration = Duration::from_millis(1);
 
 tokio::task_local! {
@@ -115,7 +122,8 @@ impl Server {
         }
     }
 
-    /// Waits until a new connection fits. Further ones wait in the listener's backlog, so a burst gets 429 and no resets.
+    /// Waits until the budget can hold a new connection. Further connections wait in the listen
+    /// backlog, so a burst receives 429s instead of resets.
     async fn lease_connection(&self) -> Lease {
         loop {
             if let Some(lease) = self.budget.try_lease(CONNECTION_BYTES) {
@@ -143,7 +151,8 @@ impl Server {
     }
 
     async fn serve_http(&self, socket: Box<dyn ByteStream>, mut stopping: watch::Receiver<()>) {
-        // The empty streams of one connection get a quarter of the budget. A gateway opens further connections.
+        // Limit the fixed memory of one connection's streams to a quarter of the budget. A gateway
+        // opens more connections as needed.
         let table = StreamTable::new(
             LEASE.with(Arc::clone),
             MAX_STREAMS.min(self.budget.max_bytes() / 4 / STREAM_BYTES),
@@ -191,11 +200,12 @@ fn http_settings(table: &Arc<StreamTable>, head_timer: HeadTimer) -> auto::Build
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_INTERVAL)
         .initial_stream_window_size(stream_window)
-        // Streams that are not being read can never use up the window of the others.
+        // Size the connection window so that unread streams cannot starve the others.
         .initial_connection_window_size(max_streams * stream_window)
         .max_concurrent_streams(max_streams)
         .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
-        // Late data of refused requests counts as errors. One client must not close the gateway's connection so.
+        // Disable this limit: late data for refused requests counts as errors, so one client could
+        // close a gateway's shared connection.
         .max_local_error_reset_streams(None);
     http
 }
@@ -229,7 +239,7 @@ fn spawn_leased(lease: Lease, work: impl Future<Output = ()> + Send + 'static) {
     }));
 }
 
-/// Calls the handler. If the lease is ended first, the client gets the reason.
+/// Calls the handler. If the lease ends first, responds with a refusal that gives the reason.
 async fn respond(
     routes: Routes,
     mut request: Request<Incoming>,
@@ -287,7 +297,8 @@ mod tests {
         (budget, client)
     }
 
-    /// Sends a request without a body, and waits until the server is idle. The clock must be paused.
+    /// Sends a request without a body, and waits until the server is idle. The clock must be
+    /// paused.
     async fn send_request(client: &mut (impl AsyncWrite + Unpin), number: u32, headers: &[u8]) {
         let length = (headers.len() as u32).to_be_bytes();
         let id = (2 * number + 1).to_be_bytes();

@@ -1,7 +1,7 @@
-//! Counts the pieces of a response in its lease until they are written to the socket.
+//! Charges the chunks of a response to its lease until they are written to the socket.
 //!
-//! hyper owns a piece until then, and drops it afterwards. The body ends only when all pieces are dropped, so a stream's
-//! task outlives its data, and ending the lease frees that data too.
+//! hyper drops a chunk after writing it. The body ends only when all chunks are dropped, so a
+//! stream's task outlives its data, and ending the lease frees that data too.
 
 use axum::body::{Body, Bytes};
 use futures_util::task::AtomicWaker;
@@ -13,18 +13,20 @@ use std::task::{Context, Poll, ready};
 
 use crate::budget::Lease;
 
-/// No further piece is taken while this much is unread. It lets small pieces share a write; the socket buffers the rest.
+/// Unwritten bytes above which no further chunk is polled. The allowance lets small chunks share a
+/// write; the socket buffers the rest.
 const MAX_UNREAD_BYTES: usize = 4 << 10;
-/// Memory of a piece besides its bytes.
+/// Memory overhead per chunk.
 const PIECE_OVERHEAD: usize = 256;
 
 type BodyItem = Option<Result<Frame<Bytes>, axum::Error>>;
 
-/// The body of a response.
+/// A response body whose unwritten chunks are charged to a lease.
 pub(super) struct LeasedBody {
     body: Body,
     unread: Arc<UnreadBytes>,
-    /// The trailers, the error or the end, while it waits for earlier pieces.
+    /// The final item (trailers, error or end of body), held back until the earlier chunks are
+    /// written.
     last: Option<BodyItem>,
 }
 
@@ -110,7 +112,8 @@ impl HttpBody for LeasedBody {
                 last => self.last = Some(last),
             }
         }
-        // A task whose lease was ended is not polled again. It must finish its error message now.
+        // Do not wait if the lease has ended: the task is not polled again, so it must finish its
+        // error message now.
         if self.unread.lease.end().is_none() {
             ready!(self.poll_read(context, 0));
         }

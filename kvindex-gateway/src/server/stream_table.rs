@@ -1,7 +1,8 @@
 //! Counts the memory that an HTTP/2 connection keeps for streams whose tasks have ended.
 //!
-//! h2 keeps a stream until its last frame is written, and its tables never shrink. So a connection's lease counts the
-//! peak number of streams that were open, or had ended while the socket accepted no more bytes.
+//! h2 keeps a stream until its last frame is written, and its tables never shrink. So a
+//! connection's lease is charged for the peak number of streams that were open, or had ended while
+//! the socket was blocked.
 
 use parking_lot::Mutex;
 use std::io::{IoSlice, Result};
@@ -14,13 +15,13 @@ use crate::budget::Lease;
 
 /// Memory of a stream in h2, with the headers of its response. Measured: 1.2 KiB.
 pub(super) const SLOT_BYTES: usize = 1536;
-/// Slots that the fixed amount of a connection includes.
+/// Number of stream slots that a connection's fixed memory charge includes.
 const INCLUDED_SLOTS: usize = 16;
 
 /// The streams of one connection.
 pub(super) struct StreamTable {
     pub(super) connection: Arc<Lease>,
-    /// h2 refuses further streams.
+    /// The limit above which h2 refuses new streams.
     pub(super) max_streams: usize,
     counts: Mutex<SlotCounts>,
 }
@@ -31,11 +32,11 @@ struct SlotCounts {
     /// Streams that have ended, and whose frames may still be queued.
     ended: usize,
     peak: usize,
-    /// Whether the last write had to wait.
+    /// Whether the last write returned `Pending`.
     is_blocked: bool,
 }
 
-/// An open stream. Ends it when dropped.
+/// A guard that counts a stream as open until it is dropped.
 pub(super) struct StreamSlot(Arc<StreamTable>);
 
 impl StreamTable {
@@ -59,7 +60,8 @@ impl StreamTable {
         StreamSlot(Arc::clone(self))
     }
 
-    /// Call it after each poll of the connection, which writes until its queue is empty or the socket is full.
+    /// Releases the slots of ended streams, unless the socket is blocked. Call this after each poll
+    /// of the connection, which writes until its queue is empty or the socket is full.
     pub(super) fn release_written(&self) {
         let mut counts = self.counts.lock();
         if !counts.is_blocked {
@@ -81,7 +83,7 @@ impl Drop for StreamSlot {
     }
 }
 
-/// A socket that tells its table whether writes have to wait.
+/// A socket that reports blocked writes to its `StreamTable`.
 pub(super) struct WatchedSocket<S> {
     pub(super) socket: S,
     pub(super) table: Arc<StreamTable>,

@@ -1,4 +1,4 @@
-//! The admin port: the metrics and the replica's page.
+//! The admin port: the metrics and the replica's status page.
 
 mod page;
 
@@ -19,7 +19,8 @@ use crate::fleet::{Condition, Engine};
 use crate::pipeline::Pipeline;
 use crate::server::Server;
 
-/// Budget of the admin port. It is separate, so that a full budget for requests does not affect probes.
+/// Budget of the admin port. It is separate, so that a full budget for requests does not affect
+/// probes.
 const ADMIN_BYTES: usize = 16 << 20;
 
 /// Returns the server of the admin port: the replica's page, the metrics, and `routes`.
@@ -119,7 +120,8 @@ fn register_failing_engines(registry: &mut Registry, engines: &[Arc<Engine>]) {
     registry.register("failing_engine", help, failing);
 }
 
-/// Registers the attempts of each engine that has rejected any. The series end with their engine.
+/// Registers attempt counters for each engine that has rejected an attempt. The series disappear
+/// with their engine.
 fn register_rejections(registry: &mut Registry, engines: &[Arc<Engine>]) {
     let attempts = Family::<[(&str, String); 2], Counter>::default();
     let rejecting = engines
@@ -138,7 +140,7 @@ fn register_rejections(registry: &mut Registry, engines: &[Arc<Engine>]) {
     registry.register("engine_attempts", help, attempts);
 }
 
-/// Returns the metrics that have the same names as at a node, so that the same alerts cover them.
+/// Returns the metrics that share their names with a node's, so that the same alerts cover them.
 fn shared_with_nodes(pipeline: &Pipeline) -> Registry {
     let mut registry = Registry::default();
     register_dropped_log_lines(&mut registry);

@@ -1,7 +1,8 @@
-//! The page of one replica: its engines, and its last picks. It needs no node and no script, and reloads itself.
+//! The status page of one replica: its engines and its recent picks. It needs neither a node nor
+//! JavaScript, and reloads itself.
 //!
-//! It has no hit rate or other totals. A replica sees only a part of the requests, so its figures would contradict those
-//! of the status page.
+//! The page shows no hit rate or other totals. A replica sees only some of the requests, so its
+//! totals would contradict the nodes' status page.
 
 use axum::extract::State;
 use axum::response::Html;
@@ -13,7 +14,7 @@ use crate::fleet::Engine;
 use crate::pipeline::Pipeline;
 use crate::records::PickRecord;
 
-/// What this page adds to the style of a node's page.
+/// CSS added to the stylesheet of a node's status page.
 const STYLE: &str = ".panel{overflow-x:auto}td{white-space:nowrap}";
 
 pub(super) async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {

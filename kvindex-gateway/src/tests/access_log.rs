@@ -51,8 +51,8 @@ fn streamed() -> Value {
     json!({"model": "m", "prompt": "a", "stream": true})
 }
 
-/// Sends a request to the router. Its engine sends `sent`, and dies when the client has the headers. Returns what the
-/// client has read, as an error if the body was broken off.
+/// Sends a request to the router. Its engine sends `sent`, and dies when the client has the
+/// headers. Returns what the client has read, as an error if the body was broken off.
 async fn read_from_dying_engine(
     rig: &Rig,
     path: &str,

@@ -10,7 +10,8 @@ use super::worker::Worker;
 
 const KEY: &str = "Bearer key";
 
-/// Returns the address of the engine that has served a prompt which only the first engine has cached.
+/// Returns the address of the engine that has served a prompt which only the first engine has
+/// cached.
 async fn served_by(rig: &Rig) -> String {
     let reply = rig.post(KEY, &prompt(&"c".repeat(4800))).await;
     assert_eq!(reply.status, 200, "{:?}", rig.front);
@@ -169,7 +170,8 @@ async fn stored_response_is_found_by_every_replica() {
     }
 }
 
-/// Regression test: the prefill engine of a pair is idle while the other decodes, and was ejected for it.
+/// Regression test: the prefill engine of a pair is idle while the other decodes, and was ejected
+/// for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_that_serves_probes_is_not_ejected_for_a_silent_request() {
     let rig = rig_with_cached_prompt(Front::Router).await;

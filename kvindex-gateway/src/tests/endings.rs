@@ -77,7 +77,8 @@ fn body(point: Point, verdict: Verdict) -> String {
     }
 }
 
-/// Waits until no lease is left, but that of an open connection, and no load. Silence ends by deadlines alone.
+/// Waits until no lease is left, but that of an open connection, and no load. Silence ends by
+/// deadlines alone.
 async fn expect_released(rig: &Rig, ending: Ending, left_bytes: usize, case: &str) {
     wait::until(case, async || {
         if ending == Ending::Silence {

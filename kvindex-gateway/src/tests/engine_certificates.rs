@@ -59,7 +59,8 @@ impl TlsEngine {
         }
     }
 
-    /// Starts an engine with a certificate of another CA, and one with a certificate for other addresses.
+    /// Starts an engine with a certificate of another CA, and one with a certificate for other
+    /// addresses.
     async fn impostors(ca: &Authority) -> [Self; 2] {
         [
             Self::start(&Authority::new("other").sign(&["127.0.0.1"])).await,

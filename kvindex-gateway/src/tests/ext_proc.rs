@@ -1,4 +1,5 @@
-//! A gateway's side of `ext_proc`, on plain HTTP/2 so that it can stop anywhere; and the limits on its messages.
+//! A gateway's side of `ext_proc`, on plain HTTP/2 so that it can stop anywhere; and the limits on
+//! its messages.
 
 use axum::http::{HeaderName, HeaderValue, Request};
 use bytes::{Buf, Bytes, BytesMut};
@@ -121,8 +122,8 @@ impl GatewayConnection {
         }
     }
 
-    /// Does what Envoy does: asks the picker, calls the engines until one does not fail, and passes the response through
-    /// the picker. Returns the picker's refusal as a reply too.
+    /// Does what Envoy does: asks the picker, calls the engines until one does not fail, and passes
+    /// the response through the picker. Returns the picker's refusal as a reply too.
     pub(super) async fn post(
         &self,
         path: &str,

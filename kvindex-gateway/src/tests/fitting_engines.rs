@@ -19,8 +19,8 @@ use crate::GatewayOptions;
 const KEY: &str = "Bearer key";
 const MODELS: &str = "/v1/models";
 
-/// Starts a front whose first engine accepts 1,000 tokens, and whose second 10,000. A token is a byte, so even
-/// short prompts must be counted.
+/// Starts a front whose first engine accepts 1,000 tokens, and whose second 10,000. A token is a
+/// byte, so even short prompts must be counted.
 async fn rig_with_limits(front: Front) -> Rig {
     let rig = Rig::start(front, options_with_short_prompts()).await;
     for (worker, limit) in rig.engines.iter().zip([1_000, 10_000]) {

@@ -1,4 +1,5 @@
-//! One client fills the memory for requests, or sends huge prompts. The others are served as before.
+//! One client fills the memory for requests, or sends huge prompts. The others are served as
+//! before.
 
 use kvindex_testkit::wait;
 use std::time::Duration;
@@ -24,7 +25,8 @@ async fn small_rig(front: Front) -> Rig {
     .await
 }
 
-/// Makes the open calls older than any request of this test can get, without reaching their deadline.
+/// Makes the open calls older than any request of this test can get, without reaching their
+/// deadline.
 pub(super) async fn expect_others_served(rig: &Rig, case: &str) {
     wait::until(case, async || rig.budget.used_bytes() > BUDGET / 2).await;
     for bytes in [0, 300_000] {
@@ -133,7 +135,8 @@ async fn picker_tells_an_ended_upload_why_and_keeps_the_connection() {
     assert_eq!(gateway.post(PATH, &[], &prompt("a")).await.status, 200);
 }
 
-/// Regression test: a prompt that missed the deadline excluded two engines, and opened the circuit breaker for all.
+/// Regression test: a prompt that missed the deadline excluded two engines, and opened the circuit
+/// breaker for all.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_prompt_that_is_not_tokenized_in_time_affects_no_other() {
     for front in FRONTS {
@@ -169,7 +172,8 @@ async fn long_prompt_that_is_not_tokenized_in_time_affects_no_other() {
     }
 }
 
-/// Regression test: the router kept each body until the response began, and ended requests that engines were computing.
+/// Regression test: the router kept each body until the response began, and ended requests that
+/// engines were computing.
 #[tokio::test(flavor = "multi_thread")]
 async fn bodies_at_engines_may_exceed_the_budget() {
     let request = with(

@@ -12,7 +12,8 @@ use super::rig::{Front, Rig, gateway_options};
 use crate::picker::wire::processing_response::Response as FromPicker;
 use crate::server::CONNECTION_BYTES;
 
-/// Sends a request for a stream, and returns when the picker has passed on the headers of its response.
+/// Sends a request for a stream, and returns when the picker has passed on the headers of its
+/// response.
 async fn begin_stream(gateway: &GatewayConnection, status: u16) -> ProcessCall {
     let mut call = gateway.call().await;
     let body = json!({"model": "m", "prompt": "a", "stream": true});

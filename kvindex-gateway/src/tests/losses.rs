@@ -23,7 +23,8 @@ async fn start(front: Front) -> Rig {
     rig
 }
 
-/// Returns the request with this many answers in the conversation `name`. Its engine reuses `cached_tokens`.
+/// Returns the request with this many answers in the conversation `name`. Its engine reuses
+/// `cached_tokens`.
 fn turn(name: usize, answers: u64, last_tool: &str, cached_tokens: u64) -> Value {
     let tool = |text: &str| json!({"secret": format!("{name} {text} ").repeat(2000)});
     let mut messages = vec![json!({"role": "user", "content": "task ".repeat(2000)})];

@@ -60,7 +60,8 @@ async fn register(rig: &Rig, model: &str, address: String) {
     rig.client.register(worker).await.unwrap();
 }
 
-/// Makes an engine list `cards` for one key, and refuse all others. Returns the number of calls that have a key.
+/// Makes an engine list `cards` for one key, and refuse all others. Returns the number of calls
+/// that have a key.
 fn guard(engine: &ScriptedEngine, key: &'static str, cards: &[Value]) -> Arc<AtomicUsize> {
     let calls = Arc::<AtomicUsize>::default();
     let counted = Arc::clone(&calls);

@@ -1,4 +1,5 @@
-//! A full gateway refuses new requests, and ends no request that an engine has, even if its client does not read.
+//! A full gateway refuses new requests, and ends no request that an engine has, even if its client
+//! does not read.
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
@@ -27,7 +28,8 @@ async fn rig_without_queue(front: Front) -> Rig {
     Rig::start(front, options).await
 }
 
-/// Regression test: each new request ended a request at an engine, so at twice the capacity none was served.
+/// Regression test: each new request ended a request at an engine, so at twice the capacity none
+/// was served.
 #[tokio::test(flavor = "multi_thread")]
 async fn full_front_refuses_new_requests_and_serves_another_flow() {
     let never = with(prompt("a"), "answer", "never");
@@ -72,7 +74,8 @@ async fn body_that_never_fits_is_not_told_to_retry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_at_the_router_go_on_beside_other_requests() {
     let rig = rig_without_queue(Front::Router).await;
-    // Filling 40 pairs of socket buffers can take longer than a client may leave its response unread.
+    // Filling 40 pairs of socket buffers can take longer than a client may leave its response
+    // unread.
     rig.budget.suspend_deadlines();
     let request = with(prompt("a"), "answer", "endless").to_string();
     let mut unread = Vec::new();
@@ -84,7 +87,8 @@ async fn unread_responses_at_the_router_go_on_beside_other_requests() {
     wait::until("all responses go on", async || rig.load() == 40).await;
 }
 
-/// Regression test: the picker read responses faster than the gateway took them back, until its memory was full.
+/// Regression test: the picker read responses faster than the gateway took them back, until its
+/// memory was full.
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_at_the_picker_are_slowed_down_beside_others_on_their_connection() {
     const STREAMS: usize = 8;

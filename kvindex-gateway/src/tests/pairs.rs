@@ -1,4 +1,5 @@
-//! The router calls the two engines of a pair, and ends both halves together. `connectors_test.rs` has their fields.
+//! The router calls the two engines of a pair, and ends both halves together. `connectors_test.rs`
+//! has their fields.
 
 use kvindex_client::v1::{self, KvConnector};
 use kvindex_engines::TRANSFER;
@@ -29,7 +30,8 @@ async fn start_router(rules: Rules) -> Rig {
     Rig::without_engines(Front::Router, options).await
 }
 
-/// Adds an engine that serves every prompt. Like Mooncake's, a decode engine counts the whole prompt as cached.
+/// Adds an engine that serves every prompt. Like Mooncake's, a decode engine counts the whole
+/// prompt as cached.
 async fn add(rig: &Rig, role: &str, connector: KvConnector) -> ScriptedEngine {
     let engine = ScriptedEngine::without_routes();
     engine.answer("/metrics", "");
@@ -94,7 +96,8 @@ struct Unanswered {
 }
 
 impl Unanswered {
-    /// Makes an engine wait for its peer for ever. Like SGLang, it rejects probes, because they have no room.
+    /// Makes an engine wait for its peer for ever. Like SGLang, it rejects probes, because they
+    /// have no room.
     fn at(engine: &ScriptedEngine) -> Self {
         let open = watch::Sender::new(());
         let arrival = Arc::new(Notify::new());
@@ -261,7 +264,8 @@ impl FaultyFirst {
         });
     }
 
-    /// Makes the other half of the pair wait for a healthy peer, as SGLang does, while it works for other clients.
+    /// Makes the other half of the pair wait for a healthy peer, as SGLang does, while it works for
+    /// other clients.
     fn script_peer(&self, engine: &ScriptedEngine) {
         let steps = AtomicU64::new(0);
         engine.answer_with("/metrics", move |_| {

@@ -1,4 +1,5 @@
-//! A caller with another salt or credential, or one that the engine refuses, learns nothing about cached prompts.
+//! A caller with another salt or credential, or one that the engine refuses, learns nothing about
+//! cached prompts.
 
 use kvindex_engines::HIDDEN_FIELDS;
 use serde_json::{Value, json};

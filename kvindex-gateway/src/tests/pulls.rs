@@ -1,7 +1,7 @@
 //! Router and picker carry out a node's pulls, and ask for none that would not be safe.
 //!
-//! In each test, a drained source has the prompt on its host tier. A pull is then the best plan, so a request without one
-//! shows that the front has not asked for it.
+//! In each test, a drained source has the prompt on its host tier. A pull is then the best plan, so
+//! a request without one shows that the front has not asked for it.
 
 use kvindex_client::{PromptTokens, v1};
 use kvindex_engines::TRANSFER;
@@ -133,7 +133,8 @@ fn prompt() -> Vec<u32> {
     Vec::from_iter(1..=PROMPT_TOKENS)
 }
 
-/// Returns a request for the prompt and one more token. The field `user` tells it from probes and the node's requests.
+/// Returns a request for the prompt and one more token. The field `user` tells it from probes and
+/// the node's requests.
 fn request() -> Value {
     json!({"model": "llama", "prompt": Vec::from_iter(1..=PROMPT_TOKENS + 1), "user": "client"})
 }

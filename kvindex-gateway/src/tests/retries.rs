@@ -1,4 +1,5 @@
-//! The fronts follow the rules for retries, probes and hangs. `kvindex-resilience` tests the rules themselves.
+//! The fronts follow the rules for retries, probes and hangs. `kvindex-resilience` tests the rules
+//! themselves.
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};

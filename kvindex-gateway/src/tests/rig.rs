@@ -136,8 +136,9 @@ impl Rig {
         self.post_to(PATH, &[("authorization", key)], body).await
     }
 
-    /// Like [`Rig::post`], with any path and headers. A front reports the end of a request in the background. This waits
-    /// until the node knows it, so that the next choice does not race with the report.
+    /// Like [`Rig::post`], with any path and headers. A front reports the end of a request in the
+    /// background. This waits until the node knows it, so that the next choice does not race with
+    /// the report.
     pub(super) async fn post_to(
         &self,
         path: &str,
@@ -244,8 +245,8 @@ async fn start_front(front: Front, client: &Client, gateway: GatewayOptions) -> 
     }
 }
 
-/// Returns options with which a busy machine does not change the routing, even tiny prompts are matched, and responses
-/// explain the choice.
+/// Returns options with which a busy machine does not change the routing, even tiny prompts are
+/// matched, and responses explain the choice.
 pub(super) fn gateway_options() -> GatewayOptions {
     GatewayOptions {
         tokenize_timeout: wait::TIMEOUT,

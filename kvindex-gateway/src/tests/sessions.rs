@@ -1,4 +1,5 @@
-//! A session id tells conversations apart. It does not join unrelated prompts, and does not outrank a match.
+//! A session id tells conversations apart. It does not join unrelated prompts, and does not outrank
+//! a match.
 
 use kvindex_testkit::http::Response;
 use kvindex_testkit::wait;

@@ -15,8 +15,8 @@ use super::rig::{ENGINE, PATH, WRONG_KEY};
 
 const PROMPT_PATHS: [&str; 4] = [PATH, "/v1/responses", "/v1/messages", "/v1/embeddings"];
 
-/// An engine with a token for each byte, which renders only texts. Its tokenizer hangs on prompts that start with `slow`.
-/// The request's field `answer` may be `never`, `endless` or `invalid`.
+/// An engine with a token for each byte, which renders only texts. Its tokenizer hangs on prompts
+/// that start with `slow`. The request's field `answer` may be `never`, `endless` or `invalid`.
 pub(super) struct Worker {
     /// The engine's address, which is also its worker id.
     pub(super) address: String,

@@ -1,13 +1,16 @@
-//! Estimates where the part of a prompt is cached that the index has not answered for.
+//! Estimates which engine caches the part of a prompt that the index has not answered for.
 //!
-//! A conversation probably is where this replica has sent it last. Otherwise a node knows its last turn. Without a node,
-//! a hash of its first part selects an engine (rendezvous hashing), on which all replicas agree.
+//! A conversation is probably cached where this replica sent it last. Failing that, a node knows
+//! its last turn. Without a node, rendezvous hashing of its first part selects an engine, on which
+//! all replicas agree.
 //!
-//! A session id tells conversations apart that begin alike. It is only a part of their key, because unrelated prompts
-//! may share an id: an agent's helpers have its session, and an application may have one `prompt_cache_key`.
+//! A session id distinguishes conversations that begin alike. It is only part of their key, because
+//! unrelated prompts may share an id: sub-agents use their parent's session, and an application may
+//! use a single `prompt_cache_key`.
 //!
-//! Branches share their conversation's key, as do the rollouts of one task. A node cannot tell their turns apart, so its
-//! last turn is not used once this replica has seen a *fork*: two different requests that continue one prefix.
+//! Branches share their conversation's key, as do the rollouts of one task. A node cannot
+//! distinguish their turns, so its record of the last turn is ignored once this replica sees a
+//! *fork*: two different requests that continue the same prefix.
 
 use kvindex_engines::{PrefixKey, PromptRequest};
 use kvindex_scheduler::Hint;
@@ -22,17 +25,18 @@ use crate::pipeline::candidates::EligibleEngines;
 
 /// Number of remembered keys. A conversation has about four at a time, or six with a session id.
 const REMEMBERED: usize = 1 << 18;
-/// Number of a request's keys that are looked up, from its end.
+/// Maximum number of a request's prefix keys to look up, longest first.
 const MAX_LOOKUPS: usize = 4096;
 
 /// An engine's address, and the value of the rank header.
 pub(crate) type Destination = (String, Option<u32>);
 
-/// Where this replica has sent requests, by their caller and the hashes of their leading parts.
+/// The destinations of this replica's recent requests, keyed by caller and prefix hash.
 #[derive(Debug)]
 pub(crate) struct LastRoutes {
     destinations: Cache<(Caller, u64), Destination>,
-    /// For a key of `destinations`, the hash of the last request whose longest remembered prefix it was.
+    /// Maps a key of `destinations` to the hash of the last request that had it as its longest
+    /// remembered prefix. Used to detect forks.
     continuations: Cache<(Caller, u64), u64>,
     /// The conversations with a fork.
     branched: Cache<(Caller, u64), ()>,
@@ -45,7 +49,8 @@ struct Continuation {
     request: u64,
 }
 
-/// A prefix whose tokens are known, so that only the rest of a request is estimated from its bytes. Empty by default.
+/// A prefix whose tokens are known, so that only the rest of a request is estimated from its bytes.
+/// Empty by default.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CountedPart {
     pub(crate) bytes: usize,
@@ -58,17 +63,17 @@ pub(crate) struct Affinity {
     caller: Caller,
     /// The keys under which the route is remembered.
     keys: Vec<u64>,
-    /// Where the longest remembered prefix went, and its tokens.
+    /// The destination and token count of the longest remembered prefix.
     last: Option<(Destination, u64)>,
-    /// Equal for all turns.
+    /// The conversation key, shared by all turns.
     pub(crate) conversation: u64,
     has_history: bool,
     continuation: Option<Continuation>,
-    /// Whether a node's last turn of the conversation tells nothing more: this replica has sent the previous turn, or
-    /// there is none, or the last one may be another branch's.
+    /// Whether to ignore the node's record of the conversation's last turn: this replica sent the
+    /// previous turn, there is none, or the record may belong to another branch.
     pub(crate) outranks_node: bool,
-    /// The bytes before a fork after which the request has turns that this replica has not sent. Only the index knows
-    /// their engine.
+    /// The length in bytes of the prefix before a fork, if the request continues with turns that
+    /// this replica did not send. Only the index knows their engine.
     pub(crate) unseen_branch: Option<usize>,
 }
 
@@ -106,7 +111,8 @@ impl LastRoutes {
             hash: session.map_or(key.hash, |session| session.key(caller, key.hash)),
             bytes: key.bytes,
         };
-        // A key after an answer also counts outside its session, because a client may change the id.
+        // Keys that extend past the first turn are also used without the session id, because a
+        // client may change the id.
         let is_shared =
             |key: &&PrefixKey| session.is_some() && key.bytes > outline.first_turn.bytes;
         let route_keys = |count| {
@@ -116,7 +122,8 @@ impl LastRoutes {
         let find = |key: PrefixKey| Some((self.destinations.get(&(caller, key.hash))?, key));
         let last = route_keys(MAX_LOOKUPS).find_map(find);
         let found = last.as_ref().map(|(_, key)| *key);
-        // A repeated later turn is a retry. A repeated first turn begins another conversation with the same key.
+        // A repeated later turn is a retry. A repeated first turn begins another conversation with
+        // the same key.
         let continued = found.filter(|key| key.bytes < outline.end.bytes || !outline.has_history);
         let continuation = continued.map(|key| Continuation {
             prefix: key.hash,
@@ -130,8 +137,9 @@ impl LastRoutes {
         let first_turn = in_session(&outline.first_turn);
         Affinity {
             caller,
-            // Remember three keys: the last for the next turn, the one before it for another question about the same
-            // document, and that of the first turn for rollouts, which fork there.
+            // Remember three keys: the last for the next turn, the one before it for another
+            // question about the same document, and that of the first turn for rollouts, which fork
+            // there.
             keys: Vec::from_iter(route_keys(2).chain([first_turn]).map(|key| key.hash)),
             last: last.map(|(destination, key)| (destination, tokens_before(&key))),
             conversation,
@@ -167,7 +175,8 @@ impl LastRoutes {
 }
 
 impl CountedPart {
-    /// Returns an estimate of the tokens before `key`, in a request that has `tokens` up to its key `end`.
+    /// Returns an estimate of the tokens before `key`, in a request that has `tokens` up to its key
+    /// `end`.
     fn tokens_before(self, key: PrefixKey, end: PrefixKey, tokens: u64) -> u64 {
         let counted_tokens = self.tokens.min(tokens);
         let Some(further_bytes) = key.bytes.checked_sub(self.bytes) else {
@@ -179,19 +188,22 @@ impl CountedPart {
 }
 
 impl Affinity {
-    /// Expects the prompt's `tokens` at `destination`, whatever is remembered.
+    /// Assumes that `tokens` of the prompt are cached at `destination`, overriding the remembered
+    /// route.
     pub(crate) fn follow(&mut self, destination: Destination, tokens: u64) {
         self.last = Some((destination, tokens));
     }
 
-    /// Expects the unchanged prefix of a turn at its previous turn's engine, if a change has hidden all its keys.
+    /// Assumes that a turn's unchanged prefix is cached at the previous turn's engine, if an edit
+    /// made all key lookups miss.
     pub(crate) fn follow_changed_turn(&mut self, turn: &Turn) {
         if self.last.is_none() {
             self.last = turn.unchanged_prefix();
         }
     }
 
-    /// Returns where the longest remembered prefix went, and its tokens.
+    /// Returns the rank that received the longest remembered prefix, and the prefix's length in
+    /// tokens.
     pub(crate) fn last_rank<'a>(&self, engines: &'a EligibleEngines) -> Option<(&'a Rank, u64)> {
         let ((address, header), tokens) = self.last.as_ref()?;
         // A request without the header may have gone to any rank.
@@ -200,7 +212,8 @@ impl Affinity {
         Some((last, *tokens))
     }
 
-    /// Returns the hint for this replica's own scheduler. The whole prompt has `tokens`.
+    /// Returns the hint for this replica's own scheduler. `tokens` is the length of the whole
+    /// prompt.
     pub(crate) fn hint(&self, engines: &EligibleEngines, tokens: u64) -> Option<Hint> {
         if let Some((rank, tokens)) = self.last_rank(engines) {
             return Some(Hint::Sent(rank.id, tokens as u32));

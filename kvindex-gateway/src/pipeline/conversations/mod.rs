@@ -1,4 +1,5 @@
-//! Where this replica has sent each conversation. Among replicas, the scheduling node's ledger knows that.
+//! Tracks where this replica sent each conversation. Across replicas, the scheduling node's ledger
+//! does so.
 //!
 //! | question | answered by |
 //! |---|---|
@@ -49,8 +50,8 @@ impl Conversations {
             .affinity(caller, session, prompt, tokens, counted)
     }
 
-    /// Finds the previous turn of a request; returns `None` if the request has no messages. `can_serve` tells whether the
-    /// engine at an address could serve the request. O(parts).
+    /// Finds the previous turn of a request; returns `None` if the request has no messages.
+    /// `can_serve` returns whether the engine at an address could serve the request. O(parts).
     pub(super) fn begin_turn(
         &self,
         sender: TurnSender,
@@ -60,7 +61,8 @@ impl Conversations {
         self.turns.begin(sender, parts, can_serve)
     }
 
-    /// Returns the engine that has a stored response. Asks the engines if this replica has not seen it.
+    /// Returns the engine that stores a response. Queries the engines if this replica has not seen
+    /// the id.
     pub(super) async fn owner_of_response(
         &self,
         id: &str,
@@ -70,7 +72,7 @@ impl Conversations {
         self.stored_responses.find(id, request, fleet).await
     }
 
-    /// Remembers that the engine at `destination` has accepted a prompt.
+    /// Records that the engine at `destination` accepted a prompt.
     pub(super) fn record_prompt(
         &self,
         affinity: Option<&Affinity>,
@@ -85,7 +87,8 @@ impl Conversations {
         }
     }
 
-    /// Remembers the engine that has sent the response with this id, which later requests may name.
+    /// Records the engine that produced the response with this id, which later requests may refer
+    /// to.
     pub(super) fn record_response(&self, id: &str, owner: Destination) {
         self.stored_responses.record(id, owner);
     }

@@ -6,11 +6,14 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::pipeline::caller::Caller;
 
-/// The headers with a session id. The first usable one counts, and otherwise [`SESSION_FIELD`].
+/// The headers that carry a session id. The first usable one wins, with [`SESSION_FIELD`] as the
+/// fallback.
 pub(crate) const SESSION_HEADERS: [&str; 2] = ["x-session-id", "session-id"];
-/// OpenAI's field for requests that share a prefix. It is last, because many clients give it one value for all users.
+/// OpenAI's field for requests that share a prefix. Checked last, because many clients use one
+/// value for all users.
 const SESSION_FIELD: &str = "prompt_cache_key";
-/// A longer id is ignored, so that reading it costs little. Clients send about 40 bytes.
+/// Maximum length of a session id. Longer ids are ignored to keep reading cheap; clients send about
+/// 40 bytes.
 const MAX_ID_BYTES: usize = 1024;
 
 /// A hash of a session id. The id itself is not kept, so it cannot reach a log or a node.
@@ -18,7 +21,8 @@ const MAX_ID_BYTES: usize = 1024;
 pub(crate) struct SessionId(u64);
 
 impl SessionId {
-    /// Returns a request's id. One that is empty, too long or no string counts as missing.
+    /// Returns a request's session id. An id that is empty, too long or not a string counts as
+    /// missing.
     pub(crate) fn read(headers: &HeaderMap, body: Option<&RequestBody>) -> Option<Self> {
         let in_header = SESSION_HEADERS
             .into_iter()
@@ -39,7 +43,8 @@ impl SessionId {
         is_usable.then(|| Self(xxh3_64(id)))
     }
 
-    /// Returns the key that a hash of an outline has within this session of `caller`. It is equal in all replicas.
+    /// Scopes an outline hash to this session and `caller`. The result is identical in all
+    /// replicas.
     pub(crate) fn key(self, caller: Caller, outline_hash: u64) -> u64 {
         let parts = [self.0, outline_hash].map(u64::to_le_bytes);
         xxh3_64_with_seed(parts.as_flattened(), caller.scope)

@@ -1,6 +1,8 @@
-//! Finds the engine that has a stored response of the Responses API. Only that engine knows the response's id.
+//! Finds the engine that has a stored response of the Responses API. Only that engine knows the
+//! response's id.
 //!
-//! A replica remembers the responses that have passed through it. For other ids it asks the engines.
+//! A replica remembers the responses that have passed through it. For other ids it asks the
+//! engines.
 
 use axum::http::StatusCode;
 use futures_util::{StreamExt, stream};
@@ -19,7 +21,7 @@ use crate::pipeline::request::ClientRequest;
 const REMEMBERED: usize = 1 << 18;
 /// Maximum length of an id. Those of vLLM and SGLang have about 40 bytes.
 const MAX_ID_BYTES: usize = 128;
-/// Concurrent calls for one id, and concurrent searches.
+/// Maximum number of concurrent calls per search for an id, and of concurrent searches.
 const CALLS_PER_SEARCH: usize = 32;
 const MAX_SEARCHES: usize = 16;
 /// Time limit of one call, and of a search.
@@ -75,7 +77,8 @@ impl StoredResponses {
         }
     }
 
-    /// Returns the engine that has a response. The engines get the request's credential.
+    /// Returns the engine that stores a response. Calls to the engines carry the request's
+    /// credential.
     pub(crate) async fn find(
         &self,
         id: &str,
@@ -112,7 +115,8 @@ impl StoredResponses {
             loop {
                 match answers.next().await? {
                     (engine, Some(StatusCode::OK)) => return Some(engine),
-                    // End the search, so that a client without a valid credential cannot cause a call to every engine.
+                    // End the search, so that a client without a valid credential cannot cause a
+                    // call to every engine.
                     (_, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)) => return None,
                     _ => {}
                 }

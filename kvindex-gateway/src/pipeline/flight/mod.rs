@@ -1,7 +1,8 @@
 //! Follows a request from the choice of its engines to the end of its response.
 //!
-//! The request counts as load, and its prompt as cached. Its response tells whether the engines work, and what the
-//! schedulers are told. Nothing of a prompt is remembered unless an engine accepts it.
+//! The request counts as load, and its prompt as cached. Its response shows whether the engines
+//! work, and determines what is reported to the schedulers. Nothing about a prompt is remembered
+//! unless an engine accepts it.
 //!
 //! Every way of ending goes through [`InFlight::end_attempt`], with one [`RequestEnd`].
 
@@ -32,7 +33,8 @@ use stage::Stage;
 pub(crate) use transfers::PairHalf;
 use transfers::PullProgress;
 
-/// Time between two reports of a stream's tokens to the local scheduler, whose lock all requests share.
+/// Interval between reports of a stream's token count to the local scheduler, whose lock all
+/// requests share.
 const OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request at its engines. Dropping it releases their load.
@@ -47,42 +49,46 @@ pub(crate) struct InFlight {
     /// The flow of the request's API key.
     key: FlowId,
     status_rules: StatusRules,
-    /// `None` at other routes, which a healthy engine may lack.
+    /// The request's API. `None` for other routes, which a healthy engine may lack.
     api: Option<Api>,
-    /// The request's adapter or unlisted name, until the response's status has told whether the engine serves it.
+    /// The requested adapter or unlisted model name, kept until the response status shows whether
+    /// the engine serves it.
     requested_name: Option<RequestedName>,
-    /// `None` once an engine has accepted or refused the request.
+    /// State to remember if an engine accepts the request. `None` once an engine has accepted or
+    /// refused it.
     unconfirmed: Option<Unconfirmed>,
-    /// `None` once the attempt has ended.
+    /// The reservations in the local and the node's scheduler. `None` once the attempt has ended.
     reservations: Option<Reservations>,
-    /// Whether the prompt is at the reserved rank. The hit statistics check only such requests.
+    /// Whether the prompt is known to run on the reserved rank. The hit statistics check only such
+    /// requests.
     is_rank_known: bool,
     response: ResponseReader,
-    /// The engine's own counts; `None` before its first token.
+    /// The token counts reported by the engine; `None` before its first token.
     usage: Option<ResponseUsage>,
     has_last_event: bool,
-    /// Whether the request has its [`RequestEnd`].
+    /// Whether the request's [`RequestEnd`] is recorded.
     has_ended: bool,
-    /// Events of a stream, each of which has about one token.
+    /// Number of stream events so far, each of which carries about one token.
     events: u64,
-    /// When the local scheduler was last told their number.
+    /// When `events` was last reported to the local scheduler.
     events_recorded: Instant,
     has_output: bool,
     pull: PullProgress,
-    /// What the engine that computes the prompt has to do.
+    /// The work of the engine that computes the prompt.
     prompt: AttemptWork,
     effort: Effort,
-    /// The engine whose `cached_tokens` tell this prompt's hit; `None` if no response has such a number.
+    /// The engine whose `cached_tokens` report this prompt's cache hit; `None` if no response
+    /// provides a usable count.
     usage_source: Option<Arc<Engine>>,
-    /// The usage of a prefill engine's response, once that has arrived. A decode engine may count all that it has
-    /// received as cached.
+    /// The usage from the prefill engine's response, once received. A decode engine may count all
+    /// transferred tokens as cached.
     prefill_usage: Option<ResponseUsage>,
-    /// Whether the response has an id that later requests may name, until that id is known.
+    /// Whether the response's id, which later requests may refer to, has yet to be seen.
     awaits_id: bool,
     turn: Option<TurnAttempt>,
 }
 
-/// What is remembered if an engine accepts the request.
+/// Routing state that is remembered only if an engine accepts the request.
 #[derive(Debug)]
 struct Unconfirmed {
     affinity: Option<Affinity>,
@@ -91,7 +97,7 @@ struct Unconfirmed {
 }
 
 impl ClientRequest {
-    /// Opens the request's account with the breakers. `route` is that of its first attempt.
+    /// Registers the request with the circuit breakers. `route` is that of its first attempt.
     pub(crate) fn open_attempts(
         &self,
         supervisor: &Arc<Supervisor>,
@@ -114,8 +120,8 @@ impl InFlight {
         let plan = &route.plan;
         let first = plan.first();
         let is_direct = request.pair_caller.is_direct(plan);
-        // A sidecar or proxy hides the prefill engine's response. Of several prompts or choices, vLLM tells the hit of
-        // only one, which may have found the blocks of another.
+        // A sidecar or proxy hides the prefill engine's response. With several prompts or choices,
+        // vLLM reports the hit of only one, which may have reused the blocks of another.
         let tells_hit = is_direct && request.demand.sequences == 1;
         // Pulled tokens do not count as cached, because the engine computes them if the pull fails.
         let cached_tokens = first.scheduled.cached_tokens.min(matched.tokens);
@@ -153,7 +159,8 @@ impl InFlight {
         let mut pull = PullProgress::NotOpen;
         if plan.pull().is_some() {
             pull = PullProgress::Open;
-            // During a pull, silence is no evidence against the engine: it may be waiting for a source that hangs.
+            // Do not blame the engine for a lack of output during a pull: it may be waiting for a
+            // hung source.
             stages[0].load.set_blame_for_silence(Blame::Shared);
         }
         // Status 404 may also be about a stored response, or about a route that the engine lacks.
@@ -216,13 +223,13 @@ impl InFlight {
         &self.attempts
     }
 
-    /// Records whom the response waits for.
+    /// Records whether the response is waiting for the engine or the client.
     pub(crate) fn wait_for(&self, party: AwaitedParty) {
         self.attempts.signals.wait_for(party);
     }
 
-    /// Records the status of the response. Returns false if the engine has refused the request; the client must learn
-    /// nothing about the choice then.
+    /// Records the response status. Returns false if the engine refused the request, in which case
+    /// the client must learn nothing about the routing decision.
     pub(crate) fn on_status(&mut self, status: StatusCode) -> bool {
         self.record_key_status(status);
         self.record_name_status(status);
@@ -251,7 +258,8 @@ impl InFlight {
         }
     }
 
-    /// Returns true if the status may only mean that the engine lacks the request's route, which is no fault.
+    /// Returns true if the status may only mean that the engine lacks the request's route, which is
+    /// no fault.
     fn is_missing_route(&self, status: StatusCode) -> bool {
         self.may_lack_route() && status == StatusCode::NOT_FOUND
     }
@@ -261,14 +269,14 @@ impl InFlight {
         self.api.is_none()
     }
 
-    /// Learns from a status whether the engine that has sent it serves the request's name.
+    /// Learns from a response status whether the engine serves the requested model name.
     fn record_name_status(&mut self, status: StatusCode) {
         if let (Some(name), Some(stage)) = (self.requested_name.take(), self.stages.first()) {
             name.record_status(&stage.engine, status);
         }
     }
 
-    /// Remembers where the prompt went.
+    /// Records that an engine accepted the prompt, and remembers its destination.
     pub(crate) fn confirm(&mut self) {
         let Some(unconfirmed) = self.unconfirmed.take() else {
             return;
@@ -309,7 +317,8 @@ impl InFlight {
         &self.response
     }
 
-    /// Returns true if a stream has had the event after which its client expects no more.
+    /// Returns true if the stream's final event has arrived, after which the client expects no
+    /// more.
     pub(crate) fn has_last_event(&self) -> bool {
         self.has_last_event
     }
@@ -330,7 +339,7 @@ impl InFlight {
     }
 
     fn on_first_token(&mut self) {
-        // At other routes, only a usage shows that an engine has served a prompt.
+        // On routes without an `Api`, only a usage object shows that the engine served a prompt.
         if self.api.is_some() {
             self.usage.get_or_insert_default();
         }
@@ -343,7 +352,7 @@ impl InFlight {
         }
     }
 
-    /// Adds the tokens of a stream, and tells the schedulers their number.
+    /// Adds to the stream's token count, and reports the total to the schedulers.
     fn count_tokens(&mut self, tokens: u64) {
         let Some(Reservations { local, shared, .. }) = &self.reservations else {
             return;
@@ -377,24 +386,27 @@ impl InFlight {
         }
     }
 
-    /// Records that a response has begun of which this process will see only that it ends.
+    /// Records the start of a response whose body bypasses this process, which will only see it
+    /// end.
     pub(crate) fn begin_hidden_response(&mut self) {
         self.record.expect_no_response();
         // The headers come from the decode engine, which is called after the prefill.
         if self.stages.len() > 1 {
             self.end_prefill();
         }
-        // Silence is no evidence from now on: the engine may have sent the whole response to a client that reads
-        // slowly.
+        // Stop blaming the engine for a lack of output: it may have sent the whole response to a
+        // client that reads slowly.
         for stage in &self.stages {
             stage.load.set_blame_for_silence(Blame::Shared);
         }
     }
 
-    /// Records that such a response is over. It may be complete, or its client may have left.
+    /// Records the end of a response whose body bypassed this process. It may be complete, or its
+    /// client may have disconnected.
     ///
-    /// It counts as served, because a half-open breaker could not close otherwise. An ejected or avoided engine gets no
-    /// such credit: the clients of an engine that hangs leave too.
+    /// The response counts as served, because a half-open breaker could not close otherwise. That
+    /// does not apply to an ejected or avoided engine, because the clients of a hung engine
+    /// disconnect too.
     pub(crate) fn end_hidden_response(&mut self) {
         if self.stages.last().is_some_and(Stage::is_in_service) {
             self.on_output();
@@ -409,7 +421,8 @@ impl InFlight {
         self.end(RequestEnd::Served);
     }
 
-    /// Ends the request. The first end counts: a stream with an error event is not served when it closes.
+    /// Ends the request. Only the first call has an effect, so a stream with an error event does
+    /// not count as served when it closes.
     pub(crate) fn end(&mut self, end: RequestEnd) {
         if self.has_ended {
             return;
@@ -421,8 +434,8 @@ impl InFlight {
         self.end_attempt(end, false);
     }
 
-    /// Ends the request at these engines, and tells the breakers and both schedulers. With `may_retry`, another attempt
-    /// may follow.
+    /// Ends the current attempt, and notifies the breakers and both schedulers. With `may_retry`,
+    /// another attempt may follow.
     pub(crate) fn end_attempt(&mut self, end: RequestEnd, may_retry: bool) {
         let was_accepted = self.unconfirmed.take().is_none();
         let outcome = match end.for_breakers(may_retry) {
@@ -441,8 +454,8 @@ impl InFlight {
         });
     }
 
-    /// Records the status with which an engine has failed the attempt. A missing route counts for the limits on retries,
-    /// but does not make the schedulers avoid the engine.
+    /// Records the status with which an engine failed the attempt. A missing route counts towards
+    /// the retry limits, but does not make the schedulers avoid the engine.
     pub(crate) fn on_failed_status(&mut self, status: StatusCode) {
         // An error event comes with status 200.
         if !status.is_success() {
@@ -454,7 +467,8 @@ impl InFlight {
         }
     }
 
-    /// Returns [`Ending::Failed`] if the schedulers are to count the outcome against the engines.
+    /// Ends all stages. Returns [`Ending::Failed`] if the schedulers should count the outcome
+    /// against the engines.
     fn end_stages(&mut self, mut outcome: Outcome) -> Ending {
         if self.may_be_failed_pull(outcome) {
             outcome = Outcome::Cancelled;
@@ -480,13 +494,15 @@ impl InFlight {
         self.stages.last().map(|stage| &stage.engine)
     }
 
-    /// Moves the request to the engine that a gateway has used in place of the last one, which ends with `outcome`.
+    /// Moves the request to the engine that the gateway used instead. The previous attempt ends
+    /// with `outcome`.
     pub(crate) fn move_to(&mut self, engine: &Arc<Engine>, outcome: Outcome) {
         let rank = self.stages.first().and_then(|stage| stage.rank);
         self.end_stages(outcome);
         let mut stage = Stage::new(engine, rank, self.prompt, self.effort, &self.attempts);
         stage.begin(&self.attempts);
-        // The gateway has sent the same body to the new engine, so that engine may wait for the pull's source too.
+        // The gateway sent the same body to the new engine, so that engine may wait for the pull's
+        // source too.
         if self.pull == PullProgress::Open {
             stage.load.set_blame_for_silence(Blame::Shared);
         }
@@ -503,7 +519,7 @@ impl InFlight {
         self.stages = vec![stage];
     }
 
-    /// Tells the schedulers that the request is at this engine alone.
+    /// Moves the request's reservations in both schedulers to this engine alone.
     fn reserve_only(&mut self, engine: &Engine, rank: Option<u32>) {
         let fleet = self.pipeline.fleet.snapshot();
         let ranks = fleet.ranks_at(&engine.address.authority);
@@ -552,7 +568,7 @@ impl InFlight {
         }
     }
 
-    /// Returns the prompt's hit according to the response's usage.
+    /// Returns the prompt's cached tokens according to the response's usage.
     fn resolve_hit(&self, usage: ResponseUsage, form: ResponseForm) -> Option<u64> {
         let engine = self.usage_source.as_ref()?;
         let Some(api) = self.api else {
@@ -561,7 +577,8 @@ impl InFlight {
         cached_tokens(engine, ResponseKind { api, form }, usage)
     }
 
-    /// Replaces the usage's `cached` with the prompt's hit, and adds the usage to the request's record.
+    /// Replaces the usage's `cached` with the prompt's hit, and adds the usage to the request's
+    /// record.
     fn record_usage(&mut self) {
         let Some(mut usage) = self.usage else {
             return;
@@ -580,7 +597,8 @@ impl InFlight {
         });
     }
 
-    /// Adds to the request's record what it has lost of its previous turn. Needs the record's usage.
+    /// Records how much of the previous turn's prompt was not reused. Must run after
+    /// `record_usage`.
     fn record_loss(&mut self) {
         if !self.has_output {
             return;
@@ -596,7 +614,7 @@ impl InFlight {
         }
     }
 
-    /// Ends a served request, with what the hit statistics can learn from its response.
+    /// Ends a served request's reservation, and reports its usage for the hit statistics.
     fn report_usage(&self, mut shared: Reservation, output_tokens: u64) {
         let usage = self.usage;
         if let Some(tokens) = usage.and_then(|usage| usage.tokens) {
@@ -607,12 +625,12 @@ impl InFlight {
             if usage.is_none() {
                 record.unmatched.clear();
             }
-            // The client has left before the first token, so the match has saved nothing.
+            // The client disconnected before the first token, so the match saved nothing.
             if !self.has_output {
                 record.sample_id = 0;
             }
-            // The request has ended while its pull was open. Do not report the pull, because this says nothing about
-            // its source or its time.
+            // The request ended during its pull. Do not report the pull, because this says nothing
+            // about its source or its duration.
             if self.pull == PullProgress::Open {
                 record.plan.retain(|step| step.kind() != v1::StepKind::Pull);
             }

@@ -14,7 +14,7 @@ pub(super) struct Stage {
     pub(super) rank: Option<u32>,
     pub(super) load: LoadGuard,
     pub(super) work: AttemptWork,
-    /// `None` until the engine is called.
+    /// The attempt at the engine's breaker. `None` until the engine is called.
     pub(super) attempt: Option<Attempt>,
 }
 
@@ -35,14 +35,14 @@ impl Stage {
         }
     }
 
-    /// Records that the engine is called, unless that is known already.
+    /// Records that the engine is called. Does nothing if the attempt is already open.
     pub(super) fn begin(&mut self, attempts: &Attempts) {
         if self.attempt.is_none() {
             self.attempt = attempts.begin(&self.load, self.work);
         }
     }
 
-    /// Ends the attempt without a verdict, so that the engine may get the request again.
+    /// Cancels the attempt without blaming the engine, so that it may receive the request again.
     pub(super) fn excuse(&mut self, attempts: &Attempts) {
         if let Some(attempt) = self.attempt.take() {
             attempts.end(attempt, Outcome::Cancelled);
@@ -56,7 +56,7 @@ impl Stage {
         )
     }
 
-    /// Returns what the schedulers are to be told.
+    /// Ends the stage, and returns the `Ending` to report to the schedulers.
     pub(super) fn end(self, attempts: &Attempts, outcome: Outcome) -> Ending {
         let Some(attempt) = self.attempt else {
             return Ending::Cancelled;

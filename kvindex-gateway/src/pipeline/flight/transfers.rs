@@ -1,4 +1,5 @@
-//! The part of a request's flight in which blocks move between engines: a pull, and the two halves of a pair.
+//! Tracks the KV transfers of a request in flight: a pull, and the transfer from a prefill to a
+//! decode engine.
 
 use kvindex_client::Reservation;
 use kvindex_engines::{ResponseEvent, ResponseReader, ResponseUsage};
@@ -15,20 +16,21 @@ pub(crate) enum PairHalf {
     Decode,
 }
 
-/// What a request's pull may have to do with its failure.
+/// State of a request's pull, used to decide whether the pull may have caused a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PullProgress {
-    /// The plan has no pull, or the prompt is computed.
+    /// The plan has no pull, or the prefill is complete.
     NotOpen,
-    /// The first engine was told to pull, and has not answered yet.
+    /// The first engine was asked to pull, and has not responded yet.
     Open,
-    /// That engine has answered with an error.
+    /// The pulling engine returned an error.
     Failed,
 }
 
 impl InFlight {
-    /// Returns true if the outcome is an error that the request's pull may have caused. It is no evidence against the
-    /// engine. A lost connection is, because no source can cause that.
+    /// Returns true if the outcome is an error that the request's pull may have caused. Such an
+    /// error does not count against the engine. A lost connection does, because a pull's source
+    /// cannot cause it.
     pub(super) fn may_be_failed_pull(&self, outcome: Outcome) -> bool {
         let is_error = matches!(
             outcome,
@@ -40,15 +42,17 @@ impl InFlight {
         self.pull != PullProgress::NotOpen && is_error
     }
 
-    /// Tells the schedulers if the failure that follows is that of a source, or of a decode engine that was called at once.
+    /// Directs the schedulers' blame, before a failure is reported, to the pull's source or to a
+    /// concurrently called decode engine, if one of them caused it.
     pub(super) fn report_culprit(&mut self, outcome: Outcome) {
         if self.may_be_failed_pull(outcome) {
             self.pull = PullProgress::Failed;
-            // Report 0 cached tokens, so that the node counts the pull as failed and puts its source into cooldown.
+            // Report 0 cached tokens, so that the node counts the pull as failed and puts its
+            // source into cooldown.
             self.report_hit(0);
         }
-        // If only the decode engine's attempt is left, move the reservation to that engine. The schedulers would
-        // otherwise blame the prefill engine, because the prefill has not ended.
+        // If only the decode engine's attempt is left, move the reservation to that engine. The
+        // schedulers would otherwise blame the prefill engine, because the prefill has not ended.
         if let [prefill, decode] = self.stages.as_slice()
             && prefill.attempt.is_none()
             && decode.attempt.is_some()
@@ -64,8 +68,8 @@ impl InFlight {
         self.pull == PullProgress::Failed
     }
 
-    /// Records that both engines of a pair are called at once. Each then waits for the other, so its silence proves
-    /// nothing by itself.
+    /// Records that both engines of a pair are called concurrently. Each waits for the other, so
+    /// silence alone does not show which one hangs.
     pub(crate) fn begin_both_halves(&mut self) {
         for stage in &mut self.stages {
             stage.begin(&self.attempts);
@@ -73,7 +77,7 @@ impl InFlight {
         }
     }
 
-    /// Records that the failure that follows is not that of this engine of a pair.
+    /// Exempts one engine of a pair from blame for the failure that is reported next.
     pub(crate) fn excuse(&mut self, half: PairHalf) {
         match (half, self.stages.as_mut_slice()) {
             (PairHalf::Prefill, [stage, _]) | (PairHalf::Decode, [_, stage]) => {
@@ -83,7 +87,7 @@ impl InFlight {
         }
     }
 
-    /// Like [`excuse`](Self::excuse) for the engine that does not hang.
+    /// Like [`excuse`](Self::excuse), for each engine that is still in service.
     pub(crate) fn excuse_working_halves(&mut self) {
         for stage in &mut self.stages {
             if stage.is_in_service() {
@@ -92,7 +96,8 @@ impl InFlight {
         }
     }
 
-    /// Records the whole response of a pair's prefill engine, which has the prompt's hit.
+    /// Reads the cache hit from the complete response of a pair's prefill engine, and ends the
+    /// prefill.
     pub(crate) fn record_prefill_response(&mut self, body: &[u8]) {
         let mut response = ResponseReader::default();
         response.read(body);

@@ -1,8 +1,10 @@
-//! Matches prompts with images or other media by their known prefix, and has new media rendered in the background.
+//! Matches prompts with images or other media by their known prefix, and renders new media in the
+//! background.
 //!
-//! An engine may need half a second for a new image, so no request waits for that. These calls take CPU time from the
-//! engines' own requests, so only a few are open at a time. A request over this limit is not rendered, and its next
-//! turn tries again. See `docs/decisions/0077-images.md`.
+//! An engine may need half a second to render a new image, so requests never wait for it. Render
+//! calls take CPU time from the engines' own requests, so only a few run concurrently. A request
+//! over this limit is not rendered, and its next turn tries again. See
+//! `docs/decisions/0077-images.md`.
 
 use axum::http::HeaderMap;
 use kvindex_core::EngineKind;
@@ -20,13 +22,13 @@ use super::{CALL_OVERHEAD, OVERTIME, OpenCall, Rendering, Tokenizer};
 use crate::pipeline::candidates::EligibleEngines;
 use crate::pipeline::conversations::CountedPart;
 
-/// Open calls with media at one engine. Its own requests may wait behind each of them, and with a single one, the second of
-/// two conversations that begin together would not be rendered.
+/// Maximum concurrent media render calls per engine. Each may delay the engine's own requests, but
+/// with a limit of one, the second of two conversations that begin together would not be rendered.
 const MAX_CALLS_PER_ENGINE: usize = 2;
-/// Time by which the request itself is ahead of its rendering, in case both go to one engine.
+/// Delay before rendering, so that the request itself arrives first if both go to the same engine.
 const HEAD_START: Duration = Duration::from_millis(50);
 
-/// A request that contains the bytes of its first media.
+/// A render job for a request whose first media item is embedded in its body.
 #[derive(Debug)]
 pub(in crate::pipeline) struct MediaJob {
     pub(in crate::pipeline) prompt: Arc<PromptRequest>,
@@ -43,11 +45,13 @@ pub(in crate::pipeline) struct MediaJob {
 #[derive(Debug)]
 pub(in crate::pipeline) struct KnownMedia {
     pub(in crate::pipeline) prefix: KnownPrefix,
-    /// Set in a later turn, whose match shows whether the hashes are those of the engines.
+    /// The caller's credit. Set only in later turns, whose match shows whether the rendered hashes
+    /// equal the engines'.
     pub(in crate::pipeline) credit: Option<Arc<MediaCredit>>,
 }
 
-/// An open call with media. It never counts as overdue, because its time depends on the client's images.
+/// A media render call in progress. It never counts as overdue, because its duration depends on the
+/// client's images.
 struct MediaCall(OpenCall);
 
 impl KnownMedia {
@@ -62,7 +66,8 @@ impl KnownMedia {
 }
 
 impl Rendering {
-    /// Returns the prefix of a request if a known one includes media, and renders the request later if it must.
+    /// Returns the request's known prefix if it includes media. Renders the request in the
+    /// background if necessary.
     pub(in crate::pipeline) fn known_media(
         self: &Arc<Self>,
         job: MediaJob,
@@ -86,17 +91,18 @@ impl Rendering {
         known
     }
 
-    /// Renders in a task of its own, unless no server can take the call now.
+    /// Spawns a task that renders the media, unless no tokenizer can accept the call now.
     fn spawn_media(self: &Arc<Self>, job: MediaJob, engines: &EligibleEngines) {
         let accepts = |address: &EngineAddress| self.renderer.may_render_media(address, job.api);
         let mut tokenizers = self.tokenizers_among(engines, accepts).into_iter();
         let bytes = job.body_bytes;
-        // Open the call before the task starts, so that the next request sees it in the tokenizer's load.
+        // Open the call before the task starts, so that the next request sees it in the tokenizer's
+        // load.
         let Some(first) = tokenizers.find_map(|tokenizer| MediaCall::open(tokenizer, bytes)) else {
             return;
         };
-        // Fall back to an engine only after the render service, which may lack a model or an adapter. An image that has
-        // made one engine fail is not sent to another.
+        // Fall back to an engine only after the render service, which may lack a model or an
+        // adapter. An image that has made one engine fail is not sent to another.
         let second = if first.0.tokenizer.is_service {
             tokenizers.next()
         } else {
@@ -107,7 +113,8 @@ impl Rendering {
         let lease = self.budget.lease(2 * bytes + CALL_OVERHEAD);
         tokio::spawn(async move {
             let work = rendering.render_and_remember_media(job, kind, first, second);
-            // If the memory budget is full, the media are not rendered, as when the engines have too many open calls.
+            // If the memory budget is full, the media are not rendered, as when the engines have
+            // too many open calls.
             let _ = lease.run(work).await;
         });
     }
@@ -157,7 +164,8 @@ impl Rendering {
         let rendered = self.renderer.media(request, address, credentials);
         let error = match timeout(OVERTIME, rendered).await {
             Ok(Ok(rendered)) => return Some(rendered),
-            // Log nothing: the request itself is at fault, and its client gets the same error from the engine.
+            // Log nothing: the request itself is at fault, and its client gets the same error from
+            // the engine.
             Ok(Err(MediaError::Render(
                 PromptError::Rejected(400 | 401 | 422) | PromptError::TooLong(_),
             ))) => return None,
@@ -176,7 +184,8 @@ impl Rendering {
 }
 
 impl MediaCall {
-    /// Returns `None` if the engine is slow, or has its limit of calls. A render service has no other work to delay.
+    /// Opens a call; `None` if the tokenizer is slow or at its call limit. A render service has no
+    /// limit, because it has no other work to delay.
     fn open(tokenizer: Tokenizer, bytes: usize) -> Option<Self> {
         {
             let mut renders = tokenizer.state.renders.lock();

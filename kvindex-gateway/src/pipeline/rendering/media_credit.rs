@@ -1,12 +1,15 @@
-//! Stops matching a caller's images for a while if their hashes are not those of the engines' events.
+//! Pauses media matching for a caller whose rendered image hashes differ from those in the engines'
+//! events.
 //!
-//! vLLM's hash of an image covers the model's path and the processor's flags, and with `--enable-tower-connector-lora` the
-//! adapter. So a server may render another hash than the engine that has the image. The scheduler then takes each turn for
-//! evicted, and moves conversations that would have stayed at their engines without any match.
+//! vLLM's image hash covers the model's path, the processor's flags and, with
+//! `--enable-tower-connector-lora`, the adapter. So the server that renders an image may compute a
+//! different hash than the engine that caches it. The scheduler then treats each turn as evicted,
+//! and moves conversations that would have stayed on their engines without matching.
 //!
-//! A later turn that finds its prefix earns a credit, and one that does not costs a credit. For example, a new caller has
-//! 4. After 100 good turns it has the maximum of 64, and a drained engine that moves 20 of its conversations leaves 44. With
-//! wrong hashes, the fourth turn uses the last credit, and the caller is matched only up to its first image for ten minutes.
+//! A later turn earns a credit if its prefix matches, and costs one otherwise. For example, a new
+//! caller has four credits. After 100 matching turns it has the maximum of 64, and draining an
+//! engine with 20 of its conversations leaves 44. With wrong hashes, the fourth turn uses the last
+//! credit, and the caller's prompts are matched only up to their first image for ten minutes.
 
 use kvindex_net::LogThrottle;
 use parking_lot::Mutex;
@@ -15,13 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Turns that a new caller may miss. Each costs the prefill of a conversation.
+/// Initial credits of a caller. Each miss costs the prefill of a conversation.
 const FIRST_CREDITS: u32 = 4;
-/// Turns that may miss in a row after many hits: about the conversations of an engine that leaves.
+/// Maximum credits of a caller: about the number of conversations that miss when an engine leaves.
 const MAX_CREDITS: u32 = 64;
-/// Time without matches of media. Afterwards the caller is new again, because the engines may have changed.
+/// How long media matching is paused. The caller's credits are then reset, because the engines may
+/// have changed.
 const PAUSE: Duration = Duration::from_secs(600);
-/// Number of remembered callers. One that is forgotten is new again.
+/// Maximum number of tracked callers. An evicted caller starts again with `FIRST_CREDITS`.
 const REMEMBERED: usize = 16_384;
 
 /// The credits of all callers, by their scope. A scope includes model and adapter.
@@ -31,11 +35,11 @@ pub(super) struct MediaCredits {
     pauses: Arc<LogThrottle>,
 }
 
-/// The evidence for the hashes of one caller's media.
+/// Tracks whether one caller's media hashes match those of the engines.
 #[derive(Debug)]
 pub(in crate::pipeline) struct MediaCredit {
     state: Mutex<CreditState>,
-    /// Limits the log lines of all callers.
+    /// Throttles the warning about pauses, across all callers.
     pauses: Arc<LogThrottle>,
 }
 
@@ -74,7 +78,8 @@ impl MediaCredits {
         credit
     }
 
-    /// Returns true if a caller's media are neither rendered nor matched. Forgets a caller whose pause is over.
+    /// Returns true if a caller's media are neither rendered nor matched. Forgets a caller whose
+    /// pause is over.
     pub(super) fn is_paused(&self, scope: u64) -> bool {
         let state = self.by_scope.get(&scope).map(|credit| *credit.state.lock());
         let Some(CreditState::Paused { until }) = state else {
@@ -89,14 +94,14 @@ impl MediaCredits {
 }
 
 impl MediaCredit {
-    /// Records that the index shows the prefix of a later turn at its engine.
+    /// Records that the index matched a later turn's prefix at the chosen engine.
     pub(in crate::pipeline) fn record_hit(&self) {
         if let CreditState::Matching { credits } = &mut *self.state.lock() {
             *credits = MAX_CREDITS.min(*credits + 1);
         }
     }
 
-    /// Records that the engine of a later turn lacks its prefix.
+    /// Records that the chosen engine lacks a later turn's prefix.
     pub(in crate::pipeline) fn record_miss(&self) {
         let mut state = self.state.lock();
         let CreditState::Matching { credits } = &mut *state else {

@@ -1,10 +1,11 @@
 //! Decides whether a request waits for its token ids, and which engine renders it.
 //!
-//! A long prompt with a known prefix does not wait: it is rendered later, and only if the next turns need that
-//! ([`RenderTime`]). Other prompts wait up to a deadline that grows with their length. A call goes on after its deadline,
-//! so that its result is remembered.
+//! A long prompt with a known prefix does not wait: it is rendered in the background, and only if
+//! the next turns need it ([`RenderTime`]). Other prompts wait up to a deadline that grows with
+//! their length. A render call continues past its deadline, so that its result can be cached.
 //!
-//! All this is about the text before a prompt's first image. `media.rs` renders the rest, and no request waits for that.
+//! These rules apply to the text before a prompt's first image. `media.rs` renders the rest in the
+//! background.
 
 mod media;
 mod media_credit;
@@ -34,23 +35,24 @@ pub(super) use media_credit::MediaCredit;
 use media_credit::MediaCredits;
 pub(super) use token_queries::TokenQueries;
 
-/// A healthy engine renders this much within the deadline. Only such a call shows that its tokenizer is slow.
+/// Prompt size that a healthy engine renders within the deadline. Only calls up to this size can
+/// mark a tokenizer as slow.
 const SHORT_BYTES: usize = 32 << 10;
-/// Time that a request waits for each token. An engine needs about 3 µs.
+/// Time added to the render deadline per token. An engine needs about 3 µs.
 const WAIT_PER_TOKEN: Duration = Duration::from_micros(10);
-/// Time for which a call goes on after its deadline.
+/// How long a render call may continue past its deadline.
 const OVERTIME: Duration = Duration::from_secs(30);
-/// Memory of all calls, and of a call besides its prompt.
+/// Memory budget for all render calls, and the overhead of one call besides its prompt.
 const MAX_CALL_BYTES: usize = 16 * MAX_RENDERED_BYTES;
 const CALL_OVERHEAD: usize = 64 << 10;
 
-/// What a query can ask about a prompt.
+/// The result of rendering a prompt, used to query the index.
 #[derive(Debug)]
 pub(super) enum Rendered {
     /// Token ids as little-endian words.
     Ids(Bytes),
     KnownPrefix(KnownPrefix),
-    /// Nothing, for this reason.
+    /// Neither token ids nor a usable prefix are available.
     Missing(BlindReason),
 }
 
@@ -59,20 +61,23 @@ pub(super) enum Rendered {
 pub(super) struct RenderJob {
     pub(super) request: Arc<PromptRequest>,
     pub(super) credentials: HeaderMap,
-    /// The caller's scope, and the index's hashing. Without a hashing, nothing is remembered.
+    /// The caller's scope, and the index's hashing. If `hashing` is `None`, the result is not
+    /// cached.
     pub(super) scope: u64,
     pub(super) hashing: Option<BlockHashing>,
     /// The numbers of tokens above which the prompt is too long for some engines, but not for all.
     pub(super) length_limits: Vec<u64>,
     /// The number of tokens above which every engine rejects the request, if that is known.
     pub(super) rejected_above: Option<u32>,
-    /// The bytes before a branch whose engine this replica does not know.
+    /// Length in bytes of the text before a conversation branch, if this replica does not know the
+    /// branch's engine.
     pub(super) unseen_branch: Option<usize>,
 }
 
 impl RenderJob {
-    /// Returns true if the engines can be chosen by a prefix. Only token ids can show that a prompt near an engine's
-    /// limit still fits there, and which engine has a branch after its trunk.
+    /// Returns true if the known prefix is enough for routing. Only token ids can show whether a
+    /// prompt near an engine's limit fits, and which engine caches a branch beyond the shared
+    /// prefix.
     fn is_served_by(&self, known: &KnownPrefix) -> bool {
         let known_tokens = known.hashes.len() as u64 * u64::from(known.block_size);
         let possible = known_tokens..known.most_tokens;
@@ -84,8 +89,8 @@ impl RenderJob {
             && !self.length_limits.iter().any(may_exceed)
     }
 
-    /// Converts a tokenizer's error. Its limit may be lower than that of an engine, which could
-    /// then still serve the request.
+    /// Converts a tokenizer's error to a `BlindReason`. A prompt that exceeds the tokenizer's limit
+    /// may still fit an engine with a higher one.
     fn blind_reason(&self, error: PromptError) -> BlindReason {
         match (&error, self.rejected_above) {
             (PromptError::TooLong(limit), Some(largest)) if *limit >= largest => {
@@ -104,13 +109,13 @@ impl RenderJob {
 pub(super) struct Rendering {
     renderer: Renderer,
     memory: PromptMemory,
-    /// Shared by the prompts that are being rendered. One that is evicted is routed without matches.
+    /// Memory budget for render calls. A prompt whose call is evicted is routed without matches.
     budget: Arc<Budget>,
     timeout: Duration,
     service: Option<Tokenizer>,
     pub(super) token_queries: TokenQueries,
     media_credits: MediaCredits,
-    /// Limits the log lines about engines that render no media.
+    /// Throttles the warning about engines that fail to render media.
     media_problems: LogThrottle,
 }
 
@@ -122,7 +127,7 @@ struct Tokenizer {
     is_service: bool,
 }
 
-/// An open call, which counts in the load of its tokenizer.
+/// A render call in progress, which counts towards its tokenizer's load.
 struct OpenCall {
     tokenizer: Tokenizer,
     bytes: usize,
@@ -148,7 +153,8 @@ impl Rendering {
         })
     }
 
-    /// Returns what is known about a prompt by its deadline. `engines` must not be empty.
+    /// Returns a prompt's token ids or known prefix, waiting at most until the render deadline.
+    /// `engines` must not be empty.
     pub(super) async fn render(
         self: &Arc<Self>,
         job: RenderJob,
@@ -188,19 +194,20 @@ impl Rendering {
                 Err(_) => BlindReason::TokenizerLate,
             }
         };
-        // Without token ids, use the known prefix unless it is too short for a choice. Many conversations may share
-        // such a prefix, so affinity keeps a conversation together better.
+        // Without token ids, use the known prefix unless it is too short for a choice. Many
+        // conversations may share such a prefix, so affinity keeps a conversation together better.
         known
             .filter(|known| known.render_time != RenderTime::Now)
             .map_or(Rendered::Missing(reason), Rendered::KnownPrefix)
     }
 
-    /// Returns the tokenizer to call, and the one to call if that fails.
+    /// Returns the preferred tokenizer and its fallback.
     fn tokenizers(&self, engines: &EligibleEngines) -> Vec<Tokenizer> {
         self.tokenizers_among(engines, |_| true)
     }
 
-    /// Like [`Self::tokenizers`], of the servers for which `accepts` is true. There may be none.
+    /// Like [`Self::tokenizers`], but only considers servers for which `accepts` returns true. The
+    /// result may be empty.
     fn tokenizers_among(
         &self,
         engines: &EligibleEngines,
@@ -212,7 +219,8 @@ impl Rendering {
                 .rev()
                 .filter(|engine| accepts(&engine.address))
         };
-        // Of equal engines, the one that was chosen last is the least likely to get this request.
+        // Break ties towards the most recently chosen engine, which is the least likely to serve
+        // this request.
         let load = |engine: &&Arc<Engine>| {
             let renders = *engine.state.renders.lock();
             (renders, Reverse(engine.state.last_chosen()))
@@ -234,7 +242,7 @@ impl Rendering {
             .collect()
     }
 
-    /// Renders in a task of its own, which outlives the request. No request waits for a `renewal`.
+    /// Spawns a render task that can outlive the request. No request waits for a `renewal`.
     fn spawn(
         self: &Arc<Self>,
         mut job: RenderJob,
@@ -244,15 +252,18 @@ impl Rendering {
     ) -> tokio::task::JoinHandle<Result<Bytes, BlindReason>> {
         let rendering = Arc::clone(self);
         let lease = self.budget.lease(2 * bytes + CALL_OVERHEAD);
-        // Open the call before the task starts, so that the next request sees it in the tokenizer's load.
+        // Open the call before the task starts, so that the next request sees it in the tokenizer's
+        // load.
         let first = OpenCall::new(tokenizers[0].clone(), bytes);
         tokio::spawn(async move {
             let work = async {
-                // The lease does not cover the client's request, which this task must not keep in memory.
+                // Detach the prompt, so that this task does not keep the client's request in
+                // memory. The lease does not cover that request.
                 let detached = large_work::run(bytes, || job.request.detached()).await;
                 job.request = Arc::new(detached);
                 if renewal.is_some() {
-                    // Delay a renewal, so that it does not slow the engine while that tokenizes the request itself.
+                    // Delay a renewal, so that it does not compete with the engine's tokenization
+                    // of the request itself.
                     sleep(wait_for_length(&job.request) / 2).await;
                 }
                 rendering
@@ -273,7 +284,8 @@ impl Rendering {
         first: OpenCall,
         second: Option<&Tokenizer>,
     ) -> Result<Bytes, PromptError> {
-        // Try the second tokenizer after any error of the render service, which may lack a model or an adapter.
+        // Try the second tokenizer after any error of the render service, which may lack a model or
+        // an adapter.
         let bytes = first.bytes;
         let is_service = first.tokenizer.is_service;
         let ids = match (self.call(job, first).await, second) {
@@ -308,7 +320,7 @@ impl Rendering {
 }
 
 fn wait_for_length(request: &PromptRequest) -> Duration {
-    // The size of the call, because the outline also counts what follows an image.
+    // Use the size of the render call, because the outline also counts the text after an image.
     WAIT_PER_TOKEN * (request.bytes_to_render().unwrap_or(0) / 4) as u32
 }
 

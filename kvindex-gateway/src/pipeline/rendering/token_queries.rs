@@ -1,7 +1,8 @@
-//! Decides when a prompt with a known prefix is queried by its tokens all the same.
+//! Decides when to query a prompt by its tokens even though its prefix is known.
 //!
-//! An index that has missed events recovers prefixes from queries by tokens. A long system prompt is otherwise queried
-//! only by its hashes, and would stay unknown. Rendering first delays a request, so at most one a second does that.
+//! An index that missed events recovers prefixes from token queries. A long system prompt is
+//! otherwise queried only by its hashes, and would never be recovered. Waiting for token ids delays
+//! a request, so at most one request a second does so.
 
 use parking_lot::Mutex;
 use std::time::Duration;
@@ -20,12 +21,14 @@ struct State {
 }
 
 impl TokenQueries {
-    /// Records the first block of a known prefix that the index lacks at the chosen engine, which is rebuilding.
+    /// Records the first block of a known prefix that the index lacks at the chosen engine, which
+    /// is rebuilding.
     pub(in crate::pipeline) fn record_missing(&self, block: u64) {
         self.0.lock().missing_block = Some(block);
     }
 
-    /// Returns true if the request with this known prefix must be queried by tokens, and counts that query.
+    /// Returns true if the request with this known prefix must be queried by tokens, and counts
+    /// that query.
     pub(super) fn take(&self, prefix: &[u64]) -> bool {
         let mut state = self.0.lock();
         let is_due = state

@@ -1,9 +1,11 @@
-//! Decides how many tokens a turn has lost, and names one cause.
+//! Computes how many tokens of the previous turn's prompt a turn failed to reuse, and attributes
+//! the loss to one cause.
 //!
-//! The engine's counts give the loss. For example, the previous prompt had 18,000 tokens, and the engine has reused 3,000
-//! of this turn: 15,000 are lost. If `tools[6]` has changed, and a sixth of the previous request's text stands before it,
-//! that change explains them. Such positions are estimates from bytes. They only select the cause, with wide margins, and
-//! never enter a count.
+//! The loss follows from the engine's token counts. For example, the previous prompt had 18,000
+//! tokens, and the engine reused 3,000 for this turn: 15,000 are lost. If `tools[6]` changed, and a
+//! sixth of the previous request's text precedes it, that change explains the loss. Such positions
+//! are estimated from bytes. They only select the cause, with wide margins, and never enter a
+//! count.
 
 use kvindex_client::v1::{self, LossCause, PartEdit};
 use kvindex_engines::{Edit, PartChange, PartKind, RequestPart, Section, changes};
@@ -11,15 +13,18 @@ use kvindex_engines::{Edit, PartChange, PartKind, RequestPart, Section, changes}
 use super::TokenCount;
 use super::keys::{bytes_of, dialogue, last_answer};
 
-/// A smaller loss is normal: the next prompt renders the end of the previous one differently.
+/// Losses up to this size are normal, because the next prompt renders the end of the previous one
+/// differently.
 const MIN_LOST_TOKENS: u64 = 128;
-/// Engines reuse only whole blocks. Those of hybrid models are the largest, with up to about this many tokens.
+/// Approximate size of the largest blocks, those of hybrid models. Engines reuse only whole blocks.
 const MAX_BLOCK_TOKENS: u64 = 2304;
-/// An estimated loss counts from one in this many of the previous prompt's tokens. The estimate's own error is smaller.
+/// An estimated loss counts only above `1 / MAX_TOKENS_PER_ESTIMATED` of the previous prompt's
+/// tokens, which exceeds the estimate's own error.
 const MAX_TOKENS_PER_ESTIMATED: u64 = 4;
-/// One text has at most this many times as many tokens for a byte as the rest of its request.
+/// Assumed upper bound on one text's tokens per byte, relative to the rest of its request.
 const MAX_DENSITY: u64 = 2;
-/// The order in which changes are suspected. Many settings do not reach the prompt, so they come last.
+/// The order in which changed sections are considered as the cause. Settings come last, because
+/// many do not affect the prompt.
 const SUSPECTS: [Section; 4] = [
     Section::Tools,
     Section::System,
@@ -31,7 +36,7 @@ const SUSPECTS: [Section; 4] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TurnLocation {
     SameCache,
-    /// The same engine, which has chosen one of its ranks itself.
+    /// The same engine, but it chose the rank itself.
     UnknownRank,
     /// Another engine or rank, although the previous one could serve.
     Detour,
@@ -39,16 +44,18 @@ pub(super) enum TurnLocation {
     Displaced,
 }
 
-/// What the index has answered about a turn, in tokens.
+/// The index's matches for a turn, in tokens.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct IndexAnswer {
     /// The prefix of the prompt that the index was asked about.
     pub(super) queried: u64,
-    /// The most that the scheduler has expected at any engine; `None` unless the previous turn's engine has events.
+    /// The longest match that the scheduler expected at any engine; `None` unless the previous
+    /// turn's engine publishes KV events.
     pub(super) best: Option<u64>,
-    /// The same at the chosen engine; `None` unless that has events. Beyond `queried`, both are only assumed.
+    /// The expected match at the chosen engine; `None` unless it publishes KV events. Beyond
+    /// `queried`, this and `best` are only assumptions.
     pub(super) chosen: Option<u64>,
-    /// The part of `chosen` that the engine was to pull.
+    /// The part of `chosen` that was planned as a pull.
     pub(super) pulled: u64,
 }
 
@@ -62,12 +69,12 @@ pub(super) struct TurnPair<'a> {
     pub(super) reused: TokenCount,
     pub(super) location: TurnLocation,
     pub(super) index: Option<IndexAnswer>,
-    /// `None` if the index has not answered.
+    /// The block size in tokens; `None` if the index did not answer.
     pub(super) block_tokens: Option<u64>,
 }
 
 impl TurnPair<'_> {
-    /// Returns the loss, without its client; `None` if there is none. O(parts), but O(1) without a loss.
+    /// Returns the loss, if any, with its `client` field unset. O(parts), but O(1) without a loss.
     pub(super) fn loss(&self) -> Option<v1::LostPrefix> {
         let counts = [self.previous_length, self.next_length, self.reused];
         let is_estimate = counts
@@ -105,7 +112,8 @@ impl TurnPair<'_> {
         Some(loss)
     }
 
-    /// Returns the tokens that the previous prompt would have given.
+    /// Returns the tokens that could have been reused from the previous prompt, rounded down to
+    /// whole blocks.
     fn reusable_tokens(&self) -> u64 {
         let tokens = self.previous_length.tokens().min(self.next_length.tokens());
         tokens - tokens % self.block_tokens.unwrap_or(1).max(1)
@@ -115,7 +123,8 @@ impl TurnPair<'_> {
         self.reusable_tokens().saturating_sub(self.reused.tokens())
     }
 
-    /// Returns true if the loss may be the last block of unknown size. No block is larger than the reused tokens.
+    /// Returns true if the block size is unknown and the loss may just be a final partial block. A
+    /// block cannot be larger than the reused prefix.
     fn may_be_partial_block(&self) -> bool {
         self.block_tokens.is_none()
             && self.lost_tokens() < MAX_BLOCK_TOKENS.min(self.reused.tokens())
@@ -127,7 +136,8 @@ impl TurnPair<'_> {
         (self.previous_length.tokens() as f64 * share) as u64
     }
 
-    /// Returns the first change that has reached the prompt, and that alone would have cost half of the loss.
+    /// Returns the first change that may have affected the prompt, and that alone explains at least
+    /// half of the loss.
     fn change_to_blame(&self, found: &[PartChange]) -> Option<PartChange> {
         let in_section = |section: Section| {
             found
@@ -139,9 +149,11 @@ impl TurnPair<'_> {
         suspects.find(|change| self.may_have_broken(change) && self.explains_half(change))
     }
 
-    /// Returns false if the engine has reused tokens far behind the change.
+    /// Returns true if the change may have broken the prefix. It did not if the engine reused
+    /// tokens far beyond it.
     fn may_have_broken(&self, change: &PartChange) -> bool {
-        // Blame a changed setting only if both turns used the same cache. Another cache lacks the prompt in any case.
+        // Blame a changed setting only if both turns used the same cache. Another cache lacks the
+        // prompt in any case.
         if change.section == Section::Settings && self.location != TurnLocation::SameCache {
             return false;
         }
@@ -175,7 +187,8 @@ impl TurnPair<'_> {
         }
     }
 
-    /// Returns true if the plan had a pull, and would have saved half of the loss if that had worked.
+    /// Returns true if the plan included a pull whose success would have avoided at least half of
+    /// the loss.
     fn has_failed_pull(&self) -> bool {
         let Some(index) = self.index else {
             return false;
@@ -190,8 +203,8 @@ impl TurnPair<'_> {
             .is_some_and(|index| index.best.is_some_and(|best| self.lacks(index, best)))
     }
 
-    /// Returns true if the chosen engine's events speak against an eviction. They say nothing about the tokens behind
-    /// the queried ones, which an engine evicts first.
+    /// Returns true if the chosen engine's KV events contradict an eviction. They say nothing about
+    /// the tokens beyond the queried prefix, which an engine evicts first.
     fn index_doubts_eviction(&self) -> bool {
         let Some(index) = self.index else {
             return false;
@@ -203,19 +216,22 @@ impl TurnPair<'_> {
             TokenCount::Counted(reused) => {
                 chosen.min(index.queried) >= reused + self.lost_tokens() / 2
             }
-            // The engine has not told its hit, so the match is the only evidence and must itself show the eviction.
+            // The engine did not report its cached tokens, so the match is the only evidence and
+            // must itself show the eviction.
             TokenCount::Estimated(_) => !self.lacks(index, chosen),
         }
     }
 
-    /// Returns true if a match ends before the previous prompt does, and would not have saved half of the loss.
+    /// Returns true if a match ends before the previous prompt does, and would not have saved half
+    /// of the loss.
     fn lacks(&self, index: IndexAnswer, matched: u64) -> bool {
         let expected = index.queried.min(self.reusable_tokens());
         let is_short = matched + MIN_LOST_TOKENS < expected;
         is_short && matched < self.reused.tokens() + self.lost_tokens() / 2
     }
 
-    /// Returns why the previous engine lacks the prompt: it has evicted it, unless the prompt may differ after all.
+    /// Returns why the previous engine lacks the prompt: `Evicted`, or `Unexplained` if the prompt
+    /// itself may have changed.
     fn cause_of_absence(&self, found: &[PartChange]) -> LossCause {
         let has_large_change = found.iter().any(|change| self.explains_half(change));
         let has_shrunk =
@@ -226,8 +242,9 @@ impl TurnPair<'_> {
         LossCause::Evicted
     }
 
-    /// Returns true if the loss begins where a chat template may render the previous request differently now. When a
-    /// user speaks again, templates drop earlier thoughts, or move text that they put before the last user message.
+    /// Returns true if the loss begins where a chat template may now render the previous request
+    /// differently. After a new user message, templates drop earlier reasoning, or move text that
+    /// they insert before the last user message.
     fn may_be_rewritten(&self) -> bool {
         let input_start = last_answer(self.next).map_or(0, |answer| answer.end);
         if !self.next[input_start..]
@@ -243,8 +260,8 @@ impl TurnPair<'_> {
         let last_user = previous
             .iter()
             .rposition(|part| part.kind == PartKind::User);
-        // Ignore a user message of the first turn. An eviction also leaves the text before that message cached, because
-        // conversations share it.
+        // Ignore a user message of the first turn. An eviction also leaves the text before that
+        // message cached, because conversations share it.
         let later_user = last_user.filter(|position| last_answer(&previous[..*position]).is_some());
         let Some(position) = first_thought.into_iter().chain(later_user).min() else {
             return false;

@@ -1,7 +1,9 @@
-//! The hashes by which a turn finds the previous turn of its conversation, even if the client has changed a part of it.
+//! The hashes by which a turn finds the previous turn of its conversation, even if the client has
+//! changed a part of it.
 //!
-//! A turn repeats the previous request, and appends the model's answer and new input. So the parts before its last answer
-//! stand for the previous request. They are hashed in four ways, and each way survives other changes:
+//! A turn repeats the previous request, and appends the model's answer and new input. So the parts
+//! before its last answer correspond to the previous request. They are hashed in four ways, each of
+//! which survives different edits:
 //!
 //! ```text
 //!                 tools  system  user  answer  result  answer  result | answer  result
@@ -11,35 +13,40 @@
 //! LastAnswer                                           ├────┤
 //! ```
 //!
-//! A first turn, a sub-task and a request for a title have no earlier answer, or other messages before it. A retry and a
-//! branch find the turn that they continue, not the request that they replace.
+//! A first turn, a sub-task and a request for a title have no earlier answer, or other messages
+//! before it. A retry and a branch find the turn that they continue, not the request that they
+//! replace.
 
 use kvindex_engines::{RequestPart, Section};
 use std::collections::HashSet;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// A system prompt that is this many times as long as another one belongs to another task, such as writing a title.
+/// System prompts whose lengths differ by more than this factor suggest different tasks, such as
+/// writing a title.
 const MAX_SYSTEM_GROWTH: u64 = 2;
-/// A turn keeps at least one in this many messages of the previous one. Clearing all results of tools keeps about half;
-/// a summary that replaces the history keeps much less, and begins a new conversation.
+/// A turn must keep at least `1 / MAX_MESSAGES_PER_KEPT` of the previous turn's messages. Clearing
+/// all tool results keeps about half; a summary that replaces the history keeps much less, and
+/// starts a new conversation.
 const MAX_MESSAGES_PER_KEPT: usize = 3;
-/// Without a session id, fewer bytes of equal messages may be equal by chance, such as "OK" and "Go on".
+/// Minimum size of the kept messages if there is no session id. Shorter ones, such as "OK" and "Go
+/// on", may match by chance.
 const MIN_KEPT_BYTES: u64 = 128;
 
 /// The parts that a key covers, from the strongest evidence to the weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyParts {
     Whole,
-    /// Survives other settings, tools and system prompts.
+    /// The messages. Survives changes to settings, tools and system prompts.
     Dialogue,
-    /// Also survives changed or removed messages before the last answer.
+    /// The last answer and the input after it. Also survives changes to earlier messages, or their
+    /// removal.
     LastExchange,
-    /// Also survives a changed last input.
+    /// The last answer alone. Also survives a change to the last input.
     LastAnswer,
 }
 
-/// The conversations among which a turn is searched.
+/// The scope within which a previous turn is looked up.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TurnScope {
     /// A hash of the caller, and of the session id if there is one.
@@ -54,7 +61,8 @@ pub(super) struct TurnKey {
     pub(super) hash: u64,
 }
 
-/// Returns the positions of the last answer. One answer may have several messages, such as a thought and two calls.
+/// Returns the index range of the last answer. An answer may span several messages, such as
+/// reasoning and two tool calls.
 pub(super) fn last_answer(parts: &[RequestPart]) -> Option<Range<usize>> {
     let end = parts.iter().rposition(|part| part.kind.is_answer())? + 1;
     let before = parts[..end].iter().rposition(|part| !part.kind.is_answer());
@@ -89,8 +97,8 @@ impl TurnScope {
         if answer.is_some() || self.has_session {
             keys.push(self.key(KeyParts::Dialogue, messages));
         } else {
-            // For a first turn without a session id, hash the system prompt too: many users send the same first
-            // message, each with a system prompt of their own.
+            // For a first turn without a session id, hash the system prompt too: many users send
+            // the same first message, each with a system prompt of their own.
             let system_parts = section_of(parts, Section::System).count();
             let start = parts.len() - messages.len() - system_parts;
             keys.push(self.key(KeyParts::Dialogue, &parts[start..]));
@@ -110,8 +118,8 @@ impl TurnScope {
         TurnKey { anchor, hash }
     }
 
-    /// Returns true if `repeated`, the parts before a turn's last answer, can be a changed form of the request `earlier`.
-    /// Both have the same key of `anchor`. O(parts).
+    /// Returns true if `repeated`, the parts before a turn's last answer, can be an edited form of
+    /// the request `earlier`. `anchor` is the kind of key on which the two matched. O(parts).
     pub(super) fn is_same_conversation(
         self,
         anchor: KeyParts,
@@ -145,7 +153,7 @@ fn has_similar_system_prompt(earlier: &[RequestPart], repeated: &[RequestPart]) 
     2 * bytes_of(&kept_parts(earlier, repeated, Section::System)) > old_bytes
 }
 
-/// Returns the parts of a section of `earlier` that `repeated` has too, at any position.
+/// Returns the parts in a section of `earlier` that also appear in `repeated`, at any position.
 fn kept_parts(
     earlier: &[RequestPart],
     repeated: &[RequestPart],

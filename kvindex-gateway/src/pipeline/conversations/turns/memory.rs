@@ -12,7 +12,8 @@ use crate::pipeline::conversations::affinity::Destination;
 
 /// Memory for all turns: about 7,000 conversations of 50 parts.
 const MAX_BYTES: usize = 32 << 20;
-/// Memory of a turn besides its parts: its fields, its engine's address, and its entries in the tables.
+/// Memory of a turn besides its parts: its fields, its engine's address, and its entries in the
+/// tables.
 const TURN_OVERHEAD_BYTES: usize = 768;
 /// Memory of the empty tables of one credential.
 const OWNER_OVERHEAD_BYTES: usize = 512;
@@ -20,15 +21,15 @@ const OWNER_OVERHEAD_BYTES: usize = 512;
 /// A request that an engine has accepted.
 #[derive(Debug)]
 pub(super) struct SentTurn {
-    /// Counts the turns of this process. A lower number is older.
+    /// Serial number of the turn within this process. Lower is older.
     pub(super) number: u64,
     /// The number of the turn that this one continues.
     pub(super) continues: Option<u64>,
     pub(super) parts: Arc<[RequestPart]>,
-    /// The first one covers the whole request.
+    /// The turn's lookup keys. The first covers the whole request.
     pub(super) keys: Vec<TurnKey>,
     pub(super) destination: Destination,
-    /// Whether the index is known to have the events of `destination`.
+    /// Whether the index is known to receive the KV events of `destination`.
     pub(super) is_indexed: bool,
     /// The prompt's length, as it was known before the response.
     pub(super) expected_length: TokenCount,
@@ -36,21 +37,21 @@ pub(super) struct SentTurn {
     pub(super) counted_tokens: OnceLock<u64>,
 }
 
-/// The turns of all callers. When it is full, the credential that uses the most memory loses its oldest turn, so one
-/// caller's flood does not displace the turns of the others.
+/// The turns of all callers. At the memory limit, the oldest turn of the credential that uses the
+/// most memory is evicted, so that one caller cannot displace the others' turns.
 #[derive(Debug)]
 pub(super) struct TurnMemory(Mutex<Owners>);
 
 #[derive(Debug, Default)]
 struct Owners {
     by_credential: HashMap<u64, OwnTurns>,
-    /// The bytes and the credential of each entry of `by_credential`.
+    /// The entries of `by_credential` as (bytes, credential), sorted by size.
     by_size: BTreeSet<(usize, u64)>,
     bytes: usize,
     max_bytes: usize,
 }
 
-/// The turns of one credential. Ordered maps, because they return their memory when they shrink.
+/// The turns of one credential. Uses `BTreeMap`, which frees memory as it shrinks.
 #[derive(Debug, Default)]
 struct OwnTurns {
     by_number: BTreeMap<u64, Arc<SentTurn>>,
@@ -58,11 +59,12 @@ struct OwnTurns {
     turn_bytes: usize,
 }
 
-/// The newest turn with a key.
+/// The newest turn with a given key.
 #[derive(Debug, Clone, Copy)]
 struct KeyHolder {
     number: u64,
-    /// Whether different requests have had the key, such as those with the same examples. It then identifies none.
+    /// Whether different requests produced this key, such as those with the same few-shot examples.
+    /// A shared key identifies no turn.
     is_shared: bool,
 }
 
@@ -95,7 +97,7 @@ impl TurnMemory {
         }))
     }
 
-    /// Returns the one request of a credential that has a key.
+    /// Returns the credential's turn with this key, unless the key is ambiguous.
     pub(super) fn find(&self, credential: FlowId, key: TurnKey) -> Option<Arc<SentTurn>> {
         let owners = self.0.lock();
         let own = owners.by_credential.get(&credential.0)?;
@@ -106,7 +108,8 @@ impl TurnMemory {
         own.by_number.get(&holder.number).cloned()
     }
 
-    /// Adds a turn. The turn that it continues stays, for retries and branches; the one before that is removed.
+    /// Adds a turn. The turn that it continues stays, for retries and branches; the one before that
+    /// is removed.
     pub(super) fn insert(&self, credential: FlowId, turn: Arc<SentTurn>) {
         let mut owners = self.0.lock();
         owners.change(credential.0, |own| own.insert(turn));

@@ -1,4 +1,5 @@
-//! Compares each turn of a conversation with its previous turn, to name the cause when it loses that turn's prompt.
+//! Compares each turn of a conversation with the previous one, to find the cause when the previous
+//! prompt is not reused from the cache.
 //!
 //! | when | function | file |
 //! | --- | --- | --- |
@@ -6,8 +7,8 @@
 //! | an engine accepts it | [`Turns::accept`] remembers it | `memory.rs` |
 //! | its response ends | [`TurnAttempt::end`] returns the loss | `cause.rs` |
 //!
-//! Only hashes, lengths and paths are kept. A replica knows only the turns that it has sent itself. See
-//! docs/decisions/0071-naming-what-broke-the-cache.md.
+//! Only hashes, lengths and paths are kept. A replica knows only the turns that it has sent itself.
+//! See docs/decisions/0071-naming-what-broke-the-cache.md.
 
 mod cause;
 mod keys;
@@ -35,7 +36,7 @@ use memory::{SentTurn, TurnMemory};
 /// A number of tokens, and how reliable it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TokenCount {
-    /// An engine has counted them.
+    /// An exact count by an engine.
     Counted(u64),
     Estimated(u64),
 }
@@ -71,9 +72,10 @@ pub(crate) struct Turn {
 #[derive(Debug)]
 struct EarlierTurn {
     sent: Arc<SentTurn>,
-    /// False if both may be single questions after the same examples. A third such request in a row is a conversation.
+    /// Whether the two requests are certainly one conversation, rather than separate questions
+    /// after the same few-shot examples. A third such request in a row counts as a conversation.
     is_certain: bool,
-    /// Whether its engine could serve the request.
+    /// Whether the earlier turn's engine could serve the new request.
     is_eligible: bool,
 }
 
@@ -85,7 +87,7 @@ pub(crate) struct TurnAttempt {
     expected_length: TokenCount,
     index: Option<IndexAnswer>,
     block_tokens: Option<u64>,
-    /// Set once an engine has accepted the request.
+    /// The remembered turn, once an engine accepts the request.
     sent: Option<Arc<SentTurn>>,
 }
 
@@ -105,8 +107,8 @@ impl TokenCount {
 }
 
 impl Turns {
-    /// Finds the previous turn of a request; returns `None` if the request has no messages. `can_serve` tells whether the
-    /// engine at an address could serve the request. O(parts).
+    /// Finds the previous turn of a request; returns `None` if the request has no messages.
+    /// `can_serve` returns whether the engine at an address could serve the request. O(parts).
     pub(crate) fn begin(
         &self,
         sender: TurnSender,
@@ -184,7 +186,8 @@ impl Turn {
             .filter(|previous| previous.is_certain)
     }
 
-    /// Returns the engine of the previous turn, and an estimate of the tokens before the first change. O(parts).
+    /// Returns the engine of the previous turn, and an estimate of the tokens before the first
+    /// change. O(parts).
     pub(crate) fn unchanged_prefix(&self) -> Option<(Destination, u64)> {
         let sent = &self.certain_previous()?.sent;
         let bytes = changes(&sent.parts, &self.parts).first()?.bytes_before;
@@ -195,7 +198,7 @@ impl Turn {
 }
 
 impl TurnAttempt {
-    /// Returns the attempt along `route`; `None` if the request is no turn.
+    /// Creates the attempt for `route`. Returns `None` if the request is not a conversation turn.
     pub(crate) fn along(route: &Route, prompt: &PreparedPrompt) -> Option<Self> {
         let first = route.plan.first();
         let chosen = (first.address().to_owned(), first.rank);
@@ -207,7 +210,7 @@ impl TurnAttempt {
             prompt.outcome,
             Coverage::Matched | Coverage::Partial(MatchedPart::KnownPrefix)
         ) {
-            // Without events, the size is only a default.
+            // Without KV events, the block size is only a default.
             attempt.block_tokens = prompt.hashing.map(|hashing| hashing.block_size.into());
             if let Some(queried) = prompt.length.counted {
                 attempt.record_answer(queried, route.best_match, &first.scheduled);
@@ -217,7 +220,8 @@ impl TurnAttempt {
         Some(attempt)
     }
 
-    /// Keeps the parts of the index's answer that rest on events. An engine without events matches nothing, whatever it has.
+    /// Records the parts of the index's answer that are based on KV events. An engine without
+    /// events matches nothing, whatever its cache holds.
     fn record_answer(&mut self, queried: u64, best_match: u64, chosen: &v1::ScheduledEngine) {
         let has_events = matches!(
             chosen.state(),
@@ -233,7 +237,7 @@ impl TurnAttempt {
         });
     }
 
-    /// Counts a pulled prefix like one that the chosen engine has, so that it is no loss.
+    /// Adds pulled tokens to the chosen engine's match, so that they do not count as lost.
     fn add_pulled(&mut self, tokens: u64) {
         if let Some(index) = &mut self.index
             && let Some(chosen) = &mut index.chosen
@@ -255,14 +259,15 @@ impl TurnAttempt {
         }
     }
 
-    /// Records that an engine has computed the prompt. Returns what the turn has lost of its previous turn.
+    /// Records that an engine computed the prompt. Returns the part of the previous turn's prompt
+    /// that was not reused.
     pub(crate) fn end(self, usage: TokenUsage, rank: RankKnowledge) -> Option<v1::LostPrefix> {
         let sent = self.sent.as_ref()?;
         if let Some(tokens) = usage.prompt {
             sent.counted_tokens.get_or_init(|| tokens);
         }
         let previous = self.turn.certain_previous()?;
-        // The match says nothing about another engine or rank than the chosen one.
+        // The match applies only to the chosen engine and rank.
         let is_at_chosen = sent.destination == self.chosen && rank == RankKnowledge::Known;
         let index = if is_at_chosen { self.index } else { None };
         let reused = match usage.cached {
