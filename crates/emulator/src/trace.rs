@@ -6,8 +6,8 @@
 //! {"timestamp": 0, "input_length": 600, "output_length": 52, "hash_ids": [46, 47]}
 //! ```
 //!
-//! A trace has no prompts. Each id stands for 512 tokens, and equal ids mean equal prefixes. In a trace of sessions, a
-//! line has `session` and `delay` in place of `timestamp`.
+//! A trace has no prompts. Each id stands for 512 tokens, and equal ids mean equal prefixes. In a
+//! trace of sessions, a line has `session` and `delay` in place of `timestamp`.
 
 use flate2::read::MultiGzDecoder;
 use serde::Deserialize;
@@ -51,13 +51,14 @@ pub enum TraceError {
     /// The file cannot be opened or decompressed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// A line is no JSON object with the fields of a request.
+    /// A line is not a JSON object with the fields of a request.
     #[error("line {0}: {1}")]
     Malformed(usize, serde_json::Error),
     /// A line has a negative time, or an empty prompt.
     #[error("line {0}: timestamp must not be negative, and input_length must be above 0")]
     OutOfRange(usize),
-    /// A line's ids do not cover its prompt. Has the expected number of ids.
+    /// A line's ids do not cover its prompt. Contains the line number and the expected number of
+    /// ids.
     #[error(
         "line {0}: hash_ids must have an id for each {TOKENS_PER_ID} tokens of input_length, which is {1} here"
     )]

@@ -1,13 +1,13 @@
-//! Judges the statuses and names in an engine's answers.
+//! Classifies the statuses, and validates the names, in an engine's responses.
 
 use http::StatusCode;
 use kvindex_core::limits::MAX_NAME_BYTES;
 use serde_json::Value;
 
-/// A longer error is not about the context length, and is not parsed.
+/// Maximum size of an error body to parse. A longer error is not about the context length.
 const MAX_LENGTH_ERROR_BYTES: usize = 4096;
 
-/// Returns true if a worker's definition and a query may contain this text.
+/// Returns true if `text` is a valid name in a worker's definition and in a query.
 pub(crate) fn is_name(text: &str) -> bool {
     (1..=MAX_NAME_BYTES).contains(&text.len()) && !text.contains(char::is_control)
 }
@@ -17,8 +17,9 @@ pub(crate) fn is_passing_failure(status: StatusCode) -> bool {
         || status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
 }
 
-/// An unknown model has status 404 too, but with an error in the format of the API. vLLM answers 403 on a route that
-/// needs a flag, and names the flag.
+/// Returns true if a response shows that the engine does not serve the route. An unknown model also
+/// returns 404, but with an error in the API's format. On a route that needs a flag, vLLM returns
+/// 403 and names the flag.
 pub(crate) fn is_missing_route(status: StatusCode, body: &[u8]) -> bool {
     let contains = |text| String::from_utf8_lossy(body).contains(text);
     matches!(
@@ -31,7 +32,7 @@ pub(crate) fn is_missing_route(status: StatusCode, body: &[u8]) -> bool {
 /// Returns the limit in an error such as "This model's maximum context length is 4096 tokens."
 /// Source: vLLM 0.36, `renderers/params.py`.
 ///
-/// Only the start of the message counts, because other errors quote the client's request.
+/// Only the start of the message is matched, because other errors quote the client's request.
 pub(crate) fn exceeded_context_length(status: StatusCode, body: &[u8]) -> Option<u32> {
     if status != StatusCode::BAD_REQUEST || body.len() > MAX_LENGTH_ERROR_BYTES {
         return None;

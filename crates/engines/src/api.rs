@@ -26,13 +26,13 @@ pub enum Api {
     Responses,
     /// Anthropic's Messages.
     Messages,
-    /// vLLM's call for token ids.
+    /// vLLM's generate call, which takes token ids.
     VllmGenerate,
     /// SGLang's native call.
     SglangGenerate,
 }
 
-/// Text that a request of the Messages API may have, and a chat cannot: in `tools`, and in `messages`.
+/// Pairs of field and substring that occur in Messages requests, but never in chat requests.
 const MESSAGES_MARKERS: [(&str, &str); 3] = [
     ("tools", r#""input_schema":"#),
     ("messages", r#""tool_use_id":"#),
@@ -59,7 +59,8 @@ impl Api {
         self.into()
     }
 
-    /// Returns the API of a path. Only the path's end counts, because a gateway may remove a prefix later.
+    /// Returns the API of a path. Matches only the suffix, because a gateway may remove a prefix
+    /// later.
     #[must_use]
     pub fn of_path(path: &str) -> Option<Self> {
         let path = path
@@ -73,7 +74,7 @@ impl Api {
             .find(|api| path.ends_with(api.path().trim_start_matches("/v1")))
     }
 
-    /// Returns the API that a request's fields suggest, for a request without a path.
+    /// Infers the API from a request's fields, for a request without a path.
     #[must_use]
     pub fn of_body(body: &RequestBody) -> Option<Self> {
         let has = |field| body.raw(field).is_some();

@@ -1,4 +1,4 @@
-//! The reasons for which a gateway routes without a match. A node reads them to name a remedy.
+//! The reasons why a gateway routes without a match. A node uses them to suggest a remedy.
 
 use crate::prompt::PromptError;
 
@@ -10,7 +10,7 @@ use crate::prompt::PromptError;
 pub enum BlindReason {
     /// The request has no prompt.
     NoPrompt,
-    /// An engine has stored a part of the prompt.
+    /// Part of the prompt is a response that an engine has stored.
     StoredPrompt,
     /// The prompt has media.
     Multimodal,
@@ -18,23 +18,23 @@ pub enum BlindReason {
     TooLarge,
     /// The request names a part of its cache key that kvindex cannot reproduce.
     HiddenIdentity,
-    /// The engines do not give the token ids of this API.
+    /// The engines cannot render requests of this API.
     NoRenderRoute,
     /// The request asks for a truncation that the tokenizer cannot apply.
     Truncated,
-    /// An engine has refused to give the token ids.
+    /// An engine rejected the render call.
     TokenizerRejected,
     /// The prompt exceeds the context length of every engine.
     TooLong,
-    /// The call for the token ids has failed.
+    /// The render call failed.
     TokenizerFailed,
-    /// The token ids came too late.
+    /// The token ids arrived after the deadline.
     TokenizerLate,
-    /// No engine was asked for the token ids.
+    /// The request did not wait for token ids, because the tokenizers are slow.
     TokenizerSkipped,
     /// No engine has accepted the request's key yet.
     NewCredential,
-    /// Other prompts have taken the memory for its token ids.
+    /// The render call was evicted to free memory for other prompts.
     Displaced,
     /// No node has answered in time.
     IndexUnavailable,

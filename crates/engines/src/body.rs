@@ -1,4 +1,5 @@
-//! The JSON body of a request for an engine. It is split into its fields, and a field is parsed only when it is needed.
+//! The JSON body of a request for an engine. It is split into its fields, and a field is parsed
+//! only when it is needed.
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -9,17 +10,20 @@ use std::collections::BTreeMap;
 
 use crate::transfer_options::TransferOptions;
 
-/// vLLM's field for its KV connectors: the source of a prompt's blocks, and the request's [`TransferOptions`].
+/// vLLM's field for its KV connectors: the source of a prompt's blocks, and the request's
+/// [`TransferOptions`].
 pub const TRANSFER: &str = "kv_transfer_params";
-/// vLLM's field for further options.
+/// vLLM's field for extra arguments.
 pub(crate) const EXTRA_ARGS: &str = "vllm_xargs";
-/// The same options in vLLM's generate call: a field of the sampling parameters.
+/// The sampling parameters of vLLM's generate call, and the field in them that holds the extra
+/// arguments.
 pub(crate) const SAMPLING: &str = "sampling_params";
 const SAMPLING_EXTRA_ARGS: &str = "extra_args";
 /// SGLang's field for the data-parallel rank.
 const ROUTED_RANK: &str = "routed_dp_rank";
 
-/// Fields that clients must not set: they select an engine's peer or rank, or make the index count blocks twice.
+/// Fields that clients must not set: they select an engine's peer or rank, or make the index count
+/// blocks twice.
 const RESERVED_FIELDS: [&str; 13] = [
     "kv_cache_report_mode",
     "ec_transfer_params",
@@ -36,7 +40,8 @@ const RESERVED_FIELDS: [&str; 13] = [
     "disagg_prefill_dp_rank",
 ];
 
-/// With one of these fields, vLLM may need the logits of the prompt's tokens, and then reads no blocks of a peer.
+/// Fields for which vLLM may need the logits of the prompt's tokens, in which case it reads no
+/// blocks from a peer.
 const UNCACHED_FIELDS: [&str; 4] = [
     "echo",
     "prompt_logprobs",
@@ -50,7 +55,7 @@ pub const MAX_MODEL_BYTES: usize = 1024;
 const MAX_FIELDS: usize = 1024;
 /// Maximum length of a field's name. Unlike values, names are copied.
 const MAX_NAME_BYTES: usize = 256;
-/// Memory of a field besides its name and its value.
+/// Memory overhead per field, besides its name and value.
 const FIELD_OVERHEAD: usize = 128;
 
 /// A JSON object whose values share the memory of its text.
@@ -65,37 +70,38 @@ pub struct RequestBody {
 /// Why the JSON body of a request cannot be used. Its text never repeats the body.
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
-    /// The body is no JSON object, or has too many fields.
+    /// The body is not a JSON object, or has too many fields.
     #[error("the body is not a valid JSON object: {0}")]
     NoObject(serde_json::Error),
-    /// The same for a field that must be an object.
+    /// A field that must be an object is not one, or has too many fields.
     #[error("{name}: {error}")]
     Field {
         /// The field.
         name: String,
-        /// What is wrong with its value.
+        /// The parse error for the field's value.
         error: serde_json::Error,
     },
 }
 
 impl RequestBody {
-    /// Like [`parse_with`](Self::parse_with), with the known options.
+    /// Like [`parse_with`](Self::parse_with), with the default transfer options.
     ///
     /// # Errors
-    /// If the text is no JSON object, or has too many fields. The error never repeats the text.
+    /// If the text is not a JSON object, or has too many fields. The error never repeats the text.
     pub fn parse(text: &Bytes) -> Result<Self, BodyError> {
         Self::parse_with(text, &TransferOptions::default())
     }
 
-    /// Parses a client's request. Removes its reserved fields, and all keys of [`TRANSFER`] but `options`. O(bytes).
+    /// Parses a client's request. Removes its reserved fields, and the keys of [`TRANSFER`] that
+    /// `options` does not allow. O(bytes).
     ///
     /// # Errors
-    /// If the text is no JSON object, or has too many fields. The error never repeats the text.
+    /// If the text is not a JSON object, or has too many fields. The error never repeats the text.
     pub fn parse_with(text: &Bytes, options: &TransferOptions) -> Result<Self, BodyError> {
         let mut body = Self::split(text).map_err(BodyError::NoObject)?;
         body.remove_reserved(options)?;
         body.change_within(EXTRA_ARGS, |extra| extra.remove_reserved(options))?;
-        // SGLang's may be a list, and have no such options.
+        // SGLang's sampling parameters may be a list, and have no reserved options.
         if body.has_object(SAMPLING) {
             body.change_within(SAMPLING, |sampling| {
                 sampling.remove_reserved(options)?;
@@ -107,7 +113,7 @@ impl RequestBody {
 
     /// Splits a JSON object into its fields, and removes none.
     fn split(text: &Bytes) -> serde_json::Result<Self> {
-        // serde's error for another type repeats the value, at up to seven times its size.
+        // Check the type first: serde's type error quotes the value, at up to seven times its size.
         if !text.trim_ascii_start().starts_with(b"{") {
             return Err(Error::custom("expected an object"));
         }
@@ -117,7 +123,8 @@ impl RequestBody {
         Ok(body)
     }
 
-    /// Removes what a client must not set from this object, but not from the objects in other fields.
+    /// Removes reserved fields and disallowed transfer options from this object. Does not descend
+    /// into other fields.
     fn remove_reserved(&mut self, options: &TransferOptions) -> Result<(), BodyError> {
         RESERVED_FIELDS.iter().for_each(|name| self.remove(name));
         if !self.has_object(TRANSFER) {
@@ -136,7 +143,8 @@ impl RequestBody {
         Ok(())
     }
 
-    /// Applies `change` to the object in a field. The field keeps its text unless the object changes.
+    /// Applies `change` to the object in a field. The field keeps its text unless the object
+    /// changes.
     fn change_within(
         &mut self,
         name: &str,
@@ -173,8 +181,8 @@ impl RequestBody {
         self.removed_transfer_key.as_deref()
     }
 
-    /// Adds the keys of a transfer between two engines to the client's options in [`TRANSFER`]. They replace options
-    /// with the same names.
+    /// Adds the keys of a transfer between two engines to the client's options in [`TRANSFER`].
+    /// They replace options with the same names.
     pub fn add_transfer(&mut self, keys: &serde_json::Map<String, serde_json::Value>) {
         let mut transfer = self.transfer_options().unwrap_or_default();
         for (key, value) in keys {
@@ -198,7 +206,8 @@ impl RequestBody {
         has_field(self) || self.object(SAMPLING).is_ok_and(|object| has_field(&object))
     }
 
-    /// Returns the options that vLLM would read. It replaces those among the extra arguments with the body's own.
+    /// Returns the transfer options that vLLM would use. The top-level field overrides the one in
+    /// the extra arguments.
     fn transfer_options(&self) -> Result<Self, BodyError> {
         if self.has_object(TRANSFER) {
             return self.object(TRANSFER);
@@ -226,7 +235,8 @@ impl RequestBody {
         serde_json::from_slice(self.raw(name)?).ok()
     }
 
-    /// Returns the model's name; `None` if it is missing, no string, or longer than [`MAX_MODEL_BYTES`].
+    /// Returns the model's name; `None` if it is missing, not a string, or longer than
+    /// [`MAX_MODEL_BYTES`].
     pub fn model(&self) -> Option<String> {
         self.raw("model")
             .filter(|name| name.len() <= MAX_MODEL_BYTES)
@@ -249,7 +259,8 @@ impl RequestBody {
         self.is_changed |= self.fields.remove(name).is_some();
     }
 
-    /// Selects a data-parallel rank for SGLang's generate call, which does not read the rank header.
+    /// Selects a data-parallel rank for SGLang's generate call, which does not read the rank
+    /// header.
     pub fn set_rank(&mut self, rank: u32) {
         self.set(ROUTED_RANK, rank.to_string());
     }
@@ -297,7 +308,8 @@ impl RequestBody {
             pieces.push(value);
         }
         pieces.push(b"}");
-        // One allocation of the exact size. A growing one would copy a long prompt twice, and double its memory.
+        // Allocate once, at the exact size. A growing buffer would copy a long prompt twice, and
+        // double its memory.
         pieces.concat().into()
     }
 }
@@ -319,7 +331,8 @@ impl<'a> Visitor<'a> for FieldSplitter<'a> {
                     "the limit for a field's name is {MAX_NAME_BYTES} bytes"
                 )));
             }
-            // A repeated field is forwarded once, so that the engine reads the value that was checked.
+            // A repeated field is forwarded once, so that the engine reads the value that was
+            // checked.
             body.is_changed |= body
                 .fields
                 .insert(name, self.0.slice_ref(value.get().as_bytes()))

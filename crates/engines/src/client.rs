@@ -16,7 +16,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Size of a connection's buffers.
 const BUFFER_BYTES: usize = 32 << 10;
-/// How the errors of rustls begin if a server's certificate is rejected, or if the server does not speak TLS.
+/// Prefixes of the rustls errors for a rejected server certificate, and for a server that does not
+/// speak TLS.
 const VERIFICATION_ERRORS: [&str; 2] = ["invalid peer certificate", "received corrupt message"];
 
 /// Where an engine serves HTTP.
@@ -107,7 +108,8 @@ impl EngineCall {
     }
 }
 
-/// Why a call has no response. The text names neither the engine nor anything that it has sent.
+/// The error of a call that received no complete response. Its text contains neither the engine's
+/// address nor data from the engine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
     /// The request was not sent.
@@ -131,11 +133,11 @@ impl From<HttpError> for EngineError {
     }
 }
 
-/// A client for all engines. Clones share the connections. It follows no redirects, and has a time limit only for
-/// connecting.
+/// A client for all engines. Clones share the connections. It follows no redirects, and has a time
+/// limit only for connecting.
 ///
-/// By default it accepts any certificate, so HTTPS protects against eavesdropping, but not against impersonation. See
-/// [`Self::with_trust`].
+/// By default it accepts any certificate, so HTTPS protects against eavesdropping, but not against
+/// impersonation. See [`Self::with_trust`].
 #[derive(Debug, Clone)]
 pub struct EngineClient {
     http: HttpClient,
@@ -165,8 +167,9 @@ impl EngineClient {
 
     /// Creates a client that accepts the engines in `trust`, and has no limit on connections.
     ///
-    /// With authorities, an engine's certificate must contain the host of its address, or the shared name. Every call
-    /// then uses TLS, also to an address without `https://`, so that a registration cannot switch the verification off.
+    /// If `trust` contains CAs, an engine's certificate must contain the host of its address, or
+    /// the shared name. Every call then uses TLS, even to an address without `https://`, so that a
+    /// registration cannot disable verification.
     #[must_use]
     pub fn with_trust(trust: ServerTrust) -> Self {
         Self::with_budget_and_trust(ConnectionBudget::default(), trust)
@@ -194,7 +197,7 @@ impl EngineClient {
     /// Sends a request, and returns when the response's headers have arrived.
     ///
     /// # Errors
-    /// If no response begins. An error status is no error.
+    /// If no response headers arrive. An HTTP error status is returned as `Ok`.
     pub async fn send(
         &self,
         engine: &EngineAddress,
@@ -203,7 +206,7 @@ impl EngineClient {
         self.send_for(NameOwner::Process, engine, call).await
     }
 
-    /// Like [`Self::send`], but the engine's name is looked up for `owner`.
+    /// Like [`Self::send`], but resolves the engine's host name on behalf of `owner`.
     pub(crate) async fn send_for(
         &self,
         owner: NameOwner,
@@ -240,8 +243,8 @@ impl EngineClient {
         sent.map_err(|error| self.engine_error(engine, error))
     }
 
-    /// Converts the error of a call. The cause of a failed verification goes only to the log, because it can name the
-    /// engine and the contents of its certificate.
+    /// Converts the error of a call. The cause of a failed verification goes only to the log,
+    /// because it can name the engine and the contents of its certificate.
     fn engine_error(&self, engine: &EngineAddress, error: HttpError) -> EngineError {
         let (Verification::Required(throttle), HttpError::Unreachable(cause)) =
             (&self.verification, &error)
@@ -269,7 +272,8 @@ impl EngineClient {
     /// Sends a request, and returns the status and the whole body.
     ///
     /// # Errors
-    /// If the response is incomplete, or its body exceeds `max_bytes`. An error status is no error.
+    /// If the response is incomplete, or its body exceeds `max_bytes`. An HTTP error status is
+    /// returned as `Ok`.
     pub async fn fetch(
         &self,
         engine: &EngineAddress,

@@ -2,10 +2,11 @@
 
 use std::str::FromStr;
 
-/// A longer name is ignored. Those of known clients have up to 20 bytes.
+/// Maximum length of a client name; longer ones are ignored. Known clients use up to 20 bytes.
 const MAX_NAME_BYTES: usize = 32;
 
-/// A product's name, such as `opencode`; empty if it is unknown. It is safe to show in a terminal or a page.
+/// A product's name, such as `opencode`; empty if it is unknown. It is safe to show in a terminal
+/// or a page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientName(String);
 

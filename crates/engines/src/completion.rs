@@ -1,6 +1,7 @@
-//! Completes a worker's definition with what its engine tells.
+//! Completes a worker's definition with the values that its engine reports.
 //!
-//! A rank whose events cannot be followed still serves requests, so it has no stream until that changes.
+//! A rank whose events kvindex cannot subscribe to still serves requests, so it is kept without a
+//! stream until that changes.
 
 use kvindex_core::{DpRank, EngineKind};
 use std::collections::BTreeSet;
@@ -11,21 +12,23 @@ use crate::event_sources::{EventSocket, EventSource};
 use crate::transfer_report::TransferReport;
 use crate::workers::{EngineField, FieldError, RankRouting, RawStream, WorkerDefinition, sources};
 
-/// Why kvindex cannot follow the KV events of some ranks of an engine from its own account.
+/// The reason why an engine's description does not let kvindex subscribe to the KV events of all
+/// its ranks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnusableEvents {
-    /// The engine publishes none.
+    /// The engine publishes no KV events.
     Off,
-    /// The engine does not tell whether and where it publishes, as vLLM before 0.31.
+    /// The engine does not report whether or where it publishes, like vLLM before 0.31.
     NotTold,
-    /// Some ranks run on other machines, whose addresses the engine does not tell.
+    /// Some ranks run on other machines, whose addresses the engine does not report.
     SeveralMachines,
     /// This rank does not publish on a TCP port of the engine's host.
     OtherHost(u32),
 }
 
 impl UnusableEvents {
-    /// Returns why the events of the engine at this address cannot be followed; `None` if those of all ranks can.
+    /// Returns why kvindex cannot subscribe to the events of the engine at this address; `None` if
+    /// it can for all ranks.
     #[must_use]
     pub fn of(told: &EngineDescription, engine: &EngineAddress) -> Option<Self> {
         let sources = match told.events.as_deref() {
@@ -45,13 +48,14 @@ impl UnusableEvents {
 }
 
 impl WorkerDefinition {
-    /// Returns the definition with the engine's values in the fields that are left to it.
+    /// Returns a copy in which the fields in `from_engine` have the values that the engine reports.
     ///
     /// # Errors
-    /// Returns an error if the engine is too old, if the endpoints that it tells contradict each other, or if the
-    /// hash profile does not fit the engine.
+    /// Returns an error if the engine is too old, if the endpoints that it reports contradict each
+    /// other, or if the hash profile does not fit the engine.
     pub fn completed(&self, told: &EngineDescription) -> Result<Self, FieldError> {
-        // Also if the definition names another release, because the engine's own answer counts.
+        // Check the reported version even if the definition names another one, because the engine
+        // is authoritative.
         told.check_version()
             .map_err(|error| FieldError::new("engine_version", error.to_string()))?;
         let mut completed = self.clone();
@@ -70,7 +74,8 @@ impl WorkerDefinition {
                 EngineField::Streams => completed.take_ranks(told, &engine)?,
             }
         }
-        // Also for written streams, because no field sets the header. Discovery has its own rules.
+        // Derive the rank routing even for explicitly configured streams, because no field sets it.
+        // Discovery has its own rules.
         if self.spec.pod.is_none()
             && let Some(ranks) = &told.ranks
             && ranks.iter().copied().map(DpRank).eq(completed.ranks())
@@ -87,8 +92,8 @@ impl WorkerDefinition {
         Ok(completed)
     }
 
-    /// Returns the kind of an engine that answers as neither vLLM nor SGLang. One with KV events is probably vLLM behind
-    /// a proxy.
+    /// Returns the kind to assume for an engine that identifies as neither vLLM nor SGLang. One
+    /// with KV events is probably vLLM behind a proxy.
     fn kind_if_untold(&self) -> EngineKind {
         if self.streams.is_empty() {
             EngineKind::Other
@@ -102,7 +107,8 @@ impl WorkerDefinition {
         told: &EngineDescription,
         engine: &EngineAddress,
     ) -> Result<(), FieldError> {
-        // One response in another format, or one failed scrape, must not cost a worker its streams or its ranks.
+        // Keep the known streams and ranks after a response in an unexpected format, or a failed
+        // scrape.
         let has_publishers = !self.streams.is_empty() || self.withheld_streams().next().is_some();
         if told.events.is_none() && has_publishers {
             return Ok(());
@@ -120,7 +126,8 @@ impl WorkerDefinition {
     }
 
     fn take_transfer_report(&mut self, report: &TransferReport) {
-        // One failed question must not cost a pair its connector.
+        // Keep the previous settings if the report is incomplete, so that one failed call does not
+        // remove a pair's connector.
         if report.gap.is_some() && self.transfer.told.is_some() {
             return;
         }

@@ -1,4 +1,5 @@
-//! Reads what a request asks of an engine besides its prompt: how many answers, how long, and how urgently.
+//! Reads a request's scheduling inputs other than its prompt: number of sequences, output length
+//! and priority.
 
 use kvindex_core::EngineKind;
 
@@ -6,17 +7,18 @@ use crate::api::Api;
 use crate::body::{RequestBody, SAMPLING};
 use crate::json::{for_each_field, for_each_item, item_at};
 
-/// vLLM's header that replaces the field `priority`.
+/// vLLM's header that overrides the `priority` field.
 pub const VLLM_PRIORITY_HEADER: &str = "x-vllm-priority";
-/// The most sequences that a request counts as: the limit of `Schedule`, and vLLM's default limit for `n`.
+/// Cap on a request's sequence count: the limit of `Schedule`, and vLLM's default limit for `n`.
 const MAX_SEQUENCES: u32 = 16_384;
-/// A longer JSON value is not read as a number. One of 64 bits has 20 digits.
+/// Maximum length of a JSON value that is parsed as a number. A 64-bit integer has up to 20 digits.
 const MAX_NUMBER_BYTES: usize = 32;
-/// The fields that multiply a prompt's answers.
+/// Fields that set the number of completions per prompt.
 const CHOICE_FIELDS: [&str; 2] = ["n", "best_of"];
-/// With these fields vLLM may make several requests of one, which `sequences` does not count.
+/// Fields that may make vLLM fork a request into several, which `sequences` does not count.
 const FORKING_FIELDS: [&str; 2] = ["use_beam_search", "prompt_embeds"];
-/// The fields that limit an answer's length. Of two that an API has, engines use the first.
+/// Fields that limit the output length. If an API has two of them, engines use the one listed
+/// first.
 const LIMIT_FIELDS: [&str; 4] = [
     "max_completion_tokens",
     "max_output_tokens",
@@ -24,7 +26,8 @@ const LIMIT_FIELDS: [&str; 4] = [
     "max_tokens",
 ];
 
-/// What a request asks of an engine. An invalid field counts as missing, because the engine will refuse the request.
+/// The work that a request demands of an engine. An invalid field counts as missing, because the
+/// engine will reject the request.
 ///
 /// ```
 /// use kvindex_engines::{Api, Demand, RequestBody};
@@ -38,37 +41,38 @@ const LIMIT_FIELDS: [&str; 4] = [
 pub struct Demand {
     /// The number of sequences that the engine runs: prompts × choices, from 1 to 16,384.
     pub sequences: u32,
-    /// Whether the request is certain to be one sequence. It is not if its number of choices is unreadable.
+    /// Whether the request is certain to be one sequence. False if its number of choices cannot be
+    /// parsed.
     pub is_one_sequence: bool,
-    /// The most tokens of one answer, if the request has a limit.
+    /// Maximum output tokens per sequence, if the request sets a limit.
     pub max_output_tokens: Option<u32>,
     /// The number of prompts, at least 1.
     pub prompts: u32,
     /// The size of a list of prompts without its longest one; 0 for a single prompt.
     pub shorter_prompts_bytes: usize,
-    /// Whether the answer must have the log probabilities of the prompt's tokens. Only the engine that computes the
-    /// prompt has them.
+    /// Whether the answer must have the log probabilities of the prompt's tokens. Only the engine
+    /// that computes the prompt has them.
     pub scores_prompt: bool,
-    /// What the request asks for. Only vLLM follows it.
+    /// The requested truncation. Only vLLM applies it.
     truncation: Truncation,
-    /// The field `priority`, and vLLM's header.
+    /// The values of the `priority` field and of vLLM's priority header.
     body_priority: Option<i64>,
     header_priority: Option<i64>,
 }
 
-/// How an engine shortens each prompt of a request.
+/// How an engine truncates each prompt of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Truncation {
-    /// It refuses a prompt that is too long.
+    /// The engine rejects a prompt that is too long.
     Never,
-    /// It keeps this many tokens.
+    /// The engine keeps this many tokens.
     To(u32),
-    /// It keeps as many tokens as it accepts.
+    /// The engine keeps as many tokens as fit.
     ToFit,
 }
 
 impl Truncation {
-    /// Reads vLLM's fields. It ignores each of them in the other APIs.
+    /// Reads vLLM's truncation field for `api`. vLLM ignores the fields of other APIs.
     pub(crate) fn read(api: Option<Api>, body: &RequestBody) -> Self {
         match api {
             None | Some(Api::Chat | Api::Completions) => {
@@ -83,18 +87,18 @@ impl Truncation {
         }
     }
 
-    /// Returns what an engine of this kind does.
+    /// Returns the truncation that an engine of this kind applies.
     #[deny(clippy::wildcard_enum_match_arm)]
     pub(crate) fn at(self, kind: EngineKind) -> Self {
         match kind {
             EngineKind::Vllm => self,
-            // Another engine is not known to cut prompts.
+            // Other engines are not known to truncate prompts.
             EngineKind::Sglang | EngineKind::Other => Self::Never,
             _ => Self::Never,
         }
     }
 
-    /// Returns the number of tokens that every engine keeps at most, if the request names one.
+    /// Returns the explicit truncation length in tokens, if the request sets one.
     #[must_use]
     pub fn tokens(self) -> Option<u32> {
         match self {
@@ -104,7 +108,7 @@ impl Truncation {
     }
 }
 
-/// The prompts in one field.
+/// The number and size of the prompts in one field.
 #[derive(Debug, Clone, Copy)]
 struct PromptList {
     count: u32,
@@ -112,7 +116,7 @@ struct PromptList {
 }
 
 impl Default for Demand {
-    /// Returns the demand of one answer without a limit.
+    /// Returns the demand of one sequence without an output limit.
     fn default() -> Self {
         Self {
             sequences: 1,
@@ -129,7 +133,8 @@ impl Default for Demand {
 }
 
 impl Demand {
-    /// Reads a request. `api` is `None` for other routes, such as embeddings. O(bytes) for a list of prompts.
+    /// Reads a request. `api` is `None` for other routes, such as embeddings. O(bytes) for a list
+    /// of prompts.
     #[must_use]
     pub fn read(api: Option<Api>, body: &RequestBody) -> Self {
         let option = |name: &str| {
@@ -170,7 +175,7 @@ impl Demand {
         }
     }
 
-    /// Returns how an engine of this kind shortens the request's prompts.
+    /// Returns how an engine of this kind truncates the request's prompts.
     #[must_use]
     pub fn truncation_at(&self, kind: EngineKind) -> Truncation {
         self.truncation.at(kind)
@@ -185,7 +190,8 @@ impl Demand {
         }
     }
 
-    /// Returns the request's priority at an engine, as a number of which the higher goes first. It is 0 without one.
+    /// Returns the request's priority at an engine, normalized so that higher values go first.
+    /// Defaults to 0.
     ///
     /// vLLM serves lower values of `priority` first, and SGLang by default higher ones.
     #[must_use]
@@ -197,15 +203,15 @@ impl Demand {
                 priority.unwrap_or(0).saturating_neg()
             }
             EngineKind::Sglang => self.body_priority.unwrap_or(0),
-            // The order of another engine is unknown.
+            // The priority order of other engines is unknown.
             EngineKind::Other => 0,
             _ => 0,
         }
     }
 }
 
-/// Returns true for vLLM's `prompt_logprobs`, OpenAI's `echo` with `logprobs`, and SGLang's `return_logprob` from a
-/// position in the prompt on.
+/// Returns true if the request asks for the prompt's log probabilities: vLLM's `prompt_logprobs`,
+/// OpenAI's `echo` with `logprobs`, or SGLang's `return_logprob` starting within the prompt.
 fn scores_prompt(api: Option<Api>, body: &RequestBody) -> bool {
     let is_set = |json: Option<&str>| json.is_some_and(|json| !["false", "null"].contains(&json));
     let has = |name| is_set(body.text(name));
@@ -215,7 +221,8 @@ fn scores_prompt(api: Option<Api>, body: &RequestBody) -> bool {
         || has("return_logprob") && starts_in_prompt
 }
 
-/// Returns the JSON text of an option. The generate calls keep theirs in an object, or in one for each prompt.
+/// Returns the JSON text of a sampling option. The generate calls nest these options in an object,
+/// or in one object per prompt.
 fn sampling_option<'a>(api: Option<Api>, body: &'a RequestBody, name: &str) -> Option<&'a str> {
     if !matches!(api, Some(Api::VllmGenerate | Api::SglangGenerate)) {
         return body.text(name);
@@ -252,7 +259,7 @@ fn measure_prompts(json: &str) -> PromptList {
     }
 }
 
-/// Reads a whole number as the engines do, which also accept `4.0` and `"4"`.
+/// Parses an integer as leniently as the engines, which also accept `4.0` and `"4"`.
 fn integer(json: &str) -> Option<i64> {
     if json.len() > MAX_NUMBER_BYTES {
         return None;

@@ -1,7 +1,7 @@
-//! Asks an engine what it serves. No request changes the engine, or makes it compute.
+//! Queries an engine for its models and settings. The requests are read-only, and run no inference.
 //!
-//! The address may belong to another service, or to an engine that lies. So every response and every value has a limit,
-//! and no error contains text of a response.
+//! The address may belong to another service, or to a malicious engine. So all responses and values
+//! are bounded, and errors never quote a response.
 
 use bytes::Bytes;
 use http::StatusCode;
@@ -26,50 +26,54 @@ use crate::reader::{AskedEngine, EngineReader, MeteredCalls, on_reader_thread};
 use crate::transfer_report::{ReportGap, SglangTransferInfo, TransferReport};
 use crate::workers::KvProperty;
 
-/// Time limit for asking an engine for its names, or for all that it tells. It fits into the deadline of a Register call.
+/// Timeout for fetching an engine's model list or its full description. It fits into the deadline
+/// of a `Register` call.
 pub const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum memory of one engine's names, each with its `String`. Every list of workers contains them.
+/// Maximum memory of one engine's model names, including the `String` overhead. Every worker list
+/// contains these names.
 const MAX_NAMES_BYTES: usize = 256 << 10;
 /// Maximum length of a model's path: Linux's `PATH_MAX`.
 const MAX_PATH_BYTES: usize = 4096;
 const MODELS_PATH: &str = "/v1/models";
 
-/// An engine's own account of itself. A value is `None` if the engine does not tell it.
+/// The properties that an engine reports about itself. Unreported values are `None`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EngineDescription {
-    /// The engine's software; `None` if it answers as neither vLLM nor SGLang.
+    /// The engine's software; `None` if it identifies as neither vLLM nor SGLang.
     pub kind: Option<EngineKind>,
     /// The engine's release, such as `0.35.0`.
     pub version: Option<String>,
     /// The model's names and adapters.
     pub models: ModelList,
-    /// The data-parallel ranks that requests to this address can reach, in ascending order, whether or not they publish
-    /// events. vLLM without events tells them only in its metrics.
+    /// The data-parallel ranks that requests to this address can reach, in ascending order, whether
+    /// or not they publish events. vLLM without events reports them only in its metrics.
     pub ranks: Option<Vec<u32>>,
-    /// The publisher of each data-parallel rank behind this address, by rank. Empty if KV events are off.
+    /// The publisher of each data-parallel rank behind this address, by rank. Empty if KV events
+    /// are off.
     pub events: Option<Vec<EventSource>>,
-    /// Number of machines that the engine runs on. Only SGLang tells it.
+    /// Number of machines that the engine runs on. Only SGLang reports it.
     pub machines: Option<u32>,
     /// Tokens per block.
     pub block_size: Option<u32>,
     /// Capacity of one rank's device cache in tokens.
     pub cache_tokens: Option<u64>,
-    /// The role of a prefill or a decode engine. Only SGLang tells it.
+    /// The role of a prefill or a decode engine. Only SGLang reports it.
     pub role: Option<Role>,
     /// Whether prefix caching is on.
     pub caches_prefixes: Option<bool>,
     /// Whether `/metrics` has the number of waiting or running requests.
     pub has_metrics: Option<bool>,
-    /// Whether responses contain `cached_tokens`. Only SGLang tells it.
+    /// Whether responses contain `cached_tokens`. Only SGLang reports this setting.
     pub reports_cached_tokens: Option<bool>,
     /// Whether the engine renders Messages and Responses requests. Only vLLM can.
     pub renders_messages: Option<bool>,
-    /// Its connectors, weights and KV format. For vLLM, [`crate::EngineReader::complete_transfer_report`] adds more.
+    /// The engine's connectors, weights and KV format. For vLLM,
+    /// [`crate::EngineReader::complete_transfer_report`] adds more.
     pub transfer: TransferReport,
 }
 
 impl EngineDescription {
-    /// Checks the release that the engine has told.
+    /// Checks the version that the engine reported.
     ///
     /// # Errors
     /// Returns an error if the engine is too old, see [`EngineKind::check_version`].
@@ -79,8 +83,8 @@ impl EngineDescription {
             .check_version(self.version.as_deref())
     }
 
-    /// Returns the publishers that listen on the host of `engine`. The others are on further machines of the engine, or
-    /// connect to a subscriber.
+    /// Returns the publishers that listen on the host of `engine`. The others are on further
+    /// machines of the engine, or connect to a subscriber.
     pub fn local_publishers<'a>(
         &'a self,
         engine: &'a EngineAddress,
@@ -102,9 +106,9 @@ pub struct ModelList {
     served: ServedModels,
     /// Whether the cards have the field `parent`, which is null for the base model.
     marks_adapters: bool,
-    /// The software that the first card names as its owner, if it names any.
+    /// The engine kind from the first card's `owned_by`, if present.
     owner: Option<EngineKind>,
-    /// The folder or repository of the base model. SGLang has the model's name there.
+    /// The directory or repository of the base model. SGLang reports the model's name instead.
     root: Option<String>,
 }
 
@@ -115,8 +119,9 @@ impl ModelList {
         self.served.names.first().map(String::as_str)
     }
 
-    /// Returns names and adapters. `base_names` are all names of the base model if they are known from elsewhere, such
-    /// as the command line; otherwise empty. They are needed only for an engine that does not mark its adapters.
+    /// Returns names and adapters. `base_names` are all names of the base model if they are known
+    /// from elsewhere, such as the command line; otherwise empty. They are needed only for an
+    /// engine that does not mark its adapters.
     #[must_use]
     pub fn served(&self, base_names: &[String]) -> ServedModels {
         let is_base = |name: &String| base_names.contains(name);
@@ -181,7 +186,7 @@ impl ModelList {
     }
 }
 
-/// Returns the `root` of each adapter's card. Together they have the same size limit as the names.
+/// Returns the `root` of each adapter's card, up to a total of `MAX_NAMES_BYTES`.
 fn adapter_paths(cards: &[ModelCard]) -> BTreeMap<String, String> {
     let mut paths = BTreeMap::new();
     let mut bytes = 0;
@@ -196,7 +201,8 @@ fn adapter_paths(cards: &[ModelCard]) -> BTreeMap<String, String> {
     paths
 }
 
-/// Reads a card's `owned_by`. vLLM's Rust frontend writes `vllm-frontend-rs` there, and llama.cpp `llamacpp`.
+/// Reads a card's `owned_by`. vLLM's Rust frontend writes `vllm-frontend-rs` there, and llama.cpp
+/// `llamacpp`.
 fn kind_of_owner(owner: &str) -> EngineKind {
     match owner {
         "sglang" => EngineKind::Sglang,
@@ -209,10 +215,11 @@ fn kind_of_owner(owner: &str) -> EngineKind {
 struct ModelCard {
     id: String,
     owned_by: Option<String>,
-    /// `None` if the field is missing.
+    /// Whether the card's `parent` is not null; `None` if the field is missing.
     #[serde(default, rename = "parent", deserialize_with = "is_not_null")]
     has_parent: Option<bool>,
-    /// Of any type, so that an unexpected value does not hide the names.
+    /// The context length, as untyped JSON so that an unexpected value does not fail the whole
+    /// list.
     #[serde(default)]
     max_model_len: serde_json::Value,
     #[serde(default)]
@@ -230,10 +237,10 @@ fn is_not_null<'de, D: Deserializer<'de>>(value: D) -> Result<Option<bool>, D::E
     Ok(Some(Option::<String>::deserialize(value)?.is_some()))
 }
 
-/// Why an engine has not described itself.
+/// The error returned when an engine's description cannot be fetched.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DescribeError {
-    /// A request has no complete response.
+    /// A request received no complete response.
     #[error(transparent)]
     Call(#[from] EngineError),
     /// The time limit has passed.
@@ -242,7 +249,7 @@ pub enum DescribeError {
     /// The API key is missing or wrong.
     #[error("the engine answered GET {MODELS_PATH} with status {0}")]
     Unauthorized(StatusCode),
-    /// A request has failed.
+    /// A request returned an unexpected status.
     #[error("the engine answered GET {0} with status {1}")]
     Status(&'static str, StatusCode),
     /// The address probably belongs to another service.
@@ -267,12 +274,12 @@ impl EngineReader {
         .await
     }
 
-    /// Asks an engine for all that it tells, with about five requests.
+    /// Fetches an engine's full description, with about five requests.
     ///
     /// # Errors
-    /// If the engine does not list a model, fails to answer a route that it has, or takes more than
-    /// [`DESCRIBE_TIMEOUT`]. So a passing failure never looks like an engine with other settings. Only the facts from
-    /// `/metrics` and about rendering may then be missing.
+    /// If the engine does not list a model, fails on a route that it serves, or takes more than
+    /// [`DESCRIBE_TIMEOUT`]. A transient failure therefore never looks like a change of settings.
+    /// It can only leave out the values from `/metrics` and the support for rendering.
     pub async fn describe(&self, engine: AskedEngine) -> Result<EngineDescription, DescribeError> {
         let questions = Questions(self.calls_to(engine));
         on_reader_thread(async move {
@@ -283,7 +290,7 @@ impl EngineReader {
     }
 }
 
-/// The requests by which an engine is described. They have no time limit.
+/// Sends the requests that collect an engine's description. Applies no timeout.
 struct Questions(MeteredCalls);
 
 impl Questions {
@@ -291,7 +298,8 @@ impl Questions {
         self.0.json(EngineCall::get(path)).await
     }
 
-    /// Returns `None` if the engine lacks the route, or answers in another format.
+    /// Fetches and parses a JSON route; `None` if the engine lacks the route, or responds in
+    /// another format.
     async fn json<T: DeserializeOwned>(
         &self,
         path: &'static str,
@@ -373,7 +381,8 @@ impl Questions {
         Ok(())
     }
 
-    /// Posts an empty request, which a working route rejects as invalid. A GET would not tell it from a disabled one.
+    /// Checks for the Messages render route by posting an empty request, which a working route
+    /// rejects as invalid. A GET would not distinguish it from a disabled one.
     async fn renders_messages(&self) -> Option<bool> {
         let call = EngineCall::post("/v1/messages/render", "");
         match self.0.json(call).await.ok()? {
@@ -403,11 +412,12 @@ impl Questions {
 #[derive(Deserialize)]
 struct ServerInfo {
     version: Option<String>,
-    /// The name at the start. After an update of the weights, `/v1/models` has only their path.
+    /// The model's name at startup. After a weight update, `/v1/models` lists only the weights'
+    /// path.
     served_model_name: Option<String>,
-    /// The JSON text of the flag.
+    /// The JSON value of `--kv-events-config`.
     kv_events_config: Option<String>,
-    /// Missing in older releases.
+    /// A summary of the event publisher. Missing in older releases.
     kv_events: Option<EventSummary>,
     dp_size: Option<u32>,
     /// Newer releases count the ranks of DP attention here, and leave `dp_size` at 1.
@@ -424,7 +434,8 @@ struct ServerInfo {
 }
 
 impl ServerInfo {
-    /// vLLM has a route of this name in its development mode, with none of these fields.
+    /// Returns true if the response comes from SGLang. vLLM serves the same path in development
+    /// mode, but without these fields.
     fn is_sglang(&self) -> bool {
         self.page_size.is_some() || self.dp_size.is_some() || self.kv_events.is_some()
     }
@@ -464,7 +475,7 @@ impl EngineDescription {
         }
     }
 
-    /// Adds the properties of the KV that are also other parts of the description.
+    /// Copies the model path, version, context length and block size into the KV identity.
     fn complete_identity(&mut self) {
         let identity = &mut self.transfer.settings.identity;
         if self.kind != Some(EngineKind::Sglang)
@@ -495,7 +506,8 @@ impl EngineDescription {
     }
 }
 
-/// Returns the ranks in the labels of vLLM's gauges. One server has consecutive ranks, so other numbers tell nothing.
+/// Returns the ranks in the labels of vLLM's gauges; `None` unless they are consecutive, as one
+/// server's ranks are.
 fn ranks_in_metrics(load: &ScrapedLoad) -> Option<Vec<u32>> {
     let labels = load.ranks().iter().map(|load| load.rank);
     let labelled = labels.collect::<Option<Vec<u32>>>()?;

@@ -1,7 +1,7 @@
-//! Has an engine convert token ids back to text, which `kvindex explain` shows.
+//! Calls an engine to convert token ids back to text, for `kvindex explain`.
 //!
-//! Both engines have `POST /detokenize`. vLLM answers in `prompt`, and SGLang in `text`. Sources: vLLM's
-//! `entrypoints/serve/tokenize`, and SGLang's `serving_tokenize.py`.
+//! Both engines have `POST /detokenize`. vLLM answers in `prompt`, and SGLang in `text`. Sources:
+//! vLLM's `entrypoints/serve/tokenize`, and SGLang's `serving_tokenize.py`.
 
 use serde::Deserialize;
 use serde_json::json;
@@ -11,11 +11,12 @@ use crate::client::EngineCall;
 use crate::large_work;
 use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
 
-/// Maximum size of a response: twice the largest request that is rendered, for the template and for escapes.
+/// Maximum size of a response: twice the largest request that is rendered, for the template and for
+/// escapes.
 const MAX_RESPONSE_BYTES: usize = 2 * crate::MAX_RENDERED_BYTES;
 
-/// Why an engine has returned no text. No error contains text of the response, because the address may belong to
-/// another service.
+/// The error returned when detokenization fails. It never quotes the response, because the address
+/// may belong to another service.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)] // the error texts are the documentation
 pub enum DetokenizeError {
@@ -27,8 +28,8 @@ pub enum DetokenizeError {
     Failed(String),
 }
 
-/// Returns the text of token ids, with their special tokens. `reader` calls the engine, and meters its answer. This
-/// function has no time limit.
+/// Returns the text of token ids, with their special tokens. `reader` calls the engine, and meters
+/// its answer. This function has no time limit.
 ///
 /// # Errors
 /// If the engine lacks the route, refuses the ids, or fails.
@@ -37,7 +38,8 @@ pub async fn detokenize(
     reader: &EngineReader,
     engine: &AskedEngine,
 ) -> Result<String, DetokenizeError> {
-    // Without a model, both engines use their own. Only SGLang would skip special tokens.
+    // Omit `model`, so that both engines use their own. Only SGLang skips special tokens by
+    // default.
     let encode = || json!({"tokens": token_ids, "skip_special_tokens": false}).to_string();
     let body = large_work::run(size_of_val(token_ids), encode).await;
     let call = EngineCall::post("/detokenize", body).with_headers(engine.headers.clone());

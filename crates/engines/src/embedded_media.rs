@@ -1,13 +1,14 @@
-//! Tells whether a request contains the bytes of an image, a sound or a video.
+//! Checks whether a request embeds the bytes of its images, audio or video.
 //!
-//! Only such media are sent to an engine for rendering. A URL would be downloaded a second time, and its content may
-//! change while the request's text stays the same. So the check accepts known forms and nothing else: an unknown field
-//! might name a URL.
+//! Only embedded media are sent to an engine for rendering. A URL would be downloaded a second
+//! time, and its content may change while the request's text stays the same. The check accepts only
+//! known forms, because an unknown field might contain a URL.
 
 use crate::fields::CACHE_MARKER;
 use crate::json::for_each_field;
 
-/// Returns true if a content part of chat, Messages or Responses has its media's bytes, and names no other source.
+/// Returns true if a content part of chat, Messages or Responses embeds its media, and names no
+/// other source.
 pub(crate) fn is_embedded(part: &str) -> bool {
     has_only_content(part, |name, value| match name {
         "image_url" | "audio_url" | "video_url" if is_data_url(value) => FieldRole::Content,
@@ -18,7 +19,7 @@ pub(crate) fn is_embedded(part: &str) -> bool {
     })
 }
 
-/// What a field of a part, or of an object in a part, is to the media.
+/// The role of a field in a media content part, or in an object nested in one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FieldRole {
     Content,
@@ -26,7 +27,8 @@ enum FieldRole {
     Unknown,
 }
 
-/// Returns true if `object` has content and no unknown field. A repeated field is checked each time.
+/// Returns true if `object` has content and no unknown field. A repeated field is checked each
+/// time.
 fn has_only_content(object: &str, role_of: impl Fn(&str, &str) -> FieldRole) -> bool {
     let mut has_content = false;
     let mut has_unknown = false;
@@ -40,7 +42,8 @@ fn has_only_content(object: &str, role_of: impl Fn(&str, &str) -> FieldRole) -> 
     is_object && has_content && !has_unknown
 }
 
-/// Accepts OpenAI's two forms: the URL itself, and an object with the field `url`.
+/// Returns true for a `data:` URL in either of OpenAI's forms: a string, or an object with a `url`
+/// field.
 fn is_data_url(json: &str) -> bool {
     let has_data = |url: &str| url.starts_with(r#""data:"#);
     has_data(json)
@@ -51,7 +54,8 @@ fn is_data_url(json: &str) -> bool {
         })
 }
 
-/// vLLM always reads `data` as base64.
+/// Returns true for an `input_audio` object with non-empty `data`, which vLLM always reads as
+/// base64.
 fn is_audio_data(json: &str) -> bool {
     has_only_content(json, |name, value| match name {
         "data" if value != r#""""# => FieldRole::Content,
@@ -60,7 +64,7 @@ fn is_audio_data(json: &str) -> bool {
     })
 }
 
-/// Accepts Anthropic's source of an image.
+/// Returns true for a base64 image source in Anthropic's format.
 fn is_base64_source(json: &str) -> bool {
     has_only_content(json, |name, value| match name {
         "type" if value == r#""base64""# => FieldRole::Content,

@@ -1,7 +1,8 @@
-//! Reads where an engine says that it publishes KV events.
+//! Parses the KV event endpoints that an engine reports.
 //!
-//! An engine names a host other than its own if it connects to a subscriber there, or if a rank runs there. It may also
-//! lie. [`EventSocket::endpoint`] therefore returns only endpoints on the host that the operator has named.
+//! An engine reports a host other than its own if it connects to a subscriber there, or if a rank
+//! runs there. The report may also be malicious. [`EventSocket::endpoint`] therefore returns only
+//! endpoints on the host that the operator configured.
 
 use kvindex_core::limits::MAX_DP_RANKS;
 use kvindex_net::{NameOwner, look_up};
@@ -12,7 +13,7 @@ use std::net::IpAddr;
 use crate::answers::is_name;
 use crate::client::{EngineAddress, EngineError};
 
-/// Both engines use it if `--kv-events-config` has no `endpoint`.
+/// The default `endpoint` of `--kv-events-config` in both engines.
 const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
 
 /// The publisher of one data-parallel rank.
@@ -31,15 +32,17 @@ pub struct EventSource {
 /// A TCP endpoint from an engine's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventSocket {
-    /// `None` if the rank binds all addresses of its machine. An IPv6 address has brackets.
+    /// The host; `None` if the rank binds all addresses of its machine. An IPv6 address has
+    /// brackets.
     pub host: Option<String>,
     /// The port of this rank.
     pub port: u16,
 }
 
 impl EventSocket {
-    /// Returns `tcp://host:port` with the engine's host; `None` if the socket names another host. A rank that binds all
-    /// addresses of another machine cannot be told from one on the engine's host.
+    /// Returns `tcp://host:port` with the engine's host; `None` if the socket names another host. A
+    /// rank that binds all addresses of another machine cannot be distinguished from one on the
+    /// engine's host.
     #[must_use]
     pub fn endpoint(&self, engine: &EngineAddress) -> Option<String> {
         let host = engine.host();
@@ -88,7 +91,7 @@ impl PublisherConfig {
             rank,
             publisher: socket(self.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT)),
             replay: self.replay_endpoint.as_deref().and_then(socket),
-            // The empty topic receives all events.
+            // Fall back to the empty topic, which subscribes to all events.
             topic: self
                 .topic
                 .clone()
@@ -98,14 +101,16 @@ impl PublisherConfig {
     }
 }
 
-/// Reads vLLM's `/kv_event_sources`, whose ports are those of each rank. Returns `None` if a rank exceeds the limit.
+/// Parses vLLM's `/kv_event_sources`, which lists each rank's own ports. Returns `None` unless all
+/// ranks are below `MAX_DP_RANKS`.
 pub(crate) fn of_vllm(mut publishers: BTreeMap<u32, PublisherConfig>) -> Option<Vec<EventSource>> {
     publishers.retain(|_, config| {
         config.enable_kv_cache_events != Some(false) && config.publisher.as_deref() != Some("null")
     });
     let source = |(rank, config): (&u32, &PublisherConfig)| {
         let mut source = config.source(*rank, 0);
-        // vLLM binds only `*` and `::`, and connects to this address.
+        // vLLM binds only `*` and `::`. For `0.0.0.0` it connects instead, so there is no socket to
+        // subscribe to.
         source.publisher.take_if(|_| {
             config
                 .endpoint
@@ -121,8 +126,8 @@ pub(crate) fn of_vllm(mut publishers: BTreeMap<u32, PublisherConfig>) -> Option<
         .then(|| sources.collect())
 }
 
-/// Reads SGLang's `--kv-events-config`, or else its summary. Rank n adds n to both ports. Returns `None` if the flag's
-/// text or the number of ranks is invalid.
+/// Reads SGLang's `--kv-events-config`, or else its summary. Rank n adds n to both ports. Returns
+/// `None` if the flag's text or the number of ranks is invalid.
 pub(crate) fn of_sglang(
     flag: Option<&str>,
     summary: Option<&EventSummary>,
@@ -156,7 +161,8 @@ pub(crate) fn of_sglang(
         .then(|| sources.collect())
 }
 
-/// Replaces the IP addresses of the engine's host by that host's name. With `tcp://*:0`, vLLM names its IP address.
+/// Replaces IP addresses that belong to the engine's host with the host's name. With `tcp://*:0`,
+/// vLLM reports its IP address.
 pub(crate) async fn use_engine_host(
     sources: &mut [EventSource],
     engine: &EngineAddress,

@@ -1,7 +1,7 @@
-//! The fields of a request that reach its prompt, in any API.
+//! The request fields that affect the prompt, across all APIs.
 
-/// Fields besides the text that select a cache or change the rendered prompt. A field that is missing here makes an
-/// estimate worse, but no rendered prompt wrong.
+/// Fields besides the text that select a cache or change the rendered prompt. Omitting one from
+/// this list makes estimates less accurate, but never makes a rendered prompt wrong.
 pub(crate) const SETTINGS: [&str; 20] = [
     "model",
     "cache_salt",
@@ -24,13 +24,13 @@ pub(crate) const SETTINGS: [&str; 20] = [
     "media_io_kwargs",
     "previous_response_id",
 ];
-/// The system prompts of Messages and of Responses.
+/// The system prompt fields of the Messages and Responses APIs.
 pub(crate) const SYSTEM_PROMPTS: [&str; 2] = ["system", "instructions"];
-/// The fields in which a message or a part has its text, or further parts.
+/// The fields of a message or content part that contain text or nested parts.
 pub(crate) const CONTENT_FIELDS: [&str; 3] = ["content", "output", "text"];
-/// The fields of an answer, or of a part of one, that have the model's thoughts.
+/// The fields of an assistant message or content part that contain the model's reasoning.
 pub(crate) const THOUGHT_FIELDS: [&str; 3] = ["reasoning", "reasoning_content", "thinking"];
-/// The fields in which the APIs have their messages, text or token ids.
+/// The request fields that contain messages, text or token ids.
 pub(crate) const PROMPT_FIELDS: [&str; 6] = [
     "messages",
     "input",
@@ -39,18 +39,19 @@ pub(crate) const PROMPT_FIELDS: [&str; 6] = [
     "input_ids",
     "text",
 ];
-/// Anthropic's marker, which clients move in each turn. It is no part of a prompt.
+/// Anthropic's cache marker, which clients move in each turn. It is not part of the prompt.
 pub const CACHE_MARKER: &str = "cache_control";
-/// Claude Code starts its system prompt with a line that changes in every request. vLLM removes it, and SGLang does not.
+/// Claude Code starts its system prompt with a line that changes in every request. vLLM removes it,
+/// and SGLang does not.
 pub const BILLING_LINE: &str = "x-anthropic-billing-header";
 
-/// Returns true if a field of a request has a system prompt, messages or a plain prompt.
+/// Returns true if a request field contains a system prompt, messages or a plain prompt.
 #[must_use]
 pub fn has_prompt(name: &str) -> bool {
     SYSTEM_PROMPTS.contains(&name) || PROMPT_FIELDS.contains(&name)
 }
 
-/// Returns true if a field of a message, or of a part of one, has its text or the model's thoughts.
+/// Returns true if a field of a message or content part contains text or the model's reasoning.
 #[must_use]
 pub fn has_message_text(name: &str) -> bool {
     CONTENT_FIELDS.contains(&name) || THOUGHT_FIELDS.contains(&name)

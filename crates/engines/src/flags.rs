@@ -1,24 +1,25 @@
-//! The engine flags that kvindex wants: how each is spelt, what it gains, and how its absence shows. The router's first
-//! lines, `kvindex doctor` and the engine command of the documentation all follow from this table.
+//! The engine flags that kvindex recommends, each with its spelling, its benefit, and the symptom
+//! if it is missing. The router's startup output, `kvindex doctor` and the engine command in the
+//! documentation all derive from this table.
 
 use kvindex_core::EngineKind;
 
 use crate::describe::EngineDescription;
 
-/// Number of tokens in a page of SGLang without `--page-size`.
+/// SGLang's default `--page-size`, in tokens.
 const DEFAULT_PAGE_SIZE: u32 = 1;
 
 const VLLM_EVENTS: &str = r#"--kv-events-config '{"enable_kv_cache_events": true, "publisher": "zmq", "endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:6590"}'"#;
 const SGLANG_EVENTS: &str = r#"--kv-events-config '{"publisher": "zmq", "endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:6590"}'"#;
 
-/// A setting of an engine that kvindex wants. vLLM and SGLang spell most of them differently.
+/// An engine setting that kvindex recommends. vLLM and SGLang spell most of them differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EngineFlag {
     /// The engine keeps prefixes in its cache.
     PrefixCaching,
     /// A page has more than one token.
     PageSize,
-    /// `/metrics` has the engine's load.
+    /// `/metrics` reports the engine's load.
     Load,
     /// Responses contain `cached_tokens`.
     CachedTokens,
@@ -28,14 +29,15 @@ pub enum EngineFlag {
     KvEvents,
 }
 
-/// How an engine's command line switches a setting on. The texts are arguments for a shell.
+/// How to enable a setting on an engine's command line. The strings are shell arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Spelling {
     /// The setting is off without these arguments.
     Add(&'static str),
-    /// The setting is on by default for most models. The others need this argument, or fail with it.
+    /// The setting is on by default for most models. The others need this argument, or fail with
+    /// it.
     AddForSomeModels(&'static str),
-    /// The setting is on without this argument.
+    /// The setting is on by default, and this argument disables it.
     Remove(&'static str),
 }
 
@@ -46,7 +48,7 @@ pub enum FlagState {
     Present,
     /// The engine lacks the flag.
     Missing,
-    /// The engine does not tell.
+    /// The engine does not report the setting.
     Unknown,
 }
 
@@ -61,7 +63,7 @@ impl EngineFlag {
         Self::KvEvents,
     ];
 
-    /// Returns `None` if this kind of engine has no such flag.
+    /// Returns how to enable the setting; `None` if this kind of engine has no such flag.
     fn spelling(self, kind: EngineKind) -> Option<Spelling> {
         use Spelling::{Add, AddForSomeModels, Remove};
         let (vllm, sglang) = match self {
@@ -101,7 +103,7 @@ impl EngineFlag {
         }
     }
 
-    /// Returns what the flag gains, as a sentence.
+    /// Returns the flag's benefit, as a sentence.
     #[must_use]
     pub fn gain(self) -> &'static str {
         match self {
@@ -124,7 +126,7 @@ impl EngineFlag {
         }
     }
 
-    /// Returns whether the engine that has described itself has the flag.
+    /// Returns the flag's state according to an engine's description.
     #[must_use]
     pub fn state(self, told: &EngineDescription) -> FlagState {
         if self
@@ -148,13 +150,15 @@ impl EngineFlag {
         }
     }
 
-    /// Returns true if no engine of this kind tells whether it has the flag. Only responses to prompts show it then.
+    /// Returns true if engines of this kind never report the flag, so that only inference responses
+    /// reveal it.
     #[must_use]
     pub fn is_never_told(self, kind: EngineKind) -> bool {
         self == Self::CachedTokens && kind == EngineKind::Vllm
     }
 
-    /// Returns the flag without its value, such as `--page-size`; empty if this kind of engine has no such flag.
+    /// Returns the flag without its value, such as `--page-size`; empty if this kind of engine has
+    /// no such flag.
     #[must_use]
     pub fn name(self, kind: EngineKind) -> &'static str {
         let Some(Spelling::Add(text) | Spelling::AddForSomeModels(text) | Spelling::Remove(text)) =
@@ -180,8 +184,8 @@ impl EngineFlag {
         Self::ALL.into_iter().find(|flag| flag.name(kind) == name)
     }
 
-    /// Returns how to start the engine, such as `with --page-size 16` or `without --disable-log-stats`; empty if this
-    /// kind of engine has no such flag.
+    /// Returns how to start the engine, such as `with --page-size 16` or
+    /// `without --disable-log-stats`; empty if this kind of engine has no such flag.
     #[must_use]
     pub fn advice(self, kind: EngineKind) -> String {
         match self.spelling(kind) {
@@ -192,7 +196,7 @@ impl EngineFlag {
     }
 }
 
-/// Returns the shell command that starts an engine with every flag that kvindex wants, with a line for each flag.
+/// Returns the shell command that starts an engine with all recommended flags, one per line.
 /// `model` is not quoted.
 #[must_use]
 pub fn engine_command(kind: EngineKind, model: &str) -> String {

@@ -1,6 +1,8 @@
-//! Reads a request whose body is a form (RFC 7578), such as a transcription. A form is forwarded unchanged.
+//! Reads a request whose body is a form (RFC 7578), such as a transcription. A form is forwarded
+//! unchanged.
 //!
-//! Parsers of forms differ in their corner cases. So a form is refused if an engine could read other names in it.
+//! Multipart parsers differ in corner cases, so a form is refused if an engine could parse
+//! different field names from it.
 
 use crate::body::BodyError;
 use bytes::Bytes;
@@ -12,14 +14,15 @@ use crate::transfer_options::TransferOptions;
 const MEDIA_TYPE: &str = "multipart/form-data";
 /// Maximum length of a boundary. RFC 2046 allows 70 bytes.
 const MAX_BOUNDARY_BYTES: usize = 256;
-/// Maximum length of a part's headers. They have a file's name at most.
+/// Maximum length of a part's headers, whose longest value is a file name.
 const MAX_HEAD_BYTES: usize = 8 << 10;
 /// Maximum number of parts. The engines' parser accepts 1,000 files and 1,000 other fields.
 const MAX_PARTS: usize = 2000;
 /// The values that engines read as true.
 const TRUE_WORDS: [&str; 6] = ["true", "t", "yes", "y", "on", "1"];
 
-/// The fields of a form that matter for routing. Of a repeated field the last counts, as in the engines.
+/// The form fields that matter for routing. If a field is repeated, the last value wins, as in the
+/// engines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestForm {
     /// The model's name; `None` if it is missing, or longer than [`MAX_MODEL_BYTES`].
@@ -61,7 +64,8 @@ impl RequestForm {
     /// Reads a form. O(bytes).
     ///
     /// # Errors
-    /// If the form is invalid or ambiguous, or sets a reserved key that `options` lacks. The error never repeats the form.
+    /// If the form is invalid or ambiguous, or sets a reserved key that `options` lacks. The error
+    /// never repeats the form.
     pub fn parse(
         content_type: &str,
         body: &Bytes,
@@ -93,7 +97,7 @@ struct Part<'a> {
 }
 
 impl<'a> Part<'a> {
-    /// Returns `None` unless the part has exactly one name.
+    /// Parses a part; `None` unless it has exactly one name.
     fn parse(part: &'a [u8]) -> Option<Self> {
         const END_OF_HEAD: &[u8] = b"\r\n\r\n";
         let head_bytes = memmem::find(&part[..part.len().min(MAX_HEAD_BYTES)], END_OF_HEAD)?;
@@ -136,8 +140,8 @@ fn parameter<'a>(header: &'a str, name: &str) -> Option<&'a str> {
     std::str::from_utf8(parameter_bytes(header.as_bytes(), name)?).ok()
 }
 
-/// Returns a parameter of a header's value; `None` if it is missing, repeated, escaped or encoded (RFC 2231). The
-/// header is no `str`, because a file's name may have any encoding.
+/// Returns a parameter of a header value; `None` if it is missing, repeated, escaped or encoded
+/// (RFC 2231). The header is passed as bytes, because a file name may have any encoding.
 fn parameter_bytes<'a>(header: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let mut is_quoted = false;
     let mut previous = b' ';
@@ -185,7 +189,8 @@ fn is_true(value: &str) -> bool {
         .any(|word| word.eq_ignore_ascii_case(value))
 }
 
-/// Checks the JSON text that vLLM hands to its connectors.
+/// Checks that the extra arguments, which vLLM passes to its connectors, contain no reserved or
+/// repeated keys.
 fn check_extra_args(json: &Bytes, options: &TransferOptions) -> Result<(), FormError> {
     let extra_args = RequestBody::parse_with(json, options).map_err(FormError::InvalidExtraArgs)?;
     if extra_args.is_changed() {

@@ -1,8 +1,9 @@
-//! Visits the parts of a JSON text without building a tree. A tree would take many times the memory of a huge request,
-//! and would lose the order of keys, which chat templates print.
+//! Visits the parts of a JSON text without building a tree. A tree would take many times the memory
+//! of a huge request, and would lose the order of keys, which chat templates print.
 //!
-//! The texts come from a [`RequestBody`](crate::RequestBody), which has validated them. So these functions only search
-//! for the end of each part. A parser would check every character of a prompt again at each level of nesting.
+//! The texts come from a [`RequestBody`](crate::RequestBody), which has validated them. So these
+//! functions only search for the end of each part. A parser would check every character of a prompt
+//! again at each level of nesting.
 
 use std::borrow::Cow;
 
@@ -14,8 +15,8 @@ pub(crate) fn for_each_item<'a>(json: &'a str, visit: impl FnMut(&'a str)) {
     items(json).for_each(visit);
 }
 
-/// Calls `visit` with the name and the text of each field of a valid object. Returns false for other values, and if a
-/// name is no valid Unicode.
+/// Calls `visit` with the name and the text of each field of a valid object. Returns false for
+/// other values, and if a name is not valid Unicode.
 pub(crate) fn for_each_field<'a>(json: &'a str, mut visit: impl FnMut(&str, &'a str)) -> bool {
     let Some(fields) = json.strip_prefix('{') else {
         return false;
@@ -51,7 +52,8 @@ fn items(json: &str) -> impl Iterator<Item = &str> {
     parts(json.strip_prefix('[').unwrap_or_default())
 }
 
-/// Returns the items of an array, or the names and values of an object. `rest` begins after the opening bracket.
+/// Returns the items of an array, or the names and values of an object. `rest` begins after the
+/// opening bracket.
 fn parts(mut rest: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let start = rest.trim_start_matches(SEPARATORS);
@@ -90,7 +92,7 @@ fn string_length(text: &[u8]) -> usize {
     closing.map_or(text.len(), |quote| quote + 1)
 }
 
-/// Returns the value of a JSON string; `None` if it is no valid Unicode.
+/// Returns the value of a JSON string; `None` if it is not valid Unicode.
 fn unquote(json: &str) -> Option<Cow<'_, str>> {
     if json.contains('\\') {
         return serde_json::from_str::<String>(json).ok().map(Cow::Owned);

@@ -1,17 +1,22 @@
-//! The HTTP side of inference engines (vLLM, SGLang): what an engine serves, its load, and the way from a request to
-//! its prompt. The node, the command line, the picker and the router all use this crate.
+//! The HTTP side of inference engines (vLLM, SGLang): an engine's models and load, and the
+//! conversion of a request to its prompt. The node, the command line, the picker and the router all
+//! use this crate.
 //!
-//! [`EngineReader`] asks an engine for its names, version, event endpoints and settings. [`workers`] makes a worker's
-//! definition from that and from what an operator has written.
+//! [`EngineReader`] fetches an engine's model names, version, event endpoints and settings.
+//! [`workers`] combines them with the operator's configuration into a worker's definition.
 //!
 //! A request becomes a prompt in three steps:
 //!
-//! 1. [`RequestBody::parse`] splits the JSON into fields, and [`select_model`] finds the engines that serve its model.
-//! 2. [`PromptRequest::read`] finds the prompt in the request, and hashes its leading parts into an [`Outline`].
-//! 3. [`Renderer::token_ids`] has an engine render the request. The engine is the authority: this crate has no
-//!    tokenizer and no chat template. [`PromptMemory`] remembers the result, for requests with the same prefix.
+//! 1. [`RequestBody::parse`] splits the JSON into fields, and [`select_model`] finds the engines
+//!    that serve its model.
+//! 2. [`PromptRequest::read`] finds the prompt in the request, and hashes its leading parts into an
+//!    [`Outline`].
+//! 3. [`Renderer::token_ids`] has an engine render the request. The engine is the authority: this
+//!    crate has no tokenizer and no chat template. [`PromptMemory`] remembers the result, for
+//!    requests with the same prefix.
 //!
-//! These token ids end before the request's first image. [`MediaRequest`] and [`Renderer::media`] go on from there.
+//! These token ids end before the request's first image. [`MediaRequest`] and [`Renderer::media`]
+//! go on from there.
 //!
 //! ```
 //! use kvindex_core::EngineKind;

@@ -1,7 +1,7 @@
-//! The load in a scrape of an engine's metrics, rank by rank, and the ranks of a scheduler that it belongs to.
+//! Maps the per-rank load in a scrape of an engine's metrics to a scheduler's ranks.
 //!
-//! A scrape corrects a scheduler's ledger, so a rank must never get the scrape of another one. For example, behind
-//! an address with the ranks 4 and 5:
+//! A scrape corrects the scheduler's ledger, so one rank's load must never be attributed to
+//! another. For example, for an address with the ranks 4 and 5:
 //!
 //! | the scrape has | the scheduler gets |
 //! |---|---|
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub struct RankLoad {
     /// The rank's number in the scrape; `None` for a whole engine.
     pub rank: Option<u32>,
-    /// Its gauges.
+    /// The scraped gauges.
     pub scrape: EngineScrape,
 }
 
@@ -26,11 +26,12 @@ pub struct RankLoad {
 pub struct ScheduledRank {
     /// The data-parallel rank.
     pub dp_rank: u32,
-    /// Its number in a scheduler.
+    /// The rank's id in the scheduler.
     pub engine: EngineId,
 }
 
-/// The ranks for which a scrape has both the running and the waiting requests. It is empty if the load is unknown.
+/// The load of each rank for which a scrape reports both running and waiting requests. Empty if the
+/// load is unknown.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ScrapedLoad(Vec<RankLoad>);
 
@@ -43,13 +44,14 @@ impl FromIterator<RankLoad> for ScrapedLoad {
 }
 
 impl ScrapedLoad {
-    /// Returns the ranks, by their numbers.
+    /// Returns the loads, sorted by rank.
     #[must_use]
     pub fn ranks(&self) -> &[RankLoad] {
         &self.0
     }
 
-    /// Adds up the ranks if there are more than `registered`, so that an engine cannot choose the size of this value.
+    /// Merges the ranks into one total if there are more than `registered`, so that an engine
+    /// cannot inflate the size of this value.
     pub fn limit_to(&mut self, registered: usize) {
         if self.0.len() > registered {
             let scrape = self.total();
@@ -57,7 +59,8 @@ impl ScrapedLoad {
         }
     }
 
-    /// Calls `record` with each scrape and its engines. `ranks` are all ranks behind the metrics endpoint.
+    /// Calls `record` with each scrape and its engines. `ranks` are all ranks behind the metrics
+    /// endpoint.
     pub fn for_each_scrape(
         &self,
         mut ranks: Vec<ScheduledRank>,
@@ -72,7 +75,7 @@ impl ScrapedLoad {
             let engines = Vec::from_iter(ranks.iter().map(|rank| rank.engine));
             record(&engines, self.total());
         } else if self.0.len() == ranks.len() {
-            // An engine may count its own ranks from 0.
+            // Match by position, because an engine may number its own ranks from 0.
             for (rank, load) in ranks.iter().zip(&self.0) {
                 record(&[rank.engine], load.scrape);
             }
@@ -104,7 +107,7 @@ mod tests {
     use kvindex_scheduler::Scheduler;
     use std::time::Duration;
 
-    /// Each rank of the scrape runs as many requests as its number, and a whole engine 100.
+    /// Builds a scrape in which rank `n` runs `n` requests, and an entry without a rank runs 100.
     fn page(ranks: &[Option<u32>]) -> ScrapedLoad {
         let load = |rank: &Option<u32>| RankLoad {
             rank: *rank,

@@ -1,10 +1,13 @@
-//! Prepares a request with images or other media for vLLM's render route, and reads their hashes from its response.
+//! Prepares a request with images or other media for vLLM's render route, and reads their hashes
+//! from its response.
 //!
-//! All images of one size have the same placeholder tokens. So an engine adds an image's hash to each block that it
-//! touches, and a query needs these hashes as its *items*. A [`PromptRequest`] ends before the first media, and any
-//! engine can render it. A [`MediaRequest`] goes on as far as the request contains the media's bytes.
+//! All images of one size have the same placeholder tokens. So an engine adds an image's hash to
+//! each block that the image overlaps, and a query needs these hashes as its *items*. A
+//! [`PromptRequest`] ends before the first media item, and any engine can render it. A
+//! [`MediaRequest`] continues up to the first media item that is not embedded.
 //!
-//! Source: `MultiModalFeatures` in vLLM's `entrypoints/scale_out`. See `docs/decisions/0077-images.md`.
+//! Source: `MultiModalFeatures` in vLLM's `entrypoints/scale_out`. See
+//! `docs/decisions/0077-images.md`.
 
 use bytes::Bytes;
 use kvindex_core::EngineKind;
@@ -22,17 +25,19 @@ use crate::token_lists;
 
 /// Maximum size of a request that is rendered with its media: about 50 screenshots.
 pub const MAX_MEDIA_REQUEST_BYTES: usize = 32 << 20;
-/// Size of a response besides its text's token ids: 600,000 placeholder tokens, each with a flag. The tensors of one
-/// image, which an engine adds unless it knows `mm_payload`, can have 64 MB.
+/// Maximum size of a response besides its text's token ids: 600,000 placeholder tokens, each with a
+/// flag. An engine that does not support `mm_payload` also returns tensors, which can take 64 MB
+/// for one image.
 const MEDIA_RESPONSE_BYTES: usize = 8 << 20;
-/// A byte of text adds at most this much to a response: a token id of its own, and a comma.
+/// Maximum response bytes per byte of text: one token id and a comma.
 const RESPONSE_BYTES_PER_BYTE: usize = 8;
 /// Maximum number of items in a response. A node accepts as many in a query.
 const MAX_ITEMS: usize = 4096;
-/// At most this many items share a token on average. Only a video and its sound overlap.
+/// Maximum average number of items per token. Only a video and its audio overlap.
 const MAX_OVERLAP: usize = 2;
 
-/// Why the media of a request have no hashes, so that its match ends before the first of them.
+/// The reason why a request's media hashes are unavailable. Its match then ends before the first
+/// media item.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)] // the error texts are the documentation
 pub enum MediaError {
@@ -50,7 +55,8 @@ pub enum MediaError {
     Render(#[from] PromptError),
 }
 
-/// A request with its media, as an engine renders it. It does not share the memory of the client's request.
+/// A request with its media, as an engine renders it. It does not share the memory of the client's
+/// request.
 #[derive(Debug)]
 pub struct MediaRequest {
     pub(crate) api: Api,
@@ -60,12 +66,12 @@ pub struct MediaRequest {
     pub(crate) cache_salt: Option<String>,
 }
 
-/// An image, a sound or a video in a rendered prompt.
+/// An image, audio clip or video in a rendered prompt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MediaItem {
-    /// The engine's hash of its content and its settings, or of the client's `uuid`.
+    /// The engine's hash of the item's content and settings, or of the client's `uuid`.
     pub identifier: String,
-    /// Position of its first placeholder token.
+    /// Position of the item's first placeholder token.
     pub offset: usize,
     /// Number of placeholder tokens.
     pub length: usize,
@@ -76,15 +82,16 @@ pub struct MediaItem {
 pub struct RenderedMedia {
     /// Token ids as little-endian words.
     pub token_ids: Bytes,
-    /// At least one, sorted by offset, and all within the tokens.
+    /// The media items: at least one, sorted by offset, and all within `token_ids`.
     pub items: Vec<MediaItem>,
 }
 
 impl MediaRequest {
-    /// Creates the call for `prompt`, which was read from `body`. O(bytes); see [`large_work`](crate::large_work).
+    /// Creates the call for `prompt`, which was read from `body`. O(bytes); see
+    /// [`large_work`](crate::large_work).
     ///
     /// # Errors
-    /// If no engine of this kind can tell the hash of the request's first media.
+    /// If engines of this kind cannot report the hash of the request's first media item.
     pub fn read(
         prompt: &PromptRequest,
         body: &RequestBody,
@@ -95,7 +102,8 @@ impl MediaRequest {
         {
             return Err(error.clone().into());
         }
-        // SGLang replaces placeholder tokens with values from the image's hash, which no route returns.
+        // SGLang replaces placeholder tokens with values from the image's hash, which no route
+        // returns.
         if kind != EngineKind::Vllm {
             return Err(MediaError::NoHashes);
         }
@@ -105,7 +113,7 @@ impl MediaRequest {
         }
         let mut body = messages_body(prompt.api, body, outline.linked_media, kind)?;
         body.set("mm_payload", r#""none""#);
-        // The field that `mm_payload` has replaced.
+        // Also set the older field that `mm_payload` replaced.
         body.set("return_mm_kwargs", "false");
         let bytes = body.value_bytes();
         let media_bytes: usize = outline.embedded.iter().map(|media| media.json_bytes).sum();
@@ -137,7 +145,8 @@ impl MediaRequest {
         self.outline.embedded.len()
     }
 
-    /// Returns the part of the request that is rendered, if it ends before media that the request does not contain.
+    /// Returns the part of the request that is rendered, if rendering stops at media that are not
+    /// embedded.
     #[must_use]
     pub fn partial(&self) -> Option<PartialPrompt> {
         let linked = self.outline.linked_media;
@@ -152,7 +161,7 @@ struct MediaResponse {
     features: Option<MediaFeatures>,
 }
 
-/// Two lists of equal length for each modality, such as `image`.
+/// Parallel lists of hashes and placeholders, keyed by modality, such as `image`.
 #[derive(Deserialize)]
 struct MediaFeatures {
     mm_hashes: BTreeMap<String, Vec<String>>,
@@ -166,8 +175,8 @@ struct Placeholder {
 }
 
 impl RenderedMedia {
-    /// Reads a render response. Returns `None` unless it has items, and a query accepts all of them: without one of its
-    /// items, a prompt would match the blocks of other images.
+    /// Parses a render response. Returns `None` unless it has items and all are valid in a query:
+    /// if one were omitted, the prompt would match the blocks of other images.
     pub(crate) fn parse(response: &[u8]) -> Option<Self> {
         let parse = |json: &[u8]| serde_json::from_slice::<MediaResponse>(json);
         let response =
@@ -211,7 +220,7 @@ impl MediaFeatures {
 }
 
 impl MediaItem {
-    /// Returns the position after its last placeholder token.
+    /// Returns the position after the item's last placeholder token.
     pub(crate) fn end(&self) -> usize {
         self.offset + self.length
     }

@@ -1,8 +1,9 @@
-//! Converts a position in a request's text to one in its tokens, for a prompt with media.
+//! Maps byte offsets to token positions in a prompt with media.
 //!
-//! Text has about equally many tokens for each byte, but an image may have 64 tokens or 16,000. A position that was
-//! estimated from bytes alone could therefore lie in the next image, which another request does not have. The engine tells
-//! where each image is, so only the text between two images is estimated:
+//! Text has a roughly constant number of tokens per byte, but an image may have 64 tokens or
+//! 16,000. A position estimated from bytes alone could therefore fall inside the next image, which
+//! another request may not share. The engine reports each image's position, so only the text
+//! between two images is interpolated:
 //!
 //! ```text
 //!            text      image A     text         image B
@@ -10,25 +11,26 @@
 //! tokens     0..100    100..1500   1500..2500   2500..2564
 //! ```
 //!
-//! Byte 4,448 is in the middle of the second text, and so at token 2,000. No position before byte 8,496 is beyond token
-//! 2,500. A template may reorder the parts of a message, so all media of one message form one span, with no position inside.
+//! Byte 4,448 is in the middle of the second text, and so at token 2,000. No position before byte
+//! 8,496 is beyond token 2,500. A template may reorder the parts of a message, so all media of one
+//! message form one span, with no position inside.
 
 use std::ops::Range;
 
 use crate::media::MediaItem;
 use crate::outline::{EmbeddedMedia, MEDIA_BYTES};
 
-/// Where the media of a rendered prompt are.
+/// The positions of the media in a rendered prompt.
 #[derive(Debug)]
 pub(crate) struct MediaMap {
-    /// At least one, in the prompt's order.
+    /// The media spans, in prompt order. Never empty.
     spans: Box<[Span]>,
     /// The prompt's end.
     end: MapPoint,
     tokens_per_media: usize,
 }
 
-/// A place in a prompt, in bytes of its outline and in tokens.
+/// A position in a prompt, in bytes of its outline and in tokens.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct MapPoint {
     pub(crate) bytes: usize,
@@ -38,7 +40,7 @@ pub(crate) struct MapPoint {
 type Span = Range<MapPoint>;
 
 impl MediaMap {
-    /// Creates the map of a prompt that has at least one media and one item.
+    /// Creates the map of a prompt. `media` and `items` must not be empty.
     pub(crate) fn new(media: &[EmbeddedMedia], items: &[MediaItem], end: MapPoint) -> Self {
         let mut spans = Vec::new();
         if media.len() == items.len() {
@@ -49,7 +51,8 @@ impl MediaMap {
                 later_items = rest;
             }
         } else {
-            // For example, a video with its sound. Which item belongs to which part is then not known.
+            // The counts differ, for example for a video with audio. Items cannot be assigned to
+            // parts then, so use one span.
             spans.push(span_around(media, items));
         }
         let media_tokens: usize = items.iter().map(|item| item.length).sum();
@@ -65,7 +68,8 @@ impl MediaMap {
         self.text_at(bytes).is_some()
     }
 
-    /// Returns the tokens before `bytes`, which contain no later media. `counted` are those of a request that ended there.
+    /// Returns the number of tokens before offset `bytes`, excluding later media. `counted` is the
+    /// token count of a request that ended there, if known.
     pub(crate) fn tokens_before(&self, bytes: usize, counted: Option<usize>) -> usize {
         let Some(Range { start, end }) = self.text_at(bytes) else {
             return 0;
@@ -73,21 +77,23 @@ impl MediaMap {
         let text_tokens = end.tokens.saturating_sub(start.tokens);
         let text_bytes = (end.bytes - start.bytes).max(1);
         let estimated = start.tokens + text_tokens * (bytes - start.bytes) / text_bytes;
-        // A template may shorten earlier turns, so even a counted length can reach into the next media.
+        // A template may shorten earlier turns, so even a counted length can reach into the next
+        // media.
         counted.unwrap_or(estimated).min(end.tokens)
     }
 
-    /// Returns an estimate of the tokens of further media, if they are like this prompt's.
+    /// Estimates the tokens of `count` more media items from this prompt's average.
     pub(crate) fn tokens_of_media(&self, count: usize) -> usize {
         count * self.tokens_per_media
     }
 
-    /// Returns the memory that it takes on the heap.
+    /// Returns the map's heap size in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         size_of_val(&*self.spans)
     }
 
-    /// Returns the text that has `bytes`, from the span before it to the next span or the prompt's end.
+    /// Returns the text range that contains offset `bytes`, from the preceding span to the next
+    /// span or the prompt's end.
     fn text_at(&self, bytes: usize) -> Option<Span> {
         let passed = self.spans.partition_point(|span| span.end.bytes <= bytes);
         let start = self.spans[..passed].last()?.end;

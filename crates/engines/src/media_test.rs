@@ -1,4 +1,5 @@
-//! Prompts with media: what an engine gets, what it may answer, and what the prompt memory gives to later requests.
+//! Prompts with media: what an engine gets, what it may answer, and what the prompt memory gives to
+//! later requests.
 
 #![allow(clippy::unwrap_used)]
 

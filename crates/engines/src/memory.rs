@@ -1,11 +1,13 @@
-//! Remembers the block hashes of rendered prompts, so that a request with a known prefix needs no tokenizer.
+//! Remembers the block hashes of rendered prompts, so that a request with a known prefix needs no
+//! tokenizer.
 //!
-//! A prompt's hashes are stored once, under the key of its whole request. Keys of its leading parts refer to it. The
-//! engine does not say at which token a part ends, so that position is estimated from the bytes of text, unless a rendered
-//! request ended there.
+//! A prompt's hashes are stored once, under the key of its whole request, and the keys of its
+//! prefixes point to that entry. The engine does not report at which token a prefix ends, so that
+//! position is estimated from the bytes of text, unless a rendered request ended there.
 //!
-//! A request with media has two prompts: its text before the first media, and all of it. The second has only keys after a
-//! media, and these cover the media's bytes. So no request gets the blocks of an image that it does not contain.
+//! A request with media is stored as two prompts: the text before the first media item, and the
+//! whole request. Only keys after a media item point to the second prompt, and these keys hash the
+//! item's bytes. So a request never matches the blocks of an image that it does not contain.
 
 use kvindex_core::hash::{HashScheme, ItemForm};
 use kvindex_core::query::{PromptItem, Tokens};
@@ -24,11 +26,13 @@ use crate::prompt::PromptRequest;
 
 /// Memory for block hashes: 250 million tokens in blocks of 16.
 const MAX_HASH_BYTES: u64 = 128 << 20;
-/// Memory of a prompt besides its hashes.
+/// Bytes that a stored prompt takes besides its hashes.
 const PROMPT_OVERHEAD: u64 = 256;
-/// Number of keys of leading parts. They take about 64 MiB. A prompt of 100,000 tokens has about 100.
+/// Maximum number of prefix keys, which take about 64 MiB in total. A prompt of 100,000 tokens has
+/// about 100.
 const MAX_PREFIXES: usize = 1 << 20;
-/// Stored keys are this fraction of their position apart, and at least [`MIN_DISTANCE`] bytes.
+/// The distance between stored keys is their byte offset divided by this value, and at least
+/// [`MIN_DISTANCE`] bytes.
 const KEY_SPACING: usize = 64;
 const MIN_DISTANCE: usize = 1024;
 
@@ -41,8 +45,8 @@ pub struct BlockHashing {
     pub scheme: HashScheme,
 }
 
-/// The prefix of a request, as it was rendered for an earlier one. It is an estimate: a template may render an
-/// earlier turn differently once another one follows.
+/// The prefix of a request, as it was rendered for an earlier one. It is an estimate: a template
+/// may render an earlier turn differently once another one follows.
 #[derive(Debug, Clone)]
 pub struct KnownPrefix {
     /// Sequence hashes of its blocks.
@@ -53,11 +57,12 @@ pub struct KnownPrefix {
     pub text_bytes: usize,
     /// Estimate of the whole prompt's tokens.
     pub total_tokens: u64,
-    /// A number of tokens that the whole prompt hardly exceeds: each byte after the prefix counts as one.
+    /// Approximate upper bound on the whole prompt's tokens: each byte after the prefix counts as
+    /// one token.
     pub most_tokens: u64,
     /// When the request should be rendered, if it is long.
     pub render_time: RenderTime,
-    /// The prompt that has it.
+    /// The remembered prompt that contains the prefix.
     pub source: PrefixSource,
 }
 
@@ -65,7 +70,8 @@ pub struct KnownPrefix {
 #[derive(Debug, Clone)]
 pub struct PrefixSource(Arc<RenderedPrompt>);
 
-/// Exists while a request is being rendered to replace a [`PrefixSource`], so that concurrent requests are not.
+/// A guard that is held while a request is rendered to replace a [`PrefixSource`], so that
+/// concurrent requests skip rendering.
 #[derive(Debug)]
 pub struct Renewal(Arc<RenderedPrompt>);
 
@@ -89,20 +95,21 @@ struct RenderedPrompt {
     hashes: Box<[u64]>,
     tokens: usize,
     text_bytes: usize,
-    /// Set if it was rendered with its media.
+    /// Maps byte offsets to token positions, if the prompt was rendered with its media.
     media: Option<MediaMap>,
-    /// Whether an engine that has served a request with its prefix has lacked that.
+    /// Whether a request with a prefix of this prompt missed its engine's cache.
     was_missed: AtomicBool,
     /// Whether a [`Renewal`] exists.
     is_being_renewed: AtomicBool,
 }
 
-/// A leading part of rendered requests.
+/// A prefix of one or more rendered requests.
 #[derive(Debug, Clone, Copy)]
 struct RememberedPrefix {
-    /// The key of the last prompt that had it.
+    /// The key of the latest prompt with this prefix.
     prompt: u64,
-    /// The tokens of a request that ended there. Other parts may be an opening that many conversations share.
+    /// The token count of a request that ended exactly at this prefix. If `None`, the prefix may be
+    /// an opening that many conversations share.
     request_tokens: Option<u32>,
 }
 
@@ -118,7 +125,8 @@ impl Weighter<ScopedKey, Arc<RenderedPrompt>> for ByBytes {
 
 /// Rendered prompts in about 200 MiB. Prompts that are not used again are evicted first.
 ///
-/// Each call has a *scope*, such as a hash of the client's credential. Prompts of other scopes are never found.
+/// Each call has a *scope*, such as a hash of the client's credential. Prompts of other scopes are
+/// never found.
 #[derive(Debug)]
 pub struct PromptMemory {
     prompts: Cache<ScopedKey, Arc<RenderedPrompt>, ByBytes>,
@@ -135,12 +143,14 @@ impl Default for PromptMemory {
 }
 
 impl PrefixSource {
-    /// Records that the engine of a request has lacked the prefix. The next request that has it is then rendered.
+    /// Records that the prefix missed an engine's cache. The next request with this prefix is then
+    /// rendered.
     pub fn record_missed(&self) {
         self.0.was_missed.store(true, Relaxed);
     }
 
-    /// Returns the right to render a request with the prefix; `None` while another request has it.
+    /// Acquires the exclusive right to render a request with the prefix. Returns `None` while
+    /// another request holds it.
     #[must_use]
     pub fn renew(&self) -> Option<Renewal> {
         if self.0.is_being_renewed.swap(true, Relaxed) {
@@ -157,7 +167,8 @@ impl Drop for Renewal {
 }
 
 impl BlockHashing {
-    /// Returns the sequence hashes of a prompt's whole blocks. `token_ids` are little-endian words. O(tokens).
+    /// Returns the sequence hashes of a prompt's whole blocks. `token_ids` are little-endian words.
+    /// O(tokens).
     #[must_use]
     pub fn hashes(self, token_ids: &[u8], salt: Option<&str>) -> Vec<u64> {
         self.hashes_of(Prompt::tokens(Tokens::LeBytes(token_ids), salt, &[]))
@@ -178,13 +189,14 @@ impl BlockHashing {
         self.hashes_of(Prompt::tokens(tokens, salt, &items))
     }
 
-    /// Returns true if the hashes tell images apart.
+    /// Returns true if the hashes distinguish images.
     #[must_use]
     pub fn covers_media(self) -> bool {
         self.scheme.items != ItemForm::Hidden
     }
 
-    /// Returns false if the index could not tell a prompt with this salt from those of other salts.
+    /// Returns false if the index could not distinguish a prompt with this salt from prompts with
+    /// other salts.
     fn covers_salt(self, salt: Option<&str>) -> bool {
         salt.is_none() || self.scheme.salt
     }
@@ -293,7 +305,8 @@ impl PromptMemory {
         }
     }
 
-    /// Returns the longest known prefix of a request that ends before its first media. O(keys + blocks).
+    /// Returns the longest known prefix of a request that ends before its first media. O(keys +
+    /// blocks).
     #[must_use]
     pub fn recall(
         &self,
@@ -305,8 +318,8 @@ impl PromptMemory {
         self.recall_within(scope, outline, hashing, &lengths)
     }
 
-    /// Returns the longest known prefix of a request that includes its first media. No request waits for media, so
-    /// its render time is never [`RenderTime::Now`]. O(keys + blocks).
+    /// Returns the longest known prefix of a request that includes its first media. No request
+    /// waits for media, so its render time is never [`RenderTime::Now`]. O(keys + blocks).
     #[must_use]
     pub fn recall_media(
         &self,
@@ -327,7 +340,8 @@ impl PromptMemory {
         Some(known)
     }
 
-    /// Returns the longest known prefix with one of these `lengths`, in bytes. An engine renders up to the largest.
+    /// Returns the longest known prefix whose length in bytes is within `lengths`. The range ends
+    /// where an engine would stop rendering.
     fn recall_within(
         &self,
         scope: u64,
@@ -381,7 +395,8 @@ impl PromptMemory {
     }
 }
 
-/// The lengths of a request that shares its beginning with a [`RenderedPrompt`]. See [`KnownPrefix`].
+/// Estimated lengths of a request that shares a prefix with a [`RenderedPrompt`]. See
+/// [`KnownPrefix`].
 struct LengthEstimate {
     /// Blocks of the shared prefix.
     blocks: usize,
@@ -390,27 +405,30 @@ struct LengthEstimate {
 }
 
 impl RenderedPrompt {
-    /// Returns the lengths of a request that shares `known_bytes`. `counted` are the tokens of a request that ended there.
+    /// Estimates the lengths of a request that shares its first `known_bytes` with this prompt.
+    /// `counted` is the token count of an earlier request that ended there.
     fn estimate(
         &self,
         outline: &Outline,
         known_bytes: usize,
         counted: Option<usize>,
     ) -> LengthEstimate {
-        // An estimate may include blocks of another branch, whose engine would then have the best match.
+        // Prefer the exact token count. An estimate may include blocks of another branch, whose
+        // engine would then have the best match.
         let (part_size, whole_size) = match counted {
             Some(tokens) => (tokens, self.tokens.max(1)),
             None => (known_bytes, self.text_bytes),
         };
         let known_tokens = self.tokens * part_size / whole_size;
         let unknown_bytes = outline.end.bytes.saturating_sub(known_bytes);
-        // A short prompt says little about the tokens for a byte: the template's own tokens outweigh its text.
+        // A short prompt gives no reliable ratio of tokens to bytes, because the template's own
+        // tokens outweigh its text.
         let rest = if self.text_bytes < MIN_DISTANCE {
             outline.end.estimated_tokens() as usize
         } else {
             self.tokens * unknown_bytes / self.text_bytes
         };
-        // The tokens of the remembered prompt may all lie in the part that this one shares.
+        // In the worst case, all tokens of the remembered prompt are in the shared prefix.
         let most_known = self.tokens.min(known_bytes).max(known_tokens);
         LengthEstimate {
             blocks: self.hashes.len() * part_size.min(whole_size) / whole_size,
@@ -419,7 +437,8 @@ impl RenderedPrompt {
         }
     }
 
-    /// Like [`Self::estimate`], for a prompt whose media say nothing about the tokens for a byte of text.
+    /// Like [`Self::estimate`], for a prompt with media, which distort its ratio of tokens to
+    /// bytes.
     fn estimate_with_media(
         &self,
         media: &MediaMap,
@@ -480,7 +499,8 @@ mod tests {
         memory.remember(1, &request, &ids, hashing());
     }
 
-    /// Returns the known tokens and when the request is rendered, after a comparison with the true prompt.
+    /// Checks the recalled prefix against the true prompt, and returns its token count and render
+    /// time.
     fn recall(memory: &PromptMemory, texts: &[&str]) -> Option<(usize, RenderTime)> {
         let (request, ids) = chat(texts);
         let known = memory.recall(1, &request.outline, hashing())?;

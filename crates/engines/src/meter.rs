@@ -1,7 +1,8 @@
-//! Counts the work of reading engines' answers, so that the engines of one tenant get only a part of a core.
+//! Limits the CPU time for reading engine responses, so that one tenant's engines use only a
+//! fraction of a core.
 //!
-//! Work is counted in the time that a release build needs at most, estimated from bytes and lines. A measured time
-//! would include every stall of the machine.
+//! CPU time is estimated from bytes and lines, as the worst case of a release build. A measured
+//! time would include every stall of the machine.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,23 +10,25 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
-/// Thousandths of a core that work may take without any ranks.
+/// CPU share with no registered ranks, in thousandths of a core.
 const BASE_SHARE: u32 = 100;
-/// Ranks that add a thousandth of a core. Reading the metrics of a rank once a second takes a fifth of that.
+/// Number of ranks that raise the share by a thousandth of a core. Scraping one rank once a second
+/// takes a fifth of a thousandth.
 const RANKS_PER_SHARE: usize = 4;
-/// Thousandths of a core that work may take with any number of ranks.
+/// Maximum CPU share, in thousandths of a core.
 const MAX_SHARE: u32 = 500;
-/// Debt that delays no answer. At the base share, it is about one answer of the largest size.
+/// How far `paid_at` may be in the future before reads are delayed. At the base share, this allows
+/// about one response of the maximum size.
 const MAX_DEBT: Duration = Duration::from_millis(500);
-/// Large answers that may be in memory at once.
+/// Maximum number of large responses in memory at once.
 const MAX_LARGE_ANSWERS: usize = 4;
 
-/// The work that the answers of some engines have caused.
+/// A CPU budget for reading the responses of a group of engines.
 #[derive(Debug)]
 pub struct ReadMeter {
-    /// The time at which the work so far is within its part of a core.
+    /// The time at which the CPU share will have paid for all work charged so far.
     paid_at: Mutex<Instant>,
-    /// Thousandths of a core that the work may take.
+    /// The allowed CPU share, in thousandths of a core.
     share: AtomicU32,
     large_answers: Semaphore,
 }
@@ -41,14 +44,15 @@ impl Default for ReadMeter {
 }
 
 impl ReadMeter {
-    /// Sets the number of registered ranks whose engines are read. A large fleet gets a larger part of a core.
+    /// Sets the number of registered ranks whose engines are read. A large fleet gets a larger part
+    /// of a core.
     pub fn set_ranks(&self, ranks: usize) {
         let extra = u32::try_from(ranks / RANKS_PER_SHARE).unwrap_or(u32::MAX);
         let share = BASE_SHARE.saturating_add(extra).min(MAX_SHARE);
         self.share.store(share, Ordering::Relaxed);
     }
 
-    /// Waits until another answer may be read.
+    /// Waits until the budget allows reading another response.
     pub async fn until_allowed(&self) {
         loop {
             let paid_at = *self.paid_at.lock();
@@ -60,20 +64,20 @@ impl ReadMeter {
         }
     }
 
-    /// Returns true if earlier work no longer delays any answer.
+    /// Returns true if earlier work no longer delays any read.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         *self.paid_at.lock() <= Instant::now()
     }
 
-    /// Adds `count` pieces of work that take `each`.
+    /// Charges the budget for `count` operations of duration `each`.
     pub(crate) fn charge(&self, each: Duration, count: usize) {
         let work = each * u32::try_from(count).unwrap_or(u32::MAX);
         let mut paid_at = self.paid_at.lock();
         *paid_at = Instant::now().max(*paid_at) + work * 1000 / self.share.load(Ordering::Relaxed);
     }
 
-    /// Waits until another large answer may be in memory.
+    /// Waits for a permit to hold a large response in memory.
     pub(crate) async fn admit_large_answer(&self) -> Option<SemaphorePermit<'_>> {
         self.large_answers.acquire().await.ok()
     }

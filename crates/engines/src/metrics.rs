@@ -1,5 +1,5 @@
-//! Reads an engine's `/metrics`, which has Prometheus' text format. The names are those of vLLM, SGLang and
-//! TensorRT-LLM.
+//! Reads an engine's `/metrics`, which has Prometheus' text format. The names are those of vLLM,
+//! SGLang and TensorRT-LLM.
 //!
 //! A scrape is read as it arrives, and only the few lines that kvindex uses are kept.
 
@@ -28,14 +28,16 @@ const WAITING: [&str; 6] = [
 const RUNNING: [&str; 5] = [
     "vllm:num_requests_running",
     "sglang:num_running_reqs",
-    // Requests whose KV is being transferred in that mode. They are in no batch, but have their memory.
+    // Requests whose KV is being transferred in SGLang's prefill-decode mode. They are in no batch,
+    // but hold their memory.
     "sglang:num_prefill_inflight_queue_reqs",
     "sglang:num_decode_transfer_queue_reqs",
     "trtllm_num_requests_running",
 ];
-/// The share of the cache that running requests use. Both are also in [`PROGRESS`].
+/// Gauges for the fraction of the cache that running requests use. Both are also in [`PROGRESS`].
 const KV_USAGE: [&str; 2] = ["vllm:kv_cache_usage_perc", "sglang:token_usage"];
-/// One of these changes with every step of an engine, also within a long prefill.
+/// Metrics that show progress. At least one changes with every engine step, even during a long
+/// prefill.
 const PROGRESS: [&str; 5] = [
     "vllm:iteration_tokens_total_count",
     "vllm:generation_tokens_total",
@@ -48,7 +50,7 @@ pub(crate) const CACHE_CONFIG: &str = "vllm:cache_config_info";
 pub(crate) const NIXL_SERIES: &str = "vllm:nixl_num_failed_transfers_total";
 pub(crate) const MOONCAKE_SERIES: &str = "vllm:mooncake_num_failed_transfers_total";
 pub(crate) const OFFLOADING_SERIES: &str = "vllm:kv_offload_total_bytes_total";
-/// Has one series for each tier of the `OffloadingConnector`.
+/// A metric with one series for each tier of the `OffloadingConnector`.
 pub(crate) const TIER_SERIES: &str = "vllm:kv_offload_config_info";
 /// The counters that [`prompt_counters`] reads.
 const PROMPTS: [&str; 7] = [
@@ -60,7 +62,7 @@ const PROMPTS: [&str; 7] = [
     "sglang:prompt_tokens_total",
     "sglang:cached_tokens_total",
 ];
-/// More requests than any engine holds. Keeps costs from overflowing.
+/// Cap on reported request counts, so that costs cannot overflow. No engine holds this many.
 const MAX_REQUESTS: f64 = 100_000.0;
 
 /// Maximum size of a scrape: about 150 ranks of vLLM.
@@ -69,7 +71,8 @@ const MAX_SCRAPE_BYTES: usize = 16 << 20;
 const MAX_LINES: usize = 1 << 17;
 /// Maximum size of the lines that are kept. A rank of vLLM has about 3 KiB.
 const MAX_KEPT_BYTES: usize = 1 << 20;
-/// The start of a line that decides whether it is kept; longer than every wanted name.
+/// Number of leading bytes that decide whether a line is kept. Exceeds the length of every wanted
+/// metric name.
 const NAME_BYTES: usize = 64;
 /// Estimated time for receiving and scanning a byte.
 const BYTE_WORK: Duration = Duration::from_nanos(1);
@@ -81,7 +84,7 @@ const KEPT_BYTE_WORK: Duration = Duration::from_nanos(20);
 /// Why an engine's metrics were not read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetricsError {
-    /// The request has no complete response.
+    /// The request received no complete response.
     #[error(transparent)]
     Call(#[from] EngineError),
     /// The scrape exceeds a limit.
@@ -160,7 +163,8 @@ impl<'a> MetricsScanner<'a> {
     }
 
     fn continue_line(&mut self, mut piece: &[u8]) {
-        // Comments and the series of other libraries need no search for their name.
+        // Skip comments and other libraries' series by their first byte, without searching for the
+        // end of the name.
         if self.kept.len() == self.line_start && !matches!(piece, [] | [b'v' | b's' | b't', ..]) {
             self.line = LineState::Skipped;
             return;
@@ -209,16 +213,18 @@ pub struct PromptCounters {
     pub cached: u64,
 }
 
-/// The state of an engine with all its data-parallel ranks. A value is `None` if the engine does not report it.
+/// The state of an engine with all its data-parallel ranks. A value is `None` if the engine does
+/// not report it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct EngineMetrics {
     /// Requests that have not started.
     pub waiting: Option<u64>,
     /// Requests in prefill or decode.
     pub running: Option<u64>,
-    /// The same rank by rank, as far as it may correct a scheduler.
+    /// The load of each rank, where it is reliable enough to correct a scheduler.
     pub load: ScrapedLoad,
-    /// Whether the gauges may keep their values after the last request has ended. SGLang's do, for up to 30 s.
+    /// Whether the gauges may keep their values after the last request has ended. SGLang's do, for
+    /// up to 30 s.
     pub has_lazy_gauges: bool,
     /// Whether the engine sleeps. It then accepts requests, and holds them until it wakes up.
     pub is_asleep: bool,
@@ -226,7 +232,7 @@ pub struct EngineMetrics {
     pub progress: Option<u64>,
     /// The prompt tokens of all its requests.
     pub prompts: Option<PromptCounters>,
-    /// What it has pulled from other engines; `None` without a peer tier.
+    /// Counters of the engine's pulls from other engines; `None` without a peer tier.
     pub pulls: Option<PullCounters>,
 }
 
@@ -234,13 +240,15 @@ impl EngineMetrics {
     /// The path of the metrics endpoint.
     pub const PATH: &str = "/metrics";
 
-    /// Returns true if a response with this status says that the engine has no metrics. llama.cpp answers with 501.
+    /// Returns true if a response with this status says that the engine has no metrics. llama.cpp
+    /// answers with 501.
     #[must_use]
     pub fn are_off(status: StatusCode) -> bool {
         matches!(status, StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED)
     }
 
-    /// Reads the lines that a [`MetricsScanner`] has kept, and skips those that it does not understand. O(bytes).
+    /// Reads the lines that a [`MetricsScanner`] has kept, and skips those that it does not
+    /// understand. O(bytes).
     pub(crate) fn parse(page: &str) -> Self {
         let samples: Vec<MetricSample<'_>> = metric_samples(page).collect();
         let named = |names: &'static [&str]| {
@@ -266,7 +274,7 @@ impl EngineMetrics {
         let sleeps = |sample: &MetricSample<'_>| {
             sample.label("sleep_state") == Some("awake") && sample.value() == Some(0.0)
         };
-        // A sum, because the order of the lines may change.
+        // The hashes are summed, because the order of the lines may change.
         let progress = named(&PROGRESS)
             .map(|sample| xxh3_64_with_seed(sample.name.as_bytes(), value_of(sample).to_bits()));
         Self {
@@ -281,10 +289,10 @@ impl EngineMetrics {
         }
     }
 
-    /// Corrects the load of lazy gauges by what the engine has computed since the `previous` scrape.
+    /// Corrects the load from lazy gauges, using the engine's progress since the `previous` scrape.
     ///
-    /// If that is nothing, gauges that show work describe the past, and the load is unknown. Otherwise a rank that works
-    /// has a request, although SGLang counts none while it computes a prompt in chunks.
+    /// Without progress, nonzero gauges are stale, and the load is unknown. With progress, a busy
+    /// rank runs at least one request, although SGLang counts none during a chunked prefill.
     pub fn correct_lazy_gauges(&mut self, previous: &Self) {
         if !self.has_lazy_gauges || self.progress.is_none() {
             return;
@@ -327,7 +335,7 @@ impl CacheConfig {
             return Self::default();
         };
         let number = |label| first.label(label)?.parse::<u64>().ok();
-        // Older releases tell only the blocks of all ranks together.
+        // Older releases report only the total blocks of all ranks.
         let from_blocks = || {
             (number("num_gpu_blocks")? / (1 + ranks.count() as u64))
                 .checked_mul(number("block_size")?)
@@ -342,8 +350,9 @@ impl CacheConfig {
     }
 }
 
-/// Sources: vLLM's `v1/metrics/loggers.py` and SGLang's `observability/metrics_collector.py`. Both count a request
-/// once, so all series of a counter add up.
+/// Sums the counters of prompt tokens over all their series, which is valid because both engines
+/// count a request once. Sources: vLLM's `v1/metrics/loggers.py` and SGLang's
+/// `observability/metrics_collector.py`.
 fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
     let sum = |name: &str| {
         let series = samples.iter().filter(|sample| sample.name == name);
@@ -364,7 +373,7 @@ fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
         .iter()
         .any(|sample| sample.name.starts_with("sglang:"))
     {
-        // A counter appears with its first increase.
+        // SGLang omits a counter until its first increment.
         (
             sum("sglang:prompt_tokens_total").unwrap_or(0),
             sum("sglang:cached_tokens_total").unwrap_or(0),
@@ -375,11 +384,11 @@ fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
     Some(PromptCounters { tokens, cached })
 }
 
-/// The label that tells the data-parallel ranks of a scrape apart.
+/// The label value that identifies a data-parallel rank in a scrape.
 type RankLabel<'a> = Option<&'a str>;
 
-/// Adds up the gauges of each data-parallel rank. The other series of a gauge repeat its value, as tensor-parallel
-/// ranks do, or are parts of it, as priorities are. So the largest one counts.
+/// Sums the gauges of each data-parallel rank, using only the largest series of each gauge. The
+/// other series repeat that value (tensor-parallel ranks) or break it down (priorities).
 fn by_rank<'a>(
     samples: impl Iterator<Item = &'a MetricSample<'a>>,
 ) -> BTreeMap<RankLabel<'a>, f64> {
@@ -403,7 +412,7 @@ fn requests(gauge: f64) -> u32 {
     gauge.clamp(0.0, MAX_REQUESTS) as u32
 }
 
-/// Returns the value of a sample; 0 if it is no finite number.
+/// Returns the value of a sample, or 0 if it is not a finite number.
 fn value_of(sample: &MetricSample<'_>) -> f64 {
     sample.value().unwrap_or(0.0)
 }

@@ -13,7 +13,8 @@ pub struct ServedModels {
     pub adapters: Vec<String>,
     /// The path of each adapter that the engine lists with one. vLLM's block hashes cover it.
     pub adapter_paths: BTreeMap<String, String>,
-    /// The most tokens that a prompt and its answer may have together, if the engine tells it: its `max_model_len`.
+    /// The engine's `max_model_len`, if reported: the maximum tokens of a prompt and its output
+    /// together.
     pub longest_sequence: Option<u32>,
 }
 
@@ -24,7 +25,7 @@ pub struct EngineModel {
     pub indexed: Option<String>,
     /// The engine's software.
     pub kind: EngineKind,
-    /// `None` until the engine has listed its names.
+    /// The engine's models and adapters; `None` until it has listed them.
     pub served: Option<ServedModels>,
 }
 
@@ -33,23 +34,23 @@ pub struct EngineModel {
 pub struct ModelSelection<E> {
     /// The engines, in the order given.
     pub engines: Vec<E>,
-    /// The model's name in the index; `None` if the engines have none, or the request does not choose among several.
-    /// Some of `engines` may be indexed under another name.
+    /// The model's name in the index; `None` if the engines have none, or the request does not
+    /// choose among several. Some of `engines` may be indexed under another name.
     pub model: Option<String>,
     /// The LoRA adapter, as the engines' events name it.
     pub adapter: Option<String>,
-    /// How the engines know the name.
+    /// How the engines list the requested name.
     pub listing: NameListing,
 }
 
-/// How the engines know the name in a request.
+/// How the engines list the model name of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NameListing {
-    /// It is a name of a base model, or the request has none.
+    /// The request names a base model, or no model.
     Model,
-    /// An engine lists it as an adapter.
+    /// An engine lists the name as an adapter.
     Adapter,
-    /// No engine lists it.
+    /// No engine lists the name.
     Unlisted,
 }
 
@@ -59,7 +60,7 @@ pub enum NameListing {
 pub struct UnknownModel(pub String);
 
 impl EngineModel {
-    /// Returns the most tokens that a prompt and its answer may have together, if the engine has told it.
+    /// Returns the maximum tokens of a prompt and its output together, if the engine reported it.
     #[must_use]
     pub fn longest_sequence(&self) -> Option<u32> {
         self.served.as_ref()?.longest_sequence
@@ -74,7 +75,8 @@ impl EngineModel {
         self.names().any(|known| known == name)
     }
 
-    /// Returns the adapter in SGLang's form `base:adapter`.
+    /// Extracts the adapter from a name in SGLang's form `base:adapter`, if the engine serves
+    /// `base`.
     fn adapter_after_base<'a>(&self, name: &'a str) -> Option<&'a str> {
         name.rsplit_once(':')
             .filter(|(base, _)| self.has_name(base))
@@ -99,7 +101,7 @@ impl EngineModel {
                 .or(self.has_adapter(name).then_some(name)),
             // vLLM may load an adapter when a request first names it.
             EngineKind::Vllm => self.adapter_after_base(name).or(Some(name)),
-            // Taking the name for an adapter can only make a match too short.
+            // Assume an adapter. If that is wrong, the match can only be too short.
             EngineKind::Other => Some(name),
             _ => Some(name),
         };
@@ -109,11 +111,13 @@ impl EngineModel {
 
 /// Returns the engines that serve `name`. O(engines × their names).
 ///
-/// An adapter selects the engines that list it. A name of a model also selects that model's engines whose names are not
-/// known. If no engine lists the name, and all have one model, all are selected: they know best what to answer.
+/// An adapter selects the engines that list it. A name of a model also selects that model's engines
+/// whose names are not known. If no engine lists the name, and all have one model, all are
+/// selected: they know best what to answer.
 ///
-/// Engines that share a name may have different models in the index, for example a canary that was started with
-/// `--served-model-name canary m`. The selection then has the model of that name, or else the one with most engines.
+/// Engines that share a name may have different models in the index, for example a canary that was
+/// started with `--served-model-name canary m`. The selection then has the model of that name, or
+/// else the one with most engines.
 ///
 /// # Errors
 /// If the engines have several models, all have listed their names, and none has this one.
@@ -186,7 +190,7 @@ pub fn select_model<E>(
     })
 }
 
-/// Returns a model's name in the index that all indexed engines serve.
+/// Returns an indexed model name that all indexed engines serve.
 fn common_name<'a>(engines: &[&'a EngineModel]) -> Option<&'a str> {
     let indexed = || engines.iter().filter(|engine| engine.indexed.is_some());
     let names: BTreeSet<&'a str> = engines
@@ -199,7 +203,8 @@ fn common_name<'a>(engines: &[&'a EngineModel]) -> Option<&'a str> {
         .find(|name| indexed().all(|engine| engine.has_name(name)))
 }
 
-/// Returns the model of the index by which a request is matched: `name`, or else the model with most of the engines.
+/// Returns the indexed model to match a request against: `name` if an engine is indexed under it,
+/// or else the model with the most engines.
 fn main_model(engines: &[&EngineModel], name: &str) -> Option<String> {
     let mut counts = BTreeMap::<&str, usize>::new();
     for model in engines
@@ -232,7 +237,7 @@ mod tests {
         }
     }
 
-    /// Returns positions, model and adapter as one text.
+    /// Formats the selected engines' positions, the model and the adapter as one string.
     fn select(engines: &[EngineModel], name: Option<&str>) -> String {
         match select_model(engines.iter().enumerate().collect(), name, |(_, model)| {
             model

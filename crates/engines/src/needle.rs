@@ -1,9 +1,10 @@
-//! Searches bytes for a fixed text.
+//! Searches bytes for a fixed string.
 
 use memchr::memmem::Finder;
 use std::sync::OnceLock;
 
-/// A text to search for. Its searcher is built once, because that takes longer than the search of a short response.
+/// A string to search for. Its finder is built once, because building it takes longer than
+/// searching a short response.
 pub(crate) struct Needle {
     text: &'static str,
     finder: OnceLock<Finder<'static>>,

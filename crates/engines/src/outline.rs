@@ -1,10 +1,12 @@
-//! Hashes the leading parts of a request, without a tokenizer. Two requests with an equal hash probably have prompts
-//! that begin alike.
+//! Hashes the leading parts of a request, without a tokenizer. Two requests with an equal hash
+//! probably have prompts that begin alike.
 //!
-//! The order is that of chat templates: settings, tools, system prompt, messages. Long texts are hashed in pieces. The
-//! hashes have no secret key, so that all replicas of a gateway get the same ones.
+//! The order is that of chat templates: settings, tools, system prompt, messages. Long texts are
+//! hashed in pieces. The hashes have no secret key, so that all replicas of a gateway get the same
+//! ones.
 //!
-//! The same pass lists the request's parts, each with a hash of its own (`parts.rs`). Each text is hashed once for both.
+//! The same pass lists the request's parts, each with a hash of its own (`parts.rs`). Each text is
+//! hashed once for both.
 
 use kvindex_core::EngineKind;
 use std::sync::Arc;
@@ -19,27 +21,31 @@ use crate::json::{for_each_field, for_each_item};
 use crate::needle::Needle;
 use crate::parts::{PartField, PartKind, PartList, PartText, RequestPart};
 
-/// The roles of the messages that the model has not written, as JSON.
+/// The roles of messages that do not come from the model, as JSON strings.
 const CLIENT_ROLES: [&str; 4] = [r#""system""#, r#""developer""#, r#""user""#, TOOL_ROLE];
 const TOOL_ROLE: &str = r#""tool""#;
-/// A part is media if its type or the name of a field contains one of these. An engine may download such a part.
+/// Words that mark a part as media when they occur in its type or in a field name. An engine may
+/// download such a part.
 const MEDIA_WORDS: [&str; 6] = ["image", "audio", "video", "file", "document", "embeds"];
-/// Occurs in the tag that ends thoughts within an answer's text, however the tag's brackets are escaped.
+/// Matches the tag that ends the reasoning in an answer's text, however the tag's brackets are
+/// escaped.
 static THOUGHT_END: Needle = Needle::new("/think");
 
 /// Long texts are hashed in pieces of this size.
 const PIECE_BYTES: usize = 4096;
-/// Least distance between two keys: in bytes, and as a fraction of their position. So no request has 60,000 keys,
-/// and as many again for short messages.
+/// Minimum distance between two keys, in bytes. The distance is also at least the byte offset
+/// divided by `MAX_KEY_DENSITY`. So a request has fewer than 60,000 keys, plus at most as many
+/// after short messages.
 const MIN_KEY_DISTANCE: usize = 64;
 const MAX_KEY_DENSITY: usize = 4096;
 /// An image counts as this much text: about 500 tokens.
 pub(crate) const MEDIA_BYTES: usize = 2048;
-/// Media beyond this number are not rendered. Each has a key, and real requests have a few hundred at most.
+/// Media beyond this number are not rendered. Each has a key, and real requests have a few hundred
+/// at most.
 const MAX_EMBEDDED_MEDIA: usize = 1024;
 /// Parts that are nested deeper count as media. A tool's result with text parts has depth 2.
 const MAX_DEPTH: usize = 4;
-/// Usual bytes of text for a token.
+/// Typical bytes of text per token.
 pub(crate) const BYTES_PER_TOKEN: usize = 4;
 
 /// Identifies a request from its start to some point.
@@ -62,10 +68,11 @@ impl PrefixKey {
 /// Where an image or other media is in a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MediaPosition {
-    /// Number of messages before the one with the media, and of that message's parts before the media.
+    /// Number of messages before the one with the media, and of that message's parts before the
+    /// media.
     pub(crate) messages: usize,
     pub(crate) parts: usize,
-    /// The end of the text before it.
+    /// The key at the end of the text before the media.
     pub(crate) text_end: PrefixKey,
 }
 
@@ -74,9 +81,9 @@ pub(crate) struct MediaPosition {
 pub(crate) struct EmbeddedMedia {
     /// Number of messages before the one with the media.
     pub(crate) message: usize,
-    /// The key after it.
+    /// The key after the media.
     pub(crate) end: PrefixKey,
-    /// The size of its part in the request.
+    /// The size of the media's JSON part in the request.
     pub(crate) json_bytes: usize,
 }
 
@@ -96,28 +103,29 @@ pub struct Outline {
     pub keys: Vec<PrefixKey>,
     /// The key of the whole request.
     pub end: PrefixKey,
-    /// The key after the first piece of the first user message. All turns of a conversation share it, and so do
-    /// questions that follow the same document.
+    /// The key after the first piece of the first user message. All turns of a conversation share
+    /// it, and so do questions that follow the same document.
     pub conversation: PrefixKey,
     /// Whether the request has an answer of the model: it is a later turn.
     pub has_history: bool,
     /// The key before the first answer of the model.
     pub first_turn: PrefixKey,
-    /// The key before the last answer of the model, where the previous request ended. In a first turn, it is `end`.
+    /// The key before the last answer of the model, where the previous request ended. In a first
+    /// turn, it is `end`.
     pub previous_turn: PrefixKey,
     /// Its settings, tools, system prompts and messages; empty if it has more than 4,096.
     pub parts: Arc<[RequestPart]>,
-    /// The first media.
+    /// The position of the first media item.
     pub(crate) media: Option<MediaPosition>,
     /// The first media that the request does not contain, such as an image's URL.
     pub(crate) linked_media: Option<MediaPosition>,
-    /// The media before that one.
+    /// The embedded media before `linked_media`.
     pub(crate) embedded: Vec<EmbeddedMedia>,
 }
 
 impl Outline {
-    /// Outlines a request for engines of one kind. `prompt` is the JSON text of its messages, or of a text or token ids:
-    /// all of `field`, or its first item. O(bytes × depth).
+    /// Outlines a request for engines of one kind. `prompt` is the JSON text of its messages, or of
+    /// a text or token ids: all of `field`, or its first item. O(bytes × depth).
     pub(crate) fn new(
         body: &RequestBody,
         field: PartField<'_>,
@@ -151,19 +159,22 @@ impl Outline {
         builder.finish()
     }
 
-    /// Returns the key at the end of the part that every engine renders: all before the first media.
+    /// Returns the key at the end of the part that every engine renders: all before the first
+    /// media.
     #[must_use]
     pub fn rendered_end(&self) -> PrefixKey {
         self.media.map_or(self.end, |media| media.text_end)
     }
 
-    /// Returns true if the request contains the bytes of its first media, so that an engine can render it with that.
+    /// Returns true if the request contains the bytes of its first media item, so that an engine
+    /// can render that item too.
     #[must_use]
     pub fn has_embedded_media(&self) -> bool {
         !self.embedded.is_empty()
     }
 
-    /// Returns true if the request has media without their bytes, which an engine may have to download.
+    /// Returns true if the request has media without their bytes, which an engine may have to
+    /// download.
     #[must_use]
     pub fn has_linked_media(&self) -> bool {
         self.linked_media.is_some()
@@ -189,7 +200,8 @@ impl Outline {
     }
 }
 
-/// The state of an [`OutlineBuilder`] before a part, which may turn out to be media only at its last field.
+/// A checkpoint of an [`OutlineBuilder`] before a part. Allows a rollback, because even the last
+/// field may reveal that the part is media.
 #[derive(Clone, Copy)]
 struct PartStart {
     end: PrefixKey,
@@ -210,16 +222,17 @@ struct OutlineBuilder {
     user_start: Option<usize>,
     /// The end of the first user message.
     user_end: Option<PrefixKey>,
-    /// Whether the last key is closer to the one before than the least distance.
+    /// Whether the last key was added without regard to the minimum key distance.
     has_close_key: bool,
-    /// Whether the last message is the model's. One answer may have several, such as a thought and two calls.
+    /// Whether the last message is from the model. One answer may span several messages, such as
+    /// reasoning and two tool calls.
     is_in_answer: bool,
     listed: PartList,
     /// The text since the last listed part.
     unlisted: PartText,
-    /// Whether the current message has thoughts of the model.
+    /// Whether the current message contains the model's reasoning.
     has_thoughts: bool,
-    /// Number of the current message's parts that are results of tools.
+    /// Number of tool results among the current message's parts.
     tool_results: usize,
     removes_billing_line: bool,
     /// Whether the current text belongs to a system prompt.
@@ -227,7 +240,7 @@ struct OutlineBuilder {
 }
 
 impl OutlineBuilder {
-    /// Hashes bytes that are no text of the prompt.
+    /// Mixes `bytes` into the hashes without counting them as prompt text.
     fn mix(&mut self, bytes: &[u8]) {
         let hash = xxh3_64(bytes).to_le_bytes();
         self.outline.end.hash = xxh3_64_with_seed(&hash, self.outline.end.hash);
@@ -239,7 +252,7 @@ impl OutlineBuilder {
         self.unlisted.bytes += bytes;
     }
 
-    /// Lists the text since the last listed part as a part.
+    /// Records the text since the last listed part as a new part.
     fn list_part(&mut self, field: PartField<'_>, json: &str, kind: PartKind) {
         let text = std::mem::take(&mut self.unlisted);
         self.listed.push(field, json, kind, text);
@@ -259,7 +272,7 @@ impl OutlineBuilder {
     fn add_tool(&mut self, tools: PartField<'_>, tool: &str) {
         let is_object = for_each_field(tool, |name, value| {
             if name != CACHE_MARKER {
-                // Templates print the names too.
+                // Chat templates render the field names too.
                 self.add_text(name.as_bytes());
                 self.add_text(value.as_bytes());
             }
@@ -277,7 +290,7 @@ impl OutlineBuilder {
     fn add_system_prompt(&mut self, field: PartField<'_>) {
         self.is_in_system = true;
         let mut add = |part: &str| {
-            // Not depth 1, at which the parts of a message are counted.
+            // Use depth 2, because depth 1 is where the parts of a message are counted.
             self.add_part(part, 2);
             self.list_part(field, part, PartKind::System);
         };
@@ -318,7 +331,8 @@ impl OutlineBuilder {
         }
     }
 
-    /// Adds a key where a request may have ended, also after a short message. Later turns find that request by it.
+    /// Adds a key where an earlier request may have ended, even after a short message. Later turns
+    /// use the key to find that request.
     fn push_request_key(&mut self) {
         let Outline { keys, end, .. } = &mut self.outline;
         if !self.has_close_key && keys.last() != Some(&*end) {
@@ -329,7 +343,7 @@ impl OutlineBuilder {
 
     fn kind_of_message(&self, message: &str, role: Option<&str>) -> PartKind {
         match role {
-            // In Messages, the results of tools have the user's role.
+            // In the Messages API, tool results have the role `user`.
             Some(r#""user""#) if self.tool_results >= self.parts.max(1) => PartKind::Input,
             Some(r#""user""#) => PartKind::User,
             Some(r#""system""# | r#""developer""#) if !self.listed.has_dialogue() => {
@@ -388,7 +402,8 @@ impl OutlineBuilder {
         let names_media = |text: &str| MEDIA_WORDS.iter().any(|word| text.contains(word));
         let is_object = for_each_field(part, |name, value| match name {
             _ if value == "null" || name == CACHE_MARKER => {}
-            // Not hashed, so that a string and a list with one text part are equal. An escape could hide a word.
+            // The type is not hashed, so that a string equals a list with one text part. A type
+            // with an escape counts as media, because the escape could hide a media word.
             "type" => {
                 is_media |= names_media(value) || value.contains('\\');
                 self.has_thoughts |= value == r#""reasoning""#;
@@ -397,7 +412,7 @@ impl OutlineBuilder {
             _ if names_media(name) || name == "source" => is_media = true,
             _ => match CONTENT_FIELDS.iter().position(|field| *field == name) {
                 Some(position) => {
-                    // In Responses, a tool's result has no role.
+                    // In the Responses API, a tool result has no role.
                     role = role.or((name == "output").then_some(TOOL_ROLE));
                     contents[position] = Some(value);
                 }
@@ -412,7 +427,7 @@ impl OutlineBuilder {
             self.is_in_system = role == Some(r#""system""#);
         }
         if is_media || !is_object && part.starts_with(['{', '[']) {
-            // Its other fields are no text, and may have base64.
+            // Roll back the fields hashed so far: they are not prompt text, and may contain base64.
             self.return_to(start);
             self.add_media(part);
         } else if is_object {
@@ -454,7 +469,8 @@ impl OutlineBuilder {
             text_end: self.text_end,
         };
         self.outline.media.get_or_insert(position);
-        // Every field counts, because `uuid` and `detail` may change the engine's hash of the same bytes.
+        // Every field counts, because `uuid` and `detail` may change the engine's hash of the same
+        // bytes.
         let is_object = for_each_field(part, |name, value| {
             if name != CACHE_MARKER {
                 self.mix(name.as_bytes());
@@ -468,7 +484,7 @@ impl OutlineBuilder {
         self.list_media(part, position);
     }
 
-    /// Records the media that has just been hashed as embedded, or as the first linked one.
+    /// Records the media item that was just hashed, either as embedded or as the first linked item.
     fn list_media(&mut self, part: &str, position: MediaPosition) {
         let outline = &mut self.outline;
         if outline.linked_media.is_some() {
@@ -483,7 +499,7 @@ impl OutlineBuilder {
             return;
         }
         outline.linked_media = Some(position);
-        // A tool's result is cut off as a whole, with the media that it has before this one.
+        // A tool result is cut off as a whole, so drop any earlier media in the same result.
         let is_kept = |media: &EmbeddedMedia| media.end.bytes <= position.text_end.bytes;
         outline.embedded.retain(is_kept);
     }
@@ -510,7 +526,7 @@ impl OutlineBuilder {
             outline.embedded_end(),
             outline.end,
         ]);
-        // Another question about the same image has these.
+        // Add a key after each media item, which another question about the same image will share.
         let media_ends = outline.embedded.iter().map(|media| media.end);
         outline.keys.extend(media_ends);
         outline.keys.sort_by_key(|key| key.bytes);

@@ -1,7 +1,8 @@
-//! The parts of a request (each setting, tool, system prompt and message), and the changes between two requests.
+//! The parts of a request (each setting, tool, system prompt and message), and the changes between
+//! two requests.
 //!
-//! A part has a hash and a path such as `tools[6]`, but no text. A path consists of a fixed field name and a number, so
-//! it can be logged and shown: no client chooses any of its words.
+//! A part has a hash and a path such as `tools[6]`, but no text. A path consists of a fixed field
+//! name and a number, so it can be logged and shown: no client chooses any of its words.
 
 use std::fmt;
 use std::ops::Range;
@@ -12,14 +13,15 @@ use strum::VariantArray;
 use crate::body::RequestBody;
 use crate::fields::{PROMPT_FIELDS, SETTINGS, SYSTEM_PROMPTS};
 
-/// A request with more parts lists none. The longest conversations of agents have about 1,000 messages.
+/// Maximum number of parts; a request with more lists none. The longest agent conversations have
+/// about 1,000 messages.
 const MAX_PARTS: usize = 4096;
-/// Beyond [`FREE_PARTS`], a request needs this many bytes of JSON for each part, which the shortest real message has.
-/// So the list takes about as much memory as the request at most.
+/// Bytes of JSON that a request needs for each part beyond [`FREE_PARTS`]. Even the shortest real
+/// message is this long. Limits the list's memory to about the size of the request.
 const MIN_PART_BYTES: usize = 24;
 const FREE_PARTS: usize = 64;
 
-/// Where a part stands in a request, such as `tools[6]` or `system`.
+/// The location of a part in a request, such as `tools[6]` or `system`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartPath {
     /// A position in [`field_names`].
@@ -27,7 +29,7 @@ pub struct PartPath {
     index: Option<u16>,
 }
 
-/// What a part is.
+/// The kind of a request part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PartKind {
     /// A field that may change the rendered prompt, such as `reasoning_effort`.
@@ -40,7 +42,7 @@ pub enum PartKind {
     User,
     /// A message that the model has written.
     Answer,
-    /// An answer with the model's thoughts, which many chat templates drop later.
+    /// An answer with the model's reasoning, which many chat templates drop later.
     Reasoning,
     /// A tool's result, or a later system message.
     Input,
@@ -59,15 +61,15 @@ pub enum Section {
 /// One setting, tool, system prompt or message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestPart {
-    /// Where it stands in the request.
+    /// The part's location in the request.
     pub path: PartPath,
-    /// What it is.
+    /// The part's kind.
     pub kind: PartKind,
     /// A hash of its content, without `cache_control` markers. It does not depend on other parts.
     pub hash: u64,
     /// Bytes of its text.
     pub bytes: u32,
-    /// Its JSON text within that of its field.
+    /// Start of the part's byte range in the JSON text of its field.
     json_start: u32,
     json_end: u32,
 }
@@ -76,13 +78,13 @@ pub struct RequestPart {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Edit {
-    /// The part has another content.
+    /// The part's content differs.
     Changed,
-    /// A new part stands here.
+    /// A new part was inserted here.
     Added,
     /// The part is gone.
     Removed,
-    /// A part that stood later stands here, and this one stands later.
+    /// A later part moved here, and this one moved to a later position.
     Reordered,
 }
 
@@ -91,13 +93,13 @@ pub enum Edit {
 pub struct PartChange {
     /// The section.
     pub section: Section,
-    /// What has happened.
+    /// The kind of change.
     pub edit: Edit,
     /// The path in the next request; that of a removed part is from the previous request.
     pub path: PartPath,
     /// The previous request's part at this position; `None` if its section ends before.
     pub previous: Option<RequestPart>,
-    /// The same for the next request.
+    /// The next request's part at this position; `None` if its section ends before.
     pub next: Option<RequestPart>,
     /// Bytes of the previous request's text before this position.
     pub bytes_before: u64,
@@ -210,7 +212,8 @@ impl RequestPart {
         self.json_start as usize..self.json_end as usize
     }
 
-    /// Returns the part's JSON text. `body` is the request that it was read from. O(bytes of the field).
+    /// Returns the part's JSON text. `body` is the request that it was read from. O(bytes of the
+    /// field).
     #[must_use]
     pub fn json<'a>(&self, body: &'a RequestBody) -> &'a str {
         let field = body.text(self.path.field()).unwrap_or_default();
@@ -290,8 +293,8 @@ impl PartList {
     }
 }
 
-/// Returns the first change in each section, in the order of [`Section`]. Messages that `next` only appends are no
-/// change. O(parts).
+/// Returns the first change in each section, in the order of [`Section`]. Messages that `next` only
+/// appends are no change. O(parts).
 #[must_use]
 pub fn changes(previous: &[RequestPart], next: &[RequestPart]) -> Vec<PartChange> {
     let sections = Section::VARIANTS.iter();
@@ -332,13 +335,13 @@ fn first_change(
     })
 }
 
-/// Returns the number of parts with which both lists begin.
+/// Returns the length of the two lists' common prefix.
 fn count_equal(old: &[RequestPart], new: &[RequestPart]) -> usize {
     let pairs = old.iter().zip(new);
     pairs.take_while(|(old, new)| old.hash == new.hash).count()
 }
 
-/// Returns what has happened to the first part of `old`, which differs from that of `new`.
+/// Classifies the edit at the start of two lists whose first parts differ.
 fn first_edit(old: &[RequestPart], new: &[RequestPart]) -> Edit {
     let Some((old_first, old_rest)) = old.split_first() else {
         return Edit::Added;
@@ -346,7 +349,8 @@ fn first_edit(old: &[RequestPart], new: &[RequestPart]) -> Edit {
     let Some((new_first, new_rest)) = new.split_first() else {
         return Edit::Removed;
     };
-    // First, because a conversation may repeat a short message, which would look moved.
+    // Check for an in-place change first, because a conversation may repeat a short message, which
+    // would look like a move.
     if !old_rest.is_empty() && count_equal(old_rest, new_rest) == old_rest.len() {
         return Edit::Changed;
     }

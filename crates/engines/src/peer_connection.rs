@@ -1,8 +1,10 @@
-//! Names a peer in a request to vLLM, and has an engine open its connection to one.
+//! Builds the vLLM request parameters that name a peer, and opens an engine's connection to that
+//! peer.
 //!
-//! vLLM connects when a request first names a peer, and computes that request's prompt instead of waiting for the
-//! handshake. So the first pull between two engines would be lost, unless a request of one token has come before it.
-//! Source: `lookup` and `on_new_request` in vLLM's `kv_offload/tiering/p2p/manager.py`.
+//! vLLM connects when a request first names a peer, and computes that request's prompt instead of
+//! waiting for the handshake. So the first pull between two engines would be lost, unless a
+//! one-token request precedes it. Source: `lookup` and `on_new_request` in vLLM's
+//! `kv_offload/tiering/p2p/manager.py`.
 
 use http::{HeaderValue, StatusCode};
 use serde_json::{Value, json};
@@ -12,12 +14,13 @@ use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
 use crate::workers::PeerAddress;
 
 const RANK_HEADER: &str = "x-data-parallel-rank";
-/// llm-d's sidecar replaces `kv_transfer_params`, and takes the source of a pull from this header instead. The value is
-/// the source's address for HTTP, from whose port the sidecar derives the rank and the port of its peer tier.
+/// The header from which llm-d's sidecar reads the source of a pull, because it replaces
+/// `kv_transfer_params`. The value is the source's HTTP address, from whose port the sidecar
+/// derives the rank and the port of the peer tier.
 pub const SIDECAR_SOURCE_HEADER: &str = "x-kv-cache-source-host-port";
 
-/// Returns the keys of `kv_transfer_params` that make an engine pull from `source`. No other running transfer may have
-/// the same `transfer_id`.
+/// Returns the keys of `kv_transfer_params` that make an engine pull from `source`. No other
+/// running transfer may have the same `transfer_id`.
 #[must_use]
 pub fn pull_params(source: &PeerAddress, transfer_id: u64) -> Value {
     json!({"remote_kv_source": {
@@ -36,18 +39,20 @@ pub struct ConnectingRequest<'a> {
     pub rank_header: u32,
     /// The peer.
     pub peer: &'a PeerAddress,
-    /// The value of [`SIDECAR_SOURCE_HEADER`]; `None` if several ranks share the peer's address for HTTP.
+    /// The value of [`SIDECAR_SOURCE_HEADER`]; `None` if several ranks share the peer's address for
+    /// HTTP.
     pub peer_http_address: Option<&'a str>,
     /// A random number, so that no other transfer has the same id.
     pub transfer_id: u64,
 }
 
 impl ConnectingRequest<'_> {
-    /// Sends the request, and returns the status of its response. `reader` calls the engine, and meters its answer.
-    /// This function has no time limit. The handshake may end a little after the response.
+    /// Sends the request, and returns the status of its response. `reader` calls the engine, and
+    /// meters its answer. This function has no time limit. The handshake may end a little after the
+    /// response.
     ///
     /// # Errors
-    /// If there is no complete response. An error status is no error.
+    /// If there is no complete response. An HTTP error status is returned as `Ok`.
     pub async fn send(
         self,
         reader: &EngineReader,

@@ -14,11 +14,14 @@ use crate::token_lists;
 
 /// Maximum size of a request that is rendered, without its media: two million tokens.
 pub const MAX_RENDERED_BYTES: usize = 8 << 20;
-/// SGLang's fields that separate an engine's cache, besides `model` and `cache_salt`. A query cannot name them.
+/// SGLang's fields that separate an engine's cache, besides `model` and `cache_salt`. A query
+/// cannot name them.
 pub const HIDDEN_FIELDS: [&str; 2] = ["extra_key", "lora_path"];
-/// The reason in a router's report about a prompt that it has not matched, because a match would save too little.
+/// The reason that a router reports when it skips matching a prompt, because a match would save too
+/// little.
 pub const TOO_SHORT: &str = "too_short";
-/// The media of SGLang's native call. Its text has placeholders for them, at which a match ends.
+/// The media fields of SGLang's native API. The prompt text contains placeholders for the media,
+/// and a match ends there.
 const MEDIA_FIELDS: [&str; 3] = ["image_data", "audio_data", "video_data"];
 
 /// Why a request has no token ids for a query.
@@ -63,7 +66,7 @@ impl PromptError {
     }
 }
 
-/// The part of a request that its token ids stand for, if they do not stand for all of it.
+/// The part of a request that its token ids cover, if they do not cover all of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum PartialPrompt {
@@ -84,14 +87,15 @@ impl PartialPrompt {
 /// Where a prompt's token ids come from.
 #[derive(Debug, Clone)]
 pub(crate) enum IdSource {
-    /// The request has them. Packed as little-endian words.
+    /// Token ids from the request itself, packed as little-endian words.
     Given(Bytes),
     /// An engine renders this body.
     Render(RenderBody),
     Missing(PromptError),
 }
 
-/// The body of a call that renders a prompt. Many prompts are never rendered, so its text is built only when needed.
+/// The body of a call that renders a prompt. Many prompts are never rendered, so its text is built
+/// only when needed.
 #[derive(Debug, Clone)]
 pub(crate) enum RenderBody {
     /// The fields share the memory of the client's request.
@@ -108,7 +112,7 @@ impl RenderBody {
         }
     }
 
-    /// Returns the size of the JSON text. That of shared fields leaves out their names.
+    /// Returns the size of the JSON text. For a shared body, field names are not counted.
     fn size(&self) -> usize {
         match self {
             Self::Shared(body) => body.value_bytes(),
@@ -117,18 +121,19 @@ impl RenderBody {
     }
 }
 
-/// The prompt of a request up to its first media, before it is rendered. It shares the request's memory; see [`Self::detached`].
+/// The prompt of a request up to its first media, before it is rendered. It shares the request's
+/// memory; see [`Self::detached`].
 #[derive(Debug, Clone)]
 pub struct PromptRequest {
     pub(crate) api: Api,
     pub(crate) source: IdSource,
-    /// The length to which the engine cuts the prompt, in tokens.
+    /// The length to which the engine truncates the prompt, in tokens.
     pub(crate) max_tokens: Option<usize>,
     /// The hashes of the request's leading parts.
     pub outline: Outline,
     /// The request's `cache_salt`.
     pub cache_salt: Option<String>,
-    /// Set if the token ids stand only for a part of the request.
+    /// The part of the request that the token ids cover; `None` if they cover all of it.
     pub partial: Option<PartialPrompt>,
     /// Estimate of the tokens of a batch's other prompts.
     pub other_tokens: u64,
@@ -195,15 +200,17 @@ impl PromptRequest {
             + self.other_tokens
     }
 
-    /// Returns a number of tokens that the first prompt hardly exceeds, of which `rendered` tokens have ids. Each byte
-    /// without ids counts as a token, which is true of digits and of rare characters.
+    /// Returns an approximate upper bound on the tokens of the first prompt, of which `rendered`
+    /// tokens have ids. Each byte without ids counts as a token, which is true of digits and of
+    /// rare characters.
     #[must_use]
     pub fn most_tokens(&self, rendered: Option<u64>) -> u64 {
         let renderable = self.outline.rendered_end().bytes as u64;
         self.outline.end.bytes as u64 - renderable + rendered.unwrap_or(renderable)
     }
 
-    /// Returns the result of [`Renderer::token_ids`](crate::Renderer::token_ids) if it needs no engine.
+    /// Returns the result of [`Renderer::token_ids`](crate::Renderer::token_ids) if it needs no
+    /// engine.
     #[must_use]
     pub fn ids_without_engine(&self) -> Option<Result<Bytes, PromptError>> {
         match &self.source {
@@ -213,7 +220,8 @@ impl PromptRequest {
         }
     }
 
-    /// Returns a copy that does not keep the client's request in memory, which may be much larger for its media. O(bytes).
+    /// Returns a copy that does not keep the client's request in memory, which may be much larger
+    /// for its media. O(bytes).
     #[must_use]
     pub fn detached(&self) -> Self {
         let mut copy = self.clone();
@@ -223,7 +231,8 @@ impl PromptRequest {
         copy
     }
 
-    /// Returns about the size of the body that an engine must render; `None` if no engine is called.
+    /// Returns the approximate size of the body that an engine must render; `None` if no engine is
+    /// called.
     #[must_use]
     pub fn bytes_to_render(&self) -> Option<usize> {
         if let IdSource::Render(body) = &self.source {
@@ -252,7 +261,8 @@ fn prompt_field(api: Api, body: &RequestBody) -> Option<(&'static str, &str)> {
     })
 }
 
-/// Returns the first prompt of a list of texts or of lists of token ids. Returns other prompts as they are.
+/// Returns the first prompt of a list of texts or of lists of token ids. Returns other prompts as
+/// they are.
 fn first_of_batch(json: &str) -> &str {
     let is_list = json
         .strip_prefix('[')
@@ -264,14 +274,16 @@ fn first_of_batch(json: &str) -> &str {
     }
 }
 
-/// Returns a field of at most a few KiB. serde would copy a longer value of another type into its error.
+/// Deserializes a field of at most 4 KiB. Without the limit, serde would copy a long value of the
+/// wrong type into its error.
 fn short_field<'a, T: Deserialize<'a>>(body: &'a RequestBody, name: &str) -> Option<T> {
     body.raw(name)
         .filter(|json| json.len() <= 4096)
         .and_then(|_| body.get(name))
 }
 
-/// Returns true if a query would lack a part of the request's identity, and so match the blocks of other clients.
+/// Returns true if a query would lack a part of the request's identity, and so match the blocks of
+/// other clients.
 fn has_hidden_identity(body: &RequestBody) -> bool {
     let has = |field| body.raw(field).is_some();
     HIDDEN_FIELDS.into_iter().any(has)
@@ -295,7 +307,7 @@ fn plain_source(
     let text = body.raw(field).ok_or(PromptError::NoPrompt)?;
     let prompt = text.slice_ref(prompt.as_bytes());
     let mut body = body.clone();
-    // Messages would be rendered in place of the text.
+    // The engine would render `messages` instead of the text.
     for unused in [field, "messages"].into_iter().chain(MEDIA_FIELDS) {
         body.remove(unused);
     }
@@ -303,7 +315,8 @@ fn plain_source(
     render_source(without_refused_fields(body, kind))
 }
 
-/// Returns a request with messages as an engine renders it. With `end`, its messages end before that media.
+/// Returns the body for rendering a request with messages. If `end` is set, the messages are cut
+/// off before that media item.
 pub(crate) fn messages_body(
     api: Api,
     request: &RequestBody,
@@ -316,7 +329,7 @@ pub(crate) fn messages_body(
         let kept = messages_before(messages, media).ok_or(PromptError::Multimodal)?;
         body.set(field, kept);
     }
-    // `/tokenize` would render it in place of the messages.
+    // `/tokenize` would render `prompt` instead of the messages.
     body.remove("prompt");
     Ok(without_refused_fields(body, kind))
 }
@@ -343,7 +356,7 @@ fn without_refused_fields(mut body: RequestBody, kind: EngineKind) -> RequestBod
     body.remove("stream");
     body.remove("stream_options");
     if kind == EngineKind::Sglang {
-        // Its chat route ignores this field, and its `/tokenize` does not.
+        // SGLang's chat route ignores this field, but its `/tokenize` does not.
         body.remove("add_generation_prompt");
     }
     body
@@ -365,7 +378,8 @@ pub(crate) fn pack(ids: &[u32]) -> Bytes {
         .into()
 }
 
-/// Refuses ids that the engine will cut. Which end it keeps depends on its tokenizer.
+/// Rejects token ids that the engine will truncate, because its tokenizer decides which end is
+/// kept.
 pub(crate) fn unless_truncated(ids: Bytes, request: &PromptRequest) -> Result<Bytes, PromptError> {
     if request.max_tokens.is_some_and(|max| ids.len() / 4 > max) {
         Err(PromptError::Truncated)
@@ -379,7 +393,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Returns the token ids, the body to render, or the name of the error; then the name of the part, if any.
+    /// Returns the token ids, the body to render, or the name of the error; then the name of the
+    /// part, if any.
     fn read(api: Api, body: &str) -> String {
         let body = RequestBody::parse(&body.to_owned().into()).unwrap();
         let request = match PromptRequest::read(api, &body, EngineKind::Vllm) {

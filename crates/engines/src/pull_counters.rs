@@ -1,14 +1,14 @@
-//! What vLLM counts about the prefixes that it pulls from the host tiers of its peers.
+//! vLLM's counters for the prefixes that it pulls from the host tiers of its peers.
 //!
-//! Sources: vLLM's `v1/metrics/loggers.py` and `v1/kv_offload/tiering/metrics.py`. The engine that pulls has the
-//! counters, and they do not name the source. A source that is dead or frozen fails in the lookup before a transfer,
-//! so it leaves no trace in them.
+//! Sources: vLLM's `v1/metrics/loggers.py` and `v1/kv_offload/tiering/metrics.py`. The pulling
+//! engine exports the counters, and they do not identify the source. A pull from a dead or frozen
+//! source fails in the lookup before the transfer, so it is not counted.
 
 use kvindex_net::MetricSample;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Has a series for each offload tier, from the engine's first step on.
+/// A metric with one series for each offload tier, exported from the engine's first step on.
 const TIERS: &str = "vllm:kv_offload_config_info";
 const CACHED_BY_SOURCE: &str = "vllm:prompt_tokens_cached_by_source_total";
 const TRANSFERS: &str = "vllm:kv_offload_tiering_promotion_latency_seconds_count";
@@ -19,11 +19,13 @@ const PEER: &str = "p2p";
 /// The pulls of an engine with all its ranks, since its start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PullCounters {
-    /// Prompt tokens that came from other engines. A decode engine also counts those from its prefill engines.
+    /// Prompt tokens that came from other engines. A decode engine also counts those from its
+    /// prefill engines.
     pub tokens: u64,
     /// Successful transfers from a peer's host tier to the engine's own. One pull may take several.
     pub transfers: u64,
-    /// Their time, without the lookup before and the load onto the device after.
+    /// Total time of the successful transfers, excluding the lookup before and the load onto the
+    /// device after.
     pub transfer_time: Duration,
     /// Transfers that began and failed.
     pub failed_transfers: u64,
@@ -57,8 +59,8 @@ impl PullCounters {
         })
     }
 
-    /// Returns the increase since an `earlier` scrape. If a counter has fallen, the engine has restarted, and all of
-    /// this scrape is new.
+    /// Returns the increase since an `earlier` scrape. If a counter has fallen, the engine has
+    /// restarted, and all of this scrape is new.
     #[must_use]
     pub fn since(self, earlier: Self) -> Self {
         self.checked_sub(earlier).unwrap_or(self)
@@ -74,7 +76,8 @@ impl PullCounters {
     }
 }
 
-/// A tier's label is its position and its type, such as `1:p2p`.
+/// Returns true if the sample describes a peer tier. The `tier` label consists of position and
+/// type, such as `1:p2p`.
 fn is_of_peer_tier(sample: &MetricSample<'_>) -> bool {
     let tier = sample.label("tier").and_then(|tier| tier.split_once(':'));
     tier.is_some_and(|(_, kind)| kind == PEER)

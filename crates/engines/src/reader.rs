@@ -1,5 +1,5 @@
-//! Reads what engines tell about themselves, on a thread of its own. An engine may answer with very much, and parsing
-//! that must not delay queries or requests.
+//! Reads engines' settings and metrics on a dedicated thread. A response may be very large, and
+//! parsing it must not delay queries or requests.
 
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
@@ -25,14 +25,16 @@ const JSON_BYTE_WORK: Duration = Duration::from_nanos(12);
 
 /// Estimated time for a byte that is not part of a body, such as one of an interim response.
 const OVERHEAD_BYTE_WORK: Duration = Duration::from_nanos(12);
-/// Estimated time for a TLS handshake, which a server can make necessary for each call.
+/// Estimated time for a TLS handshake, which a server can force on every call.
 const HANDSHAKE_WORK: Duration = Duration::from_micros(200);
 /// Estimated time for receiving a piece of a body, which may be a single byte.
 const CHUNK_WORK: Duration = Duration::from_micros(5);
-/// Most pieces of a body. An engine sends a few hundred at most; each costs a switch between two tasks.
+/// Maximum number of chunks in a body. An engine sends a few hundred at most, and each costs a task
+/// switch.
 const MAX_CHUNKS: usize = 16_384;
 
-/// One thread for the process, which bounds the cores that all engines' answers use together.
+/// The process-wide reader runtime. Its single thread bounds the total CPU use for reading engine
+/// responses.
 static THREAD: LazyLock<Runtime> = LazyLock::new(|| {
     Builder::new_multi_thread()
         .worker_threads(1)
@@ -42,23 +44,25 @@ static THREAD: LazyLock<Runtime> = LazyLock::new(|| {
         .expect("the system refuses a thread for reading engines")
 });
 
-/// Asks engines for their names, settings and metrics. None of its methods changes an engine, or makes it compute.
+/// Asks engines for their names, settings and metrics. None of its methods changes an engine, or
+/// makes it compute.
 #[derive(Debug, Clone, Default)]
 pub struct EngineReader {
-    /// Used only on the reader's thread, because a connection is served by the runtime that has opened it.
+    /// The HTTP client. Use it only on the reader thread, because a connection is driven by the
+    /// runtime that opened it.
     client: EngineClient,
 }
 
 /// An engine to ask.
 #[derive(Debug, Clone)]
 pub struct AskedEngine {
-    /// Where it serves HTTP.
+    /// The engine's HTTP address.
     pub address: EngineAddress,
     /// Headers of each request, such as an API key.
     pub headers: HeaderMap,
-    /// For whom its name is looked up.
+    /// The owner on whose behalf the engine's host name is resolved.
     pub owner: NameOwner,
-    /// Counts the work for its answers.
+    /// The meter that is charged for reading the engine's responses.
     pub meter: Arc<ReadMeter>,
 }
 
@@ -82,7 +86,8 @@ impl EngineReader {
     /// Returns the status and the content of an engine's metrics endpoint.
     ///
     /// # Errors
-    /// If the scrape exceeds a limit, or is not complete within `time_limit`. An error status is no error.
+    /// If the scrape exceeds a limit, or is not complete within `time_limit`. An HTTP error status
+    /// is returned as `Ok`.
     pub async fn metrics(
         &self,
         engine: AskedEngine,
@@ -105,7 +110,8 @@ impl EngineReader {
     }
 }
 
-/// Runs `work` on the reader's thread. Dropping the future cancels it, and a panic reaches the caller.
+/// Runs `work` on the reader's thread. Dropping the future cancels it, and a panic reaches the
+/// caller.
 pub(crate) async fn on_reader_thread<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> T {
@@ -118,7 +124,8 @@ pub(crate) async fn on_reader_thread<T: Send + 'static>(
     }
 }
 
-/// Calls to one engine, whose answers are limited in size and charged to its meter.
+/// A client for one engine, which limits the size of responses and charges them to the engine's
+/// meter.
 pub(crate) struct MeteredCalls {
     client: EngineClient,
     pub(crate) engine: AskedEngine,
@@ -138,7 +145,8 @@ impl MeteredCalls {
         }
         let sent = self.client.send_for(owner.clone(), address, call).await;
         if matches!(sent, Err(EngineError::Broken(_))) {
-            // Without a response, the received bytes are unknown.
+            // Charge the maximum, because the number of received bytes is unknown without a
+            // response.
             meter.charge(OVERHEAD_BYTE_WORK, MAX_OVERHEAD_BYTES);
         }
         let response = sent?;
@@ -156,7 +164,7 @@ impl MeteredCalls {
         self.json_up_to(call, MAX_JSON_BYTES).await
     }
 
-    /// Returns the status and the whole body, which may have `max_bytes`.
+    /// Returns the status and the whole body. Fails if the body exceeds `max_bytes`.
     pub(crate) async fn json_up_to(
         &self,
         call: EngineCall,
@@ -180,7 +188,7 @@ impl MeteredCalls {
         Ok((response.status, body.into()))
     }
 
-    /// Returns the status of the metrics endpoint, and those of its lines that kvindex uses.
+    /// Scrapes the metrics endpoint, and returns the status and the lines that kvindex uses.
     pub(crate) async fn wanted_metrics(&self) -> Result<(StatusCode, String), MetricsError> {
         let mut response = self.send(EngineCall::get(EngineMetrics::PATH)).await?;
         let mut scanner = MetricsScanner::new(&self.engine.meter);

@@ -1,8 +1,9 @@
-//! Has an engine render a request: apply the chat template, and tokenize.
+//! Calls an engine to render a request, that is, to apply the chat template and tokenize.
 //!
-//! vLLM with `--enable-scale-out`, and `vllm launch render`, render every API at its path followed by `/render`. Other
-//! engines have `/tokenize`, which knows only chats and texts, and tells no hashes of media. Sources: vLLM's `entrypoints/serve/tokenize` and
-//! `entrypoints/scale_out`, and SGLang's `serving_tokenize.py`.
+//! vLLM with `--enable-scale-out`, and `vllm launch render`, render every API at its path followed
+//! by `/render`. Other engines offer `/tokenize`, which supports only chats and texts, and returns
+//! no media hashes. Sources: vLLM's `entrypoints/serve/tokenize` and `entrypoints/scale_out`, and
+//! SGLang's `serving_tokenize.py`.
 
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
@@ -23,9 +24,10 @@ use crate::token_lists;
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// Time after which a missing route is tried again: the engine may have restarted with other flags.
 const MISSING_ROUTE_TIME: Duration = Duration::from_secs(60);
-/// Time after which an engine that has sent tensors gets media again. Each attempt costs it a response of many megabytes.
+/// Cooldown before media are sent again to an engine that responded with tensors. Each attempt
+/// costs the engine a response of many megabytes.
 const TENSOR_SENDER_TIME: Duration = Duration::from_secs(600);
-/// Number of remembered missing routes, and of engines that send tensors.
+/// Capacity of each of the caches `missing_routes` and `tensor_senders`.
 const MAX_MISSING_ROUTES: usize = 16_384;
 
 /// Gets the token ids of requests from engines, and learns which routes each engine has.
@@ -34,16 +36,16 @@ pub struct Renderer {
     client: EngineClient,
     /// When an engine last answered that it has no render route for an API.
     missing_routes: Cache<(EngineAddress, Api), Instant>,
-    /// When an engine last answered media with their tensors.
+    /// When each engine last returned tensors for a request with media.
     tensor_senders: Cache<EngineAddress, Instant>,
 }
 
-/// The engine that renders, and how its answers are read.
+/// The engine that renders, and how its responses are read.
 #[derive(Clone, Copy)]
 enum RenderTarget<'a> {
-    /// By the caller's task.
+    /// Responses are read in the caller's task.
     Trusted(&'a EngineAddress),
-    /// On the reader's thread, and charged to the engine's meter.
+    /// Responses are read on the reader thread, and charged to the engine's meter.
     Metered(&'a EngineReader, &'a AskedEngine),
 }
 
@@ -67,12 +69,14 @@ impl Renderer {
         }
     }
 
-    /// Returns the prompt's token ids as little-endian words. Calls `engine` with `headers`, unless the request has
-    /// the ids. An engine needs about 3 µs for a token, and this function has no time limit.
+    /// Returns the prompt's token ids as little-endian words. Calls `engine` with `headers`, unless
+    /// the request has the ids. An engine needs about 3 µs for a token, and this function has no
+    /// time limit.
     ///
     /// # Errors
-    /// If the request cannot be rendered, or the engine fails. Only [`PromptError::Failed`] is worth another engine.
-    /// No error contains text of the response, because the address may belong to another service.
+    /// If the request cannot be rendered, or the engine fails. Only [`PromptError::Failed`] is
+    /// worth retrying on another engine. No error contains text of the response, because the
+    /// address may belong to another service.
     pub async fn token_ids(
         &self,
         request: &PromptRequest,
@@ -83,10 +87,11 @@ impl Renderer {
             .await
     }
 
-    /// Like [`Self::token_ids`], for an engine that a tenant may control: `reader` calls it, and meters its answers.
+    /// Like [`Self::token_ids`], for an engine that a tenant may control: `reader` calls it, and
+    /// meters its answers.
     ///
     /// # Errors
-    /// Those of [`Self::token_ids`].
+    /// Returns the same errors as [`Self::token_ids`].
     pub async fn metered_token_ids(
         &self,
         request: &PromptRequest,
@@ -101,11 +106,11 @@ impl Renderer {
         .await
     }
 
-    /// Returns the token ids and the items of a request with media. An engine may need half a second for an image, and
-    /// this function has no time limit.
+    /// Returns the token ids and the items of a request with media. An engine may need half a
+    /// second for an image, and this function has no time limit.
     ///
     /// # Errors
-    /// If the engine fails, or does not tell the hashes. No error contains text of the response.
+    /// If the engine fails, or does not return the hashes. No error contains text of the response.
     pub async fn media(
         &self,
         request: &MediaRequest,
@@ -116,10 +121,11 @@ impl Renderer {
             .await
     }
 
-    /// Like [`Self::media`], for an engine that a tenant may control: `reader` calls it, and meters its answers.
+    /// Like [`Self::media`], for an engine that a tenant may control: `reader` calls it, and meters
+    /// its answers.
     ///
     /// # Errors
-    /// Those of [`Self::media`].
+    /// Returns the same errors as [`Self::media`].
     pub async fn metered_media(
         &self,
         request: &MediaRequest,
@@ -250,7 +256,8 @@ impl Renderer {
         result
     }
 
-    /// A server that lacks the route may close the connection before it has read a long body. An empty request tells.
+    /// Repeats a `failed` call with the body `{}`, and returns true if the route is missing. A
+    /// server that lacks the route may close the connection before it has read a long body.
     async fn lacks_route(&self, engine: RenderTarget<'_>, failed: EngineCall) -> bool {
         let empty = EngineCall {
             body: "{}".into(),
@@ -368,7 +375,7 @@ mod tests {
     async fn metered_answer_is_charged() {
         let (server, address) = start_engine();
         server.answer("/v1/completions/render", r#"{"token_ids": [3]}"#);
-        // The meter is read on a clock that stands still.
+        // Read the meter on a paused clock.
         let clock = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
@@ -437,7 +444,7 @@ mod tests {
 
     #[tokio::test]
     async fn missing_route_is_found_although_the_server_reads_no_body() {
-        // Not a scripted engine, which reads every body.
+        // Use a bare server, because a scripted engine reads every body.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let engine = EngineAddress::parse(&listener.local_addr().unwrap().to_string()).unwrap();
         tokio::spawn(axum::serve(listener, axum::Router::new()).into_future());

@@ -1,7 +1,8 @@
-//! Reads an engine's response while it passes, without keeping it, and turns it into typed events.
+//! Parses an engine's response into typed events as it streams through, without buffering it.
 //!
-//! A stream is split into server-sent events as in the HTML standard, 9.2.6: a line ends with CR, LF or both, and an empty
-//! line ends an event. Each event is classified by its first bytes, so its length and its text do not matter:
+//! A stream is split into server-sent events as in the HTML standard, 9.2.6: a line ends with CR,
+//! LF or both, and an empty line ends an event. Each event is classified by its first bytes, so its
+//! length and its text do not matter:
 //!
 //! ```text
 //! : keep-alive                        (nothing)
@@ -17,14 +18,15 @@ use std::collections::VecDeque;
 
 use crate::usage::UsageScanner;
 
-/// Number of bytes kept from the start of a response, which has its id.
+/// Number of leading bytes of a response that are kept to find its id.
 const HEAD_BYTES: usize = 1024;
 /// Number of bytes at the start of an event that decide its kind.
 const START_BYTES: usize = 96;
 
-/// A stream begins with one of these: a comment or a field.
+/// The prefixes that identify a body as a stream of server-sent events: a comment or a field.
 const STREAM_STARTS: [&str; 5] = [":", "data:", "event:", "id:", "retry:"];
-/// The events that have a name and no token. Messages and Responses send the first ones before any computation.
+/// The kinds of the named events that carry no token. The Messages and Responses APIs send the
+/// filler events even before any computation.
 const EVENT_NAMES: [(&str, EventKind); 10] = [
     ("message_start", EventKind::Filler),
     ("ping", EventKind::Filler),
@@ -37,28 +39,32 @@ const EVENT_NAMES: [(&str, EventKind); 10] = [
     ("error", EventKind::Error),
     ("response.failed", EventKind::LastError),
 ];
-/// The same for the events of chat and completions, by the start of their data.
+/// The kinds of the chat and completions events that carry no token, keyed by the prefix of their
+/// data.
 const DATA_STARTS: [(&str, EventKind); 3] = [
     ("[DONE]", EventKind::Last),
     (r#"{"error""#, EventKind::Error),
     (r#"{"object":"error""#, EventKind::Error),
 ];
 
-/// What a response has shown.
+/// An event observed in a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResponseEvent {
-    /// The engine has computed the prompt. It comes once, before all `Output`.
+    /// The engine has computed the prompt. Emitted once, before any `Output`.
     FirstToken,
     /// The engine has sent a part of its answer.
     Output {
-        /// The number of a stream's events, each of which has about one token; 0 if the body is no stream.
+        /// The number of a stream's events, each of which has about one token; 0 if the body is no
+        /// stream.
         tokens: u64,
     },
-    /// The engine's counts so far. They replace earlier ones, and never come before the first token.
+    /// The engine's counts so far. They replace earlier ones, and never come before the first
+    /// token.
     Usage(ResponseUsage),
-    /// A stream has had the event after which a client expects no more. Other bodies end only with their connection.
+    /// A stream sent its final event. Other bodies end only with their connection.
     End,
-    /// A stream has reported an error. It has the error's own status, or else the usual one for its type.
+    /// A stream reported an error. Contains the error's own status, or else the usual one for its
+    /// type.
     Error(StatusCode),
 }
 
@@ -84,10 +90,11 @@ enum EventKind {
     LastError,
 }
 
-/// The format is taken from the body, because a gateway need not show a picker the `content-type`.
+/// The format of a response body. It is detected from the first bytes, because a proxy need not
+/// pass the `content-type` to a picker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum BodyFormat {
-    /// Too few bytes have arrived. They are in `start`.
+    /// Too few bytes have arrived to decide. They are buffered in `start`.
     #[default]
     Unknown,
     Events,
@@ -105,7 +112,7 @@ enum StreamPosition {
     AfterLine,
 }
 
-/// Follows a response with a 2xx status, in less than 2 KiB.
+/// An incremental parser for a response with a 2xx status. Uses less than 2 KiB.
 ///
 /// ```
 /// use kvindex_engines::{ResponseEvent, ResponseReader};
@@ -119,7 +126,7 @@ enum StreamPosition {
 pub struct ResponseReader {
     format: BodyFormat,
     position: StreamPosition,
-    /// Whether the last byte was a CR, after which an LF ends no further line.
+    /// Whether the last byte was a CR, so that a following LF belongs to the same line ending.
     follows_cr: bool,
     /// The first bytes of the response, without comments.
     head: Vec<u8>,
@@ -171,7 +178,8 @@ impl BodyFormat {
 }
 
 impl ResponseReader {
-    /// Reads the next piece of the body. Take what it has shown with [`next_event`](Self::next_event). O(bytes).
+    /// Reads the next piece of the body. Retrieve the resulting events with
+    /// [`next_event`](Self::next_event). O(bytes).
     pub fn read(&mut self, piece: &[u8]) {
         match self.format {
             BodyFormat::Events => self.read_events(piece),
@@ -180,7 +188,7 @@ impl ResponseReader {
         }
     }
 
-    /// Records that the body is over. An event that lacks its empty line counts all the same.
+    /// Records the end of the body. A last event counts even if it lacks its empty line.
     pub fn finish(&mut self) {
         if matches!(
             self.position,
@@ -223,7 +231,7 @@ impl ResponseReader {
 
     fn read_first_bytes(&mut self, mut piece: &[u8]) {
         if self.start.is_empty() {
-            // Blanks keep a whole response alive.
+            // Skip leading whitespace, which serves as a keep-alive for a non-streaming response.
             piece = piece.trim_ascii_start();
         }
         let earlier = self.start.clone();
@@ -269,7 +277,7 @@ impl ResponseReader {
         self.scanner.read(&piece[event_start..]);
     }
 
-    /// Reads a line, or a part of one, without its end.
+    /// Reads a line, or a part of one, without its line ending.
     fn read_line(&mut self, text: &[u8]) {
         let Some(first_byte) = text.first() else {
             return;
@@ -313,7 +321,7 @@ impl ResponseReader {
             self.scanner.read(unscanned);
         }
         let error_status = self.scanner.take_error_status();
-        // A stream of Responses need not name its events.
+        // A Responses API stream need not name its events, so recognize the last one by its usage.
         if kind == EventKind::Token && self.scanner.has_last_response() {
             kind = EventKind::Last;
         }
@@ -375,11 +383,11 @@ mod tests {
 
     const CREATED: &str = "event: response.created\ndata: {\"response\":{\"id\": \"resp_1\"}}\n\n";
     const COMMENT: &str = ": keep-alive\n\n";
-    /// Its text looks like an error.
+    /// A token event whose text looks like an error.
     const TOKEN: &str = "data: {\"text\":\"\\nevent: error\"}\n\n";
 
-    /// Returns the events of a body without `Output`, and the sum of its tokens. Fails if either depends on where the
-    /// pieces end, or on the form of the line ends.
+    /// Returns a body's events other than `Output`, and its total output tokens. Panics if either
+    /// depends on chunk boundaries or on the style of line endings.
     fn events(body: &str) -> (Vec<ResponseEvent>, u64) {
         let read = |body: &str, size: usize| {
             let mut reader = ResponseReader::default();

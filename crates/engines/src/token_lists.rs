@@ -1,16 +1,18 @@
 //! Reads the lists of token ids in JSON, in about a third of the time that `serde_json` needs.
 //!
-//! A long prompt's ids are nearly all of its message, and `serde_json` is slow even at skipping them. So
-//! [`parse_message`] reads the lists itself, and gives the parser a short message with a marker in place of each:
+//! A long prompt's ids are nearly all of its message, and `serde_json` is slow even at skipping
+//! them. So [`parse_message`] reads the lists itself, and gives the parser a short message with a
+//! marker in place of each:
 //!
 //! ```text
 //! the message       {"model": "m", "token_ids": [9906, 1917, …, 13]}
 //! the parser gets   {"model": "m", "token_ids": [4294967295,0]}
 //! ```
 //!
-//! The lists then replace their markers in the parsed value. If a marker is missing there, the message is invalid or
-//! has a list in an unexpected place. The parser then gets the original, so results and errors are always the parser's
-//! own. docs/decisions/0086-token-ids-in-json.md has the measurements.
+//! The lists then replace their markers in the parsed value. If a marker is missing there, the
+//! message is invalid or has a list in an unexpected place. The parser then gets the original, so
+//! results and errors are always the parser's own. docs/decisions/0086-token-ids-in-json.md has the
+//! measurements.
 
 use memchr::memmem;
 
@@ -18,17 +20,19 @@ use memchr::memmem;
 const MARKER: u32 = u32::MAX;
 const MARKER_TEXT: &str = "4294967295";
 
-/// The fields with token ids are `"token_ids"` and `"tokens"`.
+/// The common prefix of the fields with token ids, `"token_ids"` and `"tokens"`.
 const NAME_START: &[u8] = b"\"token";
 const NAME_ENDS: [&[u8]; 2] = [b"_ids\"", b"s\""];
 
-/// Shorter lists stay in the message, so that markers never make it longer.
+/// Minimum length of an extracted list. Shorter lists stay in the message, so that markers never
+/// make it longer.
 const MIN_IDS: usize = 16;
 
-/// Returns the result of `parse(json)`, but reads the fields `token_ids` and `tokens` faster. O(bytes).
+/// Returns the result of `parse(json)`, but reads the fields `token_ids` and `tokens` faster.
+/// O(bytes).
 ///
-/// `lists` returns the lists of token ids in a parsed value. `parse` must copy the ids into them without looking at
-/// their values or their number, and may be called twice.
+/// `lists` returns the lists of token ids in a parsed value. `parse` must copy the ids into them
+/// without looking at their values or their number, and may be called twice.
 ///
 /// # Errors
 /// Returns the error of `parse(json)`.
@@ -70,7 +74,7 @@ pub(crate) fn parse_list(json: &[u8]) -> Option<Vec<u32>> {
     skip_whitespace(rest).is_empty().then_some(ids)
 }
 
-/// A message whose lists of token ids are taken out.
+/// A message whose lists of token ids were extracted and replaced by markers.
 #[derive(Debug, Default)]
 struct SplitMessage {
     with_markers: Vec<u8>,
@@ -78,7 +82,8 @@ struct SplitMessage {
 }
 
 impl SplitMessage {
-    /// Returns `None` if the message has no long list, or a number that could be mistaken for a marker.
+    /// Extracts the lists. Returns `None` if the message has no long list, or contains a number
+    /// that could be mistaken for a marker.
     fn new(json: &[u8]) -> Option<Self> {
         let names = memmem::Finder::new(NAME_START);
         let mut split = Self::default();
@@ -127,7 +132,8 @@ impl SplitMessage {
     }
 }
 
-/// Returns the text from a field's value on, if the field has token ids. `json` begins after [`NAME_START`].
+/// Returns the text from a field's value on, if the field has token ids. `json` begins after
+/// [`NAME_START`].
 fn field_value(json: &[u8]) -> Option<&[u8]> {
     let after_name = NAME_ENDS.iter().find_map(|end| json.strip_prefix(*end))?;
     let after_colon = skip_whitespace(after_name).strip_prefix(b":")?;
@@ -160,10 +166,11 @@ fn skip_whitespace(mut json: &[u8]) -> &[u8] {
     json
 }
 
-/// Reads the digits that `json` begins with. Returns their number with the text after them.
+/// Parses the number at the start of `json`. Returns its value and the remaining text.
 ///
-/// A loop over the digits would mispredict its end for most ids, because their lengths vary. So this function treats
-/// eight bytes as one integer (SWAR), and has no branch that depends on the length.
+/// A loop over the digits would mispredict its end for most ids, because their lengths vary. So
+/// this function treats eight bytes as one integer (SWAR), and has no branch that depends on the
+/// length.
 #[inline]
 fn read_number(json: &[u8]) -> Option<(u32, &[u8])> {
     const fn in_each_byte(byte: u8) -> u64 {
@@ -177,13 +184,14 @@ fn read_number(json: &[u8]) -> Option<(u32, &[u8])> {
         return read_number_slowly(json);
     };
     let values = u64::from_le_bytes(*bytes) ^ in_each_byte(b'0');
-    // Adding 118 sets the high bit of a byte from 10 on.
+    // Adding 118 sets the high bit of each byte whose value is 10 or more.
     let non_digits = (values | values.wrapping_add(in_each_byte(118))) & in_each_byte(0x80);
     let len = non_digits.trailing_zeros() / 8;
     if len == 0 || len == 8 {
         return read_number_slowly(json);
     }
-    // Pad with leading zeros, then join neighbours: 0 0 0 1 2 3 4 5, 00 01 23 45, 0001 2345, 00012345.
+    // Pad with leading zeros, then join neighbours: 0 0 0 1 2 3 4 5, 00 01 23 45, 0001
+    // 2345, 00012345.
     let digits = values << (64 - 8 * len);
     let pairs = (digits * 10 + (digits >> 8)) & 0x00ff_00ff_00ff_00ff;
     let quads = (pairs * 100 + (pairs >> 16)) & 0x0000_ffff_0000_ffff;

@@ -1,9 +1,9 @@
 //! Decides which keys of `kv_transfer_params` a client may set.
 //!
-//! vLLM's KV connectors read two kinds of keys from this one object. Options, such as `lmcache.skip_save`, say how
-//! their request uses the cache. Other keys name a peer, pin blocks or replace the prompt. Each connector invents its
-//! own, so only the options can be listed. A prefix also covers keys that a later connector adds, so an operator can
-//! deny keys.
+//! vLLM's KV connectors read two kinds of keys from this one object. Options, such as
+//! `lmcache.skip_save`, say how their request uses the cache. Other keys name a peer, pin blocks or
+//! replace the prompt. Each connector invents its own, so only the options can be listed. A prefix
+//! also covers keys that a later connector adds, so an operator can deny keys.
 
 /// The options of LMCache, and of vLLM's offloading and Mooncake store connectors.
 const KNOWN_OPTIONS: [&str; 4] = [
@@ -13,7 +13,8 @@ const KNOWN_OPTIONS: [&str; 4] = [
     "kv_load_tiers",
 ];
 
-/// The keys of `kv_transfer_params` that clients may set. The default has the options of the known connectors.
+/// The keys of `kv_transfer_params` that clients may set. The default has the options of the known
+/// connectors.
 ///
 /// ```
 /// use kvindex_engines::TransferOptions;
@@ -29,7 +30,7 @@ pub struct TransferOptions {
 }
 
 impl TransferOptions {
-    /// Creates the known options and the `listed` keys. A final `*` stands for any rest of a key.
+    /// Allows the known options and the `listed` keys. A trailing `*` matches any suffix.
     #[must_use]
     pub fn with_listed(listed: Vec<String>) -> Self {
         Self {

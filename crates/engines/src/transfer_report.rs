@@ -1,6 +1,7 @@
-//! Reads what an engine tells about its transfers: its connectors, its peer tier, its weights and its KV format.
+//! Reads an engine's KV transfer settings: its connectors, its peer tier, its weights and its KV
+//! format.
 //!
-//! | source | tells |
+//! | source | reports |
 //! |---|---|
 //! | `/v1/models` | the model's path |
 //! | vLLM's `/metrics` | the KV format; NIXL and Mooncake; the tiers of the `OffloadingConnector`, at the latest after the first step |
@@ -27,38 +28,40 @@ use crate::workers::{
     Connector, KvIdentity, KvProperty, RankEngineId, TransferSettings, WorkerDefinition,
 };
 
-// Counters that a connector exports from the engine's start on.
-
 const VLLM_SETTINGS_PATH: &str = "/server_info?config_format=json";
-/// The port of vLLM's peer tier if neither its configuration nor the environment has one.
+/// The port of vLLM's peer tier if neither its configuration nor the environment sets one.
 const DEFAULT_PEER_PORT: u16 = 5710;
-/// Most ids that are kept for a worker whose ranks are not known, because every list of workers contains them.
+/// Maximum number of engine ids kept for a worker whose ranks are unknown. Limited because every
+/// worker listing includes them.
 const MAX_UNKNOWN_RANKS: usize = 64;
 
-/// An engine's account of its transfers.
+/// The KV transfer settings that were read from an engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TransferReport {
-    /// What the engine has told.
+    /// The settings that the engine reported.
     pub settings: TransferSettings,
     /// Whether the engine's metrics show a connector, also one that only offloads to the host.
     pub shows_connector: bool,
-    /// The first question that has failed. `settings` may then lack facts that the engine usually tells.
+    /// The first call that failed, if any. `settings` may then lack facts that the engine usually
+    /// reports.
     pub gap: Option<ReportGap>,
 }
 
-/// A question about transfers that has failed.
+/// A call that failed while the transfer settings were read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReportGap {
     /// `/metrics` was not read.
     Metrics,
-    /// vLLM's `/server_info` was not read. Its first call takes seconds, because it lists the installed packages.
+    /// vLLM's `/server_info` was not read. Its first call takes seconds, because it lists the
+    /// installed packages.
     Settings,
     /// Mooncake's bootstrap server has not listed the engine.
     Bootstrap,
 }
 
 impl TransferReport {
-    /// Returns true if the report belongs in this worker's definition. Engines without transfers add nothing to the log.
+    /// Returns true if the report belongs in this worker's definition. Engines without transfers
+    /// add nothing to the log.
     #[must_use]
     pub fn concerns(&self, worker: &WorkerDefinition) -> bool {
         let facts = &worker.transfer;
@@ -96,7 +99,7 @@ impl TransferReport {
         }
         let size = sample.label("cpu_kv_cache_size_tokens");
         if let Some(tokens) = size.and_then(|text| text.parse::<u64>().ok()) {
-            // The smallest rank counts, whatever the order of the lines.
+            // Keep the smallest size of all ranks, so that the order of the lines does not matter.
             let known = self.settings.host_tier_tokens.unwrap_or(tokens);
             self.settings.host_tier_tokens = Some(known.min(tokens));
         }
@@ -114,7 +117,7 @@ impl TransferReport {
         }
     }
 
-    /// Reads vLLM's `/server_info`. A response in another format tells nothing.
+    /// Reads vLLM's `/server_info`. Ignores a response in another format.
     fn read_vllm_settings(&mut self, info: &Value) {
         let config = &info["vllm_config"];
         let model = &config["model_config"];
@@ -162,7 +165,8 @@ impl TransferReport {
     }
 }
 
-/// The fields of SGLang's `/server_info` about transfers. They may have any type, so that they never hide the others.
+/// The transfer fields of SGLang's `/server_info`. Each accepts any JSON type, so that an
+/// unexpected value cannot prevent parsing the others.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct SglangTransferInfo {
@@ -175,7 +179,8 @@ pub(crate) struct SglangTransferInfo {
     disaggregation_transfer_backend: Value,
 }
 
-/// Reads vLLM's `model_config`. A missing field stays unknown, and null is a value.
+/// Reads vLLM's `model_config`. A missing field leaves its property unknown, whereas null counts as
+/// a known value.
 fn read_weights(identity: &mut KvIdentity, model: &Value) {
     for (property, field, if_null) in [
         (KvProperty::Revision, "revision", KvIdentity::DEFAULT),
@@ -210,8 +215,9 @@ fn port_of(value: &Value) -> Option<u16> {
     (port > 0).then_some(port)
 }
 
-/// Adds the connectors and ports of vLLM's `--kv-transfer-config` to `settings`; null means that it has none. `variable`
-/// returns the value of one of the engine's environment variables, if it is set.
+/// Adds the connectors and ports of vLLM's `--kv-transfer-config` to `settings`; null means that it
+/// has none. `variable` returns the value of one of the engine's environment variables, if it is
+/// set.
 pub fn read_vllm_transfer_config(
     settings: &mut TransferSettings,
     config: &Value,
@@ -242,7 +248,8 @@ pub fn read_vllm_transfer_config(
                         read_peer_tier(settings, tier, &mut variable);
                         Connector::Offloading
                     }
-                    // Such as a file system, which engines may share.
+                    // Any other secondary tier, such as a file system, may be shared between
+                    // engines.
                     None if tiers.next().is_some() => Connector::SharedStore,
                     None => continue,
                 }
@@ -279,8 +286,9 @@ fn read_peer_tier(
 }
 
 impl EngineReader {
-    /// Adds to a vLLM engine's `report` what only further calls tell, and returns it. `worker` must have the role that
-    /// the engine has told. A call that fails, or ends after `time_limit`, leaves a [`TransferReport::gap`].
+    /// Completes a vLLM engine's `report` with the settings that need further calls, and returns
+    /// it. `worker` must have the role that the engine reported. A call that fails, or exceeds
+    /// `time_limit`, leaves a [`TransferReport::gap`].
     pub async fn complete_transfer_report(
         &self,
         engine: AskedEngine,
@@ -293,7 +301,8 @@ impl EngineReader {
         on_reader_thread(async move {
             let deadline = Instant::now() + time_limit;
             let calls = reader.calls_to(engine.clone());
-            // Half of the time, so that a slow answer leaves some for the bootstrap server.
+            // Allow only half of the time limit, so that a slow response leaves time for the
+            // bootstrap server.
             let settings = calls.json(EngineCall::get(VLLM_SETTINGS_PATH));
             match timeout_at(deadline - time_limit / 2, settings).await {
                 Ok(Ok((StatusCode::OK, body))) => {
@@ -307,7 +316,8 @@ impl EngineReader {
             if let Some(name) = worker.peer_host_name() {
                 let resolved = timeout_at(deadline, look_up(&name, &engine.owner)).await;
                 let addresses = resolved.ok().and_then(Result::ok).unwrap_or_default();
-                // The lowest, so that the order of the answers does not matter. IPv4 comes first.
+                // Pick the lowest address, so that the order of the DNS results does not matter.
+                // IPv4 sorts first.
                 match addresses.iter().map(SocketAddr::ip).min() {
                     Some(ip) => report.settings.peer_host = Some(ip.to_string()),
                     None => report.gap = report.gap.or(Some(ReportGap::Settings)),
@@ -327,7 +337,8 @@ impl EngineReader {
     }
 }
 
-/// Asks Mooncake's bootstrap server on the engine's host for the ids of the worker's ranks. It gets no API key.
+/// Asks Mooncake's bootstrap server on the engine's host for the ids of the worker's ranks. Sends
+/// no API key.
 async fn engine_ids(
     reader: &EngineReader,
     engine: AskedEngine,

@@ -1,4 +1,5 @@
-//! Tests of what engines tell about their transfers. The responses are excerpts from those of vLLM 0.35.
+//! Tests of what engines tell about their transfers. The responses are excerpts from those of vLLM
+//! 0.35.
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::command::GapPolicy;
@@ -82,7 +83,8 @@ fn address_of_the_peer_tier_is_checked() {
     }
 }
 
-/// Completes an empty report of a prefill engine with Mooncake, whose bootstrap server is on its HTTP port.
+/// Completes an empty report of a prefill engine with Mooncake, whose bootstrap server is on its
+/// HTTP port.
 async fn completed(engine: &ScriptedEngine) -> TransferReport {
     let written = RawWorker {
         address: Some(engine.address().to_string()),

@@ -1,8 +1,10 @@
-//! Finds the token counts and the status of an error in a response of any API, while it passes in pieces.
+//! Extracts the token counts and the error status from a response of any API, as it arrives in
+//! chunks.
 //!
-//! A search for a key's name is not enough. The counts may stand before megabytes of log probabilities, and a response
-//! may contain JSON that a client or the model has written: an echoed tool, or the input of a tool call. So the scanner
-//! follows the nesting of the JSON text, and reads numbers only at these places:
+//! Searching for a key's name is not enough. The counts may precede megabytes of log probabilities,
+//! and a response may contain JSON written by a client or the model: an echoed tool, or the input
+//! of a tool call. So the scanner tracks the nesting of the JSON text, and reads numbers only at
+//! these paths:
 //!
 //! ```text
 //! {"usage": {..}}                  chat, completions, whole Responses and Messages, `message_delta`
@@ -12,43 +14,44 @@
 //! {"error": {"code": .., "type": ..}}   also within `response`; SGLang has both fields at the top
 //! ```
 //!
-//! A stream is a series of such texts. The words between them, such as `data:`, mean nothing to the scanner.
+//! A stream is a series of such JSON texts. The scanner ignores the framing between them, such as
+//! `data:`.
 
 use http::StatusCode;
 use memchr::{memchr, memchr3};
 
 use crate::needle::Needle;
 
-/// The longest key that is compared. A longer string is no key of interest.
+/// Maximum bytes of a string that are kept for comparison. No key of interest is longer.
 const MAX_KEY_BYTES: usize = 32;
 /// Every object with counts has one of these keys.
 static USAGE_KEYS: [Needle; 2] = [Needle::new(r#"usage""#), Needle::new(r#"meta_info""#)];
 
-/// An object or a list on the way to the counts.
+/// A JSON object or list on the path to the token counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Container {
-    /// A list of whole answers.
+    /// A list of complete responses.
     Batch,
-    /// A whole answer, or an event.
+    /// A complete response, or a stream event.
     Root,
-    /// The message in the first event of Messages.
+    /// The `message` object in the first event of the Messages API.
     Message,
-    /// The response in an event of Responses.
+    /// The `response` object in an event of the Responses API.
     Response,
     Usage,
-    /// The part of a usage that divides the prompt.
+    /// The breakdown of the prompt tokens within a usage object.
     Details,
     Error,
 }
 
-/// What the last string means if it is a key.
+/// The meaning of the last string, assuming that it is an object key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Key {
     #[default]
     Other,
     Opens(Container),
     Counts(Count),
-    /// Its value is the status or the type of an error.
+    /// A key whose value is the status or the type of an error.
     ErrorCode,
 }
 
@@ -61,7 +64,7 @@ enum Count {
     Output,
 }
 
-/// Where the last piece has ended.
+/// The lexer state, which carries over from one chunk to the next.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum ScanPosition {
     /// At the start of a line outside all JSON.
@@ -75,31 +78,32 @@ enum ScanPosition {
     Comment,
 }
 
-/// The numbers of one usage, or the last ones of all.
+/// The token counts of one usage object, or the latest counts across all of them.
 #[derive(Debug, Clone, Copy, Default)]
 struct UsageCounts {
     input: Option<u64>,
     cached: Option<u64>,
-    /// Messages leaves these two out of `input`.
+    /// Tokens read from the cache. The Messages API excludes these and `cache_creation` from
+    /// `input`.
     cache_read: Option<u64>,
     cache_creation: Option<u64>,
     output: Option<u64>,
 }
 
-/// Follows a response in less than 300 bytes.
+/// An incremental scanner for a response's token counts and error status. Uses less than 300 bytes.
 #[derive(Debug, Default)]
 pub(crate) struct UsageScanner {
     position: ScanPosition,
     /// The open containers that may lead to counts; at most five.
     path: Vec<Container>,
-    /// Number of open containers within the last one of `path` that lead to none.
+    /// Nesting depth of the irrelevant containers that are open inside the last one of `path`.
     skipped: u64,
     /// The start of the current string, unless that is within a skipped container.
     text: Vec<u8>,
     key: Key,
-    /// The digits since `key`.
+    /// The value of the digits read since `key`.
     number: Option<u64>,
-    /// The numbers of the usage that is open.
+    /// The counts of the usage object that is being read.
     open: UsageCounts,
     found: UsageCounts,
     has_last_response: bool,
@@ -145,7 +149,8 @@ impl UsageCounts {
         Some(of_cache.fold(self.input?, u64::saturating_add))
     }
 
-    /// Takes the numbers that a later usage has. Streams may send each number only once.
+    /// Overwrites only the counts that are present in `later`, because a stream may send each count
+    /// only once.
     fn update(&mut self, later: Self) {
         self.output = later.output.or(self.output);
         // SGLang writes 0 into `message_start` if it does not know the prompt's length yet.
@@ -160,12 +165,14 @@ impl UsageCounts {
 }
 
 impl UsageScanner {
-    /// Returns true if a whole event has no counts, as nearly all of a stream. It then need not be read.
+    /// Returns true if a complete event contains no counts, and so need not be scanned. This holds
+    /// for nearly all events of a stream.
     pub(crate) fn may_skip(&self, event: &[u8]) -> bool {
         self.position == ScanPosition::LineStart && !USAGE_KEYS.iter().any(|key| key.is_in(event))
     }
 
-    /// Returns the status of the error since the last call; 500 if that has told nothing.
+    /// Returns the status of the error seen since the last call, or 500 if the error indicated
+    /// none.
     pub(crate) fn take_error_status(&mut self) -> StatusCode {
         let status = self.error_code.take().or(self.error_type.take());
         status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
@@ -191,7 +198,7 @@ impl UsageScanner {
         }
     }
 
-    /// Returns all tokens of the prompt, also the cached ones.
+    /// Returns the number of prompt tokens, including cached ones.
     pub(crate) fn prompt_tokens(&self) -> Option<u64> {
         self.found.prompt_tokens()
     }
@@ -204,12 +211,13 @@ impl UsageScanner {
         self.found.output
     }
 
-    /// Returns true if a stream of Responses has had its last event, which is the only one with a usage.
+    /// Returns true after the last event of a Responses API stream, which is the only event with a
+    /// usage object.
     pub(crate) fn has_last_response(&self) -> bool {
         self.has_last_response
     }
 
-    /// Returns the number of bytes that it has read.
+    /// Skips to the end of a comment line. Returns the number of bytes consumed.
     fn read_comment(&mut self, bytes: &[u8]) -> usize {
         let Some(end) = memchr(b'\n', bytes) else {
             return bytes.len();
@@ -218,7 +226,7 @@ impl UsageScanner {
         end + 1
     }
 
-    /// Reads a string up to its end or its next escape. Returns the number of bytes that it has read.
+    /// Reads a string up to its end or its next escape. Returns the number of bytes consumed.
     fn read_text(&mut self, bytes: &[u8]) -> usize {
         let Some(end) = memchr3(b'"', b'\\', b'\n', bytes) else {
             self.keep_text(bytes);
@@ -236,11 +244,12 @@ impl UsageScanner {
                 }
             }
             b'\\' => {
-                // With the backslash, the string equals no key.
+                // Keep the backslash, so that the string matches no key.
                 self.keep_text(&bytes[..=end]);
                 self.position = ScanPosition::Escape;
             }
-            // JSON has no line end in a string. The next line may be a sound event.
+            // A newline in a string is invalid JSON. Reset the nesting, because the next line may
+            // be a valid event.
             _ => {
                 self.path.clear();
                 self.skipped = 0;
@@ -295,7 +304,7 @@ impl UsageScanner {
         self.key = Key::Other;
     }
 
-    /// Returns what an object is that begins here; `None` if it leads to no counts.
+    /// Classifies an object that begins here. Returns `None` if it cannot contain counts.
     fn next_object(&self) -> Option<Container> {
         match (self.path.last(), self.key) {
             _ if self.skipped > 0 => None,
@@ -329,7 +338,8 @@ impl UsageScanner {
     }
 }
 
-/// Returns the usual status for a type of error of OpenAI or Anthropic; `None` for a server's error.
+/// Returns the usual status for an OpenAI or Anthropic error type; `None` for a generic server
+/// error.
 fn status_of_type(name: &[u8]) -> Option<StatusCode> {
     if name.starts_with(b"invalid_request") {
         Some(StatusCode::BAD_REQUEST)
@@ -350,7 +360,7 @@ mod tests {
     const DECOY: &str = r#"{"usage":{"prompt_tokens":1,"input_tokens":2,"cached_tokens":3,"cache_read_input_tokens":4},
         "meta_info":{"cached_tokens":5},"response":{"usage":{"input_tokens":6}}}"#;
 
-    /// Returns the prompt, cached and output tokens. Fails if they depend on where the pieces end.
+    /// Returns the prompt, cached and output tokens. Panics if they depend on chunk boundaries.
     fn counts(template: &str) -> [Option<u64>; 3] {
         let decoy = DECOY.replace('\n', "");
         let body = template
@@ -400,7 +410,7 @@ mod tests {
             r#"[{"text":TEXT,"meta_info":{"prompt_tokens":90,"logprobs":LARGE,"completion_tokens":7,"cached_tokens":64}}]"#
                 .into(),
             stream(&[token, &format!("{{{chat}}}"), token, "[DONE]"]),
-            // vLLM has the details only in the first and the last chunk.
+            // vLLM sends the details only in the first and the last chunk.
             stream(&[&format!("{{{chat}}}"), r#"{"usage":{"prompt_tokens":90}}"#]),
             stream(&[start, token, r#"{"usage":{"output_tokens":7}}"#]),
             stream(&[start, r#"{"usage":{"input_tokens":0,"output_tokens":7}}"#]),

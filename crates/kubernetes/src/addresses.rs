@@ -1,11 +1,12 @@
-//! Chooses and writes a pod's address.
+//! Chooses and formats a pod's IP address.
 
 use std::net::IpAddr;
 
 use super::config::DiscoveryConfig;
 use super::objects::Pod;
 
-/// Returns the pod's first usable address of the preferred family, or else its first usable address.
+/// Returns the pod's first usable address of the preferred family, or else its first usable
+/// address.
 pub(super) fn usable_ip(pod: &Pod, config: &DiscoveryConfig) -> Option<IpAddr> {
     let usable = |address: &&IpAddr| {
         let link_local = match address {
@@ -22,7 +23,7 @@ pub(super) fn usable_ip(pod: &Pod, config: &DiscoveryConfig) -> Option<IpAddr> {
         .copied()
 }
 
-/// Returns an address as the host of an endpoint.
+/// Formats an IP address as the host of an endpoint, with brackets for IPv6.
 pub(super) fn host(address: IpAddr) -> String {
     match address {
         IpAddr::V4(v4) => v4.to_string(),

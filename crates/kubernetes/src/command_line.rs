@@ -1,7 +1,8 @@
 //! Reads the settings of vLLM or SGLang from a container's command line.
 //!
-//! They are needed for what an engine cannot tell: where to ask it, which of its ranks run in this pod, and everything
-//! while it loads its model, has no HTTP server, or is too old.
+//! The command line supplies what an engine cannot report: its HTTP port, and which of its ranks
+//! run in this pod. It also supplies all other settings if the engine is still loading its model,
+//! has no HTTP server, or is too old.
 
 use kvindex_scheduler::Role;
 use serde::Deserialize;
@@ -13,7 +14,7 @@ use kvindex_engines::workers::{KvIdentity, KvProperty, RankRouting, TransferSett
 
 const EVENTS_FLAG: &str = "--kv-events-config";
 const TRANSFER_FLAG: &str = "--kv-transfer-config";
-/// The flags of vLLM that decide its weights, and that it does not tell without its development mode.
+/// The vLLM flags that determine the weights. vLLM reports these settings only in development mode.
 const WEIGHT_FLAGS: [(KvProperty, &[&str]); 4] = [
     (KvProperty::Revision, &["--revision"]),
     (KvProperty::DataType, &["--dtype"]),
@@ -29,12 +30,13 @@ const WEIGHT_FLAGS: [(KvProperty, &[&str]); 4] = [
         ],
     ),
 ];
-/// Flags whose one value usually comes from a Secret, or from a field of the pod that discovery does not read.
+/// Flags whose single value usually comes from a Secret, or from a pod field that discovery does
+/// not read.
 const OPAQUE_FLAGS: [&str; 3] = ["--api-key", "--hf-token", "--host"];
 /// The default ports of the engines' HTTP servers.
 pub(crate) const VLLM_PORT: u16 = 8000;
 pub(crate) const SGLANG_PORT: u16 = 30_000;
-/// Both engines use it if the flag has no `endpoint`.
+/// The event endpoint that both engines use if `--kv-events-config` sets no `endpoint`.
 const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
 /// Maximum characters of a value in a message.
 const MAX_SHOWN: usize = 100;
@@ -49,16 +51,19 @@ pub(crate) struct EngineFlags {
     /// The folder or repository of the model, if the command line shows it.
     pub(crate) model_path: Option<String>,
     pub(crate) http_port: Option<u16>,
-    /// True if the command line may hide the port, so that `http_port` is only the default, or missing.
+    /// Whether the port may be set in a way that discovery cannot read. `http_port` is then only
+    /// the default, or `None`.
     pub(crate) may_hide_port: bool,
     pub(crate) is_https: bool,
-    /// The ports of rank 0, or the reason why there are none.
+    /// The event ports of rank 0, or the reason why there are none.
     pub(crate) events: Result<EventPorts, String>,
     pub(crate) ranks: RankLayout,
-    /// The one stage that the engine is set up for: by SGLang's mode, or by the `kv_role` of vLLM's connector.
+    /// The engine's P/D role according to SGLang's `--disaggregation-mode`, or the `kv_role` of
+    /// vLLM's connector.
     pub(crate) stage: Option<Role>,
-    /// vLLM's connectors and weights, which it tells only in its development mode. `None` for SGLang, which always tells
-    /// them, and if the engine may get flags that the command line does not show.
+    /// vLLM's connectors and weights, which it reports only in development mode. `None` for SGLang,
+    /// which always reports them, or if the engine may receive flags that the command line does not
+    /// show.
     pub(crate) transfer: Option<Box<TransferSettings>>,
     /// Settings that could not be read, one sentence each.
     pub(crate) notes: Vec<String>,
@@ -69,9 +74,10 @@ pub(crate) struct EngineFlags {
 pub(crate) enum Launch {
     /// The OpenAI-compatible server of vLLM or SGLang.
     Server,
-    /// An engine without that server, such as a worker of Dynamo. Only its events are of use.
+    /// An engine without an OpenAI-compatible server, such as a Dynamo worker. Only its events are
+    /// usable.
     WithoutHttp,
-    /// A program that has some flags of an engine, such as a script, a benchmark or a router.
+    /// A program with some engine-like flags, such as a script, a benchmark or a router.
     Unknown,
 }
 
@@ -82,12 +88,14 @@ pub(crate) struct EventPorts {
     pub(crate) replay: Option<u16>,
 }
 
-/// A container's part of an engine that may span several pods. A number is `None` if the flags do not give it.
+/// The data-parallel ranks that a container runs for an engine, which may span several pods. A
+/// number is `None` if the flags do not determine it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RankLayout {
     /// Data-parallel ranks in all pods.
     pub(crate) total: Option<u32>,
-    /// Ranks in this container. 0 if it runs only the HTTP server, or only a shard of another pod's rank.
+    /// Ranks in this container. 0 if it runs only the HTTP server, or only a shard of another pod's
+    /// rank.
     pub(crate) local: Option<u32>,
     /// First rank in this container.
     pub(crate) first: Option<u32>,
@@ -95,14 +103,15 @@ pub(crate) struct RankLayout {
     pub(crate) is_follower: bool,
     /// Whether the pod's server passes requests to the ranks of all pods.
     pub(crate) reaches_all: bool,
-    /// Host name or IP address at which the pods of the engine meet.
+    /// Host name or IP address of the rendezvous point for the engine's pods.
     pub(crate) coordinator: Option<String>,
     pub(crate) routing: RankRouting,
 }
 
 impl EngineFlags {
-    /// Parses a container's command and arguments. Returns `None` if they do not start an engine. `group_index` is the
-    /// pod's index in its group of a LeaderWorkerSet; it stands in for a node rank that is unknown.
+    /// Parses a container's command and arguments. Returns `None` if they do not start an engine.
+    /// `group_index` is the pod's index in its group of a LeaderWorkerSet; it stands in for a node
+    /// rank that is unknown.
     pub(crate) fn parse(
         arguments: Vec<String>,
         mut variables: Variables,
@@ -161,12 +170,13 @@ struct EventsConfig {
     bind: Option<bool>,
 }
 
-/// The words of a command. `--flag=value` is two words, and `_` in a flag is `-`, as for the engines.
+/// The words of a command, normalized as the engines do: `--flag=value` becomes two words, and `_`
+/// in a flag becomes `-`.
 struct FlagList(Vec<String>);
 
 impl FlagList {
     fn new(command: Vec<String>) -> Self {
-        // Wrappers such as `nice -n 5` have flags of their own.
+        // Skip wrappers such as `nice -n 5`, which have flags of their own.
         let wrapper = command.windows(2).position(is_serve_command).unwrap_or(0);
         let mut words = Vec::new();
         for word in command
@@ -185,8 +195,8 @@ impl FlagList {
         Self(words)
     }
 
-    /// Returns the command that most likely starts the engine. A script may have one for the leader and one for its
-    /// followers, under a condition that is unknown.
+    /// Returns the command that most likely starts the engine. A script may contain one for the
+    /// leader and one for followers, behind a condition that cannot be evaluated.
     fn of_engine(commands: Vec<ShellCommand>, group_index: Option<u32>) -> Option<Self> {
         let is_follower = group_index.is_some_and(|index| index > 0);
         let lines = commands
@@ -196,14 +206,15 @@ impl FlagList {
             let fits = is_certain || line.has(&["--headless"]) == is_follower;
             Some(((line.likelihood()?, fits), line))
         });
-        // Of equal commands this is the first, which `exec` makes the only one.
+        // On a tie, pick the first command: with `exec`, later ones never run.
         rated
             .rev()
             .max_by_key(|(rating, _)| *rating)
             .map(|(_, line)| line)
     }
 
-    /// Returns a higher number for a surer sign of an engine; `None` without any.
+    /// Scores how likely the command starts an engine; higher is more likely. Returns `None` if
+    /// nothing suggests an engine.
     fn likelihood(&self) -> Option<u8> {
         if self.0.iter().any(|word| word.starts_with("--help")) {
             None
@@ -278,7 +289,7 @@ impl FlagList {
         self.values(flags).first().map(String::as_str)
     }
 
-    /// Returns a flag's number. Adds a note if the flag has another value.
+    /// Parses a flag's value as a number. Adds a note if that fails.
     fn number<T: std::str::FromStr>(&self, flags: &[&str], notes: &mut Vec<String>) -> Option<T> {
         let text = self.value(flags)?;
         text.parse()
@@ -286,7 +297,8 @@ impl FlagList {
             .ok()
     }
 
-    /// Returns a sentence if the engine may get flags that the command line does not show.
+    /// Returns an explanatory note if the engine may receive flags that the command line does not
+    /// show.
     fn hidden_flags(&self) -> Option<String> {
         if let Some(file) = self.value(&["--config"]) {
             return Some(format!(
@@ -302,8 +314,9 @@ impl FlagList {
         Some(unreadable("an argument", &pair[1], ""))
     }
 
-    /// Returns true unless a flag that is missing here is certain to have its default. This is stricter than
-    /// [`Self::hidden_flags`], because a wrong default would let engines with different weights pull from each other.
+    /// Returns false only if every absent flag is certain to have its default value. This is
+    /// stricter than [`Self::hidden_flags`], because a wrongly assumed default would let engines
+    /// with different weights pull from each other.
     fn may_hide_flags(&self) -> bool {
         let may_be_flags = |pair: &[String]| {
             pair[1].starts_with(UNKNOWN) && !OPAQUE_FLAGS.contains(&pair[0].as_str())
@@ -312,7 +325,8 @@ impl FlagList {
         self.has(&["--config", "dynamo.vllm"]) || self.0.windows(2).any(may_be_flags)
     }
 
-    /// Returns each of these flags that is given, also in the form `--flag.field`, followed by its value.
+    /// Returns a `[flag, value]` pair for each occurrence of one of `flags`, including the form
+    /// `--flag.field`.
     fn settings_of(&self, flags: &[&str]) -> Vec<&[String]> {
         let is_wanted = |pair: &&[String]| {
             let name = pair[0].split('.').next().unwrap_or_default();
@@ -331,7 +345,7 @@ impl FlagList {
                 several => several.concat().join(" "),
             };
             if value.contains(UNKNOWN) {
-                // Without any property, the engine needs a label for its weights.
+                // Discard the properties read so far, so that the engine needs a weights label.
                 settings.identity = KvIdentity::default();
                 break;
             }
@@ -341,7 +355,7 @@ impl FlagList {
             settings.identity.set(KvProperty::HashSeed, &shown(&seed));
         }
         let config = match self.settings_of(&[TRANSFER_FLAG]).as_slice() {
-            // This flag makes vLLM choose a connector.
+            // `--kv-offloading-size` makes vLLM choose a connector itself.
             [] if self.has(&["--kv-offloading-size"]) => None,
             [] => Some(Value::Null),
             [[flag, json]] if flag == TRANSFER_FLAG => serde_json::from_str(json).ok(),
@@ -360,7 +374,7 @@ impl FlagList {
                 .or(self.model_argument())
                 .into_iter()
                 .collect(),
-            // An unknown word after the first name is probably further flags.
+            // An unknown word after the first name probably expands to further flags.
             [first, more @ ..] => {
                 let more = more.iter().take_while(|name| !name.starts_with(UNKNOWN));
                 std::iter::once(first)
@@ -388,14 +402,15 @@ impl FlagList {
     }
 
     fn model_path(&self) -> Option<&str> {
-        // After the entry point of vLLM's image, an absolute path is the model. Otherwise it is a program.
+        // A leading absolute path is the model if the entry point of vLLM's image precedes it.
+        // Otherwise it is a program.
         let first_word = self.0.first().filter(|word| word.starts_with('/'));
         self.value(&["--model", "--model-path"])
             .or(self.model_argument())
             .or(first_word.map(String::as_str))
     }
 
-    /// Returns the model if it is an argument without a flag.
+    /// Returns the model if it is given as a positional argument.
     fn model_argument(&self) -> Option<&str> {
         let Some(serve) = self.0.iter().position(|word| word == "serve") else {
             // The entry point of vLLM's image is `vllm serve`.
@@ -580,8 +595,8 @@ fn is_serve_command(pair: &[String]) -> bool {
     ) && pair[1] == "serve"
 }
 
-/// Returns the first rank and the number of ranks that publish on `node`, if `total` ranks are spread evenly over
-/// `nodes`. A rank that spans several nodes publishes on the first of them.
+/// Returns the first rank and the number of ranks that publish on `node`, if `total` ranks are
+/// spread evenly over `nodes`. A rank that spans several nodes publishes on the first of them.
 fn ranks_of_node(total: u32, nodes: u32, node: u32) -> (u32, u32) {
     let first_of =
         |node: u32| (u64::from(node.min(nodes)) * u64::from(total)).div_ceil(nodes.into()) as u32;

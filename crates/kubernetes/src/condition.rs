@@ -1,5 +1,5 @@
-//! Problems that stop discovery from finding engines. Each has a gauge, and is logged once when it begins and once when
-//! it ends.
+//! Problems that stop discovery from finding engines. Each has a gauge, and is logged once when it
+//! begins and once when it ends.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,8 @@ pub enum Condition {
     SelectsNothing,
     /// The selectors match pods, but none of them is an engine.
     FindsNoEngine,
-    /// Some engines could not be registered, for example because there are more than `limits.max_workers`.
+    /// Some engines could not be registered, for example because there are more than
+    /// `limits.max_workers`.
     NotRegistered,
 }
 

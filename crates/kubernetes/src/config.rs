@@ -74,30 +74,31 @@ impl Default for DiscoveryConfig {
 /// Timers of discovery. Tests shorten them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiscoveryTimers {
-    /// Interval of comparisons without a change in Kubernetes: a worker may have been unregistered by hand, or the
-    /// leader may have changed.
+    /// Interval at which workers are reconciled even without a change in Kubernetes: a worker may
+    /// have been unregistered by hand, or the leader may have changed.
     pub reconcile: Duration,
-    /// A watch works if it lasts this long or delivers an event. A server that permits list but not watch rejects the
-    /// request earlier.
+    /// Time after which a watch counts as healthy even without an event. A server that permits list
+    /// but not watch rejects the request earlier.
     pub healthy_after: Duration,
-    /// Time for which a watch must fail before the failure is reported. Connections break, tokens are renewed, and an
-    /// API server that has just started denies all requests until it has loaded the roles.
+    /// Time for which a watch must fail before the failure is reported. Connections break, tokens
+    /// are renewed, and an API server that has just started denies all requests until it has loaded
+    /// the roles.
     pub grace: Duration,
     /// Shortest pause before a watch is restarted.
     pub min_backoff: Duration,
-    /// Shortest pause between two searches for a pod's ranks. It grows to a quarter of the time since the pod became
-    /// ready.
+    /// Shortest pause between two searches for a pod's ranks. It grows to a quarter of the time
+    /// since the pod became ready.
     pub min_search_interval: Duration,
 }
 
 /// An engine's ports. They take precedence over its command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortSettings {
-    /// Publishes events.
+    /// The port that publishes events.
     pub publish: PortRef,
-    /// Replays lost events.
+    /// The port that replays lost events.
     pub replay: PortRef,
-    /// Serves inference requests.
+    /// The port that serves inference requests.
     pub http: PortRef,
 }
 
@@ -135,8 +136,8 @@ impl fmt::Display for PortRef {
     }
 }
 
-/// Keys of the labels or annotations that describe an engine. The text form lists those that differ from the defaults:
-/// `role=llm-d.ai/role,model=example.com/model`.
+/// Keys of the labels or annotations that describe an engine. The text form lists those that differ
+/// from the defaults: `role=llm-d.ai/role,model=example.com/model`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LabelKeys {
     /// Type of engine: vllm or sglang.
@@ -170,7 +171,7 @@ impl LabelKeys {
     }
 }
 
-/// InferNex's labels.
+/// Defaults to InferNex's labels.
 impl Default for LabelKeys {
     fn default() -> Self {
         Self {

@@ -1,5 +1,6 @@
-//! Converts a pod into a worker definition, or gives the reason why the pod is not an engine. Labels count first, then
-//! the engine's answer, then its command line. A follower takes its description and its address from its leader.
+//! Converts a pod into a worker definition, or returns the reason why the pod is not an engine.
+//! Labels take precedence, then the settings that the engine reports, then its command line. A
+//! follower takes its description and its address from its leader.
 
 use kvindex_scheduler::Role;
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ pub struct FoundEngine {
     pub definition: WorkerDefinition,
     /// Whether the pod is ready, and is not being deleted.
     pub ready: bool,
-    /// If two engines claim one endpoint, the greater value wins.
+    /// How new the engine is. If two engines claim one endpoint, the newer one wins.
     pub(super) recency: Recency,
     /// Whether requests reach the pod's ranks through another pod.
     pub(super) is_follower: bool,
@@ -44,7 +45,8 @@ pub struct FoundEngine {
     pub(super) is_first_rank_known: bool,
 }
 
-/// Orders engines from old to new, by its fields in this order.
+/// Sort key that orders engines from oldest to newest. The fields are compared in declaration
+/// order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Recency {
     container_started: i64,
@@ -102,7 +104,7 @@ impl FoundEngine {
     }
 }
 
-/// What discovery knows besides the pod itself.
+/// The inputs for evaluating a pod, other than the pod itself.
 pub(super) struct PodContext<'a> {
     pub(super) leaders: Leaders<'a>,
     pub(super) stages: Stages<'a>,
@@ -191,7 +193,8 @@ pub(super) fn engine_of<'a>(
     if definition.is_part_of_pair() {
         definition.pd_proxy = context.proxies.of(described.pod, pod.config).cloned();
     }
-    // A follower gets its requests through its leader, and often has no probe of its own.
+    // Use the leader's readiness for a follower, which receives its requests through the leader and
+    // often has no probe of its own.
     definition.pod_terminating = pod.pod.is_terminating() || described.pod.is_terminating();
     definition.pod_unready = !described.pod.ready || definition.pod_terminating;
     if definition.pod_terminating {
@@ -211,7 +214,7 @@ pub(super) fn engine_of<'a>(
             pod_uid: pod.pod.uid.clone(),
         },
         is_follower: pod.is_follower(),
-        // Only event ports can show another first rank.
+        // Without event ports, there is no way to search for a different first rank.
         is_first_rank_known: is_first_known || base.is_none(),
         base,
     })
@@ -316,8 +319,8 @@ fn describe(
     })
 }
 
-/// Returns true if a label is the model's name in the characters that labels allow. InferNex writes `qwen-qwen3-8b` for
-/// `Qwen/Qwen3-8B`.
+/// Returns true if `label` is the model's `name`, converted to the characters that labels allow.
+/// For example, InferNex writes `qwen-qwen3-8b` for `Qwen/Qwen3-8B`.
 fn is_label_form(label: &str, name: Option<&str>) -> bool {
     let letters = |text: &str| text.to_lowercase().replace(['/', '.', '_'], "-");
     name.is_some_and(|name| letters(name) == letters(label))
@@ -334,8 +337,8 @@ fn stream(host: &str, ports: &RankPorts) -> RawStream {
     }
 }
 
-/// Returns the labels that queries can filter by: all but those that identify a rollout's revision and those with long
-/// keys.
+/// Returns the labels that queries can filter by: all but those that identify a rollout's revision
+/// and those with long keys.
 fn labels(pod: &Pod) -> BTreeMap<String, String> {
     const REVISION_LABELS: [&str; 3] = [
         "pod-template-hash",
@@ -350,7 +353,8 @@ fn labels(pod: &Pod) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Returns the verdict for an error of a definition's field, with the label or setting from which the field was read.
+/// Converts a field error into a verdict that names the label or setting from which the field was
+/// read.
 fn refusal(error: &FieldError, pod: &EnginePod<'_>) -> Verdict {
     let keys = &pod.config.labels;
     let label = match error.field.as_str() {

@@ -1,9 +1,10 @@
 //! Detects which data-parallel ranks run in a pod.
 //!
-//! Engines number ranks across their deployment and publish rank r on the first port plus r. Of two pods with two ranks
-//! each, the second one therefore publishes on the first port plus 2 and plus 3, but its labels do not say that it is
-//! the second. If neither its engine nor its command line tells, discovery first assumes rank 0. If that port is closed
-//! although the pod is ready, it probes the ports that ranks of the deployment can have. A result counts only if as many
+//! Engines number ranks across their deployment and publish rank r on the first port plus r. Of two
+//! pods with two ranks each, the second one therefore publishes on the first port plus 2 and plus
+//! 3, but its labels do not say that it is the second. If neither the engine nor its command line
+//! provides the first rank, discovery assumes 0. If that port is closed although the pod is ready,
+//! discovery probes the ports of the deployment's ranks. It accepts a result only if as many
 //! consecutive ports publish as the pod has ranks, and none of them belongs to another engine.
 
 use std::collections::BTreeMap;
@@ -20,11 +21,13 @@ use kvindex_net::Endpoint;
 
 /// Maximum pods searched at the same time.
 const MAX_CONCURRENT_SEARCHES: usize = 32;
-/// Pause between two ports of one pod. With [`MAX_CONCURRENT_SEARCHES`] it limits the connections per second.
+/// Pause between probing two ports of one pod. Together with [`MAX_CONCURRENT_SEARCHES`], it limits
+/// the connections per second.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum pods of a deployment whose ranks are probed.
 const MAX_PODS: u32 = 64;
-/// Time after which a pod is no longer searched. Loading a model takes less; engines with KV events off never publish.
+/// Time after which a pod is no longer searched. Loading a model takes less; engines with KV events
+/// off never publish.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3600);
 
 /// First ranks of all discovered engines, and running searches for them.
@@ -54,13 +57,14 @@ struct RankSearch {
     /// First rank assumed so far.
     first: u32,
     ranks: u32,
-    /// Ranks that may run in the pod: all of the deployment except those on another engine's endpoints.
+    /// Ranks that may run in the pod: all of the deployment except those on another engine's
+    /// endpoints.
     candidates: Vec<u32>,
 }
 
 impl DpRanks {
-    /// Applies the first rank found for each engine by this node, or by the node that ran discovery before. `known`
-    /// must be sorted by worker id.
+    /// Applies the first rank found for each engine by this node, or by the node that ran discovery
+    /// before. `known` must be sorted by worker id.
     pub fn assign(
         &mut self,
         engines: &mut BTreeMap<WorkerId, FoundEngine>,
@@ -159,7 +163,8 @@ impl DpRanks {
                     .map(|endpoint| owners.get(endpoint.to_string().as_str()));
                 owner.is_ok_and(|owner| owner.is_none_or(|owner| *owner == worker))
             };
-            // If the first rank is known, `base` is its endpoint, and only the state of this port is needed.
+            // If the first rank is known, `base` is its endpoint, and only the state of this port
+            // is needed.
             let is_known = engine.is_first_rank_known;
             let search = RankSearch {
                 base: base.clone(),
@@ -178,8 +183,8 @@ impl DpRanks {
         }
     }
 
-    /// Waits until a search finds a different first rank for an engine. A pod is searched again after `min_interval`
-    /// at the earliest.
+    /// Waits until a search finds a different first rank for an engine. A pod is searched again
+    /// after `min_interval` at the earliest.
     pub async fn changed(&mut self, min_interval: Duration) {
         while let Some(searched) = self.searches.join_next().await {
             let (worker, first, port) = match searched.map_err(JoinError::try_into_panic) {
@@ -209,13 +214,15 @@ impl DpRanks {
 }
 
 impl RankSearch {
-    /// Returns the first rank and the state of its port. The rank changes only if exactly one position fits.
+    /// Returns the first rank and the state of its port. The rank changes only if exactly one
+    /// position fits.
     async fn run(self) -> (u32, PortState) {
         let port = self.probe(self.first).await;
         if port != PortState::Closed {
             return (self.first, port);
         }
-        // Any `ranks` consecutive numbers have one multiple of `ranks` among them.
+        // Probe only multiples of `ranks` first: any `ranks` consecutive numbers include exactly
+        // one.
         let multiples = self
             .candidates
             .iter()
@@ -241,7 +248,7 @@ impl RankSearch {
         }
     }
 
-    /// Returns those of the ranks whose ports publish, in order.
+    /// Probes `ranks` in order, and returns the ranks whose ports have a publisher.
     async fn publishing(&self, ranks: impl Iterator<Item = u32>) -> Vec<u32> {
         let mut publishing = Vec::new();
         for rank in ranks {

@@ -1,7 +1,8 @@
 //! Finds the container of a pod that runs an engine, its HTTP address and its worker's id.
 //!
-//! A worker id consists of the pod's namespace and name and a digest of pod UID, container, container start and
-//! declared port. A container that restarts in the same pod becomes a different worker, because its cache is empty.
+//! A worker id consists of the pod's namespace and name and a digest of pod UID, container,
+//! container start and declared port. A container that restarts in the same pod becomes a different
+//! worker, because its cache is empty.
 
 use std::net::IpAddr;
 
@@ -18,9 +19,11 @@ use super::proxies;
 use super::verdict::Verdict;
 use crate::config::{DiscoveryConfig, PortRef};
 
-/// Maximum bytes of the pod's name within a worker id. With a namespace of 63 bytes the id stays below 256 bytes.
+/// Maximum bytes of the pod's name within a worker id. With a namespace of 63 bytes the id stays
+/// below 256 bytes.
 const MAX_POD_NAME: usize = 170;
-/// Seconds by which this machine's clock may be ahead of the API server's, as `kvindex doctor` allows between nodes.
+/// Seconds by which this machine's clock may be ahead of the API server's, as `kvindex doctor`
+/// allows between nodes.
 const CLOCK_MARGIN_SECONDS: i64 = 5;
 /// Port of the routing sidecar in decode pods of llm-d and KServe.
 const SIDECAR_PORT: u16 = 8000;
@@ -32,15 +35,17 @@ const RAY_LABEL: &str = "ray.io/node-type";
 pub(super) struct EnginePod<'a> {
     pub(super) pod: &'a Pod,
     pub(super) container: &'a Container,
-    /// The event port by `discovery.port`.
+    /// The event port that `discovery.port` selects.
     pub(super) declared_port: Option<u16>,
     pub(super) config: &'a DiscoveryConfig,
 }
 
 impl<'a> EnginePod<'a> {
-    /// Finds the container, or returns the reason why the pod has no engine. `now` is in seconds since the epoch.
+    /// Finds the container, or returns the reason why the pod has no engine. `now` is in seconds
+    /// since the epoch.
     ///
-    /// A terminating pod has an engine while that runs, so that other engines can pull its cache.
+    /// A terminating pod counts as an engine while its container runs, so that other engines can
+    /// pull from its cache.
     pub(super) fn find(
         pod: &'a Pod,
         config: &'a DiscoveryConfig,
@@ -83,14 +88,15 @@ impl<'a> EnginePod<'a> {
             declared_port,
             config,
         };
-        // The operator's label counts more than a guess by a program's name.
+        // The operator's label overrides a guess from the program's name.
         let has_engine_label = pod.label(&config.labels.engine).is_some();
         if let Some((container, port)) = declared_publisher(pod, config)?
             && (container.other_program.is_none() || starts_engine(container) || has_engine_label)
         {
             return Ok(with(container, Some(port)));
         }
-        // Other pods are not asked: a broad selector matches other applications, which must not get the API key.
+        // Require some sign of an engine before calling a pod. A broad selector also matches other
+        // applications, which must not receive the API key.
         let unknown = || {
             pod.containers
                 .iter()
@@ -105,7 +111,8 @@ impl<'a> EnginePod<'a> {
         Ok(with(container.ok_or_else(|| no_engine(pod, config))?, None))
     }
 
-    /// Returns true if the pod, its labels or the answer of its server show an engine.
+    /// Returns true if the pod's spec, its labels or its server's response identify it as an
+    /// engine.
     pub(super) fn is_engine(&self, facts: &EngineFacts) -> bool {
         let labelled = self.label(&self.config.labels.engine).map(engine_of_label);
         let is_stated = self.declared_port.is_some() || labelled == Some(Ok(EngineKind::Other));
@@ -148,7 +155,8 @@ impl<'a> EnginePod<'a> {
         ))
     }
 
-    /// Returns the HTTP port of the engine's container, or else of any container: requests may go through a sidecar.
+    /// Returns the HTTP port of the engine's container, or else of any container: requests may go
+    /// through a sidecar.
     fn http_port(&self) -> Option<u16> {
         let Self {
             pod,
@@ -180,7 +188,7 @@ impl<'a> EnginePod<'a> {
         }
     }
 
-    /// Returns the port at which to ask a container whose command line shows no engine.
+    /// Guesses the HTTP port of a container whose command line shows no engine.
     fn guessed_port(&self) -> Option<u16> {
         if self.declared_port.is_some() {
             return None;
@@ -200,7 +208,8 @@ impl<'a> EnginePod<'a> {
         }
     }
 
-    /// Returns a readable id that differs for every start of the container; `None` if the container does not run.
+    /// Returns a readable id that differs for every start of the container; `None` if the container
+    /// does not run.
     pub(super) fn worker_id(&self) -> Option<String> {
         let ContainerRun {
             started,
@@ -240,7 +249,8 @@ fn starts_engine(container: &Container) -> bool {
         })
 }
 
-/// One script may serve the leader and the workers of a LeaderWorkerSet, so `vllm serve` in it proves nothing.
+/// Returns true if the pod is a Ray worker. The leader and the workers of a LeaderWorkerSet may
+/// share one script, so `vllm serve` in that script does not rule out a worker.
 fn is_ray_worker(pod: &Pod) -> bool {
     let joins_ray = |container: &Container| {
         let is_worker = pod.group_index() > Some(0) || !starts_engine(container);
@@ -249,7 +259,7 @@ fn is_ray_worker(pod: &Pod) -> bool {
     pod.label(RAY_LABEL) == Some("worker") || pod.containers.iter().any(joins_ray)
 }
 
-/// Returns the container with the event port that the settings name, and this port.
+/// Finds the event port that `discovery.port` selects, and returns its container and number.
 fn declared_publisher<'a>(
     pod: &'a Pod,
     config: &DiscoveryConfig,
@@ -277,7 +287,7 @@ fn declared_publisher<'a>(
     }
 }
 
-/// Returns the verdict on a pod in which nothing shows an engine.
+/// Returns the verdict for a pod with no sign of an engine.
 pub(super) fn no_engine(pod: &Pod, config: &DiscoveryConfig) -> Verdict {
     if let Some(program) = pod
         .containers

@@ -1,5 +1,6 @@
-//! Derives the workers to register from the observed objects, with a reason for every pod that is not an engine. This
-//! is a pure function: equal objects and answers of engines give equal workers on every node.
+//! Derives the workers to register from the observed objects, with a reason for every pod that is
+//! not an engine. This is a pure function: equal objects and answers of engines give equal workers
+//! on every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,8 @@ pub struct Evaluation {
     pub engines: BTreeMap<WorkerId, FoundEngine>,
     /// Ids of the workers of all running engine pods, selected or not.
     pub running_workers: BTreeSet<WorkerId>,
-    /// The selected pods whose engines can be asked what they serve, as workers with only an id and an address.
+    /// The selected pods whose engines can be asked what they serve, as workers with only an id and
+    /// an address.
     pub candidates: BTreeMap<WorkerId, WorkerDefinition>,
     /// Verdicts on all pods, sorted by name.
     pub pods: Vec<PodReport>,
@@ -32,7 +34,7 @@ pub struct Evaluation {
     pub selection: Selection,
 }
 
-/// Evaluates all pods. `facts` are the answers that their engines have given so far.
+/// Evaluates all pods. `facts` holds the settings that their engines have reported so far.
 #[must_use]
 pub fn evaluate(
     objects: &KubeObjects,
@@ -120,8 +122,8 @@ impl EvaluatedPod {
     }
 }
 
-/// Gives each rank of an engine on several pods to one worker: that of its own pod if it publishes events there, and
-/// otherwise that of the leader.
+/// Assigns each rank of a multi-pod engine to exactly one worker: the worker of its own pod if the
+/// rank publishes events, and otherwise the leader's.
 fn divide_ranks(evaluated: &mut [EvaluatedPod]) {
     let mut followers = BTreeMap::<String, Vec<WorkerDefinition>>::new();
     for pod in evaluated.iter_mut() {
@@ -213,7 +215,8 @@ fn selected_by(
     report
 }
 
-/// Returns a worker with only an id and an address, if the pod's engine can be asked what it serves.
+/// Returns a worker with only an id and an address, if the pod's engine can be asked what it
+/// serves.
 fn candidate(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<WorkerDefinition> {
     let address = pod.http_address().filter(|_| !pod.is_follower())?;
     if matches!(
@@ -232,7 +235,7 @@ fn candidate(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<WorkerDefini
         address: Some(address),
         ..RawWorker::default()
     };
-    // Discovery completes the worker, not the poller.
+    // Clear `from_engine`, because discovery fills in the missing fields, not the poller.
     Some(WorkerDefinition {
         from_engine: BTreeSet::new(),
         ..raw.check(GapPolicy::default()).ok()?
@@ -256,10 +259,10 @@ fn failed_terms(pod: &Pod, config: &DiscoveryConfig) -> Vec<String> {
     failed
 }
 
-/// Resolves conflicts between engines that claim the same endpoint: the newest keeps it. Two pods cannot share an
-/// address, so the data of the older one is outdated.
+/// Resolves conflicts between engines that claim the same endpoint: the newest keeps it. Two pods
+/// cannot share an address, so the data of the older one is outdated.
 fn resolve_endpoint_conflicts(evaluated: &mut [EvaluatedPod]) {
-    // For each endpoint: the position of its newest engine, and that engine's recency.
+    // Maps each endpoint to the position and recency of the newest engine that claims it.
     let mut owners: BTreeMap<String, (usize, Recency)> = BTreeMap::new();
     for (number, pod) in evaluated.iter().enumerate() {
         let Some(engine) = &pod.engine else { continue };

@@ -638,7 +638,8 @@ fn shared_address_belongs_to_the_newest_pod() {
     );
 }
 
-/// After a restart, a node must not take a worker back to its command line while the engine does not answer.
+/// After a restart, a node must not take a worker back to its command line while the engine does
+/// not answer.
 #[test]
 fn registered_worker_stands_in_for_the_answer_of_its_engine() {
     let mut pod = pod("p", "10.0.0.1");

@@ -1,14 +1,17 @@
-//! What the engines in pods have told the node's poller: model, version, ranks and event ports.
+//! The settings that engines in pods reported to the node's poller: model, version, ranks and event
+//! ports.
 //!
-//! An answer stays valid until the next one, however many calls fail. Until a node has heard an engine, the answer that
-//! its registered worker contains counts. So no worker falls back to its command line and loses its blocks.
+//! A report stays valid until the next one, however many calls fail. Until a node receives an
+//! engine's first report, it uses the values in the registered worker. This prevents a worker from
+//! falling back to its command line and losing its blocks.
 
 use std::collections::BTreeMap;
 
 use kvindex_core::EngineKind;
 use kvindex_engines::{EngineAddress, EngineDescription, EventSocket};
 
-/// The event ports of one rank. They are wider than a port, so that the check of the definition sees an overflow.
+/// The event ports of one rank. They are `u32`, so that validating the definition detects a port
+/// above 65535.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RankPorts {
     pub(crate) rank: u32,
@@ -30,10 +33,11 @@ impl RankPorts {
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::Endpoint;
 
-/// The last answer of each engine, by worker id.
+/// Maps each worker id to the settings that its engine last reported.
 pub type KnownFacts = BTreeMap<String, EngineFacts>;
 
-/// The part of an engine's answer that defines its worker. A value is `None` if the engine does not tell it.
+/// The engine-reported settings that define a worker. A value is `None` if the engine does not
+/// report it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EngineFacts {
     pub(crate) kind: Option<EngineKind>,
@@ -42,12 +46,12 @@ pub struct EngineFacts {
     pub(crate) role: Option<String>,
     /// The ranks that requests to the engine's address reach.
     pub(crate) ranks: Option<Vec<u32>>,
-    /// The ranks that publish on the engine's host, or on all addresses of theirs.
+    /// The ports of the ranks that publish on the engine's host or on a wildcard address.
     pub(crate) publishers: Vec<RankPorts>,
 }
 
 impl EngineFacts {
-    /// Returns the facts in the answer of the engine at this address.
+    /// Extracts the facts from the `description` reported by `engine`.
     pub fn of_description(description: &EngineDescription, engine: &EngineAddress) -> Self {
         let port = |socket: &Option<EventSocket>| {
             socket
@@ -72,12 +76,14 @@ impl EngineFacts {
         }
     }
 
-    /// Returns true if the server has the routes of vLLM or SGLang. A router may list their models, but has no version.
+    /// Returns true if the server was identified as vLLM or SGLang. A router may list their models,
+    /// but reports no version.
     pub(crate) fn show_engine(&self) -> bool {
         self.kind.is_some() && self.version.is_some()
     }
 
-    /// Returns the answer from which a discovered worker was defined. Only an answer gives vLLM or SGLang a version.
+    /// Reconstructs the facts from which a discovered worker was defined. Returns `None` for a vLLM
+    /// or SGLang worker without a version, because only the engine's report provides one.
     pub fn of_worker(worker: &WorkerDefinition) -> Option<Self> {
         let spec = &worker.spec;
         if spec.engine_version.is_none() && spec.engine != EngineKind::Other {

@@ -1,5 +1,5 @@
-//! Watches an `InferencePool` (`inference.networking.k8s.io/v1`) with the pods that it selects and its objectives.
-//! While the API server is unreachable, the last known ones stay in use.
+//! Watches an `InferencePool` (`inference.networking.k8s.io/v1`) with the pods that it selects and
+//! its objectives. While the API server is unreachable, the last known ones stay in use.
 
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
@@ -18,24 +18,25 @@ use std::net::IpAddr;
 use crate::labels::LLM_D_LABEL;
 use crate::proxies::{self, PROXY_ROLE};
 
-/// Labels of llm-d and InferNex. They count only where a pod's worker has no role or group, or it has no worker.
+/// The role labels of llm-d and InferNex. These and the group label apply only if a pod has no
+/// worker, or its worker has no role or group.
 const ROLE_LABELS: [&str; 2] = [LLM_D_LABEL, proxies::ROLE_LABEL];
 const GROUP_LABEL: &str = "openfuyao.com/pdGroupID";
-/// Annotations with the pool's target ports that a pod serves, with commas: llm-d's, and the Gateway API's. The first
-/// that a pod has counts. Without one, a pod serves all ports.
+/// The annotations of llm-d and the Gateway API that list, separated by commas, the pool's target
+/// ports that a pod serves. The first one present wins. Without either, a pod serves all ports.
 const ACTIVE_PORTS: [&str; 2] = [
     "llm-d.ai/active-ports",
     "inference.networking.k8s.io/active-ports",
 ];
-/// The API groups that have `InferenceObjective`: the Gateway API's, and llm-d's. Of two objectives with one name, that
-/// of the later group counts.
+/// The API groups that define `InferenceObjective`: the Gateway API's and llm-d's. If two
+/// objectives share a name, the later group wins.
 const OBJECTIVE_GROUPS: [&str; 2] = ["inference.networking.x-k8s.io", "llm-d.ai"];
 const OBJECTIVE_VERSION: &str = "v1alpha2";
 
 /// A ready pod of an `InferencePool` that serves requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolPod {
-    /// Differs for pods that follow each other at one address.
+    /// The pod's UID, which distinguishes successive pods at one address.
     pub uid: String,
     /// The pod's primary address.
     pub ip: IpAddr,
@@ -45,7 +46,7 @@ pub struct PoolPod {
     pub role: Option<Role>,
     /// The P/D group in its labels.
     pub group: Option<String>,
-    /// Whether the pod is no engine, but the proxy that calls the pairs of its group.
+    /// Whether the pod is its P/D group's proxy rather than an engine.
     pub is_proxy: bool,
 }
 
@@ -101,8 +102,9 @@ impl InferencePool {
         self.name.split_once('/').unwrap_or(in_default)
     }
 
-    /// Calls `update` with the priority of each `InferenceObjective` of the pool after every change, without end. A
-    /// cluster need not have that kind; it is noticed within a minute once it is installed.
+    /// Calls `update` with the priority of each `InferenceObjective` of the pool after every
+    /// change. Runs forever. The resource kind need not be installed; a later installation is
+    /// detected within a minute.
     pub fn watch_objectives<'a>(
         &'a self,
         update: &'a (dyn Fn(BTreeMap<String, i32>) + Sync),
@@ -131,7 +133,7 @@ impl InferencePool {
                             objectives.filter_map(|objective| priority_of(&objective, pool));
                         update(of_pool.collect());
                     }
-                    // The cluster does not have the kind in this group.
+                    // `InferenceObjective` is not installed in this API group.
                     Err(watcher::Error::InitialListFailed(kube::Error::Api(status)))
                         if status.code == 404 => {}
                     Err(error) => tracing::warn!(
@@ -144,7 +146,7 @@ impl InferencePool {
         })
     }
 
-    /// Calls `update` with the ready pods after every change, without end.
+    /// Calls `update` with the ready pods after every change. Runs forever.
     pub fn watch<'a>(&'a self, update: &'a (dyn Fn(Vec<PoolPod>) + Sync)) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let client = &self.client;
@@ -224,7 +226,7 @@ fn ready_pods(api: Api<Pod>, spec: PoolSpec) -> BoxStream<'static, Vec<PoolPod>>
 }
 
 fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
-    // A terminating pod stays ready until its probe fails.
+    // Exclude terminating pods, which stay ready until their probe fails.
     let status = pod
         .status
         .as_ref()

@@ -1,6 +1,8 @@
-//! Finds the leader of a follower: the pod whose HTTP server passes requests to the follower's ranks.
+//! Finds the leader of a follower: the pod whose HTTP server passes requests to the follower's
+//! ranks.
 //!
-//! A wrong leader would send requests to another engine's cache. So a sign counts only if it fits exactly one pod.
+//! A wrong leader would send requests to another engine's cache, so a match is accepted only if it
+//! identifies exactly one pod.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,7 +16,7 @@ const GROUP_LABELS: [&str; 2] = [
     "leaderworkerset.sigs.k8s.io/group-index",
 ];
 
-/// Something that a leader and its followers have in common.
+/// A property that links a follower to its leader.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum LeaderSign<'a> {
     /// The values of [`GROUP_LABELS`].
@@ -47,7 +49,7 @@ impl<'a> Leaders<'a> {
         leaders
     }
 
-    /// Returns the follower's leader, or a sentence that says why there is none.
+    /// Returns the follower's leader, or a message that explains why none was found.
     pub(super) fn of(&self, follower: &EnginePod<'a>) -> Result<EnginePod<'a>, String> {
         let namespace = follower.pod.name.namespace.as_str();
         let mut found = follower_signs(follower)
@@ -55,7 +57,8 @@ impl<'a> Leaders<'a> {
             .filter_map(|sign| self.0.get(&(namespace, sign)));
         let mut matching = found.next().cloned();
         if let Some(pods) = &mut matching {
-            // During a rollout, the old and the new leader have the same signs.
+            // During a rollout, both the old and the new leader match. Prefer the one whose
+            // termination state equals the follower's.
             let is_of_same_rollout = |leader: &EnginePod<'_>| {
                 leader.pod.is_terminating() == follower.pod.is_terminating()
             };
@@ -96,7 +99,8 @@ fn engine<'a>(pod: &EnginePod<'a>) -> Option<LeaderSign<'a>> {
 fn leader_signs<'a>(leader: &EnginePod<'a>) -> Vec<LeaderSign<'a>> {
     let mut signs = vec![LeaderSign::HostName(&leader.pod.host_name)];
     signs.extend(group(leader).filter(|_| leader.pod.group_index() == Some(0)));
-    // With the host's network, pods that run no engine have the same address.
+    // Match by address only if the pod has engine flags. With host networking, pods that run no
+    // engine share the address.
     if let Some(layout) = leader.layout() {
         signs.extend(
             leader
@@ -115,7 +119,8 @@ fn leader_signs<'a>(leader: &EnginePod<'a>) -> Vec<LeaderSign<'a>> {
     signs
 }
 
-/// Returns the signs to try, in order. A follower that names its leader gets no other one while that pod is missing.
+/// Returns the properties by which to look up a follower's leader, in order. A follower that names
+/// its leader's pod is not matched to another leader while that pod is missing.
 fn follower_signs<'a>(follower: &EnginePod<'a>) -> Vec<LeaderSign<'a>> {
     if let Some(group) = group(follower) {
         return vec![group];
@@ -132,7 +137,8 @@ fn follower_signs<'a>(follower: &EnginePod<'a>) -> Vec<LeaderSign<'a>> {
         LeaderSign::HostName(host_name),
         LeaderSign::Coordinator(named),
     ];
-    // A name that ends with an ordinal is a pod's. Any other may be a Service's, which the leader need not name.
+    // A name that ends in `-0` identifies a pod. Any other may be a Service that the leader's
+    // command line does not mention, so fall back to matching by model and rank count.
     if !host_name.ends_with("-0") {
         signs.extend(engine(follower));
     }

@@ -1,11 +1,13 @@
-//! Finds inference engines in Kubernetes: pods become worker definitions, and each pod gets a [`Verdict`].
+//! Finds inference engines in Kubernetes: pods become worker definitions, and each pod gets a
+//! [`Verdict`].
 //!
 //! 1. [`connect`] and [`watch`] keep a [`View`] of the pods and Services, as plain types.
-//! 2. [`evaluate`] derives the workers from these and from the engines' own answers ([`EngineFacts`]).
+//! 2. [`evaluate`] derives the workers from these and from the engines' own answers
+//!    ([`EngineFacts`]).
 //! 3. [`plan`] compares them with the registered workers. The node applies the difference.
 //!
-//! Steps 2 and 3 are pure functions. [`survey`] lists and evaluates once, for the command line. [`InferencePool`] follows
-//! the pods behind a gateway, for the endpoint picker.
+//! Steps 2 and 3 are pure functions. [`survey`] lists and evaluates once, for the command line.
+//! [`InferencePool`] follows the pods behind a gateway, for the endpoint picker.
 
 mod addresses;
 mod api;

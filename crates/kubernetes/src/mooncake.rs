@@ -10,10 +10,11 @@ use crate::objects::Pod;
 
 /// The label of the master's pod.
 const MASTER_LABEL: &str = "openfuyao.com/kvmanager=mooncake";
-/// The name of its HTTP port.
+/// The name of the master's HTTP port.
 const PORT_NAME: &str = "http";
 
-/// Returns the HTTP addresses of the masters in discovery's namespace. A pod that names no port has `default_port`.
+/// Returns the HTTP addresses of the masters in discovery's namespace. A pod that names no port has
+/// `default_port`.
 ///
 /// # Errors
 /// Returns the cause if the pods cannot be listed, or if none of them has an address.

@@ -1,5 +1,5 @@
-//! Finds existing labels that resemble a selector term without matches: other values of its key, or the most similar
-//! key.
+//! Finds existing labels that resemble a selector term without matches: other values of its key, or
+//! the most similar key.
 
 use std::collections::BTreeMap;
 
@@ -80,7 +80,7 @@ fn suggest(
         }
         return format!("found {}", shown.join(", "));
     }
-    // Deployments use the same names with different prefixes.
+    // Ignore the key's prefix, because deployments use the same names with different prefixes.
     let name = |key: &str| key.rsplit('/').next().unwrap_or(key).to_ascii_lowercase();
     let similarity = |known: &str| strsim::jaro_winkler(&name(known), &name(key));
     let candidates = values

@@ -1,5 +1,5 @@
-//! The fields of pods, Services and EndpointSlices that discovery uses. Storing only these saves memory, and lets tests
-//! do without the types of the Kubernetes API.
+//! The fields of pods, Services and EndpointSlices that discovery uses. Storing only these saves
+//! memory, and lets tests do without the types of the Kubernetes API.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,20 +23,19 @@ impl std::fmt::Display for ObjectName {
     }
 }
 
-/// A pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Pod {
-    /// StatefulSets reuse it for later pods.
+    /// The pod's namespace and name, which a StatefulSet reuses for later pods.
     pub(crate) name: ObjectName,
     /// The first part of the pod's DNS name.
     pub(crate) host_name: String,
-    /// Unique for all time.
+    /// The pod's UID, which is never reused.
     pub(crate) uid: String,
     pub(crate) labels: BTreeMap<String, String>,
-    /// Only the annotations named by the settings. They are read because label values must not contain the slash of
-    /// many model names.
+    /// The annotations that discovery uses. They are an alternative to labels, whose values cannot
+    /// contain the slash in many model names.
     pub(crate) annotations: BTreeMap<String, String>,
-    /// The primary address comes first.
+    /// The pod's IP addresses, primary address first.
     pub(crate) addresses: Vec<IpAddr>,
     /// `Pending`, `Running`, `Succeeded`, `Failed` or `Unknown`.
     pub(crate) phase: String,
@@ -46,7 +45,7 @@ pub(crate) struct Pod {
     pub(crate) ready: bool,
     /// Creation time in seconds since the epoch; decides which of two pods is newer.
     pub(crate) created: i64,
-    /// Sidecars come last.
+    /// The pod's containers, with sidecars last.
     pub(crate) containers: Vec<Container>,
 }
 
@@ -71,17 +70,16 @@ impl Pod {
     }
 }
 
-/// A container of a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Container {
     pub(crate) name: String,
     /// Declared TCP ports.
     pub(crate) ports: Vec<Port>,
-    /// The engine that the image's name shows.
+    /// The engine kind that the image's name suggests.
     pub(crate) image: Option<EngineKind>,
-    /// A program on the command line that is no engine.
+    /// A recognized program on the command line that is not an engine.
     pub(crate) other_program: Option<OtherProgram>,
-    /// `None` if the command line shows no engine.
+    /// The engine settings on the command line; `None` if it shows no engine.
     pub(crate) flags: Option<EngineFlags>,
     /// The current run; `None` if the container is not running.
     pub(crate) run: Option<ContainerRun>,
@@ -103,7 +101,7 @@ impl Container {
     }
 }
 
-/// One run of a container. It differs from the previous run in the same pod.
+/// Identifies one run of a container. The value changes with each restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ContainerRun {
     /// Start time in seconds since the epoch.
@@ -117,7 +115,7 @@ pub(crate) struct ContainerRun {
 /// A declared port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Port {
-    /// Empty if the port has no name.
+    /// The port's name; empty if it has none.
     pub(crate) name: String,
     pub(crate) number: u16,
 }
@@ -149,7 +147,8 @@ pub struct KubeObjects {
     pub(crate) services: Vec<std::sync::Arc<KubeService>>,
     /// EndpointSlices of all Services of the namespace.
     pub(crate) slices: Vec<std::sync::Arc<Slice>>,
-    /// When they were read, in seconds since the epoch. A pod on a lost node ends without any change of its object.
+    /// When the objects were read, in seconds since the epoch. Needed because a pod on a lost node
+    /// ends without any change to its object.
     pub(crate) read_at: i64,
 }
 

@@ -1,5 +1,5 @@
-//! Computes the changes that make the registered workers match the discovered engines. This is a pure function;
-//! the node applies the changes.
+//! Computes the changes that make the registered workers match the discovered engines. This is a
+//! pure function; the node applies the changes.
 
 use std::collections::BTreeSet;
 
@@ -14,21 +14,24 @@ use kvindex_engines::workers::WorkerDefinition;
 pub struct KnownWorker {
     /// Its definition.
     pub definition: WorkerDefinition,
-    /// False if a file or a call has registered it. Discovery does not change such a worker.
+    /// Whether discovery registered the worker. Discovery does not change workers from the
+    /// configuration file or the API.
     pub is_discovered: bool,
 }
 
-/// Changes, in the order in which they must be applied: a worker leaves an endpoint before another one takes it over.
+/// Changes, in the order in which they must be applied: a worker leaves an endpoint before another
+/// one takes it over.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ReconcilePlan {
     /// Workers to unregister.
     pub unregister: Vec<WorkerDefinition>,
     /// Workers to register, or to update with a new definition.
     pub register: Vec<WorkerDefinition>,
-    /// Number of workers that have no engine but stay registered, because the watches are not current or the settings
-    /// have not found any engine yet.
+    /// Number of workers that have no engine but stay registered, because the watches are not
+    /// current or the settings have not found any engine yet.
     pub kept: usize,
-    /// Workers that another source registered under the id of a discovered engine. They are not changed.
+    /// Workers that another source registered under the id of a discovered engine. They are not
+    /// changed.
     pub foreign: Vec<WorkerId>,
 }
 
@@ -50,9 +53,10 @@ pub enum SettingsState {
 
 /// Compares the discovered engines with the registered workers.
 ///
-/// A worker is unregistered only if the watches that show its absence are current: the pod watch if its pod is gone,
-/// also the Service watches if its pod is no longer selected. While the settings are untried and find no engine, only
-/// workers whose pods have ended are unregistered, because the selector may be wrong.
+/// A worker is unregistered only if the watches that show its absence are current: the pod watch if
+/// its pod is gone, also the Service watches if its pod is no longer selected. While the settings
+/// are untried and find no engine, only workers whose pods have ended are unregistered, because the
+/// selector may be wrong.
 pub fn plan(
     found: &Evaluation,
     known: &[KnownWorker],

@@ -1,5 +1,5 @@
-//! Detects whether a ZeroMQ publisher listens on a port, with one connection that ends during the handshake. A
-//! publisher does not count it as a subscriber.
+//! Detects whether a ZeroMQ publisher listens on a port, with one connection that ends during the
+//! handshake. A publisher does not count it as a subscriber.
 
 use std::io;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Recognizes the programs that often run in an engine's image, and are no engine. They must get neither requests nor the
-//! engines' API key.
+//! Recognizes programs that often run in an engine's image but are not engines. They must receive
+//! neither requests nor the engines' API key.
 
 use super::shell::{self, Variables};
 
@@ -30,7 +30,7 @@ impl OtherProgram {
         let has = |prefix: &str| words.iter().any(|word| word.starts_with(prefix));
         let is_named = |names: &[&str]| names.iter().any(|name| program.contains(name));
         let joins_ray = program == "ray" && has("start") && !has("--head");
-        // The second flag is that of vLLM's multi-node-serving.sh.
+        // `--ray_address` is a flag of vLLM's multi-node-serving.sh.
         if joins_ray || has("--ray_address") {
             return Some(Self::RayWorker);
         }
@@ -44,7 +44,8 @@ impl OtherProgram {
     }
 }
 
-/// Returns the file name of a command's program, or of the script or module that an interpreter runs.
+/// Returns the file name of a command's program, or of the script or module that an interpreter
+/// runs.
 fn program_of(words: &[String]) -> Option<&str> {
     let operands = words.iter().take_while(|word| !word.starts_with("--"));
     let mut names = operands

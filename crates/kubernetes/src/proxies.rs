@@ -1,5 +1,5 @@
-//! Finds the proxies of InferNex's P/D groups. Its decode pods have no sidecar: each group has one more pod,
-//! which calls both engines of a pair.
+//! Finds the proxies of InferNex's P/D groups. Its decode pods have no sidecar: each group has one
+//! more pod, which calls both engines of a pair.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(crate) const PROXY_ROLE: &str = "leader";
 const PORT_NAME: &str = "proxy-port";
 const DEFAULT_PORT: u16 = 8000;
 
-/// The pods that belong together. InferNex's label for the group is optional, so the model's label counts too.
+/// Identifies a P/D group. Includes the model label, because InferNex's group label is optional.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct GroupKey<'a> {
     namespace: &'a str,
@@ -38,8 +38,8 @@ impl<'a> GroupKey<'a> {
 pub(super) struct Proxies<'a>(BTreeMap<GroupKey<'a>, String>);
 
 impl<'a> Proxies<'a> {
-    /// Keeps the oldest ready proxy of each group. A newer one may still be starting, because a proxy has no readiness
-    /// probe.
+    /// Keeps the oldest ready proxy of each group. A newer one may still be starting, because a
+    /// proxy has no readiness probe.
     pub(super) fn new(pods: impl Iterator<Item = &'a Pod>, config: &DiscoveryConfig) -> Self {
         let mut ready =
             Vec::from_iter(pods.filter(|pod| is_proxy(pod) && pod.ready && !pod.is_terminating()));

@@ -1,8 +1,8 @@
 //! Decides which data-parallel ranks a pod has, and on which ports they publish events, if they do.
 //!
-//! For example, an engine has 8 ranks in two pods. With `--data-parallel-size-local 4`, the leader runs the ranks 0 to 3
-//! and may publish for those, but its server reaches all 8. With `--data-parallel-hybrid-lb` as well, it reaches only
-//! its own.
+//! For example, an engine has 8 ranks in two pods. With `--data-parallel-size-local 4`, the leader
+//! runs the ranks 0 to 3 and may publish for those, but its server reaches all 8. With
+//! `--data-parallel-hybrid-lb` as well, it reaches only its own.
 
 use kvindex_core::limits::MAX_DP_RANKS;
 use kvindex_engines::workers::RankRouting;
@@ -23,7 +23,8 @@ pub(super) struct PodRanks {
     pub(super) is_first_known: bool,
 }
 
-/// Returns the ranks of a pod, or the reason why it has none. `facts` is the answer of the pod's own engine.
+/// Returns the ranks of a pod, or the reason why it has none. `facts` holds the settings that the
+/// pod's own engine reported.
 pub(super) fn ranks_of(pod: &EnginePod<'_>, facts: &EngineFacts) -> Result<PodRanks, Verdict> {
     let layout = pod.layout().cloned().unwrap_or_default();
     if layout.local == Some(0) && layout.is_follower {
@@ -44,7 +45,8 @@ pub(super) fn ranks_of(pod: &EnginePod<'_>, facts: &EngineFacts) -> Result<PodRa
             reason: format!("the engine has {end} ranks, the limit is {MAX_DP_RANKS}"),
         });
     }
-    // A server's metrics may count its ranks from 0, and one with a port for each rank tells only the first.
+    // The flags are more reliable in two cases: a server's metrics may number its ranks from 0, and
+    // a server with a port for each rank reports only the first.
     let flags_know_better =
         layout.first.is_some() && !layout.reaches_all || layout.routing == RankRouting::PortPerRank;
     let all = match (&facts.ranks, layout.total) {
@@ -72,13 +74,15 @@ fn local_count(
         0 => facts.ranks.as_ref().map(Vec::len),
         publishers => Some(publishers),
     };
-    // Either number may include the ranks of other pods: InferNex's label does, and so does the answer of a leader.
+    // Take the smaller count, because either may include the ranks of other pods: InferNex's label
+    // does, and so does a leader's report.
     let bounds = [labelled_count(pod)?, told.map(|ranks| ranks as u32)];
     let count = bounds.into_iter().flatten().min().or(layout.total);
     Ok(count.unwrap_or(1).max(1))
 }
 
-/// Returns the event ports of `count` ranks. The engine's answer counts, unless a named port contradicts it.
+/// Returns the event ports of `count` ranks. Uses the ports that the engine reported, unless the
+/// declared port contradicts them.
 fn streams_of(
     pod: &EnginePod<'_>,
     facts: &EngineFacts,
@@ -91,7 +95,8 @@ fn streams_of(
     } else {
         vec![first_rank(pod, first)?]
     };
-    // A leader also lists the ranks of its followers, and a server with a port for each rank lists only the first.
+    // A leader also lists the ranks of its followers, and a server with a port for each rank lists
+    // only the first.
     streams.truncate(count);
     while streams.len() < count {
         streams.push(streams[streams.len() - 1].plus(1));
@@ -104,7 +109,8 @@ fn is_port_of(declared: u16, first: &RankPorts) -> bool {
     [first.publish, first.publish.wrapping_sub(first.rank)].contains(&declared.into())
 }
 
-/// Returns the ports of the pod's first rank by its named ports and its command line, or the reason why it has none.
+/// Derives the event ports of the pod's first rank from its declared ports and its command line, or
+/// returns the reason why there are none.
 fn first_rank(pod: &EnginePod<'_>, rank: u32) -> Result<RankPorts, String> {
     let at_rank = |publish: u16, replay: Option<u16>| {
         RankPorts {
@@ -124,7 +130,8 @@ fn first_rank(pod: &EnginePod<'_>, rank: u32) -> Result<RankPorts, String> {
     let replay =
         declared_replay_port(pod).or(events.as_ref().ok().and_then(|events| events.replay));
     match (pod.declared_port, events) {
-        // The script has subtracted the first rank from the ports, so that all pods publish on the declared one.
+        // The script has subtracted the first rank from the ports, so that all pods publish on the
+        // declared one.
         (Some(port), Ok(events))
             if u32::from(port) == at_rank(events.publish, None).publish && rank > 0 =>
         {

@@ -1,4 +1,4 @@
-//! Finds a pod's role and engine in the labels that existing deployments use.
+//! Determines a pod's role from its command line, or from the labels that existing deployments use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,15 +7,17 @@ use kvindex_scheduler::Role;
 use super::engine_pod::EnginePod;
 use super::labels::LLM_D_LABEL;
 
-/// Labels of AIBrix, Kthena and Dynamo. Their values are free, so only `prefill` and `decode` count.
+/// The role labels of AIBrix, Kthena and Dynamo. Their values are free-form, so only `prefill` and
+/// `decode` are accepted.
 const FREE_LABELS: [&str; 3] = [
     "role-name",
     "modelserving.volcano.sh/role",
     "nvidia.com/dynamo-sub-component-type",
 ];
 
-/// Returns the value of the role label that a serving platform has set. llm-d also labels engines that run both stages
-/// as `decode`, so this value counts only if `server` has a prefill pod.
+/// Returns the value of a serving platform's role label. llm-d also uses `decode` for engines that
+/// run both stages, so that value is accepted only if a prefill pod exists for the model of
+/// `server`.
 pub(super) fn of_platforms<'a>(
     label: impl Fn(&str) -> Option<&'a str>,
     server: &EnginePod<'_>,
@@ -31,15 +33,15 @@ pub(super) fn of_platforms<'a>(
     llm_d.or_else(|| free.find(is_one_stage))
 }
 
-/// Returns the role by a pod's command line. A connector of vLLM may also be a producer or a consumer for a store, so
-/// its role counts only if another pod has the other one.
+/// Derives the role from a pod's command line. A vLLM connector may also be a producer or consumer
+/// for a store, so its role is accepted only if another pod has the opposite role.
 pub(super) fn of_flags(pod: &EnginePod<'_>, stages: &Stages<'_>) -> Option<Role> {
     let flags = pod.flags()?;
     let is_paired = stages.producers.has_one_for(pod) && stages.consumers.has_one_for(pod);
     flags.stage.filter(|_| flags.is_sglang || is_paired)
 }
 
-/// The models that have pods for one stage only.
+/// The models that have prefill-only or decode-only pods.
 #[derive(Debug)]
 pub(super) struct Stages<'a> {
     llm_d_prefills: PodModels<'a>,
@@ -64,7 +66,7 @@ impl<'a> Stages<'a> {
     }
 }
 
-/// Namespace and model of some pods. A model is `None` if its name is unknown.
+/// The models of a set of pods, grouped by namespace. A model is `None` if its name is unknown.
 #[derive(Debug)]
 struct PodModels<'a>(BTreeMap<&'a str, BTreeSet<Option<&'a str>>>);
 
@@ -80,7 +82,8 @@ impl<'a> PodModels<'a> {
         Self(models)
     }
 
-    /// Returns whether the pod's namespace has one of these pods that may serve the same model.
+    /// Returns whether the set contains a pod in the namespace of `pod` that may serve the same
+    /// model.
     fn has_one_for(&self, pod: &EnginePod<'_>) -> bool {
         let Some(models) = self.0.get(pod.pod.name.namespace.as_str()) else {
             return false;

@@ -1,5 +1,5 @@
-//! Parses and matches label selectors such as `a=b,c!=d,e in (f,g),!h`. The `kube` crate can send a selector to a
-//! server, but can neither parse one nor report which of its terms a pod fails.
+//! Parses and matches label selectors such as `a=b,c!=d,e in (f,g),!h`. The `kube` crate can send a
+//! selector to a server, but can neither parse one nor report which of its terms a pod fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,4 +1,5 @@
-//! Tracks whether each discovered engine is loading, sends events, or is ready but silent. Logs every change of state.
+//! Tracks whether each discovered engine is loading, sends events, or is ready but silent. Logs
+//! every change of state.
 
 use kvindex_scheduler::Role;
 use std::collections::BTreeMap;
@@ -9,7 +10,8 @@ use kvindex_core::WorkerId;
 use super::definition::FoundEngine;
 use super::probe::PortState;
 
-/// Time after which a ready engine without events is logged. It may simply have had no requests yet.
+/// Time after which a ready engine without events is logged. It may simply have had no requests
+/// yet.
 const SILENT_AFTER: Duration = Duration::from_secs(60);
 
 /// State of a discovered engine.
@@ -24,7 +26,8 @@ pub enum EngineState {
     Emitting,
     /// The pod is ready, but no events have arrived.
     Silent,
-    /// No events are expected: the engine has no stream, or is a decode engine, whose prefix cache is usually off.
+    /// No events are expected: the engine has no stream, or is a decode engine, whose prefix cache
+    /// is usually off.
     WithoutEvents,
     /// A decode engine that reports blocks: its prefix cache is on, so answers will list it.
     EmittingDecode,
@@ -51,8 +54,8 @@ struct TrackedEngine {
 }
 
 impl EngineStates {
-    /// Updates the state of every engine. `has_events` returns whether any event of the engine has been applied, `port`
-    /// returns the state of its event port.
+    /// Updates the state of every engine. `has_events` returns whether any event of the engine has
+    /// been applied, `port` returns the state of its event port.
     pub fn update(
         &mut self,
         found: &BTreeMap<WorkerId, FoundEngine>,
@@ -105,7 +108,8 @@ fn state_with_events(engine: &FoundEngine) -> EngineState {
     }
 }
 
-/// `ready` is the time for which the engine's pod has been ready.
+/// Returns the state of an engine that has sent no events. `ready` is how long its pod has been
+/// ready.
 fn state_without_events(engine: &FoundEngine, ready: Option<Duration>) -> EngineState {
     match ready {
         Some(_) if decodes(engine) || engine.definition.lacks_events() => {

@@ -1,5 +1,5 @@
-//! Explains what discovery finds in a cluster: the verdict on every pod, and existing labels that resemble the terms of
-//! a selector without matches. Needs no running node.
+//! Explains what discovery finds in a cluster: the verdict on every pod, and existing labels that
+//! resemble the terms of a selector without matches. Needs no running node.
 
 use futures_util::future::BoxFuture;
 use std::fmt::Write;
@@ -69,7 +69,8 @@ impl From<DiscoveryFailure> for SurveyError {
 /// Reads the pods of the configured cluster and evaluates them as discovery does.
 ///
 /// # Errors
-/// Returns an error if no cluster is configured, or if the API server does not respond or denies access.
+/// Returns an error if no cluster is configured, or if the API server does not respond or denies
+/// access.
 pub fn survey(config: &DiscoveryConfig) -> BoxFuture<'_, Result<Survey, SurveyError>> {
     Box::pin(async move {
         let connection = api::connect(config).await?;
@@ -97,7 +98,8 @@ fn terms(selector: Option<&Selector>, labels: &[&Labels]) -> Vec<NearTerm> {
         .unwrap_or_default()
 }
 
-/// Returns the same text as [`Survey::nearest_text`], based on the labels of one page of pods and Services.
+/// Returns the same text as [`Survey::nearest_text`], based on the labels of one page of pods and
+/// Services.
 pub fn nearest_labels(config: &DiscoveryConfig) -> BoxFuture<'_, Result<String, DiscoveryFailure>> {
     Box::pin(async move {
         let connection = api::connect(config).await?;
@@ -128,7 +130,8 @@ fn format_suggestions(
 }
 
 impl Survey {
-    /// Returns the selector terms without matches, each with similar existing labels, to be appended to a sentence.
+    /// Returns the selector terms without matches, each with similar existing labels, to be
+    /// appended to a sentence.
     #[must_use]
     pub fn nearest_text(&self) -> String {
         format_suggestions(&self.pod_terms, &self.service_terms, self.selection.pods)

@@ -1,4 +1,4 @@
-//! What a pod says about its engine's transfers: its labels, and its command line.
+//! Reads an engine's KV transfer settings from its pod's labels and command line.
 
 use kvindex_engines::workers::{RawWorker, TransferSettings, WorkerDefinition, WrittenChoice};
 
@@ -27,8 +27,8 @@ pub(crate) fn has_weights_label(pod: &Pod) -> bool {
     text.is_some_and(|text| !text.is_empty())
 }
 
-/// Writes the pod's labels into its worker. `server` serves the pod's requests. A port or a connector that cannot be read
-/// gets a note, because the engine can serve requests without it.
+/// Copies the pod's transfer labels into `worker`. `server` serves the pod's requests. An invalid
+/// port or connector only adds a note, because the engine can serve requests without it.
 pub(super) fn state_labels(
     pod: &EnginePod<'_>,
     server: &EnginePod<'_>,
@@ -54,7 +54,8 @@ pub(super) fn state_labels(
         }
         connector => worker.connector = connector,
     }
-    // A follower's ranks listen in its own pod, but its address, and the account of its engine, are those of its leader.
+    // Set a follower's peer host explicitly. Its ranks listen in its own pod, but its address and
+    // reported settings come from its leader.
     if pod.is_follower() && (worker.peer_port > 0 || has_peer_tier(pod)) {
         let own = settings_of(pod).and_then(|settings| settings.peer_host.clone());
         let host = own.or_else(|| pod.ip().map(|ip| ip.to_string()));
@@ -62,7 +63,8 @@ pub(super) fn state_labels(
     }
 }
 
-/// Returns what the command line of `server` says; `None` if its engine has no part in transfers.
+/// Returns the transfer settings from the command line of `server`; `None` if its engine takes no
+/// part in transfers.
 pub(super) fn of_command_line(
     server: &EnginePod<'_>,
     worker: &WorkerDefinition,

@@ -1,4 +1,5 @@
-//! Verdicts on pods: whether each one is an engine, and if not, why. Reasons are available as text and as fields.
+//! Verdicts on pods: whether each one is an engine, and if not, why. Reasons are available as text
+//! and as fields.
 
 use kvindex_engines::workers::WorkerDefinition;
 use serde::Serialize;
@@ -54,7 +55,8 @@ pub enum Verdict {
         /// What the pod runs, or the setting to change.
         reason: String,
     },
-    /// The pod is a part of another pod's engine, and needs no worker of its own. That is no error.
+    /// The pod is a part of another pod's engine, and needs no worker of its own. This is not an
+    /// error.
     Part {
         /// The part that the pod runs.
         reason: String,
@@ -96,7 +98,7 @@ impl PodReport {
         }
     }
 
-    /// Adds the facts of the pod's worker.
+    /// Copies the role, ranks and event endpoints of the pod's worker into the report.
     pub(super) fn describe(&mut self, worker: &WorkerDefinition) {
         self.role = worker.spec.role.clone().unwrap_or_default();
         self.ranks = worker.ranks().into_iter().map(|rank| rank.0).collect();
@@ -183,8 +185,8 @@ pub struct ServiceReport {
 }
 
 impl Selection {
-    /// Returns why the settings find no engine and how to correct them. Returns `None` if they find engines, or if the
-    /// selected pods are starting or ending.
+    /// Returns why the settings find no engine and how to correct them. Returns `None` if they find
+    /// engines, or if the selected pods are starting or ending.
     #[must_use]
     pub fn no_engines_reason(&self) -> Option<String> {
         let all_ended = self.selected > 0 && self.selected == self.ended;

@@ -1,5 +1,5 @@
-//! Objects received from the watches, and whether they are complete and current. No worker may be unregistered because
-//! a list is incomplete or a watch fails.
+//! Objects received from the watches, and whether they are complete and current. No worker may be
+//! unregistered because a list is incomplete or a watch fails.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ enum SyncState {
     Incomplete,
     /// Complete and current.
     Synced,
-    /// The watch has been failing since then. The objects were complete before.
+    /// The objects were complete, but the watch has been failing from `since` on.
     Failing { since: Instant },
 }
 
@@ -137,12 +137,13 @@ impl View {
     }
 }
 
-/// Conclusions that the state of the watches allows.
+/// Which watches are current, so that an absence from the view can be trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WatchHealth {
-    /// Whether pods missing from the view are gone.
+    /// Whether the pod watch is current, so that a pod missing from the view is really gone.
     pub pods: bool,
-    /// Whether pods that no Service in the view selects are not selected.
+    /// Whether the Service watches are current, so that a pod that no Service in the view selects
+    /// is really unselected.
     pub selection: bool,
 }
 

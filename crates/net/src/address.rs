@@ -1,5 +1,5 @@
-//! Parses and formats `host:port` addresses of the configuration, of other nodes and of engines, and decides which
-//! addresses may be announced to other machines.
+//! Parses and formats `host:port` addresses of the configuration, of other nodes and of engines,
+//! and decides which addresses may be announced to other machines.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -166,7 +166,7 @@ fn split(text: &str) -> Result<(Host, Option<u16>), AddressError> {
         return Err(AddressError::Empty);
     }
     let port = |text: &str| {
-        // `parse` accepts a sign.
+        // Check for digits first, because `parse` accepts a sign.
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         digits
             .then(|| text.parse::<u16>().ok())
@@ -245,8 +245,8 @@ impl From<SocketAddr> for HostPort {
     }
 }
 
-/// Converts an IPv4-mapped IPv6 address, as dual-stack sockets report IPv4 clients, to IPv4. Each client then has one
-/// address.
+/// Converts an IPv4-mapped IPv6 address, as dual-stack sockets report IPv4 clients, to IPv4. Each
+/// client then has one address.
 #[must_use]
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
@@ -271,7 +271,7 @@ pub enum AddressScope {
 }
 
 impl AddressScope {
-    /// Returns the reach of an address.
+    /// Returns the scope of an IP address.
     #[must_use]
     pub fn of(ip: IpAddr) -> Self {
         let ip = ip.to_canonical();
@@ -288,9 +288,9 @@ impl AddressScope {
         }
     }
 
-    /// Returns the reason why an address must not be announced to other nodes; `None` if it may be. A loopback address
-    /// may be announced if the scope of the node's `listener` is loopback too, because then all nodes run on this
-    /// machine.
+    /// Returns the reason why an address must not be announced to other nodes; `None` if it may be.
+    /// A loopback address may be announced if the scope of the node's `listener` is loopback too,
+    /// because then all nodes run on this machine.
     #[must_use]
     pub fn why_not_advertisable(self, listener: Self) -> Option<&'static str> {
         match self {

@@ -1,5 +1,5 @@
-//! Selects the address that this node announces to others if none is configured: the source address that the kernel
-//! uses for outgoing packets, otherwise an address of an interface.
+//! Selects the address that this node announces to others if none is configured: the source address
+//! that the kernel uses for outgoing packets, otherwise an address of an interface.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
@@ -46,7 +46,8 @@ impl IpFamily {
     }
 }
 
-/// Addresses reserved for documentation. No packet is sent to them; the kernel only selects the source address.
+/// Addresses reserved for documentation. No packet is sent to them; the kernel only selects the
+/// source address.
 const ROUTE_PROBE_TARGETS: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), 9),
     SocketAddr::new(
@@ -55,7 +56,8 @@ const ROUTE_PROBE_TARGETS: [SocketAddr; 2] = [
     ),
 ];
 
-/// Returns an address of this machine at which others reach a listener on `bound`, which is an unspecified address.
+/// Returns an address of this machine at which others reach a listener on `bound`, which is an
+/// unspecified address.
 ///
 /// # Errors
 /// Returns an error if the machine has no such address of the family. The text lists its addresses.
@@ -72,8 +74,8 @@ pub fn own_address(bound: IpAddr, family: IpFamily) -> Result<IpAddr, String> {
     choose(&routed, &up, bound, family)
 }
 
-/// Returns the address that others use for a listener on `bound`: the configured one, with the listener's port if it
-/// has none; otherwise `bound` or an address of this machine.
+/// Returns the address that others use for a listener on `bound`: the configured one, with the
+/// listener's port if it has none; otherwise `bound` or an address of this machine.
 ///
 /// # Errors
 /// Returns an error if there is no address that others can reach.
@@ -110,8 +112,8 @@ fn source_address_for(target: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Prefers the kernel's source addresses: on a machine with bridges and tunnels, they belong to the interface that
-/// leads to other machines.
+/// Chooses the address to advertise. Prefers the kernel's source addresses, because on a machine
+/// with bridges and tunnels they belong to the interface that leads to other machines.
 fn choose(
     routed: &[IpAddr],
     interfaces: &[IpAddr],
@@ -279,7 +281,7 @@ mod tests {
                 .unwrap_err()
                 .contains("is empty")
         );
-        // Only if this machine has such an address.
+        // Skip the check if this machine has no routable IPv4 address.
         if let Ok(own) = advertised(None, "0.0.0.0:9591") {
             assert!(
                 own.ends_with(":9591") && !own.starts_with("0.0.0.0"),

@@ -1,5 +1,6 @@
-//! Connects to a host with several addresses, some of which may not respond: Happy Eyeballs (RFC 8305). IPv6 and IPv4
-//! alternate. A new attempt starts 250 ms after the previous one, or when one fails. The first connection is used.
+//! Connects to a host with several addresses, some of which may not respond: Happy Eyeballs (RFC
+//! 8305). IPv6 and IPv4 alternate. A new attempt starts 250 ms after the previous one, or when one
+//! fails. The first connection is used.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -17,8 +18,8 @@ use super::remote::Remote;
 /// Delay between the starts of two attempts, as recommended by RFC 8305.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Maximum number of addresses that are tried. Eight attempts start within two seconds; a name with more addresses is
-/// not a single host.
+/// Maximum number of addresses that are tried. Eight attempts start within two seconds; a name with
+/// more addresses is not a single host.
 const MAX_TARGETS: usize = 8;
 
 /// Why no connection was made.
@@ -40,8 +41,8 @@ impl DialError {
     }
 }
 
-/// Connects to `host:port` with the socket options of a peer link. Resolves the name each time, because a pod that
-/// moved has a new address.
+/// Connects to `host:port` with the socket options of a peer link. Resolves the name each time,
+/// because a pod that moved has a new address.
 pub async fn dial(address: &str, timeout: Duration) -> Result<TcpStream, DialError> {
     let deadline = Instant::now() + timeout;
     let address =
@@ -79,8 +80,8 @@ pub async fn resolve(
     }
 }
 
-/// Alternates between the address families, beginning with the family of the first address. Keeps the resolver's order
-/// within each family.
+/// Alternates between the address families, beginning with the family of the first address. Keeps
+/// the resolver's order within each family.
 fn interleaved(found: impl IntoIterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut families = [Vec::new(), Vec::new()];
     let mut first_is_v6 = None;

@@ -1,8 +1,9 @@
 //! ZeroMQ endpoints of engines: which side binds, and the ports of data-parallel ranks.
 //!
-//! An engine's publisher binds an endpoint that contains `*` or `::`, and *connects* to any other TCP address. kvindex
-//! does the opposite: it connects to an endpoint with a host, and binds one without a host of its own (`*`, `0.0.0.0`,
-//! `[::]`), to which the engine connects. `bind+tcp://` binds one address of this machine.
+//! An engine's publisher binds an endpoint that contains `*` or `::`, and *connects* to any other
+//! TCP address. kvindex does the opposite: it connects to an endpoint with a host, and binds one
+//! without a host of its own (`*`, `0.0.0.0`, `[::]`), to which the engine connects. `bind+tcp://`
+//! binds one address of this machine.
 //!
 //! Engines always bind their replay socket, so kvindex always connects to it.
 
@@ -17,7 +18,8 @@ const BIND: &str = "bind+";
 /// A checked endpoint of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Endpoint {
-    /// `tcp://host:port` to connect to. The host is a name, an IPv4 address or a bracketed IPv6 address.
+    /// `tcp://host:port` to connect to. The host is a name, an IPv4 address or a bracketed IPv6
+    /// address.
     Tcp {
         /// Host of the engine.
         host: String,
@@ -26,7 +28,8 @@ pub enum Endpoint {
     },
     /// `ipc://path` to connect to; engines always bind these.
     Local(String),
-    /// Address to bind, for an engine that connects to it: `*`, or an IP address of this machine, IPv6 in brackets.
+    /// Address to bind, for an engine that connects to it: `*`, or an IP address of this machine,
+    /// IPv6 in brackets.
     Bind {
         /// Local address.
         host: String,
@@ -96,7 +99,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns a key that is equal for equal endpoints. Host names are case-insensitive, paths are not.
+    /// Returns a key that is equal for equal endpoints. Host names are case-insensitive, paths are
+    /// not.
     pub fn dedup_key(&self) -> String {
         match self {
             Self::Tcp { .. } | Self::Bind { .. } => self.to_string().to_ascii_lowercase(),
@@ -136,10 +140,12 @@ impl Endpoint {
         }
     }
 
-    /// Returns the endpoint of rank `rank`, given rank 0's. Each rank uses the next TCP port, as in vLLM and SGLang.
+    /// Returns the endpoint of rank `rank`, given rank 0's. Each rank uses the next TCP port, as in
+    /// vLLM and SGLang.
     ///
     /// # Errors
-    /// Returns an error if the port would be above 65535, or if the endpoint has no port and `rank` is not 0.
+    /// Returns an error if the port would be above 65535, or if the endpoint has no port and `rank`
+    /// is not 0.
     pub fn for_rank(&self, rank: u32) -> Result<Self, String> {
         let port_of = |port: u16| {
             let number = u32::from(port) + rank;
@@ -190,7 +196,8 @@ fn check_host(text: &str, host: &str) -> Result<(), String> {
     if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
         return Err(format!("{text:?}: put an IPv6 address in brackets"));
     }
-    // `*` inside a name would be taken as part of the name, and looked up without end.
+    // Reject `*` inside a name. It would be treated as part of the name, and the lookup would be
+    // retried forever.
     if host != "*"
         && host
             .chars()

@@ -1,8 +1,9 @@
 //! Detects changes of files that a running node reloads: configuration, access file, certificates.
 //!
-//! The files are read every two seconds and their contents compared. Modification times do not suffice, because a
-//! changed file can have the same one. Neither do notifications of the operating system: network file systems send
-//! none, and Kubernetes replaces a symbolic link in the path of a mounted file instead of the file.
+//! The files are read every two seconds and their contents compared. Modification times do not
+//! suffice, because a changed file can have the same one. Neither do notifications of the operating
+//! system: network file systems send none, and Kubernetes replaces a symbolic link in the path of a
+//! mounted file instead of the file.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,8 +39,8 @@ impl<T: Clone + PartialEq + Send + 'static> FileWatcher<T> {
         }
     }
 
-    /// Like [`Self::changed`], but waits until two reads agree: for a file of which a part is valid too, and which may
-    /// be read while it is written.
+    /// Like [`Self::changed`], but waits until two consecutive reads agree. Use it for a file that
+    /// may look valid while it is only partly written.
     pub async fn changed_and_stable(&mut self) -> T {
         let mut before = None;
         loop {

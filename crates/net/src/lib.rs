@@ -1,15 +1,16 @@
 //! Networking code that the crates of kvindex share.
 //!
-//! **This crate has no stable API. Do not depend on it.** It is published only because `kvindex-ingest` and
-//! `kvindex-client` need it, and any release may change or remove any item. Neither of them has a type of this crate in
-//! its public API.
+//! **This crate has no stable API. Do not depend on it.** It is published only because
+//! `kvindex-ingest` and `kvindex-client` need it, and any release may change or remove any item.
+//! Neither of them has a type of this crate in its public API.
 //!
-//! - To follow engines and match prompts in your own process, use [`kvindex-ingest`](https://docs.rs/kvindex-ingest).
+//! - To follow engines and match prompts in your own process, use
+//!   [`kvindex-ingest`](https://docs.rs/kvindex-ingest).
 //! - To call a kvindex server, use [`kvindex-client`](https://docs.rs/kvindex-client).
 //!
-//! The crate parses addresses, listens, connects, tracks the state of paths to other nodes, reads metrics pages and
-//! supervises background tasks. The default feature `http` adds the HTTP server and client, with TLS and connection
-//! limits, but not the services behind them.
+//! The crate parses addresses, listens, connects, tracks the state of paths to other nodes, parses
+//! metrics scrapes and supervises background tasks. The default feature `http` adds the HTTP server
+//! and client, with TLS and connection limits, but not the services behind them.
 
 mod address;
 mod advertise;

@@ -5,12 +5,13 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use tokio::net::TcpListener;
 
-/// Maximum number of connections that wait to be accepted. A batch job opens thousands at once, and one that does
-/// not fit repeats its SYN only after 1 s. It is also Linux's default limit, `net.core.somaxconn`.
+/// Maximum number of connections that wait to be accepted. A batch job opens thousands at once, and
+/// one that does not fit repeats its SYN only after 1 s. It is also Linux's default limit,
+/// `net.core.somaxconn`.
 const BACKLOG: i32 = 4096;
 
-/// Listens on `address`. `[::]` also accepts IPv4, regardless of the system's default. Without IPv6 it is replaced by
-/// `0.0.0.0`, with a warning in the log.
+/// Listens on `address`. `[::]` also accepts IPv4, regardless of the system's default. Without IPv6
+/// it is replaced by `0.0.0.0`, with a warning in the log.
 ///
 /// # Errors
 /// Returns an error if the address is in use, does not belong to this machine, or is not permitted.

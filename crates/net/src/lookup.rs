@@ -1,9 +1,10 @@
-//! Looks up host names within limits. The system's resolver blocks a thread and keeps a socket until the name server
-//! answers, and it cannot be cancelled. So a lookup counts for its owner until its thread returns, also if every caller
-//! has left. Callers of a name share its running lookup, and no runtime's threads are used.
+//! Resolves host names with limited concurrency. The system resolver cannot be cancelled, and holds
+//! a thread and a socket until the name server responds. So a lookup counts against its owner's
+//! limit until its thread returns, even if all callers have given up. Concurrent callers for one
+//! name share a lookup, which runs on a thread outside any runtime.
 //!
-//! Slow names get half of each limit, and together with new names three quarters. So a name that was answered quickly
-//! last time does not wait for names without an answer.
+//! Slow names may use half of each limit, and slow and new names together three quarters. So a name
+//! that resolved quickly last time does not wait behind lookups that hang.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -13,15 +14,16 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-/// Lookups that may run for one tenant.
+/// Maximum concurrent lookups for one tenant.
 const LOOKUPS_PER_TENANT: usize = 4;
-/// Lookups that may run for all tenants together.
+/// Maximum concurrent lookups for all tenants together.
 const LOOKUPS_OF_TENANTS: usize = 32;
-/// Lookups that may run for the process itself. Tenants cannot delay them.
+/// Maximum concurrent lookups for the process itself. Tenants cannot delay these.
 const LOOKUPS_OF_PROCESS: usize = 8;
-/// Time from which a lookup is slow.
+/// Duration from which a lookup counts as slow.
 const SLOW_LOOKUP: Duration = Duration::from_secs(1);
-/// Names whose speed is remembered. With more, all count as new again.
+/// Maximum number of names whose lookup speed is remembered. When the table is full, it is cleared,
+/// and all names count as new again.
 const MAX_KNOWN_NAMES: usize = 16_384;
 
 static RESOLVER: LazyLock<Arc<Resolver>> = LazyLock::new(|| {
@@ -53,7 +55,7 @@ pub async fn look_up(name: &str, owner: &NameOwner) -> io::Result<Vec<SocketAddr
 }
 
 type BlockingLookup = Box<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
-/// Gets the result of a running lookup.
+/// Receives the result of a running lookup.
 type PendingAnswer = watch::Receiver<Option<Result<Vec<SocketAddr>, String>>>;
 
 /// How long the last lookup of a name took.
@@ -64,7 +66,7 @@ enum NameSpeed {
     Slow,
 }
 
-/// A number of lookups, and its parts for names that may take long.
+/// A limit on concurrent lookups, with lower sub-limits for names that may resolve slowly.
 struct LookupLimit {
     all: Arc<Semaphore>,
     not_quick: Arc<Semaphore>,
@@ -80,7 +82,7 @@ impl LookupLimit {
         }
     }
 
-    /// Returns the parts that a lookup counts in, the narrowest first.
+    /// Returns the semaphores that a lookup of this `speed` must acquire, most restrictive first.
     fn parts(&self, speed: NameSpeed) -> Vec<Arc<Semaphore>> {
         let parts = match speed {
             NameSpeed::Quick => vec![&self.all],
@@ -137,7 +139,8 @@ impl Resolver {
             .map_err(io::Error::other)
     }
 
-    /// Returns the limits that a lookup counts in, the narrowest first.
+    /// Returns the semaphores that a lookup of `name` for `owner` must acquire, most restrictive
+    /// first.
     fn limits_of(&self, name: &str, owner: &NameOwner) -> Vec<Arc<Semaphore>> {
         let known = self.speeds.lock().get(name).copied();
         let speed = known.unwrap_or(NameSpeed::Unknown);
@@ -202,7 +205,7 @@ mod tests {
     use futures_util::FutureExt;
     use kvindex_testkit::wait;
 
-    /// A resolver whose names that begin with `slow` get their answer when `release` is dropped.
+    /// A resolver that blocks on names beginning with `slow` until `release` is dropped.
     struct SlowNames {
         resolver: Arc<Resolver>,
         release: std::sync::mpsc::SyncSender<()>,
@@ -227,7 +230,7 @@ mod tests {
         NameOwner::Tenant(name.into())
     }
 
-    /// Begins a lookup, and leaves.
+    /// Starts a lookup, and drops its future.
     fn abandon(resolver: &Arc<Resolver>, name: &str, owner: &NameOwner) {
         let lookup = tokio::task::unconstrained(resolver.look_up(name, owner));
         assert!(lookup.now_or_never().is_none());

@@ -1,10 +1,11 @@
-//! State of the path to another node: Normal, Limited or Blocked. Stored in one atomic word that is updated at the end
-//! of every call.
+//! State of the path to another node: Normal, Limited or Blocked. Stored in one atomic word that is
+//! updated at the end of every call.
 //!
-//! A refused connection shows that the host is up and the path works; a timeout shows neither. Therefore only timeouts
-//! block a path. It then stays blocked for 15 seconds even if calls succeed again, because a path that fails every few
-//! seconds is worse than none. After that, one call is admitted as a probe. Heartbeats, votes and log entries are never
-//! held back: the cluster depends on them, and the state is derived from them.
+//! A refused connection shows that the host is up and the path works; a timeout shows neither.
+//! Therefore only timeouts block a path. It then stays blocked for 15 seconds even if calls succeed
+//! again, because a path that fails every few seconds is worse than none. After that, one call is
+//! let through as a probe. Heartbeats, votes and log entries are never held back: the cluster
+//! depends on them, and the state is derived from them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -56,22 +57,24 @@ const BAD_CALLS_TO_LIMIT: u64 = 3;
 const GOOD_CALLS_TO_RECOVER: u64 = 3;
 /// Consecutive bad calls, the last one without a response, after which a path may be blocked.
 const BAD_CALLS_TO_BLOCK: u64 = 5;
-/// Minimum time without a good call before a path is blocked. Many calls that fail together are one event.
+/// Minimum time without a good call before a path is blocked. Many calls that fail together are one
+/// event.
 const BLOCK_AFTER_MS: u64 = 2_000;
 /// Time for which a path stays blocked.
 const HOLD_MS: u64 = 15_000;
 /// Time after which another call may probe if the first probe has not ended.
 const PROBE_TIMEOUT_MS: u64 = 2_000;
 
-/// The decoded word. Times are in milliseconds since an origin that the caller defines.
+/// The unpacked contents of the atomic word in `PathHealth`. Times are in milliseconds since an
+/// origin that the caller defines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PathWord {
     state: PathState,
     /// Consecutive calls of the same kind, good or bad.
     streak: u64,
-    /// The calls of the streak were good.
+    /// Whether the calls of the streak were good.
     good: bool,
-    /// A probe is in progress on a blocked path.
+    /// Whether a probe is in progress on a blocked path.
     probing: bool,
     /// In Normal and Limited: start of the streak. In Blocked: start of the block or of the probe.
     since_ms: u64,
@@ -166,12 +169,13 @@ impl PathWord {
 
     fn after_while_blocked(self, outcome: CallOutcome, now_ms: u64) -> Self {
         match outcome {
-            // Counted so that the path is used again after several good calls, although it is still blocked.
+            // Keep counting calls during the hold time, so that a streak of good ones makes the
+            // path usable while it is still blocked.
             _ if self.is_held(now_ms) => Self {
                 since_ms: self.since_ms,
                 ..self.count_call(outcome, now_ms)
             },
-            // A failed probe restarts the time.
+            // A probe that times out restarts the hold time.
             CallOutcome::TimedOut => Self {
                 probing: false,
                 since_ms: now_ms,
@@ -209,8 +213,8 @@ impl PathHealth {
         PathWord::unpack(self.0.load(Ordering::Acquire)).state
     }
 
-    /// Records the result of a call. Returns the old and the new state if the state changed. If many calls end at once,
-    /// exactly one of them gets the change.
+    /// Records the result of a call. Returns the old and the new state if the state changed. If
+    /// many calls end at once, exactly one of them gets the change.
     pub fn record(&self, outcome: CallOutcome, now_ms: u64) -> Option<(PathState, PathState)> {
         let mut before = self.0.load(Ordering::Acquire);
         loop {
@@ -228,9 +232,9 @@ impl PathHealth {
         }
     }
 
-    /// Returns true if a call that could be delayed or sent elsewhere should be made. On a blocked path this is the
-    /// case if the last calls, such as heartbeats, all succeeded. After the blocking time, one caller gets true, and
-    /// its call is the probe.
+    /// Returns true if a call that could be delayed or sent elsewhere should be made. On a blocked
+    /// path this is the case if the last calls, such as heartbeats, all succeeded. After the
+    /// blocking time, one caller gets true, and its call is the probe.
     pub fn admits(&self, now_ms: u64) -> bool {
         let before = self.0.load(Ordering::Acquire);
         let word = PathWord::unpack(before);

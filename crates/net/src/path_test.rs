@@ -85,7 +85,8 @@ fn blocked_path_admits_calls_after_three_successes() {
     assert_eq!(moves(&path, &[(3000, GOOD), (3100, GOOD)]), []);
     assert!(!path.admits(3101));
     assert_eq!(moves(&path, &[(3200, GOOD)]), []);
-    // A node that was unreachable gets changes again at once, although its path still counts as blocked.
+    // A node that was unreachable gets changes again at once, although its path still counts as
+    // blocked.
     assert!(path.admits(3201) && path.state() == Blocked);
     assert_eq!(moves(&path, &[(3300, TimedOut)]), []);
     assert!(!path.admits(3301));

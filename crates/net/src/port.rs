@@ -6,14 +6,16 @@ use std::sync::Arc;
 
 use socket2::{Domain, Socket, Type};
 
-/// Number of first ports that [`ReservedPort::consecutive`] tries. An attempt fails if a following port is in use.
+/// Number of first ports that [`ReservedPort::consecutive`] tries. An attempt fails if a following
+/// port is in use.
 const MAX_ATTEMPTS: usize = 1000;
 
-/// A TCP port, or several consecutive ones, that the system assigns to no other socket until this value and its
-/// clones are dropped.
+/// A TCP port, or several consecutive ones, that the system assigns to no other socket until this
+/// value and its clones are dropped.
 ///
-/// The reservation covers all IPv4 addresses of the machine, and other processes cannot reserve the same port. A server
-/// with `SO_REUSEADDR` can listen on the port, stop, and listen again. Without a server, Linux refuses connections.
+/// The reservation covers all IPv4 addresses of the machine, and other processes cannot reserve the
+/// same port. A server with `SO_REUSEADDR` can listen on the port, stop, and listen again. Without
+/// a server, Linux refuses connections.
 #[derive(Debug, Clone)]
 pub struct ReservedPort {
     port: u16,
@@ -37,7 +39,8 @@ impl ReservedPort {
         })
     }
 
-    /// Reserves `count` consecutive ports, at least one. For example, data-parallel rank `r` uses `port() + r`.
+    /// Reserves `count` consecutive ports, at least one. For example, data-parallel rank `r` uses
+    /// `port() + r`.
     ///
     /// # Errors
     /// Returns an error if no such ports or no file descriptors are free.
@@ -80,9 +83,11 @@ impl ReservedPort {
 /// Binds a socket that never listens.
 fn reserve(port: u16) -> io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    // BSD lets a server share the port only if its address differs from this one.
+    // Bind the wildcard address, because BSD lets a server share the port only if it binds a
+    // different address.
     socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)).into())?;
-    // Set only now, because with this option the bind would also succeed on a port that is already reserved.
+    // Set `SO_REUSEADDR` only after binding. Otherwise the bind would also succeed on a port that
+    // is already reserved.
     socket.set_reuse_address(true)?;
     Ok(socket)
 }

@@ -1,7 +1,7 @@
-//! Reads pages in Prometheus' text format: those of engines, of pool masters and of kvindex itself.
+//! Parses scrapes in Prometheus' text format from engines, pool masters and kvindex itself.
 
-/// One line of a page, such as `requests_total{method="get"} 3`. Labels and value are parsed on demand, because most
-/// lines are not needed.
+/// One line of a scrape, such as `requests_total{method="get"} 3`. Labels and value are parsed on
+/// demand, because most lines are not needed.
 #[derive(Debug, Clone, Copy)]
 pub struct MetricSample<'a> {
     /// The metric's name, without labels.
@@ -16,7 +16,7 @@ impl<'a> MetricSample<'a> {
         (name != "#").then_some(Self { name, rest })
     }
 
-    /// Returns the value, or `None` if it is no finite number.
+    /// Returns the value, or `None` if it is not a finite number.
     #[must_use]
     pub fn value(&self) -> Option<f64> {
         let after_labels = self.rest.rsplit('}').next()?;
@@ -46,13 +46,13 @@ impl<'a> MetricSample<'a> {
     }
 }
 
-/// Returns the samples of a page in their order, and skips comments. O(bytes).
+/// Returns the samples of a scrape in order, and skips comments. O(bytes).
 pub fn metric_samples(page: &str) -> impl Iterator<Item = MetricSample<'_>> {
     page.lines().filter_map(MetricSample::parse)
 }
 
-/// Returns the value of one series, or `None` if the page lacks it. `series` is the name with all its labels, written as
-/// on the page.
+/// Returns the value of one series, or `None` if the scrape lacks it. `series` is the name with all
+/// its labels, exactly as written in the scrape.
 ///
 /// ```
 /// let page = "requests_total{method=\"get\"} 3\n";

@@ -1,5 +1,5 @@
-//! The settings of a connection, by what is at its other end: socket options, flow control, and the timeouts after
-//! which it counts as dead.
+//! Connection settings for clients and for peers: socket options, flow control, and the timeouts
+//! after which a connection counts as dead.
 
 use socket2::{SockRef, TcpKeepalive};
 use std::io;
@@ -11,8 +11,9 @@ const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(30);
 /// Interval between TCP keep-alive probes.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Maximum number of unsent bytes that the kernel buffers for a peer link. Heartbeats are sent after them: next to
-/// eight 1 MiB parts on a 1 Gbit/s link, the median heartbeat took 45 ms without this limit and 8 ms with it.
+/// Maximum number of unsent bytes that the kernel buffers for a peer link. Heartbeats are sent
+/// after them: next to eight 1 MiB parts on a 1 Gbit/s link, the median heartbeat took 45 ms
+/// without this limit and 8 ms with it.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
 
 /// The other end of a connection.
@@ -33,8 +34,9 @@ pub struct Http2Settings {
     pub connection_window: u32,
     /// Maximum size of a received frame, in bytes.
     pub max_frame: u32,
-    /// Maximum number of concurrent calls, and of calls that may be cancelled before they are processed. A deadline or
-    /// a stall may end all of them at once, and this must not close the connection.
+    /// Maximum number of concurrent calls, and of calls that may be cancelled before they are
+    /// processed. A deadline or a stall may end all of them at once, and this must not close the
+    /// connection.
     pub max_streams: u32,
     /// Idle time before a ping.
     pub ping_interval: Duration,
@@ -50,20 +52,24 @@ impl Remote {
             Self::Client => Http2Settings {
                 stream_window: 1 << 20,
                 connection_window: 1 << 20,
-                // A prompt of 100,000 tokens takes 7 such frames instead of 25 of the default size, and each has a
-                // fixed cost. Larger frames gain nothing. An unauthenticated client can make the server buffer six:
-                // the current one, and five of an unfinished header.
+                // A prompt of 100,000 tokens takes 7 such frames instead of 25 of the default size,
+                // and each has a fixed cost. Larger frames gain nothing. An unauthenticated client
+                // can make the server buffer six: the current one, and five of an unfinished
+                // header.
                 max_frame: 64 << 10,
                 max_streams: 200,
                 ping_interval: Duration::from_secs(20),
                 ping_timeout: Duration::from_secs(10),
             },
             Self::Peer => Http2Settings {
-                // The receiver buffers whole messages anyway, so a smaller window only costs round trips.
+                // The receiver buffers whole messages anyway, so a smaller window only costs round
+                // trips.
                 stream_window: 8 << 20,
-                // Several large calls fit in, so heartbeats never wait for the window of another call.
+                // The window holds several large calls, so that another call never blocks
+                // heartbeats through flow control.
                 connection_window: 128 << 20,
-                // Calls are interleaved frame by frame, so a heartbeat waits for some frames of each large call.
+                // Keep frames small. Calls are interleaved frame by frame, so a heartbeat waits for
+                // some frames of each large call.
                 max_frame: 16 << 10,
                 max_streams: 1024,
                 ping_interval: Duration::from_secs(1),
@@ -72,8 +78,9 @@ impl Remote {
         }
     }
 
-    /// Returns the time without acknowledgement of sent data after which the kernel closes the connection. This also
-    /// closes an HTTP/1 connection whose client has stopped reading; for HTTP/2 see `response_body.rs`.
+    /// Returns the time without acknowledgement of sent data after which the kernel closes the
+    /// connection. This also closes an HTTP/1 connection whose client has stopped reading; for
+    /// HTTP/2 see `response_body.rs`.
     fn ack_timeout(self) -> Duration {
         Duration::from_secs(if self == Self::Peer { 3 } else { 30 })
     }
@@ -93,7 +100,7 @@ impl Remote {
         Ok(())
     }
 
-    /// Returns the text for a connection without TLS to a listener with TLS.
+    /// Returns the error message for a plaintext connection to a TLS listener.
     #[cfg(feature = "http")]
     pub(crate) fn tls_required(self) -> &'static str {
         match self {
@@ -102,7 +109,7 @@ impl Remote {
         }
     }
 
-    /// Returns the text for a connection with TLS to a listener without TLS.
+    /// Returns the error message for a TLS connection to a plaintext listener.
     #[cfg(feature = "http")]
     pub(crate) fn tls_not_used(self) -> &'static str {
         match self {

@@ -1,5 +1,5 @@
-//! Supervision of background tasks. A node, a gateway or a client cannot work without any of its tasks, so it must
-//! learn when one of them ends.
+//! Supervision of background tasks. A node, a gateway or a client needs every one of its tasks, so
+//! it must be notified when one ends.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::{SetOnce, watch};
 use tokio::task::JoinSet;
 
-/// A background task panicked, or ended before it was told to stop.
+/// A background task panicked, or ended before a stop was requested.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the task {task:?} {cause}")]
 pub struct TaskFailure {
@@ -38,7 +38,7 @@ impl Tasks {
         }
     }
 
-    /// Returns a signal that becomes true when the tasks are told to stop.
+    /// Returns a signal that becomes true when a stop is requested.
     #[must_use]
     pub fn stopping(&self) -> watch::Receiver<bool> {
         self.stop.subscribe()
@@ -49,7 +49,8 @@ impl Tasks {
         self.spawn_boxed(name, Box::pin(task));
     }
 
-    /// Starts a task that returns by itself after [`Self::stopping`] has become true, and not before.
+    /// Starts a task that returns by itself after [`Self::stopping`] has become true, and not
+    /// before.
     pub fn spawn_graceful(
         &mut self,
         name: &'static str,
@@ -69,7 +70,8 @@ impl Tasks {
         });
     }
 
-    /// Not generic, so that tokio's machinery for a task is compiled once for all of them.
+    /// Spawns and supervises a boxed task. Not generic, so that tokio's task machinery is compiled
+    /// only once.
     fn spawn_graceful_boxed(&mut self, name: &'static str, task: BoxFuture<'static, ()>) {
         let on_failure = self.on_failure;
         let guard = ExitGuard {
@@ -96,7 +98,7 @@ impl Tasks {
         self.first_failure.wait().await.clone()
     }
 
-    /// Tells all tasks to stop and waits for them.
+    /// Signals all tasks to stop and waits for them.
     ///
     /// # Errors
     /// Returns the first failure of a task, before or during the stop.
@@ -115,7 +117,7 @@ struct ExitGuard {
 }
 
 impl ExitGuard {
-    /// Returns true if the [`Tasks`] were told to stop, or were dropped.
+    /// Returns true if the [`Tasks`] are stopping or were dropped.
     fn may_end(&self) -> bool {
         self.stopping.has_changed().is_err() || *self.stopping.borrow()
     }

@@ -1,5 +1,5 @@
-//! A trace span for each call. If the caller sent a W3C Trace Context, the span is part of that trace. Spans contain no
-//! prompt data.
+//! A trace span for each call. If the caller sent a W3C Trace Context, the span is part of that
+//! trace. Spans contain no prompt data.
 
 use axum::http::HeaderMap;
 use opentelemetry::propagation::{Extractor, TextMapPropagator};
@@ -8,11 +8,13 @@ use std::collections::HashMap;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// Target of call spans. Log layers filter it out, so spans cost nothing unless traces are exported.
+/// Target of call spans. Log layers filter it out, so spans cost nothing unless traces are
+/// exported.
 pub const CALL_TARGET: &str = "kvindex::call";
 /// The headers of W3C Trace Context.
 pub const CONTEXT_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
-/// Longest header that is read or passed on: what W3C Trace Context asks for. Clients choose its content.
+/// Maximum length of a trace header that is read or forwarded, as W3C Trace Context asks for.
+/// Clients control the content.
 const MAX_HEADER_BYTES: usize = 512;
 
 /// The protocol by which a call arrived.
@@ -52,7 +54,8 @@ pub fn span_of(method: &'static str, transport: Transport, headers: &HeaderMap) 
     span
 }
 
-/// Returns the headers that make another server's span a child of `span`; empty if traces are not exported.
+/// Returns the headers that make another server's span a child of `span`; empty if traces are not
+/// exported.
 #[must_use]
 pub fn headers_of(span: &Span) -> HeaderMap {
     if span.is_disabled() {

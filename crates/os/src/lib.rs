@@ -1,11 +1,12 @@
-//! The calls of kvindex that only Linux has, and what other Unix systems, such as macOS, do instead.
+//! The Linux-only system calls that kvindex uses, and their fallbacks on other Unix systems, such
+//! as macOS.
 //!
-//! **This crate has no stable API. Do not depend on it.** It is published only because `kvindex-core`,
-//! `kvindex-ingest` and `kvindex-net` need it.
+//! **This crate has no stable API. Do not depend on it.** It is published only because
+//! `kvindex-core`, `kvindex-ingest` and `kvindex-net` need it.
 //!
-//! The modules `linux` and `other` have the same items, so no other crate asks which system it runs on. If a
-//! protection depends on a call, a constant `CAN_*` says whether the call works, and the protection's owner warns at its
-//! start.
+//! The modules `linux` and `other` export the same items, so no other crate needs to check the
+//! operating system. If a safeguard depends on a call, a `CAN_*` constant indicates whether the
+//! call works, and the component with that safeguard warns at startup if it does not.
 //!
 //! | item | used for | without Linux |
 //! |---|---|---|
@@ -17,8 +18,8 @@
 //! | `process_usage`, with the feature `process-usage` | the metrics `process_*` | they are left out |
 //! | [`raise_open_file_limit`] | many engines and clients | raised to at most 65,536 |
 //!
-//! Flushing a single file needs nothing from here. On macOS, `File::sync_all` and `File::sync_data` use `F_FULLFSYNC`,
-//! which also empties the disk's cache.
+//! Flushing a single file needs nothing from here. On macOS, `File::sync_all` and `File::sync_data`
+//! use `F_FULLFSYNC`, which also empties the disk's cache.
 
 #[cfg(target_os = "linux")]
 mod linux;

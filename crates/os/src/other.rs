@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use crate::ControlGroupLimit;
 
-/// The soft limits of open files to try, in this order. macOS begins with 256 and reports no hard limit, but may refuse
-/// more than `kern.maxfilesperproc`. It always accepts its `OPEN_MAX`, which is the last one.
+/// The soft limits of open files to try, in this order. macOS begins with 256 and reports no hard
+/// limit, but may refuse more than `kern.maxfilesperproc`. It always accepts its `OPEN_MAX`, which
+/// is the last one.
 const OPEN_FILE_LIMITS: [u64; 3] = [65_536, 24_576, 10_240];
 
 /// Whether [`ReadCounter`] and [`threads_named`] work.
@@ -19,7 +20,8 @@ pub const CAN_MEASURE_SOCKETS: bool = false;
 /// Whether [`set_ack_timeout`] works.
 pub const CAN_SET_ACK_TIMEOUT: bool = false;
 
-/// Whether [`flush_file_system`] works. `sync` is no replacement, because it may return before the data is stored.
+/// Whether [`flush_file_system`] works. `sync` is no replacement, because it may return before the
+/// data is stored.
 pub const CAN_FLUSH_FILE_SYSTEM: bool = false;
 
 /// Flushes nothing.
@@ -95,7 +97,8 @@ pub fn threads_named(_name: &str) -> Vec<ThreadMemory> {
     Vec::new()
 }
 
-/// Raises the soft limit of open files to the first of a few values that the system accepts. Never lowers it.
+/// Raises the soft limit of open files to the first of a few values that the system accepts. Never
+/// lowers it.
 pub fn raise_open_file_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     let Some(before) = limit.current else {

@@ -1,4 +1,4 @@
-//! Accepts a request while the accepted ones leave enough memory for it.
+//! Load shedding: accepts a request only if the requests in flight leave enough memory for it.
 //!
 //! | part of the budget | who may use it | by default |
 //! |---|---|---|
@@ -6,29 +6,31 @@
 //! | the next 1/32, the *reserve* | the requests of a *light* flow, which has less than 1/64 of the budget | 8 MiB |
 //! | the last 1/32 | no new accepted request, so that requests can still arrive and get their refusal | 8 MiB |
 //!
-//! For example, a batch job sends requests until it has 240 MiB, and its further requests are refused. A user with
-//! another key has nothing in flight, so that user's request is accepted.
+//! For example, a batch job sends requests until it holds 240 MiB, and its further requests are
+//! refused. A user with another key has nothing in flight, so that user's request is accepted.
 
 use kvindex_scheduler::FlowId;
 use std::collections::BTreeMap;
 
-/// The reserve and the memory for arrivals are each one such part of the budget. Together they cost 6 % of the capacity.
+/// Number of equal parts of the budget. The reserve and the memory for arriving requests take one
+/// part each, together 6 % of the capacity.
 const PARTS: usize = 32;
-/// The number of light flows that fill the reserve, if each takes all that it may.
+/// Number of light flows that fill the reserve if each uses its full allowance.
 const LIGHT_FLOWS_PER_RESERVE: usize = 2;
 
-/// The memory of the accepted requests. All calls take O(log flows).
+/// Tracks the memory of accepted requests for load shedding. All calls take O(log flows).
 #[derive(Debug)]
 pub struct Admission {
     max_bytes: usize,
     accepted_bytes: usize,
-    /// The bytes by which flows have grown beyond the common limit. They must not take the reserve from other flows.
+    /// Total bytes by which individual flows exceed the common limit. They are not counted against
+    /// the reserve, which must stay available to other flows.
     excess_bytes: usize,
-    /// Has only the flows with bytes.
+    /// Bytes charged to each flow. Flows without bytes have no entry.
     bytes_by_flow: BTreeMap<FlowId, usize>,
 }
 
-/// The bytes that one request has in an [`Admission`].
+/// The bytes charged to one request in an [`Admission`].
 #[derive(Debug)]
 #[must_use = "the bytes count until the charge is released"]
 pub struct Charge {
@@ -41,7 +43,7 @@ pub struct Charge {
 pub struct Overloaded;
 
 impl Admission {
-    /// Creates the admission for a budget of `max_bytes`.
+    /// Creates a load shedder with a budget of `max_bytes`.
     #[must_use]
     pub fn new(max_bytes: usize) -> Self {
         Self {
@@ -58,7 +60,8 @@ impl Admission {
         self.accepted_bytes
     }
 
-    /// Returns the bytes that are left for requests that are still arriving: at least a 32nd of the budget.
+    /// Returns the bytes that are left for requests that are still arriving: at least a 32nd of the
+    /// budget.
     #[must_use]
     pub fn bytes_for_arrivals(&self) -> usize {
         let left = self.max_bytes.saturating_sub(self.accepted_bytes);
@@ -91,7 +94,8 @@ impl Admission {
         charge
     }
 
-    /// Changes the bytes of a charge. This cannot fail, because an accepted request is never ended to free memory.
+    /// Changes the bytes of a charge. This cannot fail, because an accepted request is never ended
+    /// to free memory.
     pub fn resize(&mut self, charge: &mut Charge, bytes: usize) {
         if bytes == charge.bytes {
             return;
@@ -109,7 +113,7 @@ impl Admission {
         charge.bytes = bytes;
     }
 
-    /// Ends a charge.
+    /// Releases the bytes of a charge.
     pub fn release(&mut self, mut charge: Charge) {
         self.resize(&mut charge, 0);
     }
@@ -118,7 +122,7 @@ impl Admission {
         self.max_bytes / PARTS
     }
 
-    /// Returns the bytes up to which the requests of any flow are accepted.
+    /// Returns the part of the budget that all flows may use, in bytes.
     fn common_limit(&self) -> usize {
         self.max_bytes - 2 * self.part_bytes()
     }

@@ -1,4 +1,4 @@
-//! One request at one engine.
+//! Types that describe an attempt: one request sent to one engine.
 
 use crate::EngineKey;
 use std::time::Duration;
@@ -10,22 +10,24 @@ pub enum Failure {
     NotSent,
     /// The engine is alive and did no work: status 404, 429 or 503.
     Refused,
-    /// A status that blames the client, such as 400, 401 or 422. It is the engine's fault if another engine then serves the
-    /// request: the engine may have another API key, or lack a tool parser.
+    /// A status that blames the client, such as 400, 401 or 422. It is the engine's fault if
+    /// another engine then serves the request: the engine may have another API key, or lack a tool
+    /// parser.
     Rejected,
     /// Another status from 500 on, or an error event.
     Error,
     /// The connection was lost after the request was sent.
     Broken,
-    /// The gateway gave up an engine that hangs. See [`Verdict`](crate::Verdict).
+    /// The gateway abandoned the attempt because the engine hangs. See [`Verdict`](crate::Verdict).
     Left,
-    /// The operator's time limit has passed. The request is not retried, and counts against no engine.
+    /// The operator's time limit has passed. The request is not retried, and counts against no
+    /// engine.
     TimedOut,
 }
 
 impl Failure {
-    /// Returns the failure that an engine's HTTP status shows; `None` for a success, and for an error that the request has
-    /// caused. 501 only says that engines lack a feature.
+    /// Returns the failure that an engine's HTTP status shows; `None` for a success, and for an
+    /// error that the request has caused. 501 only says that engines lack a feature.
     #[must_use]
     pub fn of_status(status: u16) -> Option<Self> {
         match status {
@@ -35,7 +37,8 @@ impl Failure {
         }
     }
 
-    /// Returns true if the request may be the cause, so that it would fail or harm other engines too.
+    /// Returns true if the request may be the cause, so that it would fail or harm other engines
+    /// too.
     pub(crate) fn may_be_caused_by_request(self) -> bool {
         matches!(
             self,
@@ -50,8 +53,8 @@ pub enum Blame {
     /// The gateway calls the engine itself.
     #[default]
     Own,
-    /// Something else may be the cause, such as the other engine of a pair behind a sidecar or proxy. Only a probe is
-    /// evidence then.
+    /// Something else may be the cause, such as the other engine of a pair behind a sidecar or
+    /// proxy. Only a probe is evidence then.
     Shared,
 }
 
@@ -78,7 +81,8 @@ pub struct AttemptWork {
     pub blame: Blame,
 }
 
-/// The state of an attempt that has not ended. The caller keeps it, so that output needs no call to this crate.
+/// The state of an attempt that has not ended. The caller keeps it, so that output needs no call to
+/// this crate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OpenAttempt {
     /// What the engine has to do.
@@ -92,13 +96,14 @@ pub struct OpenAttempt {
 }
 
 impl OpenAttempt {
-    /// Returns true if an engine whose last work was at `worked_at` may have generated tokens for this attempt.
+    /// Returns true if the engine, which last made progress at `worked_at`, may have generated
+    /// tokens for this attempt.
     pub(crate) fn may_have_tokens(&self, worked_at: Option<Duration>) -> bool {
         self.has_output || self.work.form == ResponseForm::Whole && worked_at >= Some(self.sent_at)
     }
 
-    /// Returns what it proves that the engine shows no work on this attempt, or `None` if a working engine would show
-    /// none either.
+    /// Returns how a lack of progress on this attempt is attributed, or `None` if a healthy engine
+    /// would show no progress either.
     pub(crate) fn blame_for_silence(&self, metrics: MetricsView) -> Option<Blame> {
         if self.waits_for_client {
             return None;
@@ -123,7 +128,7 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Returns the engine that has the request.
+    /// Returns the engine to which the request was sent.
     #[must_use]
     pub fn engine(&self) -> EngineKey {
         self.engine
@@ -135,7 +140,7 @@ impl Attempt {
 pub enum Outcome {
     /// The engine has sent its whole answer.
     Served,
-    /// The client has left, or the engine has rejected the request for the client's fault.
+    /// The client disconnected, or the engine rejected the request because of a client error.
     Cancelled,
     /// The engine has not served the request.
     Failed {
@@ -146,13 +151,16 @@ pub enum Outcome {
     },
 }
 
-/// Whether an engine's metrics would show work that has no output: a prefill, or an answer that is not streamed.
+/// Whether an engine's metrics would show work that has no output: a prefill, or an answer that is
+/// not streamed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricsView {
-    /// They are recent, and have step counters or show no requests.
+    /// The metrics are recent, and either include step counters or show no requests.
     ShowsWork,
-    /// The engine answers for them without step counters or with an error, or its host refuses the connection.
+    /// The scrape has no step counters or returns an error, or the engine's host refuses the
+    /// connection.
     HidesWork,
-    /// The engine does not answer for them. Only a probe tells whether more than its metrics has stopped.
+    /// The metrics endpoint does not respond. Only a probe can show whether the rest of the engine
+    /// has stopped too.
     Missing,
 }

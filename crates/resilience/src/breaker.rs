@@ -1,5 +1,5 @@
-//! The circuit breaker of one engine. While it is closed, the engine serves. While it is open, the engine is ejected.
-//! While it is half-open, the engine gets one *trial* request at a time.
+//! The circuit breaker of one engine. While it is closed, the engine serves. While it is open, the
+//! engine is ejected. While it is half-open, the engine gets one *trial* request at a time.
 //!
 //! | from | event | to |
 //! | --- | --- | --- |
@@ -16,14 +16,15 @@ use crate::{Blame, Condition, EjectionReason, GroupId, Presence, Probe, Rules, T
 use kvindex_scheduler::FlowId;
 use std::time::Duration;
 
-/// The longest pause before an ejected engine gets a trial. It bounds the time that a repaired engine stays idle.
+/// The longest pause before an ejected engine gets a trial. It bounds the time that a repaired
+/// engine stays idle.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Identifies the engines that can take each other's requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PeerGroup {
     pub(crate) group: GroupId,
-    /// False for prefill engines.
+    /// Whether the engines generate responses. False for prefill engines.
     pub(crate) responds: bool,
 }
 
@@ -42,7 +43,7 @@ enum BreakerState {
 
 #[derive(Debug, Default)]
 pub(crate) struct Probing {
-    /// True if an error asks for a probe that has not begun yet.
+    /// Whether a probe was requested and has not started yet.
     pub(crate) is_wanted: bool,
     pub(crate) is_open: bool,
     began_at: Option<Duration>,
@@ -56,7 +57,7 @@ pub(crate) struct Breaker {
     /// Ejections since the last success.
     ejections: u32,
     presence: Presence,
-    /// The condition that the caller was last told.
+    /// The condition that was last reported to the caller.
     pub(crate) condition: Condition,
     pub(crate) open_attempts: usize,
     pub(crate) open_trials: usize,
@@ -65,12 +66,13 @@ pub(crate) struct Breaker {
     pub(crate) successes: Successes,
     /// The flows whose requests have failed or were refused since the last success.
     pub(crate) failed_flows: Flows,
-    /// The flows whose requests were rejected without a retry since the last success. Their clients may be at fault, so
-    /// they do not limit the retries of other requests.
+    /// The flows whose requests were rejected without a retry since the last success. Their clients
+    /// may be at fault, so they do not limit the retries of other requests.
     pub(crate) rejected_flows: Flows,
     pub(crate) error_at: Option<Duration>,
     pub(crate) worked_at: Option<Duration>,
-    /// When the oldest request was sent whose answer the engine was generating at the last tick.
+    /// Send time of the oldest request for which the engine was generating a response at the last
+    /// tick.
     pub(crate) answering_since: Option<Duration>,
     pub(crate) silence: Silence,
 }
@@ -120,7 +122,7 @@ impl Breaker {
         self.presence == Presence::Up
     }
 
-    /// Returns true if nothing speaks against another request.
+    /// Returns true if the engine may receive another request.
     pub(crate) fn takes_requests(&self) -> bool {
         match self.condition {
             Condition::Ready => true,
@@ -134,8 +136,8 @@ impl Breaker {
         self.failed_flows.is_at_most_one_besides(flow)
     }
 
-    /// Returns true if a further rejection suggests that the engine does nothing but fail fast. It then looks idle, and
-    /// would attract requests.
+    /// Returns true if one more rejection from `flow` suggests that the engine rejects every
+    /// request. Such an engine looks idle, and would attract requests.
     pub(crate) fn may_reject_everything(&self, now: Duration, flow: FlowId) -> bool {
         if self.rejected_flows == Flows::Empty || self.answering_since.is_some() {
             return false;
@@ -199,7 +201,8 @@ impl Breaker {
         self.probing.is_wanted = true;
     }
 
-    /// Ejects the engine unless its breaker is open. The pauses before a trial are 0, 1, 3, 7, 15 and 30 s.
+    /// Ejects the engine unless its breaker is open. The pauses before a trial are 0, 1, 3, 7, 15
+    /// and 30 s.
     pub(crate) fn eject(&mut self, now: Duration, reason: EjectionReason) {
         if matches!(self.state, BreakerState::Open { .. }) {
             return;
@@ -214,7 +217,8 @@ impl Breaker {
         self.run.clear();
     }
 
-    /// Makes an open breaker half-open if its pause is over. The engine has answered a probe.
+    /// Moves an open breaker to half-open if its pause is over. Called after the engine responds to
+    /// a probe.
     pub(crate) fn offer_trial(&mut self, now: Duration, rules: &Rules) {
         let BreakerState::Open {
             reason, trial_at, ..
@@ -222,7 +226,8 @@ impl Breaker {
         else {
             return;
         };
-        // Requests that wait at a silent engine test it already, and a trial would restart their deadline.
+        // Delay the trial while requests wait at the silent engine. They already test it, and a
+        // trial would restart their deadline.
         let is_before_deadline = self.silence.in_minority <= rules.abandon_after + TICK
             || self.silence.may_be_prefill(rules);
         let is_being_tested = self.silence.is_silent(rules)
@@ -254,7 +259,7 @@ impl Breaker {
 }
 
 impl Probing {
-    /// Returns true if no probe is open, and none has begun within a tick.
+    /// Returns true if no probe is in flight, and none started within the last tick.
     pub(crate) fn may_begin(&self, now: Duration) -> bool {
         !self.is_open && self.began_at.is_none_or(|began_at| now >= began_at + TICK)
     }

@@ -1,4 +1,4 @@
-//! What a gateway knows about an engine.
+//! An engine's health as a gateway sees it.
 
 use std::time::Duration;
 
@@ -11,55 +11,60 @@ pub enum Probe {
     Rejected,
     /// The engine is alive, but full.
     Refused,
-    /// The engine has answered with an error of its own, the connection was lost, or its host cannot be reached.
+    /// The engine has answered with an error of its own, the connection was lost, or its host
+    /// cannot be reached.
     Failed,
-    /// Its host has refused the connection. That is no evidence against open requests: an engine that shuts down closes
-    /// its port and finishes them, and one that has died has reset their connections.
+    /// The engine's host refused the connection. This does not imply that open requests are stuck:
+    /// an engine that shuts down closes its port and finishes them, and a dead one has already
+    /// reset their connections.
     NotListening,
     /// No answer within [`PROBE_TIMEOUT`](crate::PROBE_TIMEOUT).
     TimedOut,
 }
 
-/// What connections to an engine and its metrics show.
+/// An engine's availability, according to connection attempts and its metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Presence {
     /// Nothing is known to be wrong. Missing metrics prove nothing.
     #[default]
     Up,
-    /// Its metrics show that it sleeps.
+    /// The engine's metrics show that it is asleep.
     Asleep,
-    /// It accepts no connections.
+    /// The engine accepts no connections.
     Unreachable,
 }
 
 /// Why an engine is ejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EjectionReason {
-    /// It fails probes, or requests that its peers serve.
+    /// The engine fails probes, or requests that its peers serve.
     Errors,
-    /// It is silent while a peer works.
+    /// The engine is silent while a peer makes progress.
     Stalled,
 }
 
-/// Whether an engine gets requests.
+/// Whether an engine receives requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
-    /// It gets requests.
+    /// The engine receives requests.
     Ready,
-    /// It is back from an ejection, and gets one request at a time, unless it is generating an answer.
+    /// The engine is being tested after an ejection. It receives one request at a time, unless it
+    /// is generating a response.
     HalfOpen,
-    /// It is silent, and probes prove nothing. New requests go to its peers, to show whether those work.
+    /// The engine is silent, and probes are inconclusive. New requests go to its peers, to test
+    /// whether those work.
     Avoided,
-    /// It is ejected. The cause may also be the network, so at most half of the engines are kept out.
+    /// The engine is ejected. The cause may also be the network, so at most half of the engines are
+    /// excluded.
     Open {
         /// The time of the ejection.
         since: Duration,
-        /// The evidence.
+        /// The reason for the ejection.
         reason: EjectionReason,
     },
-    /// Its metrics show that it sleeps.
+    /// The engine's metrics show that it is asleep.
     Asleep,
-    /// It accepts no connections.
+    /// The engine accepts no connections.
     Unreachable,
 }
 

@@ -1,23 +1,27 @@
-//! The errors of one engine, and what they prove.
+//! Tracks an engine's errors, and decides whether they indicate a fault.
 //!
-//! An error alone proves nothing, because the request may be its cause. It is *confirmed* if another engine then serves
-//! the request, and *lone* if the request has no second attempt. A request that fails twice is neither.
+//! An error alone proves nothing, because the request may be its cause. It is *confirmed* if
+//! another engine then serves the request, and *lone* if the request has no second attempt. A
+//! request that fails twice is neither.
 //!
-//! A rejection, such as status 400, counts only if it is confirmed. Clients cause many, and must not eject an engine.
+//! A rejection, such as status 400, counts only if it is confirmed. Clients cause many, and must
+//! not eject an engine.
 
 use crate::EngineKey;
 use kvindex_scheduler::FlowId;
 use std::time::Duration;
 
-/// Confirmed errors in a row that show a fault. One or two also happen at a healthy engine, when a connection is reset.
+/// Number of consecutive confirmed errors that indicate a fault. A healthy engine can have one or
+/// two when a connection is reset.
 const CONFIRMED_ERRORS: u32 = 3;
-/// Lone errors in a row that show a fault. They prove less, so more are needed.
+/// Number of consecutive lone errors that indicate a fault. They are weaker evidence, so more are
+/// needed.
 const LONE_ERRORS: u32 = 10;
-/// The time for which a served request protects an engine from the errors of another flow. It covers a user's pause
-/// between two turns.
+/// The time for which a served request protects an engine from the errors of another flow. It
+/// covers a user's pause between two turns.
 const PROTECTION_TIME: Duration = Duration::from_secs(30);
 
-/// A set of flows, as far as the rules need to know it.
+/// A set of flows that only distinguishes none, exactly one, and several.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Flows {
     #[default]
@@ -35,7 +39,7 @@ impl Flows {
         };
     }
 
-    /// Returns true if the set is empty, or has just one other flow.
+    /// Returns true if the set is empty, or contains a single flow that is not `flow`.
     pub(crate) fn is_at_most_one_besides(self, flow: FlowId) -> bool {
         self != Self::Several && self != Self::One(flow)
     }
@@ -51,7 +55,8 @@ pub(crate) enum Evidence {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UnsettledError {
     pub(crate) engine: EngineKey,
-    /// The [`Run::number`] at its time. The error is void once the run has been cleared.
+    /// The [`Run::number`] when the error occurred. The error is ignored if that run has since been
+    /// cleared.
     pub(crate) run: u64,
     pub(crate) is_trial: bool,
     pub(crate) is_rejection: bool,
@@ -88,11 +93,12 @@ impl Run {
         self.confirmed > 0
     }
 
-    /// Returns the kind of errors of which there are enough to show a fault. One flow's errors show none while the
-    /// engine serves another flow.
+    /// Returns the kind of error that has reached its threshold for a fault, if any. Errors from a
+    /// single flow are ignored while the engine serves another flow.
     ///
-    /// An answer can take minutes, so one that is still being generated counts too. It outweighs confirmed errors, which
-    /// cost only a retry. If it is older than all errors, it outweighs one flow's lone errors too.
+    /// A response can take minutes, so one that is still being generated also counts in the
+    /// engine's favour. It outweighs confirmed errors, which cost only a retry. If its request is
+    /// older than all errors, it also outweighs a single flow's lone errors.
     pub(crate) fn evidence(
         &self,
         now: Duration,
@@ -115,12 +121,12 @@ impl Run {
     }
 }
 
-/// The last requests that an engine has served.
+/// The times of an engine's latest successes, for the two most recent flows.
 #[derive(Debug, Default)]
 pub(crate) struct Successes {
     last_flow: FlowId,
     pub(crate) last_at: Option<Duration>,
-    /// The last success of any flow but `last_flow`.
+    /// Time of the last success of a flow other than `last_flow`.
     other_flow_at: Option<Duration>,
 }
 

@@ -4,13 +4,15 @@ use crate::errors::UnsettledError;
 use crate::{Blame, EngineKey, Failure, GroupId, Rules};
 use kvindex_scheduler::FlowId;
 
-/// The most failed attempts of a request. It bounds the time spent on engines that accept no connections.
+/// Maximum number of failed attempts per request. Bounds the time spent on engines that accept no
+/// connections.
 const MAX_ATTEMPTS: usize = 5;
-/// The most engines that get a request and fail it. If three are full, the others probably are too.
+/// Maximum number of failed attempts that reach an engine. If three engines are full, the others
+/// probably are too.
 const MAX_SENT_ATTEMPTS: usize = 3;
 
-/// The attempts of one request. It comes from [`Breakers::arrive`](crate::Breakers::arrive), and goes to
-/// [`Breakers::finish`](crate::Breakers::finish).
+/// The attempts of one request. Created by [`Breakers::arrive`](crate::Breakers::arrive), and
+/// consumed by [`Breakers::finish`](crate::Breakers::finish).
 #[derive(Debug)]
 pub struct History {
     pub(crate) group: GroupId,
@@ -60,8 +62,8 @@ impl History {
         }
     }
 
-    /// Forgets an attempt that has not failed. So a prefill engine can serve the request again after its decode engine
-    /// has failed.
+    /// Removes an attempt that did not fail, so that a prefill engine can serve the request again
+    /// after its decode engine fails.
     pub(crate) fn forget(&mut self, engine: EngineKey) {
         if let Some(call) = self.last_call_to(engine) {
             call.engines.retain(|called| *called != engine);
@@ -91,7 +93,8 @@ impl History {
             .count()
     }
 
-    /// Returns true if another attempt may follow when the newest call ends, or has ended, with `last`.
+    /// Returns true if another attempt may follow when the newest call ends, or has ended, with
+    /// `last`.
     pub(crate) fn allows_retry(&self, last: Failure, rules: &Rules) -> bool {
         let earlier = &self.calls[..self.calls.len().saturating_sub(1)];
         let mut failures: Vec<Failure> = earlier.iter().filter_map(|call| call.failure).collect();

@@ -1,6 +1,7 @@
 //! The ids of engines and of their groups.
 
-/// Identifies an engine in [`Breakers`](crate::Breakers). A key is never used again, and calls with a removed one change no engine.
+/// Identifies an engine in [`Breakers`](crate::Breakers). A key is never used again, and calls with
+/// a removed one change no engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EngineKey(pub(crate) u64);
 

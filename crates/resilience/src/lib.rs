@@ -1,10 +1,12 @@
 //! Decides what a gateway does under overload, and when engines fail.
 //!
-//! The crate is pure: it has no clock, no I/O and no locks. `now` is always the time since a fixed start.
+//! The crate is pure: it has no clock, no I/O and no locks. `now` is always the time since a fixed
+//! start.
 //!
-//! - [`Admission`] decides which requests are accepted. See `docs/decisions/0056-refuse-on-arrival.md`.
-//! - [`Breakers`] decides where a request is retried, when it leaves an engine, and when an engine is ejected and
-//!   returns. See `docs/decisions/0062-evidence-against-an-engine.md`.
+//! - [`Admission`] decides which requests are accepted. See
+//!   `docs/decisions/0056-refuse-on-arrival.md`.
+//! - [`Breakers`] decides where a request is retried, when it leaves an engine, and when an engine
+//!   is ejected and returns. See `docs/decisions/0062-evidence-against-an-engine.md`.
 
 #![forbid(unsafe_code)]
 

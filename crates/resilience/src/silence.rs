@@ -1,24 +1,27 @@
-//! The silence of one engine, and what becomes of its requests.
+//! Detects that an engine makes no progress, and decides what happens to its requests.
 //!
-//! An engine has *worked* if it has sent output or served a probe, or if its step counters have changed. It is *silent*
-//! once requests have waited there for [`Rules::stall`] and their prefill without any work.
+//! An engine has *worked* if it sent output or served a probe, or if its step counters changed. It
+//! is *silent* once requests have waited there without any work for [`Rules::stall`] plus their
+//! prefill time.
 //!
-//! The time of a prefill is an estimate. It is enough to keep new requests away, which can be undone. Requests leave only
-//! after [`PREFILL_MARGIN`] times as long.
+//! The prefill time is an estimate. Exceeding it is enough to divert new requests, which is
+//! reversible. Waiting requests move to other engines only after [`PREFILL_MARGIN`] times as long.
 
 use crate::{Blame, EngineKey, MetricsView, OpenAttempt, Probe, ResponseForm, Rules};
 use std::time::Duration;
 
 /// The time that a slow engine needs for a token at the beginning of a prompt.
 const TIME_PER_TOKEN: Duration = Duration::from_micros(500);
-/// The position in a prompt at which attention doubles that time, as in a dense model with 32 B parameters.
+/// The prompt position at which attention doubles `TIME_PER_TOKEN`, as in a dense model with 32 B
+/// parameters.
 const DOUBLING_POSITION: f64 = 32_768.0;
-/// The most prompt tokens in one step of an engine: vLLM's largest default.
+/// Maximum prompt tokens in one engine step: vLLM's largest default.
 const STEP_TOKENS: u32 = 16_384;
 /// The time that a cached token adds to the steps of a slow engine.
 const TIME_PER_CACHED_TOKEN: Duration = Duration::from_micros(50);
-/// The factor on the prefill time until requests leave. The estimate's error grows with the prompt, so no fixed time
-/// covers it. An engine that is four times slower needs over a quarter of an hour for 150,000 tokens.
+/// Safety factor on the estimated prefill time before requests move to other engines. The
+/// estimate's error grows with the prompt, so no fixed margin covers it. An engine that is four
+/// times slower needs over a quarter of an hour for 150,000 tokens.
 const PREFILL_MARGIN: u32 = 4;
 
 /// What the caller has seen of an engine, for [`Breakers::tick`](crate::Breakers::tick).
@@ -26,12 +29,13 @@ const PREFILL_MARGIN: u32 = 4;
 pub struct Observation<'a> {
     /// The engine.
     pub engine: EngineKey,
-    /// The time of its last output, or of the last scrape with changed step counters, whichever is later. A scrape
-    /// counts with the time when it was taken. `None`, or a time that was reported before, means no new work.
+    /// The time of its last output, or of the last scrape with changed step counters, whichever is
+    /// later. A scrape counts with the time when it was taken. `None`, or a time that was reported
+    /// before, means no new work.
     pub worked_at: Option<Duration>,
-    /// What its metrics can show.
+    /// Whether the engine's metrics can show progress.
     pub metrics: MetricsView,
-    /// Its attempts that have not ended.
+    /// The engine's open attempts.
     pub open: &'a [OpenAttempt],
 }
 
@@ -39,25 +43,27 @@ pub struct Observation<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hang {
     worked_at: Option<Duration>,
-    /// True if the evidence also covers answers that are not streamed.
+    /// Whether the evidence also applies to non-streaming responses.
     covers_whole_answers: bool,
-    /// True once begun answers are given up too.
+    /// Whether partly generated responses are abandoned too.
     is_final: bool,
 }
 
-/// What becomes of an attempt at an engine that hangs.
+/// What to do with an attempt at a hung engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It keeps waiting.
+    /// The attempt keeps waiting.
     Stay,
-    /// It ends with [`Failure::Left`](crate::Failure::Left) if it has a retry at another engine, and stays otherwise.
+    /// The attempt ends with [`Failure::Left`](crate::Failure::Left) if it can be retried at
+    /// another engine, and keeps waiting otherwise.
     Leave,
     /// The client has a part of the answer, so its stream ends with an error event.
     EndWithError,
 }
 
 impl Hang {
-    /// Returns what becomes of an attempt. Attempts that lose no generated token leave first.
+    /// Returns the verdict for an attempt. Attempts that would lose no generated tokens leave
+    /// first.
     #[must_use]
     pub fn verdict(self, attempt: &OpenAttempt) -> Verdict {
         let is_whole = attempt.work.form == ResponseForm::Whole;
@@ -73,27 +79,29 @@ impl Hang {
     }
 }
 
-/// What has happened at an engine since it last worked.
+/// The timers and the probe result since an engine last made progress.
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
-    /// The time for which requests have waited. It adds up, so that clients that give up early do not hide a hang.
+    /// Total time during which requests were waiting. It accumulates across requests, so that
+    /// clients that give up early do not hide a hang.
     waited: Duration,
-    /// The time that the longest of their prompts may need.
+    /// The longest estimated prefill time of any attempt during this silence.
     prefill_time: Duration,
     /// The time for which the engine has been silent while a peer worked.
     pub(crate) alone: Duration,
-    /// The part of that time since most engines were last silent.
+    /// The part of `alone` since a majority of the engines was last silent.
     pub(crate) in_minority: Duration,
     /// Whether most engines have been silent at some time during this silence.
     pub(crate) is_part_of_pause: bool,
     /// The result of the last probe.
     pub(crate) probe: Option<Probe>,
-    /// Whether requests wait now, and whether one of them has [`Blame::Own`].
+    /// The blame of the waiting requests: [`Blame::Own`] if any of them has it, and `None` if no
+    /// request waits.
     pub(crate) waiting: Option<Blame>,
 }
 
 impl Silence {
-    /// Lets `elapsed` pass without work.
+    /// Records that `elapsed` passed without progress.
     pub(crate) fn pass(&mut self, elapsed: Duration, observation: &Observation<'_>) {
         self.waiting = None;
         for attempt in observation.open {
@@ -102,8 +110,8 @@ impl Silence {
             {
                 self.waiting = Some(blame);
             }
-            // Count the prefill of every open attempt, even one whose own silence proves nothing, because that prefill
-            // delays the other attempts.
+            // Count the prefill of every open attempt, even one whose own silence proves nothing,
+            // because that prefill delays the other attempts.
             let needed = prefill_time(attempt, observation.metrics);
             self.prefill_time = self.prefill_time.max(needed);
         }
@@ -116,17 +124,20 @@ impl Silence {
         self.waited > rules.stall + self.prefill_time
     }
 
-    /// Returns true if an engine that is much slower than expected could still be computing a prompt.
+    /// Returns true if an engine that is much slower than expected could still be computing a
+    /// prompt.
     pub(crate) fn may_be_prefill(&self, rules: &Rules) -> bool {
         self.waited <= rules.stall + self.prefill_time * PREFILL_MARGIN
     }
 
-    /// Returns true if the engine answers probes without generating, so that only real requests can test it.
+    /// Returns true if the engine answers probes without generating, so that only real requests can
+    /// test it.
     pub(crate) fn probes_prove_nothing(&self) -> bool {
         matches!(self.probe, Some(Probe::Rejected | Probe::Refused))
     }
 
-    /// Returns true if a request or a probe shows that this very engine is still silent.
+    /// Returns true if a waiting request or a failed probe attributes the silence to this engine
+    /// itself.
     pub(crate) fn is_attributable(&self) -> bool {
         self.waiting == Some(Blame::Own) || self.has_failed_probe()
     }
@@ -135,12 +146,14 @@ impl Silence {
         matches!(self.probe, Some(Probe::TimedOut | Probe::Failed))
     }
 
-    /// Returns true if the engine has been silent alone for long enough to be ejected, and has not served a probe.
+    /// Returns true if the engine has been silent for `eject_after` while a peer made progress, and
+    /// a probe ended without being served.
     pub(crate) fn is_stall(&self, rules: &Rules) -> bool {
         self.alone >= rules.eject_after && self.probe.is_some()
     }
 
-    /// Returns the hang, if the engine has stalled and neither a prefill nor a pause of the fleet explains that.
+    /// Returns the hang, if the engine has stalled and neither a prefill nor a pause of the fleet
+    /// explains that.
     pub(crate) fn hang(
         &self,
         worked_at: Option<Duration>,
@@ -173,10 +186,12 @@ fn prefill_time(attempt: &OpenAttempt, metrics: MetricsView) -> Duration {
     let cached = count(attempt.work.cached_tokens);
     let total = cached.saturating_add(uncached);
     if metrics == MetricsView::HidesWork {
-        // A match may be wrong, and nothing would show that the engine computes those tokens too.
+        // Assume that nothing is cached. The match may be wrong, and the metrics would not show the
+        // extra computation.
         return TIME_PER_TOKEN * total + attention_time(total, total);
     }
-    // The metrics show each step, so attention has to be covered only in the slowest one.
+    // The metrics show progress after each step, so allow for attention only in the last step,
+    // which is the slowest.
     let last_step = attention_time(uncached.min(STEP_TOKENS), total);
     TIME_PER_TOKEN * uncached + last_step + TIME_PER_CACHED_TOKEN * cached
 }

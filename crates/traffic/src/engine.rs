@@ -1,4 +1,5 @@
-//! The counts of one engine. They have no histogram, because a node keeps them for thousands of engines.
+//! The counts of one engine. They have no histogram, because a node keeps them for thousands of
+//! engines.
 
 use kvindex_proto::v1;
 use serde::{Deserialize, Serialize};
@@ -6,24 +7,25 @@ use serde::{Deserialize, Serialize};
 use crate::log::{TokenSums, is_error, ttft_ms};
 use crate::steps::{StepRing, TimeStep, Window};
 
-/// What one engine did in some time.
+/// One engine's counters over a time interval.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct EngineSums {
-    /// Requests that have ended there.
+    /// Requests that ended at the engine.
     pub requests: u64,
-    /// The part of them whose client got an error.
+    /// Requests that ended with an error for the client.
     pub errors: u64,
     /// Requests that it has rejected, and that another engine has then served.
     #[serde(default)]
     pub rejected: u64,
-    /// Prompt tokens by its own counters.
+    /// Prompt tokens according to the engine's own counters.
     pub tokens: TokenSums,
     ttft_requests: u64,
     ttft_sum_ms: f64,
 }
 
 impl EngineSums {
-    /// Adds the requests of `other`, but not its tokens, which every node has.
+    /// Adds the request counts of `other`. Skips its tokens, because every node already counts all
+    /// of them.
     pub fn add_requests(&mut self, other: &Self) {
         self.requests += other.requests;
         self.errors += other.errors;
@@ -40,7 +42,7 @@ impl EngineSums {
     }
 }
 
-/// The last minutes of one engine.
+/// One engine's counters for the last few minutes.
 #[derive(Debug, Default)]
 pub struct EngineLog(StepRing<EngineSums>);
 

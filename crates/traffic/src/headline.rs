@@ -1,4 +1,4 @@
-//! The figures of requests and of queries in words, for `kvindex top`.
+//! Formats request and query statistics for `kvindex top`.
 
 use kvindex_proto::v1::{self, HitRateOrigin};
 
@@ -7,23 +7,24 @@ use crate::steps::STEP_MS;
 /// Stands for a value that was not measured.
 pub const NOT_MEASURED: &str = "-";
 
-/// The plot of errors reaches at least this share, so that one error in thousands does not look like an outage.
+/// The plot of errors reaches at least this share, so that one error in thousands does not look
+/// like an outage.
 pub const MIN_ERROR_SCALE: f64 = 0.05;
-/// The same for waiting requests.
+/// The plot of waiting requests reaches at least this count.
 pub const MIN_WAITING_SCALE: f64 = 4.0;
 
 /// One figure at the top of a screen.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Headline {
-    /// Such as `hit rate`.
+    /// The figure's name, such as `hit rate`.
     pub name: &'static str,
-    /// Such as `82 %`.
+    /// The formatted value, such as `82 %`.
     pub value: String,
-    /// What the value rests on, or why there is none.
+    /// The basis of the value, or why there is none.
     pub note: String,
     /// The height of each step from 0 to 1, oldest first; `None` where nothing was measured.
     pub plot: Vec<Option<f64>>,
-    /// The value at the height 1, such as `100 %`; empty if the plot is.
+    /// The value at the top of the plot, such as `100 %`; empty if the plot has no data.
     pub scale: String,
 }
 
@@ -39,7 +40,8 @@ pub fn headlines(series: &v1::TrafficSeries) -> [Headline; 4] {
     ]
 }
 
-/// Returns true if a screen begins with [`query_headlines`]: the index answers queries, and no router reports requests.
+/// Returns true if a screen begins with [`query_headlines`]: the index answers queries, and no
+/// router reports requests.
 #[must_use]
 pub fn has_only_queries(series: &v1::TrafficSeries) -> bool {
     let summary = series.summary.unwrap_or_default();
@@ -85,7 +87,7 @@ pub fn query_headlines(series: &v1::TrafficSeries) -> [Headline; 3] {
 /// The values of one figure, step by step.
 struct Curve {
     values: Vec<Option<f64>>,
-    /// The value at the height 1.
+    /// The value at the top of the plot.
     top: f64,
 }
 
@@ -172,7 +174,8 @@ fn errors(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline 
     }
 }
 
-/// Cancelled requests are no errors, but are named: if all engines hang, clients give up and nothing else fails.
+/// Formats the error counts. Also lists cancelled requests, although they are not errors: if all
+/// engines hang, clients give up and nothing else fails.
 fn error_counts(summary: &v1::TrafficFigures) -> String {
     let mut parts = vec![format!("{} of {}", summary.errors, summary.requests)];
     if summary.invalid_requests > 0 {

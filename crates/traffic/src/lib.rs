@@ -1,5 +1,6 @@
-//! The last minutes of requests, with which every screen begins: hit rate, time to first token, errors and waiting
-//! requests. A node counts them for each model, with the model's queries, and a gateway for its own requests.
+//! Request statistics for the last few minutes, shown at the top of every screen: hit rate, time to
+//! first token (TTFT), errors and waiting requests. A node collects them for each model, along with
+//! the model's queries, and a gateway for its own requests.
 //!
 //! | module | content |
 //! |---|---|
@@ -10,8 +11,8 @@
 //! | `times.rs` | a histogram of times |
 //! | `headline.rs` | the figures in words, for a screen |
 //!
-//! Nothing here reads a clock, and nothing is estimated: a figure without a measurement is absent, not 0. See
-//! docs/decisions/0073-the-last-minutes.md.
+//! Nothing here reads a clock, and nothing is estimated: a figure without a measurement is absent,
+//! not 0. See docs/decisions/0073-the-last-minutes.md.
 
 mod engine;
 mod headline;

@@ -1,4 +1,4 @@
-//! The counts of a model, step by step, and the figures that follow from them.
+//! A model's counters for each time step, and the statistics derived from them.
 
 use kvindex_proto::v1::{self, HitRateOrigin, RequestResult};
 use serde::{Deserialize, Serialize};
@@ -8,9 +8,10 @@ use crate::sources::SourceComparison;
 use crate::steps::{StepRing, TimeStep, Window};
 use crate::times::TimeHistogram;
 
-/// A usage with more prompt tokens is invented, and would outweigh all true ones.
+/// Maximum plausible prompt length. A larger reported value is ignored, because it would outweigh
+/// all real ones.
 const MAX_PROMPT_TOKENS: u64 = 1 << 24;
-/// A longer time to first token is invented: no client waits for a day.
+/// Maximum plausible TTFT. A longer one is ignored, because no client waits for a day.
 const MAX_FIRST_TOKEN_MS: f64 = 86_400_000.0;
 
 /// Prompt tokens, and the part of them that was not computed again.
@@ -18,12 +19,12 @@ const MAX_FIRST_TOKEN_MS: f64 = 86_400_000.0;
 pub struct TokenSums {
     /// All prompt tokens.
     pub prompt: u64,
-    /// The cached ones.
+    /// Prompt tokens that were served from a cache.
     pub cached: u64,
 }
 
 impl TokenSums {
-    /// Returns the usage of a request, if it is complete and can be true.
+    /// Returns the token usage of a request, if it is complete and plausible.
     fn of_usage(request: &v1::RequestReport) -> Option<Self> {
         let prompt = prompt_tokens(request)?;
         let cached = request.cached_tokens?;
@@ -47,7 +48,7 @@ fn share(part: u64, whole: u64) -> Option<f64> {
     (whole > 0).then(|| part.min(whole) as f64 / whole as f64)
 }
 
-/// Returns a request's time to first token, if it has one that can be true.
+/// Returns a request's TTFT, if it is reported and plausible.
 pub(crate) fn ttft_ms(request: &v1::RequestReport) -> Option<f64> {
     let is_possible = |time_ms: &f64| (0.0..=MAX_FIRST_TOKEN_MS).contains(time_ms);
     request.ttft_ms.filter(is_possible)
@@ -71,7 +72,7 @@ pub(crate) fn is_error(request: &v1::RequestReport) -> bool {
     )
 }
 
-/// The requests that have ended in some time.
+/// Counters for the requests that ended in a time interval.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct RequestCounts {
     all: u64,
@@ -82,7 +83,7 @@ struct RequestCounts {
     ttft: TimeHistogram,
     with_usage: u64,
     usage: TokenSums,
-    /// Prompt tokens of the responses that did not tell their hit.
+    /// Prompt tokens of the responses that did not report their cached tokens.
     unmeasured_tokens: u64,
 }
 
@@ -132,7 +133,7 @@ impl RequestCounts {
     }
 }
 
-/// The prefix-match queries that were answered in some time.
+/// Counters for the prefix-match queries in a time interval.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct QueryCounts {
     times: TimeHistogram,
@@ -151,13 +152,13 @@ impl QueryCounts {
 struct StepCounts {
     requests: RequestCounts,
     queries: QueryCounts,
-    /// By the engines' own counters.
+    /// Prompt tokens according to the engines' own counters.
     engine_tokens: TokenSums,
-    /// The highest sample.
+    /// The highest sampled number of waiting requests.
     waiting: Option<u64>,
 }
 
-/// The last minutes of one model.
+/// One model's counters for the last few minutes.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficLog {
     steps: StepRing<StepCounts>,
@@ -165,7 +166,7 @@ pub struct TrafficLog {
 }
 
 impl TrafficLog {
-    /// Counts a request that has ended. Ignores those of its numbers that cannot be true.
+    /// Counts a request that has ended. Ignores implausible values in its report.
     pub fn add_request(&mut self, step: TimeStep, request: &v1::RequestReport) {
         self.steps.at(step).requests.add(request);
     }
@@ -193,8 +194,9 @@ impl TrafficLog {
 
     /// Adds another node's log of the same model.
     ///
-    /// Each request and each query reaches one node, so these are added. Every node has all scrapes of the engines, so
-    /// their tokens are not. Only one node has the queue, so the number of waiting requests is the highest of any node.
+    /// Each request and each query reaches one node, so these are summed. Engine tokens are not,
+    /// because every node receives all scrapes. Only one node holds the queue, so the number of
+    /// waiting requests is the maximum over the nodes.
     pub fn add_node(&mut self, other: &Self, window: Window) {
         for (step, theirs) in other.steps.within(window) {
             let ours = self.steps.at(step);
@@ -220,7 +222,8 @@ impl TrafficLog {
         sum.series()
     }
 
-    /// Returns the one source of all hit rates in a window, so that a plot compares like with like.
+    /// Chooses a single source for all hit rates in a window, so that the points of a plot are
+    /// comparable.
     fn hit_rate_origin(&self, window: Window) -> HitRateOrigin {
         let mut counted = TokenSums::default();
         let mut measured = TokenSums::default();
@@ -234,7 +237,8 @@ impl TrafficLog {
             with_usage += counts.requests.with_usage;
             served += counts.requests.served();
         }
-        // Streams have no usage unless they ask for it. The few other responses say nothing about them.
+        // Require usage from at least half of the served requests. Streams include it only on
+        // request, and the few other responses are not representative.
         let by_responses = if measured.prompt > 0 && 2 * with_usage >= served {
             HitRateOrigin::Responses
         } else {
@@ -260,7 +264,7 @@ impl TrafficLog {
     }
 }
 
-/// The counts of some time, with the tokens that the hit rate rests on.
+/// The counters of a time interval, with the token sums from the chosen source of the hit rate.
 #[derive(Debug, Clone, Default)]
 struct RatedCounts {
     requests: RequestCounts,
@@ -297,7 +301,7 @@ impl RatedCounts {
 #[derive(Debug)]
 pub struct TrafficSum {
     window: Window,
-    /// One for each step of the window.
+    /// The summed counters for each step of the window.
     steps: Vec<RatedCounts>,
     origin: HitRateOrigin,
     waiting_now: Option<u64>,

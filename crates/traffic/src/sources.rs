@@ -1,37 +1,41 @@
 //! Chooses between the two sources of a hit rate, for `Traffic` and for `Hits`.
 //!
-//! The engines' counters need no sampling and include every request, so they are preferred. But they may describe only
-//! some of the engines, or lack the last second. Then the requests that routers have reported give the better figure.
+//! The engines' counters need no sampling and include every request, so they are preferred. But
+//! they may describe only some of the engines, or lack the last second. Then the requests that
+//! routers have reported give the better figure.
 
 /// Difference between the two hit rates that sampling does not explain.
 pub const MAX_DIFFERENCE: f64 = 0.03;
-/// Share of the tokens that rounds to 1 %.
+/// The smallest share of tokens that rounds to 1 %.
 pub const MIN_SHOWN_SHARE: f64 = 0.005;
-/// Share of the reported tokens that the engines' counters may lack, and still replace an incomplete figure. With more,
-/// they describe only a few engines, or only the first of a few requests.
+/// Maximum share of the reported tokens that the engines' counters may lack and still be preferred
+/// to incomplete reports. Above it, the counters cover only a few engines, or only the first of a
+/// few requests.
 const MAX_UNREAD_SHARE: f64 = 0.5;
 
-/// What the engines have counted, beside what routers have reported for the same time.
+/// A comparison of the engines' counters with the routers' reports for the same period.
 #[derive(Debug, Clone, Copy)]
 pub struct SourceComparison {
     /// Prompt tokens by the engines' counters.
     pub counted_tokens: f64,
     /// Prompt tokens by the routers' reports.
     pub reported_tokens: f64,
-    /// The share of the reported tokens whose responses did not tell their hit.
+    /// The share of the reported tokens whose responses did not include a count of cached tokens.
     pub unmeasured_share: f64,
     /// How far the engines' hit rate lies outside of what the reports allow.
     pub difference: f64,
 }
 
 impl SourceComparison {
-    /// Returns the part of the difference that neither sampling nor missing counters explain; 0 or less if none.
+    /// Returns the part of the difference that neither sampling nor missing counters explain; 0 or
+    /// less if none.
     #[must_use]
     pub fn unexplained_difference(self) -> f64 {
         self.difference - MAX_DIFFERENCE - self.unread_share()
     }
 
-    /// Returns true if the engines' hit rate is to be shown: they have counted enough, or contradict the reports.
+    /// Returns true if the engines' hit rate is to be shown: they have counted enough, or
+    /// contradict the reports.
     #[must_use]
     pub fn prefers_counters(self) -> bool {
         let max_unread = if self.unmeasured_share < MIN_SHOWN_SHARE {

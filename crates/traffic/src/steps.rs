@@ -6,7 +6,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Length of a step: short enough to see a change soon, and long enough for a median.
 pub const STEP_MS: u64 = 10_000;
-/// How long counts are kept. With one point for each step, a plot fits into a tile; Prometheus has the longer history.
+/// How long counts are kept. With one point for each step, a plot fits into a tile; Prometheus has
+/// the longer history.
 pub const MAX_MINUTES: u32 = 10;
 
 const STEPS_PER_MINUTE: u64 = 60_000 / STEP_MS;
@@ -25,7 +26,7 @@ impl TimeStep {
     }
 }
 
-/// Some consecutive steps.
+/// A range of consecutive time steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
     first: TimeStep,
@@ -33,7 +34,8 @@ pub struct Window {
 }
 
 impl Window {
-    /// Returns the steps of some minutes, of 1 to [`MAX_MINUTES`], that end with `last`.
+    /// Returns the window of `minutes` that ends with `last`. Clamps `minutes` to between 1 and
+    /// [`MAX_MINUTES`].
     #[must_use]
     pub fn ending_with(last: TimeStep, minutes: u32) -> Self {
         let steps = u64::from(minutes.clamp(1, MAX_MINUTES)) * STEPS_PER_MINUTE;
@@ -58,13 +60,13 @@ impl Window {
     }
 }
 
-/// A value for each of the recent steps in which something has happened.
+/// A sparse map from recent time steps to their values.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StepRing<T>(BTreeMap<TimeStep, T>);
 
 impl<T: Default> StepRing<T> {
-    /// Returns the value of a step. A new step displaces those that are far from it, in both directions, because a
-    /// clock may be set back.
+    /// Returns the value of a step, inserting a default if needed. An insertion evicts distant
+    /// steps, including future ones, because the clock may be set back.
     pub(crate) fn at(&mut self, step: TimeStep) -> &mut T {
         if !self.0.contains_key(&step) {
             self.0

@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// With 8, the middle of a bucket is within 4.5 % of every time in it.
+/// Resolution of the histogram. With 8, a bucket's midpoint is within 4.5 % of every value in it.
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
 /// The start of the first bucket, about a microsecond.
 const SHORTEST_MS: f64 = 1.0 / 1024.0;
 
-/// Counts of times, by the logarithm of the time.
+/// A histogram of durations with logarithmic buckets.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TimeHistogram(BTreeMap<u16, u64>);
 

@@ -1,6 +1,6 @@
-//! Prefix cache of a simulated engine: a fixed number of blocks, with LRU eviction of those that no running request
-//! uses. As in vLLM, a finished request releases its blocks from the end to the beginning, so that the least shared
-//! blocks are evicted first.
+//! Prefix cache of a simulated engine: a fixed number of blocks, with LRU eviction of those that no
+//! running request uses. As in vLLM, a finished request releases its blocks from the end to the
+//! beginning, so that the least shared blocks are evicted first.
 
 use foldhash::HashMap;
 use std::collections::VecDeque;
@@ -10,10 +10,12 @@ use std::collections::VecDeque;
 pub struct BlockCache {
     capacity: usize,
     entries: HashMap<u64, BlockState>,
-    /// Blocks in order of their release, with the number of that release. Those that were used again are skipped.
+    /// The LRU queue of `(block, release number)`. Entries of blocks that were used again are
+    /// stale, and are skipped.
     released: VecDeque<(u64, u64)>,
     releases: u64,
-    /// Number of blocks that running requests have reserved, and of cached blocks without a user.
+    /// Number of blocks that running requests have reserved, and of cached blocks that no request
+    /// uses.
     used: usize,
     idle: usize,
 }
@@ -22,7 +24,7 @@ pub struct BlockCache {
 enum BlockState {
     /// Number of running requests that use the block.
     Used(u32),
-    /// Number of the release that left the block without a user.
+    /// Sequence number of the release that made the block idle.
     Idle(u64),
 }
 
@@ -57,8 +59,8 @@ impl BlockCache {
         self.used as f64 / self.capacity as f64
     }
 
-    /// Reserves `all` blocks for a request, including the cached ones of its prompt. Returns the evicted blocks in
-    /// order, or `None` without any change if there is not enough space.
+    /// Reserves `all` blocks for a request, including the cached ones of its prompt. Returns the
+    /// evicted blocks in order, or `None` without any change if there is not enough space.
     pub(super) fn reserve(&mut self, blocks: &[u64], all: usize) -> Option<Vec<u64>> {
         let cached = &blocks[..self.prefix(blocks)];
         let shared =
@@ -86,7 +88,8 @@ impl BlockCache {
         Some(evicted)
     }
 
-    /// Stores the blocks of a prompt after the first `stored`. They stay reserved. Returns their number.
+    /// Stores the blocks of a prompt after the first `stored`. They stay reserved. Returns their
+    /// number.
     pub(super) fn store(&mut self, blocks: &[u64], stored: usize) -> usize {
         let new = blocks.get(stored..).unwrap_or_default();
         for block in new {
@@ -117,7 +120,7 @@ impl BlockCache {
                 }
             }
         }
-        // Without evictions, nothing else removes the skipped ones.
+        // Drop stale queue entries, which otherwise accumulate while nothing is evicted.
         if self.released.len() / 4 > self.entries.len() {
             self.released.retain(|(block, release)| {
                 self.entries.get(block) == Some(&BlockState::Idle(*release))
@@ -212,7 +215,8 @@ mod tests {
             let mut running: Vec<(Vec<u64>, usize)> = Vec::new();
             for _ in 0..400 {
                 if draw(3) > 0 {
-                    // Chains with common beginnings: a block's hash encodes its position and branch.
+                    // Generate chains with common prefixes: a block's hash encodes its position and
+                    // branch.
                     let branch = draw(4);
                     let length = 1 + draw(9);
                     let blocks: Vec<u64> = (0..length)

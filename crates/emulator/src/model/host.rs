@@ -1,8 +1,9 @@
-//! The host tier of a simulated engine, as in vLLM's `OffloadingConnector`. It gets a copy of each prompt, but of no
-//! answer, and evicts on its own.
+//! The host tier of a simulated engine, as in vLLM's `OffloadingConnector`. It stores a copy of
+//! each prompt, but no output, and evicts independently of the device.
 //!
-//! A request is first examined when the engine would start it. For example, a prompt has 100 blocks. The device has
-//! the first 10, the host tier 30, and the source that the request names has 90:
+//! A request is first examined when the engine would start it. For example, a prompt has 100
+//! blocks. The device has the first 10, the host tier 30, and the source that the request names has
+//! 90:
 //!
 //! | stage | blocks | the request has |
 //! |---|---|---|
@@ -10,8 +11,9 @@
 //! | *load* from this host tier to the device | 10 to 90 | its memory on the device |
 //! | prefill | 90 to 100 | also a batch slot |
 //!
-//! Each stage begins with a step that has a batch slot and tokens to spare. Later requests pass in the meantime, so a long
-//! prompt that starts during a pull or a load delays the prefill.
+//! Each stage begins in a step that has a free batch slot and spare token budget. Later requests
+//! can overtake in the meantime, so a long prompt that starts during a pull or a load delays the
+//! prefill.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -21,29 +23,30 @@ use foldhash::HashMap;
 
 use super::{BlockCache, EngineEvent, HostTierSpec, Job, Sequence};
 
-/// What an engine's `/metrics` shows about its pulls, since its start.
+/// The cumulative pull counters in an engine's `/metrics`.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct PullTotals {
-    /// Prompt tokens that were pulled. They count from the first token of their request.
+    /// Prompt tokens that were pulled. They are counted when their request produces its first
+    /// token.
     pub tokens: u64,
     /// Transfers that have succeeded.
     pub transfers: u64,
-    /// Their seconds, with the wait for the links.
+    /// Total seconds of successful transfers, including the wait for the links.
     pub transfer_s: f64,
-    /// Transfers that have timed out. A lookup that finds nothing or times out is no transfer.
+    /// Transfers that timed out. A lookup that misses or times out does not count as a transfer.
     pub failed_transfers: u64,
 }
 
-/// A pull that the network has yet to answer.
+/// A requested pull that the network has not scheduled yet.
 pub(super) struct PullOrder {
     pub(super) number: usize,
     pub(super) source: usize,
     pub(super) blocks: Arc<[u64]>,
-    /// The number of leading blocks that the engine has.
+    /// Number of leading blocks that the pulling engine already caches.
     pub(super) own_blocks: usize,
 }
 
-/// How a pull will end, and when.
+/// The result and end time of a pull.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PullEnd {
     pub(super) at: f64,
@@ -55,32 +58,32 @@ pub(super) enum PullResult {
     Missed,
     TimedOut,
     Arrived {
-        /// The number of leading blocks that the engine then has.
+        /// Number of leading blocks that the engine caches after the pull.
         blocks: usize,
         transfer_s: f64,
     },
 }
 
-/// A pull that the network has answered.
+/// A pull in progress, whose end the network has scheduled.
 struct Pull {
     order: PullOrder,
     end: PullEnd,
 }
 
-/// A request whose blocks are on their way to the device.
+/// A load of a request's blocks from the host tier to the device.
 pub(super) struct Load {
     pub(super) sequence: Sequence,
-    /// The numbers of leading blocks on the device before and after it.
+    /// The number of leading blocks on the device before and after the load.
     pub(super) from_blocks: usize,
     pub(super) to_blocks: usize,
     pub(super) ends_at: f64,
 }
 
-/// What a waiting request does next.
+/// The next stage of a waiting request.
 pub(super) enum NextStage {
-    /// Blocks of its prompt are on their way.
+    /// Wait for a pull or a load of the prompt's blocks.
     Wait,
-    /// The host tier has this many leading blocks, and the device fewer.
+    /// Load from the host tier, until the device holds this many leading blocks.
     Load(usize),
     Prefill,
 }
@@ -91,9 +94,9 @@ pub(super) struct HostTier {
     cache: BlockCache,
     orders: Vec<PullOrder>,
     pulls: Vec<Pull>,
-    /// They share one bus, so they end in this order.
+    /// Loads in progress. They share one bus, so they finish in order.
     loads: VecDeque<Load>,
-    /// The tokens that have arrived for each request without a first token.
+    /// Pulled tokens by request number, kept until the request's first token.
     pulled: HashMap<usize, u64>,
     totals: PullTotals,
 }
@@ -146,7 +149,8 @@ impl HostTier {
         self.loads.len()
     }
 
-    /// Stores the beginning of a prompt, or marks it as used. Returns the event if the tier has changed.
+    /// Stores a prompt's prefix, or marks it as recently used. Returns an event if the tier
+    /// changed.
     pub(super) fn store(&mut self, blocks: &[u64]) -> Option<EngineEvent> {
         let before = self.cache.prefix(blocks);
         let evicted = self.cache.touch(blocks);
@@ -154,7 +158,8 @@ impl HostTier {
         (!stored.is_empty()).then_some(EngineEvent::HostTierChanged { stored, evicted })
     }
 
-    /// Decides about a request of which the device has `on_device` blocks. It asks its source only once.
+    /// Returns the next stage of a request with `on_device` blocks on the device. Requests a pull
+    /// from its source at most once.
     pub(super) fn next_stage(&mut self, job: &mut Job, on_device: usize) -> NextStage {
         let usable = job.usable_blocks(self.block_tokens);
         let on_host = self.cache.prefix(&job.blocks[..usable]);

@@ -1,6 +1,6 @@
-//! A simulated engine that schedules steps like vLLM: one token of each answer, then chunks of prompts in order of
-//! arrival, within a budget of tokens. A [`ModelSpec`] has its sizes and speeds. Engines with a host tier pull from each
-//! other over a [`PeerNetwork`].
+//! A simulated engine that schedules steps like vLLM: one token of each answer, then chunks of
+//! prompts in order of arrival, within a budget of tokens. A [`ModelSpec`] has its sizes and
+//! speeds. Engines with a host tier pull from each other over a [`PeerNetwork`].
 
 mod cache;
 mod host;
@@ -17,13 +17,14 @@ pub use network::PeerNetwork;
 use spec::StepWork;
 pub use spec::{AnswerMemory, HostTierSpec, ModelSpec, Stages, StepCost};
 
-/// Growing answers take the memory for at most this many steps at once, so that blocks are not evicted much too early.
+/// Maximum number of decode steps for which memory is reserved in advance, so that blocks are not
+/// evicted much too early.
 const MAX_STEPS_AHEAD: u64 = 64;
 
 /// A request for an engine.
 #[derive(Debug, Clone, Default)]
 pub struct Job {
-    /// Identifies it in events.
+    /// The id of the request in events.
     pub number: usize,
     /// Length of the prompt in tokens.
     pub tokens: u64,
@@ -31,30 +32,31 @@ pub struct Job {
     pub output: u64,
     /// The prompt's full blocks, as in [`BlockCache`].
     pub blocks: Arc<[u64]>,
-    /// Whether a prefill engine has computed the prompt, so that only its last token is computed here.
+    /// Whether a prefill engine has computed the prompt, so that only its last token is computed
+    /// here.
     pub is_transferred: bool,
-    /// The engine from whose host tier it should pull, by its number in the [`PeerNetwork`].
+    /// The engine to pull from, by its number in the [`PeerNetwork`].
     pub source: Option<usize>,
 }
 
 impl Job {
-    /// Returns the most blocks that can save computation.
+    /// Returns the maximum number of blocks that can count as a cache hit.
     fn usable_blocks(&self, block_tokens: u64) -> usize {
         (saved_tokens(self.tokens, self.blocks.len(), block_tokens) / block_tokens) as usize
     }
 }
 
-/// Returns the tokens of a prompt that need no computation if `blocks` are cached. The last token is always computed,
-/// because it yields the first token of the answer.
+/// Returns the tokens of a prompt that need no computation if `blocks` are cached. The last token
+/// is always computed, because it yields the first token of the answer.
 #[must_use]
 pub fn saved_tokens(tokens: u64, blocks: usize, block_tokens: u64) -> u64 {
     (blocks as u64).min(tokens.saturating_sub(1) / block_tokens) * block_tokens
 }
 
-/// What an engine tells at the end of a step.
+/// An event that an engine emits at the end of a step.
 #[derive(Debug, Clone, PartialEq)]
 pub enum EngineEvent {
-    /// A prompt is computed.
+    /// A request's prefill is complete.
     FirstToken {
         /// The request's number.
         request: usize,
@@ -67,12 +69,12 @@ pub enum EngineEvent {
     Stored {
         /// The blocks, in the order of their prompt.
         blocks: Vec<u64>,
-        /// The block before them.
+        /// The block that precedes `blocks`.
         parent: Option<u64>,
     },
     /// These blocks were evicted.
     Removed(Vec<u64>),
-    /// The host tier has got new blocks. The other events are about the device.
+    /// The host tier stored new blocks. The other cache events refer to the device.
     HostTierChanged {
         /// The new blocks.
         stored: Vec<u64>,
@@ -81,23 +83,23 @@ pub enum EngineEvent {
     },
 }
 
-/// What an engine's `/metrics` shows.
+/// The values in an engine's `/metrics`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Metrics {
-    /// Requests in the queue, also those that wait for a pull or a load.
+    /// Queued requests, including those that wait for a pull or a load.
     pub waiting: u64,
     /// Requests that have started.
     pub running: u64,
     /// Share of the memory that running requests use.
     pub usage: f64,
-    /// Its pulls so far.
+    /// Cumulative pull counters.
     pub pulls: PullTotals,
 }
 
 /// A request in the engine.
 struct Sequence {
     job: Job,
-    /// Tokens that it had generated when it was preempted.
+    /// Output tokens generated before the last preemption.
     generated: u64,
 }
 
@@ -107,7 +109,8 @@ impl Sequence {
         self.job.tokens + self.generated
     }
 
-    /// Returns true if a prefill engine has sent its KV, and no preemption has discarded that.
+    /// Returns true if the request's KV came from a prefill engine, and no preemption has discarded
+    /// it.
     fn has_transferred_kv(&self) -> bool {
         self.job.is_transferred && self.generated == 0
     }
@@ -122,11 +125,12 @@ struct Prefill {
 
 struct RunningAnswer {
     sequence: Sequence,
-    /// The step that has ended its prefill.
+    /// The step in which the prefill finished.
     first_step: u64,
 }
 
-/// Steps of equal duration. Those without a prompt are simulated together, until the next answer ends.
+/// Consecutive steps of equal duration. Decode-only steps are simulated together, until the next
+/// request finishes.
 #[derive(Clone, Copy)]
 struct Steps {
     start: f64,
@@ -135,7 +139,7 @@ struct Steps {
 }
 
 impl Steps {
-    /// Returns the number of steps up to the one that runs at this time.
+    /// Returns the number of steps up to and including the one that runs at `time`.
     fn count_until(self, time: f64) -> u64 {
         (((time - self.start) / self.each_s).ceil() as u64).clamp(1, self.count)
     }
@@ -148,15 +152,16 @@ pub struct EngineModel {
     host: Option<HostTier>,
     waiting: VecDeque<Sequence>,
     prefills: VecDeque<Prefill>,
-    /// By their last step and their number.
+    /// Decoding requests, keyed by their last step and their request number.
     answers: BTreeMap<(u64, usize), RunningAnswer>,
     context_tokens: u64,
-    /// Tokens that the answers have added since their prefill, and the blocks that growing answers share for them.
+    /// Tokens that the decoding requests have generated since their prefill, and the blocks
+    /// reserved for these tokens with `AnswerMemory::Growing`.
     added_tokens: u64,
     added_blocks: usize,
     steps_done: u64,
     current: Option<Steps>,
-    /// Without current steps: when a pull or a load ends.
+    /// The time at which the next pull or load ends. Used only while `current` is `None`.
     idle_until: f64,
     events: Vec<EngineEvent>,
 }
@@ -184,7 +189,7 @@ impl EngineModel {
         }
     }
 
-    /// Changes the factor on all times, from the next steps on.
+    /// Sets the slowdown factor for subsequent steps.
     pub fn set_slowness(&mut self, slowness: f64) {
         self.spec.slowness = slowness;
     }
@@ -220,7 +225,8 @@ impl EngineModel {
         self.steps_done + self.current.map_or(0, steps_since)
     }
 
-    /// Returns the number of each request that is decoding, with the tokens that it has generated until `now`.
+    /// Returns the number of each request that is decoding, with the tokens that it has generated
+    /// until `now`.
     pub fn generated(&self, now: f64) -> impl Iterator<Item = (usize, u64)> {
         let step = self.steps(now);
         self.answers.values().map(move |answer| {
@@ -233,13 +239,15 @@ impl EngineModel {
         self.prefills.len() + self.answers.len()
     }
 
-    /// Adds a request to the queue. It can start with the next step. It must fit into the empty cache.
+    /// Adds a request to the queue. It can start with the next step. It must fit into the empty
+    /// cache.
     pub fn submit(&mut self, now: f64, job: Job) {
         self.waiting.push_back(Sequence { job, generated: 0 });
         self.plan_again(now);
     }
 
-    /// Removes the request with this number, if the engine has it. The blocks that it has computed stay cached.
+    /// Removes the request with this number, if the engine has it. The blocks that it has computed
+    /// stay cached.
     pub fn abort(&mut self, now: f64, number: usize) {
         self.waiting
             .retain(|sequence| sequence.job.number != number);
@@ -261,7 +269,7 @@ impl EngineModel {
         self.plan_again(now);
     }
 
-    /// Ends the current steps with the one that runs at `now`, because the requests have changed.
+    /// Reschedules after the step that runs at `now`, because the set of requests changed.
     fn plan_again(&mut self, now: f64) {
         if self.current.is_some() {
             self.wake_at(now);
@@ -270,7 +278,7 @@ impl EngineModel {
         }
     }
 
-    /// Makes the engine look at its queue again, after the step that runs at this time.
+    /// Makes the engine check its queue again after the step that runs at `time`.
     fn wake_at(&mut self, time: f64) {
         match &mut self.current {
             Some(steps) => steps.count = steps.count_until(time),
@@ -305,7 +313,7 @@ impl EngineModel {
         })
     }
 
-    /// Ends the current steps, begins the next ones, and returns what has happened.
+    /// Ends the current steps, begins the next ones, and returns the events.
     pub fn end_steps(&mut self) -> Vec<EngineEvent> {
         let now = self.next_time();
         let count = self.current.map_or(0, |steps| steps.count);
@@ -399,7 +407,8 @@ impl EngineModel {
         }
     }
 
-    /// Takes the memory for steps without a prompt. Returns their number, or `None` if there is no answer.
+    /// Reserves memory for decode-only steps. Returns their number, or `None` if no request is
+    /// decoding.
     fn plan_decoding(&mut self) -> Option<u64> {
         let (last_step, _) = self.answers.keys().next()?;
         let mut count = last_step - self.steps_done;
@@ -412,7 +421,7 @@ impl EngineModel {
         Some(count)
     }
 
-    /// Gives the answers the memory for their next steps. Returns false if there is not enough.
+    /// Reserves memory for the next `steps` decode steps. Returns false if there is not enough.
     fn grow_answers(&mut self, steps: u64) -> bool {
         if self.spec.answer_memory == AnswerMemory::Reserved {
             return true;
@@ -431,7 +440,7 @@ impl EngineModel {
         true
     }
 
-    /// Returns the newest answer to the front of the queue.
+    /// Preempts the newest decoding request, and moves it to the front of the queue.
     fn preempt(&mut self) {
         let newest = self
             .answers
@@ -445,8 +454,9 @@ impl EngineModel {
         self.waiting.push_front(answer.sequence);
     }
 
-    /// Starts the first request that waits for no pull or load, and the pulls and loads of those before it. Returns
-    /// false if there is none, or no batch slot or memory for it.
+    /// Starts the first queued request that is not waiting for a pull or a load, and starts the
+    /// pulls and loads of the requests ahead of it. Returns false if there is no such request, or
+    /// no batch slot or memory for it.
     fn admit(&mut self, now: f64) -> bool {
         if self.running() >= self.spec.slots {
             return false;
@@ -456,7 +466,8 @@ impl EngineModel {
             .as_mut()
             .and_then(|host| host.take_ended_load(now))
         {
-            // Other requests may have cached some of its blocks meanwhile, so it takes its memory anew.
+            // Release the request's memory and reserve it again, because other requests may have
+            // cached some of its blocks meanwhile.
             self.release_load(&load);
             self.waiting.push_front(load.sequence);
             return self.begin_prefill(0, load.to_blocks);
@@ -486,7 +497,8 @@ impl EngineModel {
         false
     }
 
-    /// Reserves the memory of a waiting request, and takes it from the queue. Returns `None` if there is not enough.
+    /// Reserves memory for a waiting request, and dequeues it. Returns `None` if there is not
+    /// enough memory.
     fn take_with_memory(&mut self, position: usize) -> Option<Sequence> {
         let sequence = &self.waiting[position];
         let all = self.blocks_of(sequence);
@@ -495,8 +507,8 @@ impl EngineModel {
         self.waiting.remove(position)
     }
 
-    /// Starts a waiting request whose first `loaded_blocks` have come from the host tier. Returns false if there is no
-    /// memory for it.
+    /// Starts a waiting request whose first `loaded_blocks` have come from the host tier. Returns
+    /// false if there is no memory for it.
     fn begin_prefill(&mut self, position: usize, loaded_blocks: usize) -> bool {
         let Some(sequence) = self.take_with_memory(position) else {
             return false;
@@ -530,7 +542,7 @@ impl EngineModel {
         }
     }
 
-    /// Computes as much of a prompt as the budget allows. Returns the seconds for that.
+    /// Computes as much of a prompt as the token budget allows. Returns the time taken, in seconds.
     fn compute_chunk(&mut self, position: usize, budget: &mut u64) -> f64 {
         let Prefill {
             sequence,
@@ -555,7 +567,7 @@ impl EngineModel {
         self.spec.prefill_s(*computed) - self.spec.prefill_s(before)
     }
 
-    /// Returns the blocks that a request takes when it starts.
+    /// Returns the number of blocks that a request reserves when it starts.
     fn blocks_of(&self, sequence: &Sequence) -> usize {
         let output = match (self.spec.stages, self.spec.answer_memory) {
             (Stages::PrefillAndDecode, AnswerMemory::Reserved) => sequence.job.output,

@@ -1,7 +1,7 @@
 //! The links and connections over which simulated engines pull from each other's host tiers.
 //!
-//! The limits and timeouts are those of vLLM 0.36, in `vllm/v1/kv_offload/tiering/p2p`. The times of a handshake, a
-//! lookup and a transfer are assumptions: none was measured on real links.
+//! The limits and timeouts are those of vLLM 0.36, in `vllm/v1/kv_offload/tiering/p2p`. The times
+//! of a handshake, a lookup and a transfer are assumptions: none was measured on real links.
 
 use foldhash::HashMap;
 
@@ -10,16 +10,18 @@ use super::host::{PullEnd, PullOrder, PullResult};
 
 /// Seconds from the first request that names a source until the connection can be used.
 const HANDSHAKE_S: f64 = 0.1;
-/// Seconds until a source has told which blocks it has. The transfer also waits for the engine's next step.
+/// Seconds for a source to report which blocks it caches. The transfer also waits for the engine's
+/// next step.
 const LOOKUP_S: f64 = 0.01;
-/// Seconds that each transfer takes without using the links.
+/// Fixed latency of each transfer in seconds, which does not occupy the links.
 const TRANSFER_START_S: f64 = 0.02;
-/// After these seconds, the engine gives up and computes the prompt. An unanswered lookup also ends the connection.
+/// Timeouts after which the engine gives up and computes the prompt. A lookup timeout also closes
+/// the connection.
 const LOOKUP_TIMEOUT_S: f64 = 8.0;
 const TRANSFER_TIMEOUT_S: f64 = 10.0;
-/// An engine refuses connections beyond this many, in both directions together.
+/// Maximum connections per engine, inbound and outbound combined.
 const MAX_PEERS: usize = 128;
-/// An engine with this many connections closes those that were idle for these seconds.
+/// Number of connections at which an engine closes those that were idle for `IDLE_TIMEOUT_S`.
 const CROWDED_PEERS: usize = MAX_PEERS - 8;
 const IDLE_TIMEOUT_S: f64 = 300.0;
 
@@ -29,11 +31,11 @@ const IDLE_TIMEOUT_S: f64 = 300.0;
 pub struct PeerNetwork {
     token_s: f64,
     ports: Vec<Port>,
-    /// Either engine can use a connection, whichever has opened it.
+    /// Open connections. Both engines can use a connection, regardless of which one opened it.
     connections: HashMap<Pair, Connection>,
 }
 
-/// An engine's access to the network. Its times are those at which a state ends.
+/// The state of an engine's network interface. The `*_until` fields are simulated times.
 #[derive(Clone, Copy, Default)]
 struct Port {
     receives_until: f64,
@@ -57,12 +59,13 @@ impl Pair {
 struct Connection {
     ready_at: f64,
     used_at: f64,
-    /// When its oldest unanswered lookup times out; infinite if there is none.
+    /// The time at which the oldest unanswered lookup times out; infinite if there is none.
     fails_at: f64,
 }
 
 impl PeerNetwork {
-    /// Creates a network without connections. A link takes `token_s` seconds for the KV of one token.
+    /// Creates a network without connections. A link takes `token_s` seconds for the KV of one
+    /// token.
     #[must_use]
     pub fn new(engines: usize, token_s: f64) -> Self {
         Self {
@@ -72,7 +75,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Opens a connection if there is none. Call it when a request that names a source reaches an engine.
+    /// Opens a connection if there is none. Call it when a request that names a source reaches an
+    /// engine.
     pub fn connect(&mut self, now: f64, engine: usize, source: usize) {
         let pair = Pair::of(engine, source);
         self.close_expired(now, pair);
@@ -94,18 +98,20 @@ impl PeerNetwork {
         }
     }
 
-    /// Makes an engine answer no peer until this time. Its connections stay open, and it serves its own requests.
+    /// Makes an engine unresponsive to its peers until the given time. Its connections stay open,
+    /// and it still serves its own requests.
     pub fn freeze(&mut self, engine: usize, until: f64) {
         self.ports[engine].frozen_until = until;
     }
 
-    /// Closes an engine's connections for good. A pull from it then misses without delay.
+    /// Closes an engine's connections permanently. Pulls from it then miss immediately.
     pub fn remove(&mut self, engine: usize) {
         self.ports[engine].has_left = true;
         self.close_if(|pair, _| pair.0.contains(&engine));
     }
 
-    /// Starts the pulls that an engine has asked for. Call it after each call that changes that engine.
+    /// Starts the pulls that an engine has asked for. Call it after each call that changes that
+    /// engine.
     pub fn start_pulls(&mut self, now: f64, engines: &mut [EngineModel], engine: usize) {
         for order in engines[engine].take_pull_orders() {
             let end = self.pull(now, engines, engine, &order);
@@ -113,12 +119,12 @@ impl PeerNetwork {
         }
     }
 
-    /// Queues a transfer of so many tokens on the links of two engines. Returns the time of its end.
+    /// Queues a transfer of `tokens` tokens on the links of two engines. Returns its end time.
     pub fn transfer(&mut self, now: f64, source: usize, engine: usize, tokens: u64) -> f64 {
         self.transfer_until(now, [source, engine], tokens, f64::INFINITY)
     }
 
-    /// The links are free again at the deadline, also if the transfer would end later.
+    /// Like `transfer`, but frees the links at `deadline`, even if the transfer would end later.
     fn transfer_until(
         &mut self,
         now: f64,
@@ -184,7 +190,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Closes what two engines would have closed by now.
+    /// Closes the connections of two engines that have failed or reached their idle timeout by
+    /// `now`.
     fn close_expired(&mut self, now: f64, pair: Pair) {
         let connection = self.connections.get(&pair);
         if connection.is_some_and(|connection| connection.fails_at <= now) {

@@ -1,58 +1,62 @@
 //! The sizes and speeds of a simulated engine.
 
-/// The model of [`ModelSpec::new`] has this many bytes of KV for each token, and a step reads them in these seconds.
+/// KV bytes per token in the model of [`ModelSpec::new`], and the seconds that a step takes to read
+/// them.
 const REFERENCE_TOKEN_BYTES: f64 = 256.0 * 1024.0;
 const REFERENCE_CONTEXT_S: f64 = 25e-9;
-/// Bytes a second from the host's memory to the device. Assumes two GPUs with PCIe 5.
+/// Host-to-device bandwidth. Assumes two GPUs with PCIe 5.
 const LOAD_BYTES_PER_S: f64 = 87e9;
-/// With [`StepCost::Roofline`], a step with a prompt takes this many seconds more.
+/// Extra seconds for a step that includes prefill, with [`StepCost::Roofline`].
 const EAGER_STEP_S: f64 = 0.015;
-/// Its times are uniform between 1 ± this share, so their standard deviation is 20 %.
+/// Noise of `StepCost::Roofline`. Step times are scaled by a uniform factor of 1 ± this value,
+/// which gives a standard deviation of 20 %.
 const NOISE: f64 = 0.35;
 
 /// The stages of a request that an engine computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stages {
-    /// A request leaves with its first token.
+    /// A request finishes at its first token.
     Prefill,
     /// A request stays until its last token.
     PrefillAndDecode,
 }
 
-/// When an answer gets its memory.
+/// When memory for output tokens is allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnswerMemory {
-    /// When its request starts, so no request is preempted.
+    /// Memory is reserved when the request starts, so no request is preempted.
     Reserved,
-    /// Token by token, as in vLLM. When memory runs out, the newest answer returns to the queue, and its tokens are
-    /// computed again later.
+    /// Memory is allocated token by token, as in vLLM. When it runs out, the newest decoding
+    /// request is preempted, and its tokens are recomputed later.
     Growing,
 }
 
-/// How the time of a step follows from its work.
+/// The cost model for the duration of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepCost {
-    /// The sum of the times for reading memory and for computing, without noise. kvindex's scheduler assumes this shape.
+    /// The sum of the times for reading memory and for computing, without noise. kvindex's
+    /// scheduler assumes this shape.
     Linear,
-    /// The larger of those two times, as on a GPU. Batches are padded, a step with a prompt runs without a CUDA graph,
-    /// and each time has noise. The scheduler's estimate cannot express any of this.
+    /// The larger of the memory time and the compute time, as on a GPU. Batches are padded, a step
+    /// with prefill runs without a CUDA graph, and step times are noisy. The scheduler's estimate
+    /// cannot express any of this.
     Roofline,
 }
 
 /// The work of one step.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StepWork {
-    /// Seconds for its chunks of prompts.
+    /// Seconds spent on prefill chunks.
     pub(super) prompts_s: f64,
     pub(super) answers: u64,
-    /// The tokens in the contexts of these answers.
+    /// Total context tokens of the decoding requests.
     pub(super) context_tokens: u64,
 }
 
 /// The size and speed of a host tier: a second cache in the memory of the engine's machine.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct HostTierSpec {
-    /// Its size in blocks.
+    /// Capacity in blocks.
     pub blocks: usize,
     /// Seconds for loading one token to the device.
     pub load_token_s: f64,
@@ -63,29 +67,29 @@ pub struct HostTierSpec {
 pub struct ModelSpec {
     /// Size of the KV cache in blocks.
     pub cache_blocks: usize,
-    /// Its host tier. Without one, it neither pulls nor is a source.
+    /// The host tier. An engine without one can neither pull nor serve pulls.
     pub host_tier: Option<HostTierSpec>,
     /// Tokens in a block.
     pub block_tokens: u64,
-    /// The stages that it computes.
+    /// The stages that the engine computes.
     pub stages: Stages,
-    /// When an answer gets its memory.
+    /// When memory for output tokens is allocated.
     pub answer_memory: AnswerMemory,
-    /// The most requests that run at once.
+    /// Maximum number of running requests (batch slots).
     pub slots: usize,
-    /// The most tokens in a step. It must exceed `slots`.
+    /// Token budget of a step. It must exceed `slots`.
     pub step_tokens: u64,
     /// Seconds of an empty step.
     pub step_s: f64,
     /// Seconds for each token in a step.
     pub token_s: f64,
-    /// Seconds in each step for each token in the context of its answers.
+    /// Seconds per step for each context token of the decoding requests.
     pub context_s: f64,
     /// Position at which attention doubles the time of a prompt's token.
     pub attention_position: f64,
-    /// How these times add up.
+    /// The cost model that combines these times.
     pub step_cost: StepCost,
-    /// Factor on all times.
+    /// Slowdown factor applied to all times.
     pub slowness: f64,
 }
 
@@ -110,7 +114,7 @@ impl ModelSpec {
         }
     }
 
-    /// Returns the same engine with another factor on all times.
+    /// Returns this spec with the given slowdown factor.
     #[must_use]
     pub fn with_slowness(self, slowness: f64) -> Self {
         Self { slowness, ..self }
@@ -129,7 +133,7 @@ impl ModelSpec {
         }
     }
 
-    /// Returns the bytes of one token's KV. They follow from the time in which a step reads them.
+    /// Returns the KV bytes per token, derived from the time that a step takes to read them.
     #[must_use]
     pub fn token_bytes(&self) -> f64 {
         REFERENCE_TOKEN_BYTES * self.context_s / REFERENCE_CONTEXT_S
@@ -141,7 +145,8 @@ impl ModelSpec {
         self.cache_blocks as u64 * self.block_tokens
     }
 
-    /// Returns the seconds of a step that begins at `now`. That time is the seed of its noise, so runs repeat.
+    /// Returns the duration, in seconds, of a step that begins at `now`. `now` seeds the noise, so
+    /// runs are reproducible.
     pub(super) fn step_seconds(&self, now: f64, work: StepWork) -> f64 {
         let memory_s = self.step_s + self.context_s * work.context_tokens as f64;
         let computing_s = |answers: u64| work.prompts_s + self.token_s * answers as f64;
@@ -157,7 +162,8 @@ impl ModelSpec {
         self.slowness * seconds * (1.0 + NOISE * (2.0 * uniform - 1.0))
     }
 
-    /// Returns the seconds for computing the first `tokens` tokens of a prompt, without the factor `slowness`.
+    /// Returns the seconds for computing the first `tokens` tokens of a prompt, without the factor
+    /// `slowness`.
     #[must_use]
     pub fn prefill_s(&self, tokens: u64) -> f64 {
         self.token_s * tokens as f64 * (1.0 + tokens as f64 / (2.0 * self.attention_position))

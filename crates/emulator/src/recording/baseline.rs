@@ -1,5 +1,5 @@
-//! The accuracy that an index must reach: for each case, how many answers of the reference model are wrong because the
-//! events do not contain enough information.
+//! The accuracy that an index must reach: for each case, how many answers of the reference model
+//! are wrong because the events do not contain enough information.
 //!
 //! The numbers come from `verification.txt`, embedded in the crate.
 
@@ -10,10 +10,11 @@ const VERIFICATION: &str = include_str!("../../verification.txt");
 pub struct Baseline {
     /// Queries by engine block hashes; `None` if the truth has none (SGLang).
     pub by_hash: Option<BaselineCounts>,
-    /// Queries by tokens alone; `None` for hybrid models, where the reference model has no such lookup.
+    /// Queries by tokens alone; `None` for hybrid models, where the reference model has no such
+    /// lookup.
     pub by_tokens: Option<BaselineCounts>,
-    /// Queries by engine block hashes, with `AllBlocksCleared` applied to all tiers instead of only the device. `None`
-    /// for cases without a CPU tier.
+    /// Queries by engine block hashes, with `AllBlocksCleared` applied to all tiers instead of only
+    /// the device. `None` for cases without a CPU tier.
     pub clearing_all: Option<BaselineCounts>,
 }
 
@@ -28,7 +29,8 @@ pub struct BaselineCounts {
     pub too_high: u64,
     /// Answers that report less than the engine holds.
     pub too_low: u64,
-    /// Answers whose blocks on the CPU tier differ, by [`Answer::present_cpu`](crate::recording::Answer::present_cpu).
+    /// Answers whose blocks on the CPU tier differ, by
+    /// [`Answer::present_cpu`](crate::recording::Answer::present_cpu).
     pub host_mismatches: u64,
 }
 

@@ -1,7 +1,7 @@
 //! The file format `CASE.kvrec.gz`: the messages published by all engines, in global order.
 //!
-//! gzip of `KVREC1\n`, u32 header length, JSON header, then records
-//! `u32 engine | u64 seq | u64 t_us | u16 topic length | u32 payload length | topic | payload`, all big-endian.
+//! gzip of `KVREC1\n`, u32 header length, JSON header, then records `u32 engine | u64 seq | u64
+//! t_us | u16 topic length | u32 payload length | topic | payload`, all big-endian.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
@@ -17,13 +17,14 @@ use crate::recording::header::Header;
 
 const MAGIC: &[u8] = b"KVREC1\n";
 const RECORD_HEAD_BYTES: usize = 4 + 8 + 8 + 2 + 4;
-/// Real headers have a few kilobytes.
+/// Maximum size of the JSON header. Real headers are a few kilobytes.
 const MAX_HEADER_BYTES: u32 = 4 << 20;
-/// The largest recorded batch has 36 KiB.
+/// Maximum size of a record's payload. The largest recorded batch is 36 KiB.
 pub(super) const MAX_PAYLOAD_BYTES: u32 = 64 << 20;
-/// Maximum size of a recording before compression. All payloads are kept in memory, so this bounds what a small file can unpack to.
+/// Maximum size of a recording before compression. All payloads are kept in memory, so this bounds
+/// what a small file can unpack to.
 pub const MAX_TOTAL_BYTES: u64 = 2 << 30;
-/// Number of socket pairs that a libzmq context supports by default.
+/// Maximum number of engines: the socket pairs that a libzmq context supports by default.
 const MAX_ENGINES: usize = 500;
 
 /// A recording in memory.
@@ -44,7 +45,7 @@ pub struct Record {
     pub seq: u64,
     /// Microseconds since the first record.
     pub t_us: u64,
-    /// Frame 1.
+    /// Frame 1: the ZeroMQ topic.
     pub topic: Vec<u8>,
     /// Frame 3: the msgpack event batch, as the engine encoded it.
     pub payload: Vec<u8>,
@@ -92,7 +93,7 @@ pub enum RecordingError {
         path: PathBuf,
         /// The field and its position.
         field: String,
-        /// Its value.
+        /// The field's value.
         value: u64,
         /// The largest value accepted.
         limit: u64,
@@ -160,7 +161,8 @@ impl Record {
 pub(super) struct RecordingWriter(GzEncoder<BufWriter<File>>);
 
 impl RecordingWriter {
-    /// Creates a file that only its owner can read, because token ids reveal prompts. Fails if the file exists.
+    /// Creates a file that only its owner can read, because token ids reveal prompts. Fails if the
+    /// file exists.
     pub(super) fn create(path: &Path, header: &serde_json::Value) -> io::Result<Self> {
         let mut options = File::options();
         let file = options

@@ -40,15 +40,15 @@ impl Header {
         patch: 0,
     };
 
-    /// Returns true if the KV-cache groups must be configured, because there are several and the events do not contain
-    /// their kinds.
+    /// Returns true if the KV-cache groups must be configured, because there are several and the
+    /// events do not contain their kinds.
     pub fn lacks_group_kinds(&self) -> bool {
         let old = self.engine == EngineKind::Vllm && self.version < Self::VLLM_GROUP_KINDS_SINCE;
         old && self.engines.iter().any(|engine| engine.groups.len() > 1)
     }
 
-    /// Returns the number of blocks that the CPU tier uses as one unit, if the case has such a tier. The recorder only
-    /// stored this setting (`blocks_per_chunk`) in the note.
+    /// Returns the number of blocks that the CPU tier uses as one unit, if the case has such a
+    /// tier. The recorder only stored this setting (`blocks_per_chunk`) in the note.
     pub fn offload_chunk(&self) -> Option<u32> {
         let (_, rest) = self.note.split_once("blocks_per_chunk=")?;
         let end = rest
@@ -72,17 +72,17 @@ pub enum EngineKind {
 /// An engine release. Ordered, because the meaning of events differs between releases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// First number.
+    /// The major version.
     pub major: u32,
-    /// Second number.
+    /// The minor version.
     pub minor: u32,
-    /// Third number; 0 if missing.
+    /// The patch version; 0 if missing.
     pub patch: u32,
 }
 
 impl Version {
-    /// Parses a version such as `0.33.0`. Ignores suffixes such as `rc1` or `.post2`. Returns `None` unless the text
-    /// starts with two numbers.
+    /// Parses a version such as `0.33.0`. Ignores suffixes such as `rc1` or `.post2`. Returns
+    /// `None` unless the text starts with two numbers.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split('.').map(|part| {
             let end = part
@@ -126,7 +126,8 @@ pub struct EngineHeader {
     /// The data-parallel rank.
     #[serde(default)]
     pub dp_rank: u32,
-    /// Tokens per block (SGLang: per page); 0 if the header lacks it. Only the engines' own answers need it.
+    /// Tokens per block (SGLang: per page); 0 if the header lacks it. Only the engines' own answers
+    /// need it.
     #[serde(default, deserialize_with = "block_size")]
     pub block_size: u32,
     /// Tokens per block hash in the truth; absent means `block_size`.
@@ -176,7 +177,8 @@ impl EngineHeader {
 /// One KV-cache group of an engine.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct GroupHeader {
-    /// The engine's name of the spec, such as `FullAttentionSpec`, `SlidingWindowSpec`, `MambaSpec` or `radix`.
+    /// The engine's name of the spec, such as `FullAttentionSpec`, `SlidingWindowSpec`, `MambaSpec`
+    /// or `radix`.
     pub kind: String,
     /// Tokens per block in this group.
     pub block_size: u32,
@@ -197,8 +199,8 @@ pub enum EventGroupKind {
 }
 
 impl GroupHeader {
-    /// Returns the group's kind as in `kv_cache_spec_kind` of events since vLLM 0.22, or `None` if there is no such
-    /// value.
+    /// Returns the group's kind as in `kv_cache_spec_kind` of events since vLLM 0.22, or `None` if
+    /// there is no such value.
     pub fn event_kind(&self) -> Option<EventGroupKind> {
         match self.kind.as_str() {
             "FullAttentionSpec" | "radix" => Some(EventGroupKind::FullAttention),
@@ -227,7 +229,7 @@ fn hex_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<u8
 
 /// Decodes an even number of hexadecimal digits; `None` for anything else.
 pub(crate) fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    // from_str_radix would accept a sign.
+    // Check the digits first, because `from_str_radix` accepts a sign.
     if !text.len().is_multiple_of(2) || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
         return None;
     }

@@ -1,5 +1,5 @@
-//! Recorded KV events of real engines, the engines' own answers to queries, a [`Recorder`], and a [`Publisher`] that
-//! replays a recording over ZeroMQ like the engines did.
+//! Recorded KV events of real engines, the engines' own answers to queries, a [`Recorder`], and a
+//! [`Publisher`] that replays a recording over ZeroMQ like the engines did.
 //!
 //! ```
 //! use std::time::Duration;
@@ -47,7 +47,8 @@ pub use recorder::{RecordedStream, Recorder, RecorderError, RecorderOptions, Rec
 pub use tokens::{MAX_PROMPT_TOKENS, PromptSpec, TokenRule, splitmix64};
 pub use truth::{Answer, BlockHashes, Checkpoint, Lora, MmItem, Query, Truth, TruthError};
 
-/// Returns the folder with the repository's recordings. It exists only on the machine that built the program.
+/// Returns the folder with the repository's recordings. It exists only on the machine that built
+/// the program.
 #[must_use]
 pub fn cases_dir() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/cases"))

@@ -1,7 +1,8 @@
 //! Records the event streams of a running engine, without decoding them.
 //!
-//! Each stream begins with the engine's replay buffer, and continues with its live batches. A jump in the sequence
-//! numbers is filled from the replay buffer too, so the file has only the gaps that a subscriber could not repair either.
+//! Each stream begins with the engine's replay buffer, and continues with its live batches. A jump
+//! in the sequence numbers is filled from the replay buffer too, so the file has only the gaps that
+//! a subscriber could not repair either.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -19,10 +20,11 @@ use super::header::{EngineKind, Version};
 /// Sequence number of the marker that ends a replay.
 const END_SEQ: u64 = u64::MAX;
 
-/// What to record.
+/// Options of a recorder.
 #[derive(Debug, Clone)]
 pub struct RecorderOptions {
-    /// The file to create. Its name must end with `.kvrec.gz` for [`Recording::open`](super::Recording::open).
+    /// The file to create. Its name must end with `.kvrec.gz` for
+    /// [`Recording::open`](super::Recording::open).
     pub path: PathBuf,
     /// The engine's software.
     pub engine: EngineKind,
@@ -53,14 +55,15 @@ pub struct RecordedStream {
     pub topic: String,
 }
 
-/// What a [`Recorder`] has written so far.
+/// Progress counters of a [`Recorder`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RecorderStats {
     /// Batches in the file.
     pub batches: u64,
     /// The part of `batches` that came from replay buffers.
     pub replayed: u64,
-    /// Batches that the engine has published since its start, and that neither socket has delivered.
+    /// Batches that the engine has published since its start, and that neither socket has
+    /// delivered.
     pub missed: u64,
     /// Size of the batches before compression, in bytes.
     pub bytes: u64,
@@ -89,7 +92,8 @@ pub enum RecorderError {
     },
 }
 
-/// Writes the batches of an engine to a file. Call [`poll`](Self::poll) in a loop, and then [`finish`](Self::finish).
+/// Writes the batches of an engine to a file. Call [`poll`](Self::poll) in a loop, and then
+/// [`finish`](Self::finish).
 pub struct Recorder {
     context: Context,
     options: RecorderOptions,
@@ -100,19 +104,19 @@ pub struct Recorder {
     stats: RecorderStats,
 }
 
-/// The position in one stream.
+/// The socket of one stream, and the recorder's position in it.
 struct Subscription {
     socket: Socket,
     /// Sequence number of the next batch to write.
     next_seq: u64,
-    /// Digests of the last replay's batches, which may still arrive live. Numbers cannot identify them, because a
-    /// restarted engine uses the same ones again.
+    /// Digests of the last replay's batches, which may still arrive live. Sequence numbers cannot
+    /// identify them, because a restarted engine reuses its numbers.
     replayed: HashSet<u64>,
     /// Sequence number of the last live batch.
     last_live_seq: Option<u64>,
 }
 
-/// A batch as it arrives.
+/// A received event batch, not decoded.
 #[derive(Hash)]
 struct Message {
     seq: u64,
@@ -120,7 +124,8 @@ struct Message {
 }
 
 impl Message {
-    /// Parses the frames of a live or a replayed batch. Both end with the sequence number and the payload.
+    /// Parses the frames of a live or a replayed batch. Both end with the sequence number and the
+    /// payload.
     fn from_frames(mut frames: Vec<Vec<u8>>) -> Option<Self> {
         let payload = frames.pop()?;
         let seq = u64::from_be_bytes(*frames.last()?.first_chunk()?);
@@ -163,15 +168,16 @@ impl Recorder {
         Ok(recorder)
     }
 
-    /// Waits up to `timeout` for live batches, and writes at most one of each stream, with any that it shows to be
-    /// missing.
+    /// Waits up to `timeout` for live batches, and writes at most one per stream. Fills any gap
+    /// before it from the replay buffer.
     ///
     /// # Errors
     /// Returns an error if a socket cannot be read, or the file cannot be written.
     pub fn poll(&mut self, timeout: Duration) -> Result<(), RecorderError> {
         let sockets = self.subscriptions.iter().map(|stream| &stream.socket);
         let mut items: Vec<_> = sockets.map(|socket| socket.as_poll_item(POLLIN)).collect();
-        // A signal interrupts the wait. Any other error shows again when the sockets are read.
+        // Ignore errors: a signal only interrupts the wait, and any other error recurs when the
+        // sockets are read.
         let _ = zmq::poll(&mut items, timeout.as_millis() as i64);
         for stream in 0..self.subscriptions.len() {
             let endpoint = &self.options.streams[stream].endpoint;
@@ -188,7 +194,7 @@ impl Recorder {
         Ok(())
     }
 
-    /// Returns what was written so far.
+    /// Returns the progress counters.
     #[must_use]
     pub fn stats(&self) -> RecorderStats {
         self.stats
@@ -233,7 +239,8 @@ impl Recorder {
         let Some(endpoint) = self.options.streams[stream].replay_endpoint.clone() else {
             return Ok(());
         };
-        // An engine drops the responses that exceed its send queue, so a long replay can take several requests.
+        // An engine drops the responses that exceed its send queue, so a long replay can take
+        // several requests.
         loop {
             let batches_before = self.stats.batches;
             let is_complete = self.replay(stream, &endpoint)?;
@@ -243,7 +250,8 @@ impl Recorder {
         }
     }
 
-    /// Requests one replay, and writes it up to its first gap. Returns true if it has reached its end marker.
+    /// Requests one replay, and writes it up to its first gap. Returns true if it has reached its
+    /// end marker.
     fn replay(&mut self, stream: usize, endpoint: &str) -> Result<bool, RecorderError> {
         let socket = connect(&self.context, SocketType::DEALER, endpoint)?;
         let first_seq = self.subscriptions[stream].next_seq;
@@ -264,7 +272,8 @@ impl Recorder {
             if message.seq == END_SEQ {
                 return Ok(true);
             }
-            // The buffer may begin later than requested. After its first batch, a jump is a dropped response.
+            // The replay buffer may begin later than requested. After its first batch, a gap means
+            // that a response was dropped.
             let subscription = &mut self.subscriptions[stream];
             let is_start = subscription.next_seq == first_seq && message.seq > first_seq;
             if message.seq != subscription.next_seq && !is_start {

@@ -1,13 +1,15 @@
 //! Generates the long prompts of the large cases from hash ids, which keeps the files small.
 //!
-//! A hash id represents one chunk of tokens. Equal ids give equal tokens, so shared prefixes are preserved.
+//! A hash id represents one chunk of tokens. Equal ids give equal tokens, so shared prefixes are
+//! preserved.
 
 use serde::Deserialize;
 
 /// Maximum length of a generated prompt in tokens; longer than any model's context.
 pub const MAX_PROMPT_TOKENS: usize = 16 << 20;
 
-/// Range of a chunk's first token: the whole vocabulary, so that chunks differ at their first token.
+/// Range of a chunk's first token: the whole vocabulary, so that chunks differ at their first
+/// token.
 const FIRST_TOKEN_RANGE: u64 = 128_256;
 /// Range of the other tokens. Small, which keeps the recorded payloads small.
 const OTHER_TOKEN_RANGE: u64 = 128;

@@ -31,8 +31,8 @@ fn seqs(socket: &Socket, count: usize) -> Vec<u64> {
     seqs
 }
 
-/// Polls the socket while `work` runs in another thread: ZeroMQ sends the subscription to a connecting publisher only
-/// when the application uses the socket.
+/// Polls the socket while `work` runs in another thread: ZeroMQ sends the subscription to a
+/// connecting publisher only when the application uses the socket.
 fn while_polling<T: Send>(socket: &Socket, work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
         let work = scope.spawn(work);

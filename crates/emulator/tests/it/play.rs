@@ -20,7 +20,8 @@ fn with(faults: Faults) -> PublisherOptions {
     }
 }
 
-/// Plays a case to its end. Returns the received messages, the publisher's counters and the missing messages.
+/// Plays a case to its end. Returns the received messages, the publisher's counters and the missing
+/// messages.
 fn play(name: &str, options: PublisherOptions) -> (Received, PublisherStats, Vec<(usize, u64)>) {
     let frames = match options.replay_frames {
         ReplayFrames::Two => 2,

@@ -11,7 +11,8 @@ use strum::VariantArray;
 use super::kv_groups::RawGroupKind;
 use super::{Connector, FieldError};
 
-/// A value of the enum `T` as written. An unknown value is kept, so that the check can name its field.
+/// A value of the enum `T` as written. An unknown value is kept, so that the check can name its
+/// field.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum WrittenChoice<T> {
     /// The field is missing or empty.
@@ -23,7 +24,7 @@ pub enum WrittenChoice<T> {
     Unknown(String),
 }
 
-/// An enum whose values an error can list.
+/// An enum whose values can be listed in an error message.
 pub(super) trait Listed: Copy + Into<&'static str> + 'static {
     const VALUES: &'static [Self];
 }

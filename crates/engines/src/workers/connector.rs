@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
-/// A protocol for moving KV between engines. If a pair has several in common, it uses the first in this order.
+/// A protocol for moving KV between engines. If a pair has several in common, it uses the first in
+/// this order.
 #[derive(
     Debug,
     Clone,
@@ -43,8 +44,9 @@ impl Connector {
         self.into()
     }
 
-    /// Returns the connector that a pair uses, from those of its two engines. An empty list means that they are not
-    /// known, and the other engine's count. Returns `None` if the lists have nothing in common, or both are empty.
+    /// Returns the connector that a pair uses, given the connectors of its two engines. An empty
+    /// list means unknown, and allows any connector of the other engine. Returns `None` if the
+    /// lists have nothing in common, or both are empty.
     #[must_use]
     pub fn of_pair(prefill: &[Self], decode: &[Self]) -> Option<Self> {
         let allows = |list: &[Self], connector: &Self| list.is_empty() || list.contains(connector);

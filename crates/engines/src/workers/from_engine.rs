@@ -1,7 +1,8 @@
 //! The fields of a definition that come from its engine.
 //!
-//! A definition with an address, and without an id or a model, leaves its empty fields to the engine. It remembers which
-//! fields these are, so that they follow the engine when it restarts with other settings.
+//! A definition with an address, and without an id or a model, leaves its empty fields to the
+//! engine. It remembers which fields these are, so that they follow the engine when it restarts
+//! with other settings.
 
 use crate::client::EngineAddress;
 use serde::{Deserialize, Serialize};
@@ -9,11 +10,11 @@ use std::collections::BTreeSet;
 
 use super::{FieldError, RawWorker, WorkerDefinition, WrittenChoice};
 
-/// Most ranks that a registered worker gets because its engine tells them. Each rank costs every node several sockets,
-/// and an engine needs no token to change its answer.
+/// Maximum to which an engine can raise the rank count of its registered worker. Each rank costs
+/// every node several sockets, and an engine needs no access token to report more ranks.
 const MAX_SELF_RAISED_RANKS: usize = 64;
 
-/// A field of a definition that its engine can tell.
+/// A field of a definition that its engine can report.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
 )]
@@ -63,7 +64,8 @@ impl WorkerDefinition {
         })
     }
 
-    /// Returns true if the worker cannot be registered before its engine has told its model or its ranks.
+    /// Returns true if the worker cannot be registered until its engine reports its model or its
+    /// ranks.
     #[must_use]
     pub fn needs_engine(&self) -> bool {
         let lacks_ranks =
@@ -71,7 +73,8 @@ impl WorkerDefinition {
         self.spec.model.is_empty() || lacks_ranks
     }
 
-    /// Returns the definition with what its engine has told for the `registered` worker, if that has the same address.
+    /// Returns this definition with the engine-reported fields copied from the `registered` worker,
+    /// if both have the same address.
     pub fn with_told_fields_of(&self, registered: Option<&Self>) -> Self {
         let mut kept = self.clone();
         let Some(registered) = registered.filter(|it| it.spec.address == self.spec.address) else {

@@ -1,5 +1,5 @@
-//! Expected hash settings of an engine. Queries do not need them: they are compared with the hashes in the engine's
-//! events, for callers that compute engine hashes themselves.
+//! Expected hash settings of an engine. Queries do not need them: they are compared with the hashes
+//! in the engine's events, for callers that compute engine hashes themselves.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ pub struct RawHashProfile {
 }
 
 impl RawHashProfile {
-    /// Removes empty texts. Returns `None` if nothing is left.
+    /// Replaces empty strings with `None`. Returns `None` if no field is left set.
     pub fn non_empty(self) -> Option<Self> {
         let some = |text: Option<String>| text.filter(|text| !text.is_empty());
         let profile = Self {

@@ -40,7 +40,7 @@ pub enum KvProperty {
     Image,
     /// The engine's release.
     EngineVersion,
-    /// The longest sequence. Some models scale their positions by it.
+    /// The maximum sequence length. Some models scale their positions by it.
     MaxModelLen,
     /// The data type of the KV cache.
     KvCacheType,
@@ -77,7 +77,8 @@ impl KvIdentity {
     /// The value of a setting that is known to be left to the engine.
     pub const DEFAULT: &str = "default";
 
-    /// Sets a property. A value that is too long or not printable is replaced by its digest, which keeps it comparable.
+    /// Sets a property. A value that is too long or not printable is replaced by its digest, which
+    /// keeps it comparable.
     pub fn set(&mut self, property: KvProperty, value: &str) {
         let value = if is_name(value) {
             value.to_owned()

@@ -1,7 +1,8 @@
-//! Worker definitions: as written in the configuration file or in a register call, and as checked and kept by the node.
-//! Both sources share one definition and one check.
+//! Worker definitions: as written in the configuration file or in a register call, and as checked
+//! and kept by the node. Both sources share one definition and one check.
 //!
-//! A worker has data-parallel ranks, and each rank may have a stream of KV events: see [`WorkerDefinition::ranks`].
+//! A worker has data-parallel ranks, and each rank may have a stream of KV events: see
+//! [`WorkerDefinition::ranks`].
 
 mod choice;
 mod connector;
@@ -41,8 +42,8 @@ pub use transfer::{
     DEFAULT_BOOTSTRAP_PORT, PeerAddress, RankEngineId, TransferFacts, TransferSettings,
 };
 
-/// Label with the block size in tokens, from registrations made for other indexers. A definition has no field for it,
-/// because the worker's events contain it.
+/// Label with the block size in tokens, from registrations made for other indexers. A definition
+/// has no field for it, because the worker's events contain it.
 pub const BLOCK_SIZE_LABEL: &str = "kvindex.io/block-size";
 
 /// Prefix of the address of an engine that serves HTTPS.
@@ -81,7 +82,8 @@ pub struct RawWorker {
     /// See [`WorkerDefinition::by_tenant`]. Only the API sets it.
     #[serde(skip)]
     pub by_tenant: bool,
-    /// See [`WorkerDefinition::rank_routing`]. It is not written, but follows from the engine's settings.
+    /// See [`WorkerDefinition::rank_routing`]. It is not written, but follows from the engine's
+    /// settings.
     #[serde(skip)]
     pub rank_routing: RankRouting,
     pub tenant: String,
@@ -143,8 +145,8 @@ pub struct WorkerDefinition {
     /// Whether the engine serves HTTPS at its address.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub https: bool,
-    /// All names of the base model, if the engine's command line is known; otherwise empty. If the engine does not mark
-    /// its adapters in `/v1/models`, its other names count as adapters.
+    /// All names of the base model, if the engine's command line is known; otherwise empty. If the
+    /// engine does not mark its adapters in `/v1/models`, its other names count as adapters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub base_names: Vec<String>,
     /// The fields whose values come from the engine.
@@ -162,7 +164,8 @@ pub struct WorkerDefinition {
     /// Whether that pod, or the worker's own, is being deleted. It then also counts as not ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pod_terminating: bool,
-    /// The `host:port` of the proxy that calls the pairs of the worker's group. Only discovery sets it.
+    /// The `host:port` of the proxy that calls the pairs of the worker's group. Only discovery sets
+    /// it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pd_proxy: Option<String>,
     /// The engine's connectors, its peer tier, and the identity of its weights and its KV format.
@@ -175,8 +178,8 @@ pub struct WorkerDefinition {
 pub struct StreamSource {
     /// Number of the rank.
     pub dp_rank: DpRank,
-    /// ZeroMQ PUB endpoint: the engine's, or one that kvindex binds for the engine to connect to (`tcp://*:port`,
-    /// `bind+tcp://address:port`).
+    /// ZeroMQ PUB endpoint: the engine's, or one that kvindex binds for the engine to connect to
+    /// (`tcp://*:port`, `bind+tcp://address:port`).
     pub endpoint: String,
     /// ZeroMQ ROUTER endpoint from which lost batches are requested.
     pub replay_endpoint: Option<String>,
@@ -185,8 +188,8 @@ pub struct StreamSource {
 }
 
 impl RawWorker {
-    /// Checks every field. `gap_policy` applies to definitions without their own. The result may leave fields to its
-    /// engine, see [`WorkerDefinition::needs_engine`].
+    /// Checks every field. `gap_policy` applies to definitions without their own. The result may
+    /// leave fields to its engine, see [`WorkerDefinition::needs_engine`].
     ///
     /// # Errors
     /// Returns an error for the first field that is missing, malformed or contradicts another.
@@ -264,7 +267,8 @@ impl RawWorker {
         Some(address.strip_prefix(HTTPS).unwrap_or(address))
     }
 
-    /// Returns the id. Its default is the address, after the prefix that the ids of a tenant's callers must have.
+    /// Returns the worker's id, which defaults to its address. If a tenant registers the worker,
+    /// the default includes the required prefix `tenant/`.
     fn id(&self) -> Result<WorkerId, FieldError> {
         let id = match self.host_and_port().filter(|_| self.worker_id.is_empty()) {
             Some(address) if self.by_tenant => format!("{}/{address}", self.tenant),
@@ -320,7 +324,8 @@ fn check_spec(spec: &WorkerSpec, from_engine: &BTreeSet<EngineField>) -> Result<
     Ok(())
 }
 
-/// Parses a worker's address. Routers send prompts and credentials to it, so it must be nothing but a host and a port.
+/// Parses a worker's address. Routers send prompts and credentials to it, so it must be nothing but
+/// a host and a port.
 fn parse_address(text: &str) -> Result<HostPort, FieldError> {
     let reason = match HostPort::parse(text) {
         _ if text.contains('/') => "contains another scheme or a path".to_owned(),
@@ -352,8 +357,8 @@ impl WorkerDefinition {
         parse_address(self.spec.address.as_deref()?).ok()
     }
 
-    /// Returns the block size in tokens from a registration made for another indexer, see [`BLOCK_SIZE_LABEL`]. An
-    /// invalid label, which a native call may have set, is ignored.
+    /// Returns the block size in tokens from a registration made for another indexer, see
+    /// [`BLOCK_SIZE_LABEL`]. An invalid label, which a native call may have set, is ignored.
     pub fn labelled_block_size(&self) -> Option<u32> {
         let size = self.spec.labels.get(BLOCK_SIZE_LABEL)?.parse().ok();
         size.filter(|size| (1..=MAX_BLOCK_SIZE).contains(size))
@@ -394,7 +399,8 @@ impl WorkerDefinition {
                 spec.model.clone(),
                 spec.tenant.clone(),
                 spec.engine,
-                // A version that becomes known matters only if it changes what the engine's hashes cover.
+                // A version that becomes known matters only if it changes what the engine's hashes
+                // cover.
                 spec.engine_version.clone().filter(|_| are_versions_known),
                 spec.profile().hash_scheme(EventKeys::Carried, 0),
                 (spec.copies, spec.cleared, spec.groups.clone()),
@@ -405,7 +411,6 @@ impl WorkerDefinition {
     }
 }
 
-/// Returns `None` for an empty text.
 fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }

@@ -1,6 +1,7 @@
 //! Finds prefill and decode workers that cannot work together, from their definitions alone.
 //!
-//! Only a known fault counts. Engines that tell nothing about their connectors or weights are assumed to fit.
+//! Only known faults are reported. Engines whose connectors or weights are unknown are assumed to
+//! be compatible.
 
 use kvindex_core::{DpRank, EngineKind};
 use kvindex_scheduler::Role;
@@ -8,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Connector, KvIdentity, KvProperty, WorkerDefinition, pull_key};
 
-/// The properties in which the two engines of a pair must not differ. They may differ in their parallelism.
+/// The properties in which the two engines of a pair must not differ. They may differ in their
+/// parallelism.
 const COMPARED: [KvProperty; 9] = [
     KvProperty::Weights,
     KvProperty::ModelPath,
@@ -21,8 +23,9 @@ const COMPARED: [KvProperty; 9] = [
     KvProperty::TransferBackend,
 ];
 
-/// Most distinct settings of one role in a group that are compared. A group has one, and two during a rollout. The limit
-/// keeps a check linear in the number of workers.
+/// Maximum number of distinct profiles that are compared for each role of a group. There is
+/// normally one, and two during a rollout. The limit keeps the check linear in the number of
+/// workers.
 const MAX_PROFILES: usize = 8;
 
 /// Why a prefill or decode worker cannot work in a pair.
@@ -49,7 +52,7 @@ pub enum PairFault {
         partner: String,
         /// The name of this engine's first connector.
         own: &'static str,
-        /// The same for the other engine.
+        /// The name of the other engine's first connector.
         other: &'static str,
     },
     /// The engines differ in their weights or in the format of their KV.
@@ -67,7 +70,7 @@ pub enum PairFault {
 }
 
 impl PairFault {
-    /// Returns what the operator can do about it.
+    /// Returns how the operator can fix the fault.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
@@ -90,7 +93,7 @@ impl PairFault {
     }
 }
 
-/// The workers that may form pairs with each other.
+/// Identifies a group of workers that may form pairs with each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct PairGroup<'a> {
     tenant: &'a str,
@@ -108,7 +111,7 @@ impl<'a> PairGroup<'a> {
     }
 }
 
-/// All that matters about one engine of a pair.
+/// The settings of an engine that decide which engines it can pair with.
 #[derive(Debug, PartialEq, Eq)]
 struct PairProfile<'a> {
     software: EngineKind,
@@ -172,13 +175,13 @@ fn matters(property: KvProperty, connector: Option<Connector>) -> bool {
         KvProperty::BlockSize => {
             matches!(connector, Some(Connector::Offloading | Connector::Sglang))
         }
-        // The other connectors name blocks by their request.
+        // The other connectors identify blocks by request, not by hash.
         KvProperty::HashAlgorithm => connector == Some(Connector::Offloading),
         _ => true,
     }
 }
 
-/// The first worker with a profile.
+/// A distinct profile, with the id of the first worker that has it.
 #[derive(Debug)]
 struct Partner<'a> {
     id: &'a str,
@@ -220,7 +223,8 @@ impl<'a> PairCheck<'a> {
         check
     }
 
-    /// Returns the first reason why a worker cannot work in a pair; `None` also for a worker without such a role.
+    /// Returns the first reason why a worker cannot work in a pair; `None` also for a worker
+    /// without such a role.
     #[must_use]
     pub fn fault_of(&self, worker: &'a WorkerDefinition) -> Option<PairFault> {
         if !worker.is_part_of_pair() || worker.pod_terminating {

@@ -1,12 +1,13 @@
 //! Decides which engines may pull KV from each other.
 //!
-//! KV from other weights changes a completion without any error. vLLM's own handshake between peers compares the model's
-//! path, the KV format, the parallelism and the hash seed, but not the revision, the quantization or the files. So two
-//! engines get the same key only if all that is known about them is equal, and if enough is known.
+//! KV from different weights silently changes a completion. vLLM's own handshake between peers
+//! compares the model's path, the KV format, the parallelism and the hash seed, but not the
+//! revision, the quantization or the files. So two engines share a key only if all their known
+//! properties are equal, and enough properties are known.
 //!
 //! For example, three engines serve the name `m` from the path `/models/m`:
 //!
-//! | engine | tells its revision | label | key |
+//! | engine | reports its revision | label | key |
 //! |---|---|---|---|
 //! | A | no | none | none: it may have any revision |
 //! | B | `r1` | `v1` | one key |
@@ -19,7 +20,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{KvProperty, WorkerDefinition};
 
-/// The properties that must be known, unless the operator has stated with a label that the engines are equal.
+/// The properties that must be known, unless the operator has stated with a label that the engines
+/// are equal.
 const REQUIRED: [KvProperty; 6] = [
     KvProperty::ModelPath,
     KvProperty::Revision,
@@ -29,7 +31,8 @@ const REQUIRED: [KvProperty; 6] = [
     KvProperty::BlockSize,
 ];
 
-/// A digest of an engine's tenant, model, weights and KV format. Engines with the same key may pull from each other.
+/// A digest of an engine's tenant, model, weights and KV format. Engines with the same key may pull
+/// from each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PullKey(u64);
 
@@ -50,10 +53,10 @@ impl fmt::Display for PullKey {
 /// Why an engine neither pulls nor is a source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoPulls {
-    /// The engine has no peer tier, or has not shown it yet.
+    /// The engine has no peer tier, or has not reported it yet.
     #[error("the engine has shown no peer tier")]
     NoPeerTier,
-    /// The node has not read the engine's own account since the engine has started.
+    /// The node has not read the engine's settings since the engine started.
     #[error("the node has not read the engine's settings since the engine has started")]
     NotAsked,
     /// Without events, the index knows neither the engine's blocks nor its restarts.
@@ -76,7 +79,7 @@ pub enum NoPulls {
 }
 
 impl NoPulls {
-    /// Returns what the operator can do about it.
+    /// Returns how the operator can enable pulls.
     #[must_use]
     pub fn remedy(self) -> &'static str {
         match self {
@@ -133,7 +136,8 @@ pub(super) fn of(worker: &WorkerDefinition) -> Result<PullKey, NoPulls> {
     Ok(PullKey(identity_digest(worker, [])))
 }
 
-/// Returns a digest of a worker's tenant, its model, the known properties of its weights and KV format, and `more`.
+/// Returns a digest of a worker's tenant, its model, the known properties of its weights and KV
+/// format, and `more`.
 pub(super) fn identity_digest<'a>(
     worker: &'a WorkerDefinition,
     more: impl IntoIterator<Item = &'a str>,
@@ -147,7 +151,8 @@ pub(super) fn identity_digest<'a>(
     texts.into_iter().fold(0, add)
 }
 
-/// Returns false if another engine that connects to `peer_host` would reach its own machine instead of this worker's.
+/// Returns false if another engine that connects to `peer_host` would reach its own machine instead
+/// of this worker's.
 pub(super) fn is_reachable(peer_host: &str, worker: &WorkerDefinition) -> bool {
     let Ok(peer_host) = Host::parse(peer_host) else {
         return false;

@@ -1,7 +1,9 @@
-//! The data-parallel ranks of a worker, and how a request reaches one: by a header, or by a port of its own.
+//! The data-parallel ranks of a worker, and how a request reaches one: by a header, or by a port of
+//! its own.
 //!
-//! Each rank has its own KV cache, so a router must choose among ranks whether or not they publish events. The cache of
-//! a rank without a stream is *unseen*: a scheduler knows only what it has sent there.
+//! Each rank has its own KV cache, so a router must choose among ranks whether or not they publish
+//! events. The cache of a rank without a stream is *unseen*: a scheduler knows only what it has
+//! sent there.
 
 use kvindex_core::DpRank;
 use serde::{Deserialize, Serialize};
@@ -14,7 +16,8 @@ use super::{StreamSource, WorkerDefinition};
 pub struct UnseenRank {
     /// Number of the rank.
     pub dp_rank: DpRank,
-    /// The stream that the engine has told, if that may be another engine's; see [`EndpointUsers`](super::EndpointUsers).
+    /// The stream that the engine reported, if it is withheld because it may be another engine's;
+    /// see [`EndpointUsers`](super::EndpointUsers).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withheld: Option<StreamSource>,
 }
@@ -26,7 +29,8 @@ pub enum RankRouting {
     /// `X-data-parallel-rank` is the rank's number.
     #[default]
     GlobalHeader,
-    /// The header counts the worker's ranks from 0, as vLLM does with hybrid or external load balancing.
+    /// The header counts the worker's ranks from 0, as vLLM does with hybrid or external load
+    /// balancing.
     LocalHeader,
     /// The worker's first rank serves at its address, and each further one on the next port.
     PortPerRank,
@@ -40,7 +44,8 @@ impl RankRouting {
 }
 
 impl WorkerDefinition {
-    /// Returns all ranks, with or without a stream. There is none if events are pushed, because these name their ranks.
+    /// Returns all ranks, with or without a stream. There is none if events are pushed, because
+    /// these name their ranks.
     #[must_use]
     pub fn ranks(&self) -> BTreeSet<DpRank> {
         let with_stream = self.streams.iter().map(|stream| stream.dp_rank);
@@ -48,7 +53,7 @@ impl WorkerDefinition {
         with_stream.chain(unseen).collect()
     }
 
-    /// Makes the worker's ranks those of its streams and of `ranks`.
+    /// Sets the worker's ranks to the union of `ranks` and the ranks of its streams.
     pub fn set_ranks(&mut self, ranks: impl IntoIterator<Item = DpRank>) {
         let mut unseen = BTreeSet::from_iter(ranks);
         for stream in &self.streams {

@@ -1,14 +1,15 @@
-//! Keeps a worker from following the events of another engine on the same machine.
+//! Prevents subscribing a worker to the events of another engine on the same machine.
 //!
-//! An engine in a container tells the port that it has inside. For example, two containers on 10.0.0.5 both tell
-//! `tcp://*:5557`, and the machine maps that port to 5557 for one and to 5558 for the other. Nothing shows which is
-//! which, and the wrong stream would give wrong matches. So neither worker gets the stream until its endpoint is stated.
+//! An engine in a container reports its internal port. For example, two containers on 10.0.0.5 both
+//! report `tcp://*:5557`, and the host maps that port to 5557 for one and to 5558 for the other.
+//! kvindex cannot see the mapping, and the wrong stream would give wrong matches. So the stream is
+//! withheld from each worker until its endpoint is set explicitly.
 
 use std::collections::HashMap;
 
 use super::{EngineField, StreamSource, UnseenRank, WorkerDefinition};
 
-/// The engines that tell an event endpoint, or have it in their definition.
+/// Maps each event endpoint to the engines that report it or are configured with it.
 #[derive(Debug, Default)]
 pub struct EndpointUsers(HashMap<String, Vec<EngineAtEndpoint>>);
 
@@ -37,8 +38,9 @@ impl EndpointUsers {
         }
     }
 
-    /// Returns the worker without the told streams that another engine of its tenant uses too, and with those that no
-    /// other engine uses any longer. Stated streams always stay. O(ranks).
+    /// Withholds the worker's engine-reported streams that another engine of its tenant uses too,
+    /// and restores those that are no longer shared. Explicitly configured streams are always kept.
+    /// O(ranks).
     #[must_use]
     pub fn without_shared_streams(&self, mut worker: WorkerDefinition) -> WorkerDefinition {
         if !worker.from_engine.contains(&EngineField::Streams) {
@@ -68,14 +70,14 @@ impl EndpointUsers {
         users.any(|other| {
             let is_other_engine =
                 other.worker != spec.id && Some(&other.address) != spec.address.as_ref();
-            // A subscription receives every topic that begins with its own.
+            // ZeroMQ subscriptions match topics by prefix.
             is_other_engine && other.tenant == spec.tenant && other.topic.starts_with(&stream.topic)
         })
     }
 }
 
 impl WorkerDefinition {
-    /// Returns the streams that the engine has told, and that may be those of another engine.
+    /// Returns the streams that the engine reported, but that may belong to another engine.
     pub fn withheld_streams(&self) -> impl Iterator<Item = &StreamSource> {
         let ranks = self.unseen_ranks.iter();
         ranks.filter_map(|rank| rank.withheld.as_ref())

@@ -1,12 +1,13 @@
-//! Endpoints of a worker's data-parallel ranks, as configured: one endpoint and a number of ranks, or a list of
-//! streams.
+//! Endpoints of a worker's data-parallel ranks, as configured: one endpoint and a number of ranks,
+//! or a list of streams.
 //!
-//! **Two sockets on one port are an error, not a warning.** With the usual ports 5557 and 5558 and two ranks, rank 1
-//! publishes on the port where rank 0 replays. On one host such an engine does not even start, because the port is
-//! taken. The definition is therefore a mistake, and kvindex would send replay requests to a publisher and wait for
-//! events from a replay socket, without any error. Ranks on several hosts may use the same port number: listed as
-//! streams, with their hosts, they do not collide. Listed streams may also share a publisher that sends the batches of
-//! several ranks, because each batch contains its rank.
+//! **Two sockets on one port are an error, not a warning.** With the usual ports 5557 and 5558 and
+//! two ranks, rank 1 publishes on the port where rank 0 replays. On one host such an engine does
+//! not even start, because the port is taken. The definition is therefore a mistake, and kvindex
+//! would send replay requests to a publisher and wait for events from a replay socket, without any
+//! error. Ranks on several hosts may use the same port number: listed as streams, with their hosts,
+//! they do not collide. Listed streams may also share a publisher that sends the batches of several
+//! ranks, because each batch contains its rank.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,7 +54,8 @@ impl EndpointRole {
 /// Returns the sources of individually listed streams.
 ///
 /// # Errors
-/// Returns an error for the first field that is malformed, or that repeats the rank or endpoint of an earlier stream.
+/// Returns an error for the first field that is malformed, or that repeats the rank or endpoint of
+/// an earlier stream.
 pub(crate) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, FieldError> {
     let mut ranks = BTreeSet::new();
     let mut taken = BTreeMap::new();
@@ -137,7 +139,8 @@ fn shared_port_message(text: &str, user: EndpointUser, other: EndpointUser) -> S
 /// Returns the sources of ranks 0 to `ranks` - 1 of one engine. Rank n uses the given ports plus n.
 ///
 /// # Errors
-/// Returns an error if an endpoint is malformed, there are too many ranks, or two sockets would use one port.
+/// Returns an error if an endpoint is malformed, there are too many ranks, or two sockets would use
+/// one port.
 pub(super) fn from_base_endpoint(
     endpoint: &str,
     replay_endpoint: &str,

@@ -1,9 +1,10 @@
-//! What a definition knows about moving KV to and from its engine: connectors, peer tier, and the identity of the
+//! The KV transfer settings in a worker definition: connectors, peer tier, and the identity of the
 //! weights and the KV format.
 //!
-//! These facts have three sources, which the definition keeps apart. For each fact, the first source that knows it counts:
-//! the operator, then the engine, then the command line of its pod. The operator states only one property of the
-//! identity, the label of the weights. So a label adds to the other properties, and never hides a difference in them.
+//! The settings come from three sources, which are stored separately. For each setting, the first
+//! source with a value wins: the operator, then the engine, then the command line of its pod. The
+//! operator sets only one property of the identity, the label of the weights. So a label adds to
+//! the other properties, and never hides a difference in them.
 
 use kvindex_core::{DpRank, EngineKind, WorkerSpec};
 use kvindex_net::Host;
@@ -16,10 +17,11 @@ use super::pull_key::{self, NoPulls, PullKey};
 use super::{Connector, FieldError, KvIdentity, KvProperty, RawWorker, WorkerDefinition};
 use crate::answers::is_name;
 
-/// The port on which SGLang and vLLM's `MooncakeConnector` serve their bootstrap unless they are given another.
+/// The port on which SGLang and vLLM's `MooncakeConnector` serve their bootstrap unless they are
+/// given another.
 pub const DEFAULT_BOOTSTRAP_PORT: u16 = 8998;
 
-/// What one source knows about an engine's transfers.
+/// An engine's KV transfer settings according to one source.
 // Never skip a field when serializing: log entries identify fields by their position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferSettings {
@@ -29,7 +31,8 @@ pub struct TransferSettings {
     pub lists_all_connectors: bool,
     /// The port on which a prefill engine's peers ask for its addresses.
     pub bootstrap_port: Option<u16>,
-    /// The ids by which Mooncake's bootstrap server knows the engine's ranks. They change with each start.
+    /// The ids by which Mooncake's bootstrap server knows the engine's ranks. They change with each
+    /// start.
     pub engine_ids: Vec<RankEngineId>,
     /// The host on which the peer tier listens, as the engine spells it.
     pub peer_host: Option<String>,
@@ -39,7 +42,8 @@ pub struct TransferSettings {
     pub host_tier_tokens: Option<u64>,
     /// The weights and the KV format.
     pub identity: KvIdentity,
-    /// The name of the store behind the engine's external tier, if other engines use it too. Only the operator knows it.
+    /// The name of the store behind the engine's external tier, if other engines use it too. Only
+    /// the operator knows it.
     pub shared_store: Option<String>,
 }
 
@@ -57,7 +61,8 @@ pub struct RankEngineId {
 pub struct TransferFacts {
     /// The fields of a registration, or the labels of a pod.
     pub stated: Option<Box<TransferSettings>>,
-    /// The engine's own account. A registration never changes it; see [`WorkerDefinition::keep_told_transfer`].
+    /// The settings that the engine reported. A registration never changes them; see
+    /// [`WorkerDefinition::keep_told_transfer`].
     pub told: Option<Box<TransferSettings>>,
     /// The command line of the engine's pod.
     pub from_pod: Option<Box<TransferSettings>>,
@@ -70,7 +75,7 @@ impl TransferFacts {
         self.sources().next().is_none()
     }
 
-    /// Returns the sources in the order in which they count.
+    /// Returns the sources in order of precedence.
     fn sources(&self) -> impl Iterator<Item = &TransferSettings> {
         [&self.stated, &self.told, &self.from_pod]
             .into_iter()
@@ -103,7 +108,8 @@ impl TransferFacts {
         known.unwrap_or(DEFAULT_BOOTSTRAP_PORT)
     }
 
-    /// Returns the ids of the ranks at Mooncake's bootstrap server; empty unless a prefill engine has told them.
+    /// Returns the ids of the ranks at Mooncake's bootstrap server; empty unless a prefill engine
+    /// reported them.
     #[must_use]
     pub fn engine_ids(&self) -> &[RankEngineId] {
         match &self.told {
@@ -118,7 +124,8 @@ impl TransferFacts {
         Some(&complete.connectors)
     }
 
-    /// Returns true if the engine has a peer tier. A stated port counts unless the engine is known to have none.
+    /// Returns true if the engine has a peer tier. A configured peer port implies one, unless the
+    /// engine is known to have none.
     pub(super) fn has_peer_tier(&self) -> bool {
         if self
             .sources()
@@ -146,7 +153,8 @@ pub struct PeerAddress {
     pub port: u16,
 }
 
-/// Returns what the operator has stated about transfers; `None` if that is nothing.
+/// Validates and returns the transfer settings that the operator specified, or `None` if there are
+/// none.
 pub(super) fn stated_by(worker: &RawWorker) -> Result<Option<Box<TransferSettings>>, FieldError> {
     let mut stated = TransferSettings {
         connectors: worker
@@ -171,7 +179,7 @@ pub(super) fn stated_by(worker: &RawWorker) -> Result<Option<Box<TransferSetting
     Ok((!is_empty).then(|| Box::new(stated)))
 }
 
-/// Returns `None` for an empty text, which stands for a missing field.
+/// Validates an optional name. An empty string means that the field is unset.
 fn optional_name<'a>(field: &str, text: &'a str) -> Result<Option<&'a str>, FieldError> {
     if text.is_empty() {
         return Ok(None);
@@ -184,7 +192,7 @@ fn optional_name<'a>(field: &str, text: &'a str) -> Result<Option<&'a str>, Fiel
     Ok(Some(text))
 }
 
-/// Returns `None` for 0, which stands for a missing field.
+/// Validates an optional port. 0 means that the field is unset.
 fn optional_port(field: &str, number: u32) -> Result<Option<u16>, FieldError> {
     match u16::try_from(number) {
         Ok(0) => Ok(None),
@@ -209,8 +217,8 @@ impl WorkerDefinition {
         matches!(self.role(), Role::Prefill | Role::Decode)
     }
 
-    /// Returns the connectors that the engine may use in a pair, in their order. Empty if it has none, or they are not
-    /// known.
+    /// Returns the connectors that the engine may use in a pair, in their order. Empty if it has
+    /// none, or they are not known.
     #[must_use]
     pub fn connectors(&self) -> Vec<Connector> {
         let facts = &self.transfer;
@@ -233,7 +241,8 @@ impl WorkerDefinition {
         connectors.into_iter().collect()
     }
 
-    /// Returns where other engines reach the peer tier of a rank; `None` without a peer tier, or if its port is unknown.
+    /// Returns where other engines reach the peer tier of a rank; `None` without a peer tier, or if
+    /// its port is unknown.
     #[must_use]
     pub fn peer_address(&self, rank: DpRank) -> Option<PeerAddress> {
         let facts = &self.transfer;
@@ -243,7 +252,8 @@ impl WorkerDefinition {
         let offset = u16::try_from(rank.0).ok()?;
         let port = facts.peer_port()?.checked_add(offset)?;
         let known_host = if self.by_tenant {
-            // Only that host was checked against the tenant's list, and an engine could name another tenant's.
+            // Use only the host from the registration, which was checked against the tenant's
+            // allowed hosts. An engine could report another tenant's host.
             facts
                 .stated
                 .as_ref()
@@ -258,8 +268,9 @@ impl WorkerDefinition {
         Some(PeerAddress { host, port })
     }
 
-    /// Returns the engine's host name if no source tells the host of its peer tier. The name must then be resolved: vLLM
-    /// knows a peer only by the text `host:port`, and a peer tier usually has an IP address.
+    /// Returns the engine's host name if no source provides the host of its peer tier. The name
+    /// must then be resolved: vLLM identifies a peer only by the string `host:port`, and a peer
+    /// tier usually uses an IP address.
     pub(crate) fn peer_host_name(&self) -> Option<String> {
         let facts = &self.transfer;
         let is_known = facts.sources().any(|source| source.peer_host.is_some());
@@ -272,26 +283,29 @@ impl WorkerDefinition {
         }
     }
 
-    /// Returns the capacity of one rank's host tier in tokens. vLLM may tell it only after its first step.
+    /// Returns the capacity of one rank's host tier in tokens. vLLM may report it only after its
+    /// first step.
     #[must_use]
     pub fn host_tier_tokens(&self) -> Option<u64> {
         self.transfer.told.as_ref()?.host_tier_tokens
     }
 
-    /// Takes over what the engine has told about transfers for the `registered` worker, if that has the same address.
+    /// Copies the engine-reported transfer settings from the `registered` worker, if both have the
+    /// same address.
     ///
-    /// That account has one writer, the poller of the shard's leader. Otherwise a repeated registration would differ from
-    /// the registered worker, or bring back an older account.
+    /// Only the poller on the shard's leader writes these settings. Otherwise a repeated
+    /// registration would differ from the registered worker, or restore older settings.
     pub fn keep_told_transfer(&mut self, registered: &Self) {
         if registered.spec.address == self.spec.address {
             self.transfer.told.clone_from(&registered.transfer.told);
         }
     }
 
-    /// Returns the worker as the index gets it.
+    /// Returns the worker's spec as it is stored in the index.
     ///
-    /// Its shared store is named by a digest of the operator's name and of all that is known about the weights and the
-    /// KV format. So engines that differ in those are not credited with each other's blocks, for example in a rollout.
+    /// Its shared store is named by a digest of the operator's name and of all that is known about
+    /// the weights and the KV format. So engines that differ in those are not credited with each
+    /// other's blocks, for example in a rollout.
     #[must_use]
     pub fn indexed_spec(&self) -> WorkerSpec {
         let digest = |name| format!("{:016x}", pull_key::identity_digest(self, [name]));
@@ -299,10 +313,12 @@ impl WorkerDefinition {
         self.spec.clone().with_shared_store(shared_store)
     }
 
-    /// Returns the key under which this worker's engine may pull from other engines, and they from it.
+    /// Returns the key under which this worker's engine may pull from other engines, and they from
+    /// it.
     ///
     /// # Errors
-    /// Returns the reason if the engine has no peer tier, or if it is not known which engines are equal to it.
+    /// Returns the reason if the engine has no peer tier, or if it is not known which engines are
+    /// equal to it.
     pub fn pull_key(&self) -> Result<PullKey, NoPulls> {
         pull_key::of(self)
     }

@@ -34,7 +34,8 @@ fn partial_account() -> TransferSettings {
     told
 }
 
-/// Returns a worker with two ranks, with the fields in `written`, whose engine has given this account.
+/// Returns a worker with two ranks, with the fields in `written`, whose engine has given this
+/// account.
 fn worker(written: &Value, told: TransferSettings) -> WorkerDefinition {
     let mut fields = json!({
         "worker_id": "a", "model": "m", "address": "10.0.0.7:8000", "endpoint": "tcp://10.0.0.7:5557",

@@ -1,4 +1,5 @@
-//! Connects to the API server, with a kubeconfig or from inside a cluster, and translates its errors.
+//! Connects to the API server, with a kubeconfig or from inside a cluster, and translates its
+//! errors.
 
 use futures_util::future::BoxFuture;
 use std::io;
@@ -20,14 +21,15 @@ use crate::config::DiscoveryConfig;
 
 /// Timeout for connecting to the API server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most requests per second. Without a limit, `kube` repeats a watch that the server ends at once in a busy loop.
+/// Rate limit for API requests. Without it, `kube` restarts a watch in a busy loop if the server
+/// keeps closing it immediately.
 const MAX_REQUESTS_PER_SECOND: u64 = 10;
-/// Largest response in bytes; `kube` has no limit. A page of 500 pods has about 10 MB. A watch that reaches the limit
-/// is restarted.
+/// Largest response in bytes; `kube` has no limit. A page of 500 pods has about 10 MB. A watch that
+/// reaches the limit is restarted.
 const MAX_RESPONSE_BYTES: usize = 128 << 20;
-/// Most objects in a page of a list.
+/// Maximum number of objects in one page of a list.
 pub(super) const PAGE_SIZE: u32 = 500;
-/// Most pages of a list. Kubernetes supports 150,000 pods, which fill 300.
+/// Maximum number of pages in a list. Kubernetes supports 150,000 pods, which fill 300.
 pub(super) const MAX_PAGES: u32 = 1_000;
 /// Value of `discovery.namespace` for all namespaces.
 const ALL_NAMESPACES: &str = "*";
@@ -38,7 +40,7 @@ pub struct KubeClient {
     client: Client,
     /// URL of the API server, for logs and output.
     pub server: String,
-    /// `None` for all namespaces.
+    /// The namespace to search; `None` for all namespaces.
     namespace: Option<String>,
 }
 
@@ -84,8 +86,8 @@ impl KubeClient {
         (&self.server, &self.namespace) == (&other.server, &other.namespace)
     }
 
-    /// Reloads the credentials. A kubeconfig that now points to another server or namespace is ignored, because its
-    /// objects would replace the known ones.
+    /// Reloads the credentials. A kubeconfig that now points to another server or namespace is
+    /// ignored, because its objects would replace the known ones.
     pub(super) async fn reload_credentials(&mut self, settings: &DiscoveryConfig) {
         if let Ok(renewed) = connect(settings).await
             && renewed.has_same_objects(self)
@@ -95,8 +97,9 @@ impl KubeClient {
     }
 }
 
-/// Creates a client for the API server given by [`DiscoveryConfig::kubeconfig`], or else by KUBECONFIG, the user's kubeconfig or
-/// the cluster around this process. Without `discovery.namespace`, the namespace is that of the kubeconfig or the pod.
+/// Creates a client for the API server given by [`DiscoveryConfig::kubeconfig`], or else by
+/// KUBECONFIG, the user's kubeconfig or the cluster around this process. Without
+/// `discovery.namespace`, the namespace is that of the kubeconfig or the pod.
 pub fn connect(settings: &DiscoveryConfig) -> BoxFuture<'_, Result<KubeClient, DiscoveryFailure>> {
     Box::pin(async move {
         let not_configured =
@@ -110,7 +113,7 @@ pub fn connect(settings: &DiscoveryConfig) -> BoxFuture<'_, Result<KubeClient, D
             })?,
         };
         config.connect_timeout = Some(CONNECT_TIMEOUT);
-        // The watches retry themselves, so that failures are reported.
+        // Disable `kube`'s retries. The watches have their own retry loop, which reports failures.
         config.default_retry = false;
         let server = config.cluster_url.to_string();
         let own = config.default_namespace.clone();

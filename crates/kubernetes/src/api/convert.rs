@@ -101,7 +101,8 @@ pub(super) fn pod(pod: core::Pod, keys: &LabelKeys) -> Pod {
     converted
 }
 
-/// Returns the containers that run at the same time: the pod's containers, then the sidecars among its init containers.
+/// Returns the containers that run at the same time: the pod's containers, then the sidecars among
+/// its init containers.
 fn containers(
     pod: &Pod,
     annotations: &BTreeMap<String, String>,
@@ -190,7 +191,8 @@ fn with_origin_of_weights(
         if let Some(image) = &container.image {
             settings.identity.set(KvProperty::Image, image);
         }
-        // Different volumes may have equal files, which only the operator can know.
+        // A weights label replaces this comparison: different volumes may hold equal files, which
+        // only the operator can know.
         if !transfer::has_weights_label(pod)
             && let Some(path) = &flags.model_path
             && let Some(origin) = model_files::origin(spec, container, path)

@@ -1,4 +1,5 @@
-//! Runs discovery on the pods of other projects' own examples. `testing/deployments/README.md` describes the files.
+//! Runs discovery on the pods of other projects' own examples. `testing/deployments/README.md`
+//! describes the files.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,16 +1,16 @@
-//! Tells from where a pod gets the files at its model's path.
+//! Identifies the origin of the files at a pod's model path.
 //!
-//! A local path does not identify the weights. For example, KServe puts every model at `/mnt/models`, so during a rollout
-//! the old and the new pods have the same command line. They differ only in the volume at that path, or in the container
-//! that fills it.
+//! A local path does not identify the weights. For example, KServe puts every model at
+//! `/mnt/models`, so during a rollout the old and the new pods have the same command line. They
+//! differ only in the volume at that path, or in the container that fills it.
 
 use k8s_openapi::api::core::v1 as core;
 use serde_json::{Value, json};
 use std::path::Path;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Returns a text that is equal for pods that get the files at `model_path` in the same way; `None` if that path is on
-/// none of the engine's volumes.
+/// Returns a fingerprint that is equal for pods that obtain the files at `model_path` in the same
+/// way; `None` if that path is on none of the engine's volumes.
 pub(super) fn origin(
     spec: &core::PodSpec,
     engine: &core::Container,
@@ -33,15 +33,17 @@ pub(super) fn origin(
         .chain(&spec.containers);
     let writers = Vec::from_iter(containers.filter(may_write).map(task_of));
     let facts = json!([mount, volume, writers]).to_string();
-    // A digest, because arguments may contain credentials.
+    // Expose only a digest, because arguments may contain credentials.
     let digest = xxh3_64(facts.as_bytes());
     Some(format!("volume {} with origin {digest:016x}", mount.name))
 }
 
-/// Returns what decides which files a container writes.
+/// Returns the inputs that determine which files a container writes: its image, command line and
+/// variables.
 fn task_of(container: &core::Container) -> Value {
     let words = Vec::from_iter(container.command.iter().chain(&container.args).flatten());
-    // Controllers add further variables, which may differ for each pod.
+    // Keep only the variables that the command line mentions. Controllers inject others, which may
+    // differ between pods.
     let is_named = |variable: &&core::EnvVar| {
         let name = variable.name.as_str();
         words.iter().any(|word| word.contains(name))

@@ -20,8 +20,8 @@ use crate::objects::{KubeObjects, Pod, unix_seconds};
 /// Labels of one object.
 pub(crate) type Labels = BTreeMap<String, String>;
 
-/// Lists pods, Services and EndpointSlices, and opens a watch of each kind to check that the permissions suffice for a
-/// node. Also returns the labels of all Services.
+/// Lists pods, Services and EndpointSlices, and opens a watch of each kind to check that the
+/// permissions suffice for a node. Also returns the labels of all Services.
 pub(crate) async fn list_all(
     connection: &KubeClient,
     config: &DiscoveryConfig,
@@ -57,8 +57,8 @@ pub(crate) async fn list_all(
     Ok((objects, all))
 }
 
-/// Returns the labels of one page of pods and, if a service selector is set, of one page of Services, whether selected
-/// or not.
+/// Returns the labels of one page of pods and, if a service selector is set, of one page of
+/// Services, whether selected or not.
 pub(crate) async fn sample_labels(
     connection: &KubeClient,
     config: &DiscoveryConfig,

@@ -1,8 +1,9 @@
-//! Watches pods, Services and EndpointSlices, each in its own task, and applies their events to one [`View`].
+//! Watches pods, Services and EndpointSlices, each in its own task, and applies their events to one
+//! [`View`].
 //!
-//! A watch begins with a complete list, and reads it again only after a failure or when its version has expired,
-//! because events may be missing then. At every resync the watch is resumed from the last version received, so the API
-//! server sends only events that were lost.
+//! A watch begins with a complete list, and reads it again only after a failure or when its version
+//! has expired, because events may be missing then. At every resync the watch is resumed from the
+//! last version received, so the API server sends only events that were lost.
 
 use futures_util::StreamExt;
 use std::collections::BTreeMap;
@@ -26,8 +27,8 @@ use crate::condition::{Condition, DiscoveryFailure};
 use crate::config::{DiscoveryConfig, DiscoveryTimers};
 use crate::view::{ObjectCache, View};
 
-/// Maximum duration of a watch request, after which the watch is resumed; the client rejects longer ones. A dead
-/// connection is detected 5 s later.
+/// Maximum duration of a watch request, after which the watch is resumed; the client rejects longer
+/// ones. A dead connection is detected 5 s later.
 const MAX_WATCH_DURATION: Duration = Duration::from_secs(290);
 /// Maximum time without progress while a list is received.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -87,7 +88,8 @@ impl KubeWatches {
     }
 }
 
-/// Starts the watches that the settings need: pods always, Services and their EndpointSlices for a service selector.
+/// Starts the watches that the settings need: pods always, Services and their EndpointSlices for a
+/// service selector.
 pub fn watch(connection: &KubeClient, config: &DiscoveryConfig) -> KubeWatches {
     let shared = Arc::new(SharedView::default());
     let mut tasks = JoinSet::new();
@@ -251,7 +253,6 @@ where
         );
     }
 
-    /// Removes the failure of this watch.
     fn clear_failure(&self) {
         if self.shared.failing.lock().remove(self.resource).is_some() {
             self.shared.changed.notify_one();
@@ -298,8 +299,9 @@ where
     }
 }
 
-/// Returns a quarter of the time since the watch last worked. Up to a quarter of that is subtracted at random, so that
-/// nodes do not reconnect at the same moment.
+/// Returns the delay before a watch is restarted: a quarter of the time since it last worked, from
+/// `min` to `MAX_BACKOFF`. Subtracts up to 25% jitter, so that nodes do not reconnect at the same
+/// moment.
 fn backoff(failing: Duration, min: Duration) -> Duration {
     let delay = (failing / 4).max(min).min(MAX_BACKOFF);
     delay.mul_f64(1.0 - 0.25 * fastrand::f64())

@@ -1,9 +1,11 @@
-//! Evaluates the integer arithmetic of `$(( … ))`: `+`, `-`, `*`, `/`, `%`, parentheses and variables.
+//! Evaluates the integer arithmetic of `$(( … ))`: `+`, `-`, `*`, `/`, `%`, parentheses and
+//! variables.
 
 use super::words::split_name;
 use super::{MAX_DEPTH, Variables};
 
-/// Returns the value of an expression; `None` if it has another operator or an unknown value, or overflows.
+/// Returns the value of an expression; `None` if it has another operator or an unknown value, or
+/// overflows.
 pub(super) fn evaluate(text: &str, variables: &mut Variables) -> Option<i64> {
     let mut expression = Expression {
         rest: text,

@@ -1,8 +1,9 @@
 //! Finds the commands that a container runs, without running anything.
 //!
-//! Manifests wrap engines in shell scripts that compute ports and ranks from variables. This module follows the part of
-//! the shell that they use: quotes, variables, arrays, arithmetic, `if` with `test`, `eval` and `sh -c`. Every other
-//! value, such as a command's output, contains [`UNKNOWN`].
+//! Manifests wrap engines in shell scripts that compute ports and ranks from variables. This module
+//! interprets the subset of shell syntax that they use: quotes, variables, arrays, arithmetic, `if`
+//! with `test`, `eval` and `sh -c`. Every other value, such as a command's output, contains
+//! [`UNKNOWN`].
 
 mod arithmetic;
 mod words;
@@ -11,7 +12,8 @@ use std::collections::BTreeMap;
 
 use words::{Assignment, LIST_SEPARATOR, Scanner, Separator, split_assignment};
 
-/// Marks a value that is not known. A variable's name follows it, if the value is that variable's.
+/// Marks an unknown value. If the value comes from a variable, the variable's name follows the
+/// marker.
 pub(crate) const UNKNOWN: char = '\u{e000}';
 /// Maximum bytes that the variables of one container expand to. Further values are unknown.
 const MAX_EXPANDED_BYTES: usize = 1 << 20;
@@ -44,12 +46,14 @@ impl Variables {
         })
     }
 
-    /// Returns a variable's value. One that is not set is unknown, because the image or `envFrom` may set it.
+    /// Returns a variable's value. An unset variable counts as unknown, because the image or
+    /// `envFrom` may set it.
     fn value(&mut self, name: &str) -> String {
         self.get(name).unwrap_or_else(|| unknown(name))
     }
 
-    /// Replaces `$(NAME)` and `$$` as Kubernetes does in commands, arguments and the values of variables.
+    /// Replaces `$(NAME)` and `$$` as Kubernetes does in commands, arguments and the values of
+    /// variables.
     pub(crate) fn substitute(&mut self, mut text: &str) -> String {
         let mut result = String::new();
         while let Some((before, after)) = text.split_once('$') {
@@ -89,7 +93,7 @@ pub(crate) fn commands(arguments: Vec<String>, variables: &mut Variables) -> Vec
         depth: 0,
     };
     match arguments.as_slice() {
-        // The image's entry point is a shell.
+        // A single argument with whitespace is a script for an image whose entry point is a shell.
         [script] if script.contains(char::is_whitespace) => shell.run_script(script, Some(true)),
         _ => shell.run_program(arguments, Some(true)),
     }
@@ -214,7 +218,7 @@ fn script_of(words: &[String]) -> Option<&[String]> {
     };
     let is_script_option =
         |word: &String| word.starts_with('-') && !word.starts_with("--") && word.contains('c');
-    // Without the shell's name, the shell is the image's entry point.
+    // A leading `-c` means that the shell is the image's entry point.
     let shell = if words.first()? == "-c" {
         0
     } else {
@@ -238,14 +242,15 @@ struct ControlFlow {
 
 /// An open `if`, loop, `case` or `{`.
 struct ShellBlock {
-    /// Whether the block around it runs.
+    /// Whether the enclosing block runs.
     outer: Truth,
     /// Whether an earlier branch of the `if` has run.
     is_taken: Truth,
 }
 
 impl ControlFlow {
-    /// Applies the keyword with which `words` begin, and returns the words after it. Returns `None` without a keyword.
+    /// Applies the keyword with which `words` begin, and returns the words after it. Returns `None`
+    /// without a keyword.
     fn take_keyword<'a>(
         &mut self,
         words: &'a [String],
@@ -286,7 +291,8 @@ impl ControlFlow {
     }
 
     fn end_command(&mut self, result: CommandResult, separator: Separator) {
-        // Scripts chain their steps with `&&`, and the engine runs only if all succeed.
+        // Assume that a program before `&&` succeeds. Scripts chain their steps this way, and the
+        // engine runs only if all succeed.
         let (result, goes_on) = match result {
             CommandResult::Test(result) => (result, result),
             CommandResult::Program => (None, Some(true)),
@@ -307,7 +313,7 @@ impl ControlFlow {
     }
 }
 
-/// How a command ends.
+/// The exit status of a command, which is evaluated only for tests.
 #[derive(Clone, Copy)]
 enum CommandResult {
     Test(Truth),

@@ -9,7 +9,8 @@ const ENV: [(&str, &str); 4] = [
     ("MORE", "--a '{\"b\": 1}'"),
 ];
 
-/// Returns the commands named `run`, with `|` between words, `?` for unknown values, and `~` if they may not run.
+/// Returns the commands named `run`, with `|` between words, `?` for unknown values, and `~` if
+/// they may not run.
 fn runs(arguments: &[&str]) -> String {
     let mut variables = Variables::default();
     for (name, value) in ENV {

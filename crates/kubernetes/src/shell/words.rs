@@ -2,10 +2,11 @@
 
 use super::{MAX_DEPTH, UNKNOWN, Variables, arithmetic};
 
-/// Separates the elements of an array in a variable's value, and the words that one expansion yields.
+/// Separates the elements of an array in a variable's value, and the words that one expansion
+/// yields.
 pub(super) const LIST_SEPARATOR: &str = "\u{e001}";
 
-/// What follows a command.
+/// The control operator after a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Separator {
     /// The next command runs in any case.
@@ -14,12 +15,12 @@ pub(super) enum Separator {
     Or,
 }
 
-/// Reads a script from its start to its end.
+/// A tokenizer for a shell script.
 pub(super) struct Scanner<'a> {
     rest: &'a str,
-    /// Last line of the here-document that begins on the next line.
+    /// The delimiter that ends the here-document starting on the next line.
     document_end: Option<String>,
-    /// Number of expansions around this text.
+    /// Nesting depth of the expansions that enclose this text.
     depth: usize,
 }
 
@@ -32,7 +33,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Returns the words of the next command, without redirections. Returns `None` at the end of the script.
+    /// Returns the words of the next command, without redirections. Returns `None` at the end of
+    /// the script.
     pub(super) fn next_command(
         &mut self,
         variables: &mut Variables,
@@ -77,7 +79,8 @@ impl<'a> Scanner<'a> {
         text
     }
 
-    /// Returns the text before the bracket that closes an opened one, and consumes both.
+    /// Returns the text up to the matching closing bracket, and consumes both. The opening bracket
+    /// is already consumed.
     fn take_bracketed(&mut self, open: char, close: char) -> &'a str {
         let mut level = 1_usize;
         let end = self.rest.find(|next| {
@@ -122,7 +125,7 @@ impl<'a> Scanner<'a> {
         Separator::Sequence
     }
 
-    /// Reads one word. Its expansions can make it several, or none.
+    /// Reads one word, which may expand to several words or to none.
     fn word(&mut self, variables: &mut Variables) -> Vec<String> {
         let Some(Assignment { appends, value, .. }) = split_assignment(self.rest) else {
             return self.fields(variables);
@@ -162,7 +165,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Reads up to an unquoted character for which `is_end` holds. `blank` replaces white space in unquoted expansions.
+    /// Reads up to an unquoted character for which `is_end` holds. `blank` replaces white space in
+    /// unquoted expansions.
     fn unquote(
         &mut self,
         variables: &mut Variables,
@@ -235,7 +239,8 @@ impl<'a> Scanner<'a> {
         if operation.is_empty() {
             return Some(variables.value(name));
         }
-        // `${HOSTNAME##*-}` is the ordinal of a StatefulSet's pod, and `${HOSTNAME%-*}` the set's name.
+        // `${HOSTNAME##*-}` is the ordinal of a StatefulSet's pod, and `${HOSTNAME%-*}` the set's
+        // name.
         if let Some(separator) = operation.strip_prefix("##*") {
             return Some(
                 known(variables.get(name)?)?
@@ -305,7 +310,7 @@ pub(super) struct Assignment<'a> {
     pub(super) value: &'a str,
 }
 
-/// Returns `None` if the text is no assignment.
+/// Parses `NAME=VALUE` or `NAME+=VALUE`. Returns `None` for any other text.
 pub(super) fn split_assignment(text: &str) -> Option<Assignment<'_>> {
     let (name, rest) = split_name(text);
     if name.is_empty() {

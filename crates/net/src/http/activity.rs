@@ -1,4 +1,5 @@
-//! What an accepted connection is doing, so that a full listener can close the one that is least in use.
+//! Tracks the activity of accepted connections, so that a full listener can close the least used
+//! one.
 
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
@@ -10,13 +11,14 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// An authorized connection counts as in use for this long after a call, so that anonymous ones are closed first.
+/// An authorized connection counts as in use for this long after a call, so that anonymous ones are
+/// closed first.
 const AUTHORIZED_GRACE: Duration = Duration::from_secs(10);
 
-/// How far a connection is in use. The connection that is least in use sorts first.
+/// The activity level of a connection. The least used connection sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ConnectionUse {
-    /// No authorized call has been answered on it since this time.
+    /// The connection counts as idle from this time on.
     IdleSince(Instant),
     /// An authorized call is being answered.
     Busy,
@@ -32,9 +34,10 @@ pub(super) struct Activity {
 
 #[derive(Debug)]
 struct OpenCalls {
-    /// Calls whose request has arrived completely. A request that arrives slowly does not protect its connection.
+    /// Number of open calls whose request has arrived completely. A slowly arriving request does
+    /// not protect its connection from eviction.
     received: usize,
-    /// When the connection was accepted, or its last call has begun or ended.
+    /// When the connection was accepted, or a call last began or ended.
     changed_at: Instant,
 }
 
@@ -69,7 +72,7 @@ impl Activity {
         }
     }
 
-    /// Tells the connection's task to close it.
+    /// Notifies the connection's task to close the connection.
     pub(super) fn evict(&self) {
         self.eviction.notify_one();
     }
@@ -114,7 +117,7 @@ impl Drop for OpenCall {
     }
 }
 
-/// The body of a request, which tells its call when it has ended.
+/// A request body that marks its call as received when the body ends.
 pub(super) struct WatchedRequest<B> {
     body: B,
     call: Arc<OpenCall>,

@@ -1,7 +1,9 @@
-//! Limits what a server can send besides its responses: interim responses, the framing of chunks, and TLS messages.
+//! Limits what a server can send besides its responses: interim responses, the framing of chunks,
+//! and TLS messages.
 //!
-//! Every byte from a connection's socket uses up its allowance, and only what reaches the caller restores it. So the
-//! work for a connection is proportional to what its callers read, whichever layer discards the other bytes.
+//! Every byte read from the socket consumes the connection's allowance, and only data that reaches
+//! the caller replenishes it. So the work for a connection is proportional to what its callers
+//! read, whichever layer discards the other bytes.
 
 use axum::body::Bytes;
 use hyper::Response;
@@ -15,14 +17,15 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Most bytes that a client reads from a connection without a result for its caller.
+/// Maximum bytes that a client reads from a connection without delivering anything to its caller.
 pub const MAX_OVERHEAD_BYTES: usize = 256 << 10;
-/// Most bytes of one read. TLS and HTTP are a few reads ahead of the caller, which must fit into the allowance.
+/// Maximum bytes of one socket read. TLS and HTTP stay a few reads ahead of the caller, and this
+/// read-ahead must fit into the allowance.
 const MAX_READ_BYTES: usize = 32 << 10;
-/// Bytes of framing that a piece of a body may have, besides as many as its length.
+/// Fixed overhead allowed for each body chunk, in addition to overhead equal to the chunk's length.
 const FRAMING_BYTES: usize = 256;
 
-/// The counts of one connection. Clones share them.
+/// The byte counters of one connection. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Allowance(Arc<Mutex<ByteCounts>>);
 
@@ -41,7 +44,7 @@ pub(super) struct CountedSocket {
 }
 
 impl Connection for CountedSocket {
-    /// hyper adds the allowance to the extensions of each response.
+    /// Attaches the allowance, which hyper then adds to the extensions of each response.
     fn connected(&self) -> Connected {
         Connected::new().extra(self.allowance.clone())
     }
@@ -108,14 +111,16 @@ pub struct ReceivedBody {
 }
 
 impl ReceivedBody {
-    /// Restores the allowance of a response's connection, now and for each piece of its body.
+    /// Resets the allowance of the response's connection, and wraps the body so that each chunk
+    /// replenishes it.
     pub(super) fn wrap(mut response: Response<Incoming>) -> Response<Self> {
         let allowance: Allowance = response.extensions_mut().remove().unwrap_or_default();
         allowance.0.lock().used = 0;
         response.map(|body| Self { body, allowance })
     }
 
-    /// Returns the bytes that the connection has received since the last call, with handshakes, headers and framing.
+    /// Returns the bytes that the connection has received since the last call, with handshakes,
+    /// headers and framing.
     #[must_use]
     pub fn take_received_bytes(&self) -> usize {
         std::mem::take(&mut self.allowance.0.lock().received)

@@ -1,4 +1,5 @@
-//! The HTTP/1 client for all calls that are not gRPC: to engines, to pool masters, and to a node's probes and metrics.
+//! The HTTP/1 client for all calls that are not gRPC: to engines, to pool masters, and to a node's
+//! probes and metrics.
 
 use axum::body::Bytes;
 use futures_util::future::BoxFuture;
@@ -23,7 +24,7 @@ use super::allowance::ReceivedBody;
 use super::connector::{BudgetedConnector, ConnectionBudget, run_call};
 use crate::lookup::NameOwner;
 
-/// The default of hyper's pool.
+/// The default idle timeout of hyper's connection pool.
 const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The servers that a client accepts for `https://` addresses.
@@ -49,7 +50,8 @@ pub struct HttpClientOptions {
     pub connect_timeout: Option<Duration>,
     /// Time for which an idle connection is reused; 90 s by default.
     pub idle_timeout: Duration,
-    /// Maximum size of a connection's buffers, at least 8 KiB. By default hyper's, which is about 400 KiB.
+    /// Maximum size of a connection's buffers, at least 8 KiB. By default hyper's, which is about
+    /// 400 KiB.
     pub max_buffer_bytes: Option<usize>,
     /// The servers that are accepted for HTTPS; none by default.
     pub trust: ServerTrust,
@@ -83,8 +85,8 @@ pub enum HttpError {
     TimedOut(Duration),
 }
 
-/// A client that reuses its connections. Clones share them. It follows no redirects and uses no proxy, and an error
-/// status is a response like any other.
+/// A client that reuses its connections. Clones share them. It follows no redirects and uses no
+/// proxy, and an error status is a response like any other.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), kvindex_net::HttpError> {
@@ -132,8 +134,9 @@ impl HttpClient {
         }))
     }
 
-    /// Sends a request, and returns when the response's headers have arrived. Only connecting has a time limit. A
-    /// [`NameOwner`] in the request's extensions says for whom the server's name is looked up.
+    /// Sends a request, and returns when the response's headers have arrived. Only connecting has a
+    /// time limit. A [`NameOwner`] in the request's extensions says for whom the server's name is
+    /// looked up.
     ///
     /// # Errors
     /// If no response begins.
@@ -155,7 +158,8 @@ impl HttpClient {
                         HttpError::Broken(root_cause(&error))
                     }
                 })?;
-            // A server that rejects a request before it has read the body may close the connection without notice.
+            // Do not reuse the connection. A server that rejects a request before reading its body
+            // may close the connection without notice.
             if has_body
                 && !response.status().is_success()
                 && let Some(connection) = &*connection.connection_metadata()
@@ -215,7 +219,8 @@ pub async fn read_body(
     Ok(Response::from_parts(head, body.to_bytes()))
 }
 
-/// Returns the next bytes of a response from [`HttpClient::send`], without a time limit; `None` at its end.
+/// Returns the next bytes of a response from [`HttpClient::send`], without a time limit; `None` at
+/// its end.
 ///
 /// # Errors
 /// If the body is incomplete.
@@ -384,7 +389,8 @@ mod tests {
             .unwrap();
         let mut openings = Vec::new();
         for _ in 0..2 {
-            // As hyper does when the call gets a connection from the pool.
+            // Keep connecting in the background, as hyper does when the pool supplies a connection
+            // first.
             let call = async {
                 openings.push(tokio::spawn(tower::Service::call(
                     &mut connector,

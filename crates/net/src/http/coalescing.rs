@@ -1,8 +1,9 @@
 //! Combines the writes of a connection into one system call.
 //!
-//! HTTP/2 writes the head, body and trailers of a response separately, and a system call takes longer than computing
-//! the response. Therefore a connection writes to a buffer. If some of its calls are still running, all tasks that
-//! are ready run before the buffer is sent. Responses that are ready at the same time are sent together.
+//! HTTP/2 writes the head, body and trailers of a response separately, and a system call takes
+//! longer than computing the response. Therefore a connection writes to a buffer. If some of its
+//! calls are still running, all tasks that are ready run before the buffer is sent. Responses that
+//! are ready at the same time are sent together.
 
 use parking_lot::Mutex;
 use std::future::poll_fn;
@@ -22,7 +23,7 @@ const RETAINED_CAPACITY: usize = 16 << 10;
 /// Starts a task for each HTTP/2 call of one connection, and counts these tasks.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CountingExecutor {
-    /// Each task holds a weak reference, which counts it.
+    /// Each running task holds a weak reference, so the weak count is the number of tasks.
     tasks: Arc<()>,
 }
 
@@ -55,13 +56,14 @@ pub(super) struct Flusher<S> {
 struct WriteBuffer<S> {
     stream: S,
     buffer: Vec<u8>,
-    /// Number of bytes of `buffer` that are sent.
+    /// Number of bytes of `buffer` that were already sent.
     sent: usize,
     /// Error that ended sending.
     error: Option<io::ErrorKind>,
 }
 
-/// Splits a stream into its buffered side and the sender of the buffer.
+/// Wraps a stream so that its writes are buffered. Also returns the `Flusher` that sends the
+/// buffer.
 pub(super) fn coalesce_writes<S>(stream: S) -> (CoalescingStream<S>, Flusher<S>) {
     let inner = Arc::new(Mutex::new(WriteBuffer {
         stream,
@@ -79,7 +81,8 @@ pub(super) fn coalesce_writes<S>(stream: S) -> (CoalescingStream<S>, Flusher<S>)
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
-    /// Polls the connection and sends the buffer. If `expects_more`, all other tasks that are ready run first.
+    /// Polls the connection and sends the buffer. If `expects_more`, all other tasks that are ready
+    /// run first.
     pub(super) fn poll<C: Future>(
         &mut self,
         mut connection: Pin<&mut C>,
@@ -99,7 +102,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
                 return Poll::Pending;
             }
             match inner.poll_send(cx) {
-                // The connection gets the error when it is polled again.
+                // Store the error, so that the connection sees it on the next poll.
                 Poll::Ready(Err(error)) if inner.error.is_none() => {
                     inner.error = Some(error.kind());
                 }
@@ -110,15 +113,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Flusher<S> {
-    /// Sends the rest and closes the stream. A connection may end without doing so itself, for example after a request
-    /// with an `upgrade` header.
+    /// Sends the rest and closes the stream. A connection may end without doing so itself, for
+    /// example after a request with an `upgrade` header.
     pub(super) async fn finish(self) {
         let ended = poll_fn(|cx| {
             let mut inner = self.inner.lock();
             ready!(inner.poll_send(cx))?;
             Pin::new(&mut inner.stream).poll_shutdown(cx)
         });
-        // The client may have closed it first.
+        // Ignore errors, because the client may have closed the connection first.
         let _ = ended.await;
     }
 }
@@ -143,7 +146,7 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
         self.sent = 0;
         self.buffer.clear();
         self.buffer.shrink_to(RETAINED_CAPACITY);
-        // TLS has its own buffer.
+        // Flush the stream too, because TLS has its own buffer.
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 }
@@ -193,7 +196,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
         true
     }
 
-    /// Does nothing: the [`Flusher`] sends.
+    /// Only reports an earlier send error. The [`Flusher`] does the sending.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(self.0.lock().check())
     }

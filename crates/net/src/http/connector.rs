@@ -1,10 +1,12 @@
 //! Limits the connections that HTTP clients open.
 //!
-//! Half of a budget is for connections that are reused. When these are all open, further calls get a connection that is
-//! closed after its response. So idle connections to some servers never keep a client from calling others.
+//! Half of a budget is for connections that are reused. When these are all open, further calls get
+//! a connection that is closed after its response. So idle connections to some servers never keep a
+//! client from calling others.
 //!
-//! A connection is opened only while its call waits for a response. hyper would go on after the call has got another
-//! connection, and then a limit on calls would not limit connections.
+//! A connection attempt is cancelled once its call no longer waits for a response. hyper would keep
+//! connecting after the call obtained another connection, so a limit on calls would not limit
+//! connections.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -32,29 +34,31 @@ use tower::Service;
 use super::allowance::{Allowance, CountedSocket};
 use crate::lookup::{NameOwner, look_up};
 
-/// Time limit for opening a connection, with the wait for the budget and the TLS handshake.
+/// Time limit for opening a connection, including the wait for the budget and the TLS handshake.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 type ConnectError = Box<dyn Error + Send + Sync>;
 
 tokio::task_local! {
-    /// The call for which hyper asks for a connection.
+    /// The call on whose behalf hyper requests a connection.
     static CALL: WaitingCall;
 }
 
 struct WaitingCall {
     owner: NameOwner,
-    /// Ends the opening of a connection: it changes at the call's next attempt, and is dropped with the call.
+    /// Cancels a pending connection attempt. Signalled at the call's next attempt, and dropped when
+    /// the call ends.
     attempts: watch::Sender<()>,
 }
 
-/// Runs a call of a client that has a [`BudgetedConnector`].
+/// Runs `call` with the task-local context that a [`BudgetedConnector`] requires.
 pub(super) async fn run_call<F: Future>(owner: NameOwner, call: F) -> F::Output {
     let attempts = watch::Sender::new(());
     CALL.scope(WaitingCall { owner, attempts }, call).await
 }
 
-/// The number of connections that one or several clients may have open. Clones share it. The default has no limit.
+/// The number of connections that one or several clients may have open. Clones share it. The
+/// default has no limit.
 #[derive(Debug, Clone)]
 pub struct ConnectionBudget {
     reused: Arc<Semaphore>,
@@ -68,7 +72,8 @@ impl Default for ConnectionBudget {
 }
 
 impl ConnectionBudget {
-    /// Creates a budget. At least half of `connections`, rounded up, can serve calls at the same time.
+    /// Creates a budget. At least half of `connections`, rounded up, can serve calls at the same
+    /// time.
     #[must_use]
     pub fn new(connections: usize) -> Self {
         Self {
@@ -157,7 +162,7 @@ impl Service<Uri> for BudgetedConnector {
     }
 }
 
-/// Looks up names within the limits of their owner.
+/// A DNS resolver that applies the lookup limits of one `NameOwner`.
 #[derive(Clone)]
 struct OwnerResolver(NameOwner);
 
@@ -176,7 +181,7 @@ impl Service<Name> for OwnerResolver {
     }
 }
 
-/// Opens TCP connections that have an allowance.
+/// Opens TCP connections whose received bytes count against an `Allowance`.
 struct CountingConnector(HttpConnector<OwnerResolver>);
 
 impl Service<Uri> for CountingConnector {
@@ -199,7 +204,7 @@ impl Service<Uri> for CountingConnector {
     }
 }
 
-/// A connection that counts in its budget until it is dropped.
+/// A connection that counts against its budget until it is dropped.
 pub(super) struct BudgetedStream {
     stream: MaybeHttpsStream<TokioIo<CountedSocket>>,
     reuse: Reuse,

@@ -1,17 +1,20 @@
 //! Limits the number of connections of a listener.
 //!
-//! No address can use the whole limit. The more connections an address has, the more must be free before it gets
-//! another one. New clients can still connect then, and a proxy with one address for all its clients is still served.
+//! No address can use the whole limit. The more connections an address has, the more must be free
+//! before it gets another one. New clients can still connect then, and a proxy with one address for
+//! all its clients is still served.
 //!
-//! A connection above the limit replaces the longest idle connection of its own address, or of an address that has
-//! more. So idle and slow connections keep no client out. A connection on which an authorized call is being answered is
-//! replaced only by the first connection of another address, and only if it is not the last one of its own.
+//! A connection above the limit evicts the longest-idle connection of its own address, or of an
+//! address with more connections. So idle and slow connections cannot lock clients out. A
+//! connection that is serving an authorized call is evicted only by the first connection of another
+//! address, and never if it is the last connection of its own address.
 //!
-//! A new connection is idle until its first call has arrived. So that new connections do not replace each other while
-//! others use the whole port, they get a tenth of the limit, at the cost of the address that has the most.
+//! A new connection counts as idle until its first call arrives, so on a full listener new
+//! connections would evict each other. To prevent this, they may take a tenth of the limit from the
+//! address with the most connections.
 //!
-//! If no connection can be replaced, the new one is closed immediately: a client that is refused at once tries another
-//! node, one that waits in a queue does not.
+//! If no connection can be evicted, the new one is closed immediately: a client that is refused at
+//! once tries another node, whereas a queued client does not.
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -29,23 +32,26 @@ use super::metrics::NetMetrics;
 use crate::address::canonical;
 use crate::log_throttle::LogThrottle;
 
-/// Maximum connections of an address per free connection. An address without competition gets nine tenths of the limit.
+/// Maximum connections of an address per free connection. An address without competition gets nine
+/// tenths of the limit.
 const MAX_HELD_PER_FREE: usize = 9;
 
-/// Connections that are not in use may keep one part in this many of the limit, as long as they are new.
+/// The limit divided by this value is the number of slots guaranteed to new, still idle
+/// connections.
 const NEWCOMER_PARTS: usize = 10;
 
 /// An idle connection counts as new for this long: the time that a handshake may take.
 const NEW_FOR: Duration = Duration::from_secs(10);
 
-/// Length of the IPv6 prefix by which clients are counted: a host can choose the remaining bits freely. Unique local
-/// addresses are counted whole.
+/// Length of the IPv6 prefix by which clients are counted: a host can choose the remaining bits
+/// freely. Unique local addresses are counted whole.
 const IPV6_PREFIX: u32 = 64;
 
 /// Pause after a failed accept. The usual cause, a lack of file descriptors, does not pass at once.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Descriptors above the limit, for a connection that is being judged and for replaced ones that are being closed.
+/// File descriptors allowed above the limit, for a connection that is being checked and for evicted
+/// ones that are still closing.
 const SPARE_DESCRIPTORS: usize = 4;
 
 /// Counts and limits the connections of a listener.
@@ -93,7 +99,7 @@ impl OpenConnections {
         ConnectionKey { id, address }
     }
 
-    /// Returns `None` if the connection was removed before.
+    /// Removes a connection and returns its activity; `None` if it was already removed.
     fn remove(&mut self, key: ConnectionKey) -> Option<Arc<Activity>> {
         let connections = self.by_address.get_mut(&key.address)?;
         let activity = connections.remove(&key.id)?;
@@ -104,7 +110,8 @@ impl OpenConnections {
         Some(activity)
     }
 
-    /// Returns true if all connections that are not in use are new, and fewer than their part of `limit`.
+    /// Returns true if all idle connections are new, and they occupy less than their guaranteed
+    /// share of `limit`.
     fn lacks_newcomer_slots(&self, limit: usize) -> bool {
         let now = Instant::now();
         let mut new = 0;
@@ -118,7 +125,8 @@ impl OpenConnections {
         new < limit / NEWCOMER_PARTS
     }
 
-    /// Returns the least used connection of the address that has the most, if it has several.
+    /// Returns the least used connection of the address with the most connections; `None` if no
+    /// address has more than one.
     fn least_used_of_largest(&self) -> Option<ConnectionKey> {
         let (&address, connections) = self
             .by_address
@@ -172,7 +180,7 @@ pub(crate) struct AcceptedConnection {
     /// The address of the client.
     pub(crate) from: SocketAddr,
     pub(crate) permit: ConnectionPermit,
-    /// Must be kept until the socket is closed.
+    /// The permit for the socket's file descriptor. Must be held until the socket is closed.
     pub(crate) descriptor: OwnedSemaphorePermit,
 }
 
@@ -225,7 +233,8 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Counts a connection, in place of another one if it exceeds the limit. Returns `None` if it is refused.
+    /// Registers a connection, evicting another one if the limit requires it. Returns `None` if the
+    /// connection is refused.
     fn admit(&self, from: IpAddr) -> Option<ConnectionPermit> {
         let listener = self.listener;
         let limit = self.limit;
@@ -269,7 +278,8 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionPermit {
-    /// Runs `served`, which owns the connection, until it ends or another connection replaces this one.
+    /// Runs `served`, which owns the connection, until it ends or another connection replaces this
+    /// one.
     pub(super) async fn until_evicted(self, served: impl Future<Output = ()>) {
         tokio::select! {
             () = served => {}
@@ -285,8 +295,8 @@ impl Drop for ConnectionPermit {
     }
 }
 
-/// Returns true if a holder of `held` items of a limited resource may get another one while `free` are left. The rest
-/// is reserved for holders with fewer.
+/// Returns true if a holder of `held` items of a limited resource may get another one while `free`
+/// are left. The rest is reserved for holders with fewer.
 pub fn is_within_fair_share(held: usize, free: usize) -> bool {
     held < free.saturating_mul(MAX_HELD_PER_FREE)
 }
@@ -323,7 +333,8 @@ mod tests {
     use futures_util::FutureExt;
     use socket2::SockRef;
 
-    /// Returns the connections that are admitted. An authorized call is being answered on each.
+    /// Tries to open `tries` connections, and returns the accepted ones, each busy with an
+    /// authorized call.
     fn admitted(
         limiter: &ConnectionLimiter,
         from: &str,

@@ -1,5 +1,5 @@
-//! Metrics of listeners, certificates and paths to peers. Labels are listeners, results and peers to which this node
-//! has a link.
+//! Metrics of listeners, certificates and paths to peers. Labels are listeners, results and peers
+//! to which this node has a link.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -165,7 +165,7 @@ impl NetMetrics {
             .inc();
     }
 
-    /// Returns the numbers of new certificates that were taken and refused.
+    /// Returns the numbers of accepted and rejected certificate reloads.
     #[cfg(test)]
     pub(super) fn reloads(&self, listener: &'static str) -> [u64; 2] {
         ["taken", "refused"].map(|result| {

@@ -1,4 +1,5 @@
-//! The HTTP server and client, with TLS and connection limits. A program that only follows engines builds none of it.
+//! The HTTP server and client, with TLS and connection limits. A program that only follows engines
+//! builds none of it.
 
 mod activity;
 mod allowance;

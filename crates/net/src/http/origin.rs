@@ -1,18 +1,21 @@
-//! Tells the requests that a browser sends for a foreign web page from all others.
+//! Detects requests that a browser sends on behalf of a web page from another origin.
 //!
-//! Sources: <https://fetch.spec.whatwg.org/#origin-header>, <https://www.w3.org/TR/fetch-metadata/>.
+//! Sources: <https://fetch.spec.whatwg.org/#origin-header>,
+//! <https://www.w3.org/TR/fetch-metadata/>.
 
 use axum::http::{HeaderMap, Request, Version, header};
 
 use crate::{Host, HostPort};
 
-/// Ends of names that public DNS does not resolve. Not `.local`, because any machine on the link can answer for it.
+/// Domain suffixes that public DNS does not resolve. Excludes `.local`, because any machine on the
+/// link can answer for it.
 const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".cluster.local", ".internal", ".svc"];
 
 /// Returns true if a browser sends the request for a page of another origin.
 pub fn has_foreign_origin<B>(request: &Request<B>) -> bool {
     let headers = request.headers();
-    // The first header also holds behind a proxy that replaces the host, but browsers omit it on plain HTTP.
+    // Prefer `sec-fetch-site`, which also works behind a proxy that rewrites the host. Browsers
+    // omit it on plain HTTP, so fall back to `origin`.
     let is_own = match (text(headers, "sec-fetch-site"), text(headers, "origin")) {
         (Some(site), _) => matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => {
@@ -24,8 +27,9 @@ pub fn has_foreign_origin<B>(request: &Request<B>) -> bool {
     !is_own
 }
 
-/// Finds requests that may come from a web page whose own name now resolves to this server (DNS rebinding). The browser
-/// then treats the server as the page's origin, and only the host name shows the difference.
+/// Finds requests that may come from a web page whose own name now resolves to this server (DNS
+/// rebinding). The browser then treats the server as the page's origin, and only the host name
+/// shows the difference.
 #[derive(Debug, Clone, Copy)]
 pub struct HostCheck<'a> {
     /// Whether the client is on this machine.
@@ -39,11 +43,13 @@ pub struct HostCheck<'a> {
 impl HostCheck<'_> {
     /// Returns the request's host if it must be refused.
     pub fn unknown_host<B>(self, request: &Request<B>) -> Option<&str> {
-        // Browsers use HTTP/2 only with TLS, and no certificate of the server has the page's name.
+        // TLS prevents DNS rebinding, because the server's certificate does not contain the page's
+        // name. Browsers use HTTP/2 only with TLS.
         if self.is_tls || request.version() == Version::HTTP_2 {
             return None;
         }
-        // Other clients on other machines use names that the server cannot know.
+        // Check a remote client only if its request comes from a non-HTTPS web page. Other remote
+        // clients use names that the server cannot know.
         let origin = text(request.headers(), "origin");
         let is_from_page = origin.is_some_and(|origin| !origin.starts_with("https://"));
         if !self.is_loopback && !is_from_page {

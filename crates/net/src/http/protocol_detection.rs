@@ -1,5 +1,5 @@
-//! Detects the protocol of a connection (TLS, HTTP/2 or HTTP/1) by its first bytes, without consuming them, and sends
-//! an error to clients with the wrong protocol.
+//! Detects the protocol of a connection (TLS, HTTP/2 or HTTP/1) by its first bytes, without
+//! consuming them, and sends an error to clients with the wrong protocol.
 
 use std::io;
 use std::time::Duration;
@@ -72,11 +72,13 @@ pub(crate) async fn reject_connection(
 ) {
     let response = match protocol {
         ClientProtocol::Http2 => {
-            // Clients report the reason only for requests that they have already sent.
+            // Wait for the first request, because clients report the GOAWAY reason only for
+            // requests that they already sent.
             let _ = tokio::time::timeout(REJECT_TIMEOUT, first_request(&mut stream)).await;
             goaway(reason)
         }
-        // A TLS client reports that the response is not TLS, which is the reason.
+        // A TLS client cannot read this response, but reports that it is not TLS, which conveys the
+        // same reason.
         ClientProtocol::Http1 | ClientProtocol::Tls => {
             let length = reason.len() + 1;
             let head =
@@ -87,8 +89,8 @@ pub(crate) async fn reject_connection(
     let send_and_close = async {
         stream.write_all(&response).await?;
         stream.shutdown().await?;
-        // Read the rest: closing a socket with unread data resets the connection, and the client would lose the
-        // message.
+        // Read the rest: closing a socket with unread data resets the connection, and the client
+        // would lose the message.
         let mut rest = [0; 1024];
         while stream.read(&mut rest).await? > 0 {}
         io::Result::Ok(())

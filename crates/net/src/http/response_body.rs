@@ -1,11 +1,12 @@
-//! Response bodies, and the detection of clients that do not read them. An HTTP/2 client can acknowledge all bytes at
-//! the TCP level and still accept none, by keeping its flow-control window closed. No TCP timeout detects this, and the
-//! response would wait forever.
+//! Response bodies, and the detection of clients that do not read them. An HTTP/2 client can
+//! acknowledge all bytes at the TCP level and still accept none, by keeping its flow-control window
+//! closed. No TCP timeout detects this, and the response would wait forever.
 //!
-//! Therefore a body is passed to hyper in small pieces. hyper requests the next piece only when the client has window
-//! left. On HTTP/2 the last piece of a chunk is a single byte, so that the body is not finished before the client has
-//! accepted the rest; only small chunks are passed whole. A response whose next piece is not requested is waiting. A
-//! connection is closed if a response on it waits too long.
+//! Therefore a body is passed to hyper in small pieces. hyper requests the next piece only when the
+//! client has window left. On HTTP/2 the last piece of a chunk is a single byte, so that the body
+//! is not finished before the client has accepted the rest; only small chunks are passed whole. A
+//! response whose next piece is not requested is waiting. A connection is closed if a response on
+//! it waits too long.
 
 use axum::body::{Body, Bytes};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
@@ -22,15 +23,18 @@ use super::protocol_detection::HttpVersion;
 /// Maximum size of a piece: the default frame size of HTTP/2.
 const MAX_PIECE_BYTES: usize = 16 << 10;
 
-/// The rest of a chunk is passed whole if it is not larger than this. On HTTP/2 it may then wait undetected behind a
-/// window of one byte; the limit of streams per connection bounds this memory. More single-byte frames would not be
-/// better: some clients close a connection with many small frames.
+/// Maximum size of a chunk's remainder that is passed to hyper unsplit. On HTTP/2 it may then stall
+/// undetected behind a one-byte window, but the limit of streams per connection bounds this memory.
+/// Splitting more often would not be better: some clients close a connection with many small
+/// frames.
 const MAX_UNSPLIT_BYTES: usize = 4 << 10;
 
-/// Number of counters of waiting responses. Responses are counted by the round in which they began to wait.
+/// Number of counters of waiting responses. Responses are counted by the round in which they began
+/// to wait.
 const ROUNDS: usize = 4;
 
-/// Rounds per timeout. A response may wait for the timeout and at most half of it more.
+/// Number of check intervals (rounds) per timeout. A stall is detected after 1 to 1.5 times the
+/// timeout.
 const ROUNDS_PER_TIMEOUT: u32 = 2;
 
 /// Number of waiting responses of a connection, by the round in which they began to wait.
@@ -68,8 +72,8 @@ impl StallDetector {
         loop {
             rounds.tick().await;
             let round = self.round.fetch_add(1, Ordering::Relaxed) + 1;
-            // Responses that began to wait before the last `ROUNDS_PER_TIMEOUT` whole rounds. Their counter is
-            // reused in the next round.
+            // Check for responses that have waited through the last `ROUNDS_PER_TIMEOUT` whole
+            // rounds. Their counter is reused in the next round.
             let old = round.wrapping_sub(ROUNDS_PER_TIMEOUT as usize + 1);
             if self
                 .count(old)
@@ -81,12 +85,13 @@ impl StallDetector {
     }
 }
 
-/// The body of a response.
+/// A response body that is passed to hyper in small pieces, so that stalls can be detected.
 pub(super) struct ResponseBody {
     body: Body,
     /// Rest of the current chunk.
     rest: Bytes,
-    /// The chunk is so large that its last piece must not keep it in memory.
+    /// Whether the current chunk is so large that its last piece must be copied to release the
+    /// chunk's memory.
     large: bool,
     version: HttpVersion,
     stalls: Arc<StallDetector>,
@@ -126,7 +131,7 @@ impl ResponseBody {
         };
         let piece = self.rest.split_to(length);
         self.since = Some(self.stalls.begin());
-        // A piece keeps the whole chunk in memory for as long as it exists.
+        // Copy the end of a large chunk, because a slice would keep the whole chunk in memory.
         if self.large && self.rest.len() <= 1 {
             Bytes::copy_from_slice(&piece)
         } else {

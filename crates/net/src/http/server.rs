@@ -1,5 +1,5 @@
-//! Serves HTTP/1 and HTTP/2 on a listener. Limits the number of connections, the time until the first request, and the
-//! time that clients take to read a response.
+//! Serves HTTP/1 and HTTP/2 on a listener. Limits the number of connections, the time until the
+//! first request, and the time that clients take to read a response.
 
 use axum::body::Body;
 use axum::http::{Extensions, Request, Response};
@@ -28,8 +28,8 @@ use super::response_body::{ResponseBody, StallDetector};
 use super::tls::{PeerTls, PublicTls, explain_tls_error};
 use crate::remote::Remote;
 
-/// Time limit for detecting the protocol, including the TLS handshake; on HTTP/1 also for the first request. Slower
-/// clients would occupy connections that others could use.
+/// Time limit for detecting the protocol, including the TLS handshake; on HTTP/1 also for the first
+/// request. Slower clients would occupy connections that others could use.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Time limit for the next request of an HTTP/1 connection, and for reading its head.
@@ -38,8 +38,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// Time limit for a client to read the next piece of a response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Marks the connection of a request as authenticated. It is then not closed when [`Timeouts::idle`] is over, and a
-/// full listener closes other connections first.
+/// Marks the connection of a request as authenticated. It is then not closed when
+/// [`Timeouts::idle`] is over, and a full listener closes other connections first.
 pub fn mark_authorized(request: &Extensions) {
     if let Some(activity) = request.get::<Arc<Activity>>() {
         activity.authorize();
@@ -51,7 +51,8 @@ pub fn mark_authorized(request: &Extensions) {
 pub struct ConnectionInfo {
     /// Address by which the client is counted; for IPv6 usually a network.
     pub client: IpAddr,
-    /// Whether both ends are loopback addresses. Sidecar proxies connect from loopback to the pod's address.
+    /// Whether both ends are loopback addresses. Sidecar proxies connect from loopback to the pod's
+    /// address.
     pub is_loopback: bool,
     /// Whether the connection is encrypted.
     pub is_tls: bool,
@@ -76,7 +77,8 @@ pub trait RequestHandler: Send + Sync + 'static {
     fn handle(&self, request: Request<Body>) -> BoxFuture<'_, Response<Body>>;
 }
 
-/// A connection with or without TLS. The servers take it as a trait object, so that hyper is compiled once for both.
+/// A connection with or without TLS. The servers take it as a trait object, so that hyper is
+/// compiled once for both.
 pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
@@ -86,7 +88,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
 pub struct Server {
     /// The bound socket.
     pub listener: TcpListener,
-    /// What connects to it.
+    /// Whether clients or peers connect to the listener.
     pub remote: Remote,
     /// Limit on open connections.
     pub limiter: ConnectionLimiter,
@@ -99,7 +101,8 @@ pub struct Server {
 /// Time limits for clients.
 #[derive(Debug, Clone, Copy)]
 pub struct Timeouts {
-    /// Until the protocol is known, including the TLS handshake; on HTTP/1, until the first request.
+    /// Until the protocol is known, including the TLS handshake; on HTTP/1, until the first
+    /// request.
     pub handshake: Duration,
     /// On HTTP/1, between requests; on HTTP/2, until the first authenticated call.
     pub idle: Duration,
@@ -142,8 +145,8 @@ impl TlsMode {
     }
 }
 
-/// Serves requests until `stopping` is true or its sender is dropped, then waits until open calls have ended. Dropping
-/// the future aborts them.
+/// Serves requests until `stopping` is true or its sender is dropped, then waits until open calls
+/// have ended. Dropping the future aborts them.
 pub fn serve(
     server: Server,
     handler: Arc<dyn RequestHandler>,
@@ -200,7 +203,6 @@ async fn stopped(stopping: &mut watch::Receiver<bool>) {
     let _ = stopping.wait_for(|stop| *stop).await;
 }
 
-/// One connection.
 struct ClientConnection {
     from: SocketAddr,
     remote: Remote,
@@ -250,7 +252,8 @@ impl ClientConnection {
         }
     }
 
-    /// A refused client can tell its user. A refused node may only see a closed connection.
+    /// Logs a refused connection. Peers are logged at a higher level, because a client can show the
+    /// reason to its user, whereas a node may only see a closed connection.
     fn log_refusal(&self, reason: &str) {
         match self.remote {
             Remote::Client => tracing::debug!(from = %self.from, reason, "refused connection"),
@@ -320,7 +323,7 @@ impl ClientConnection {
                     request.map(|body| Body::new(WatchedRequest::new(body, Arc::clone(&call))));
                 let mut response = handler.handle(request).await;
                 if is_head && http2 {
-                    // hyper drops the body only on HTTP/1.
+                    // hyper drops the body of a HEAD response only on HTTP/1.
                     *response.body_mut() = Body::empty();
                 }
                 Ok::<_, Infallible>(
@@ -371,7 +374,8 @@ impl ClientConnection {
     }
 }
 
-/// Returns the HTTP settings for one version, which is already known from the first bytes or the TLS handshake.
+/// Returns the HTTP settings for one version, which is already known from the first bytes or the
+/// TLS handshake.
 fn http(
     executor: CountingExecutor,
     remote: Remote,

@@ -1,5 +1,5 @@
-//! Tests servers on real sockets: which clients are served, which are rejected with which error, and the connection
-//! limit.
+//! Tests servers on real sockets: which clients are served, which are rejected with which error,
+//! and the connection limit.
 #![allow(clippy::unwrap_used)]
 
 use axum::routing::get;
@@ -134,8 +134,8 @@ fn open_with(limit: usize, scheme: Scheme, timeouts: Timeouts) -> Served {
 }
 
 impl Served {
-    /// Sends `words`. Returns the response until the server closes the connection, and how long that took on
-    /// tokio's clock.
+    /// Sends `words`. Returns the response until the server closes the connection, and how long
+    /// that took on tokio's clock.
     async fn exchange(&self, words: &[u8]) -> (String, Duration) {
         let began = Instant::now();
         let mut stream = TcpStream::connect(("127.0.0.1", self.address.port()))
@@ -319,7 +319,8 @@ async fn one_address_cannot_use_all_connections() {
 
 type Sender = hyper::client::conn::http2::SendRequest<Body>;
 
-/// Connects an HTTP/2 client with this flow-control window. The returned task ends with the connection.
+/// Connects an HTTP/2 client with this flow-control window. The returned task ends with the
+/// connection.
 async fn http2(server: &Served, window: u32) -> (Sender, tokio::task::JoinHandle<()>) {
     let socket = TcpStream::connect(server.address).await.unwrap();
     let mut builder =
@@ -342,8 +343,8 @@ async fn fetch(sender: &mut Sender, path: &str) -> Incoming {
 #[tokio::test]
 async fn http2_client_that_stops_reading_is_disconnected() {
     ignore_stalls();
-    // The client reads nothing of a small and of a large response, one byte, or all but slightly more than may wait
-    // undetected.
+    // The client reads nothing of a small and of a large response, one byte, or all but slightly
+    // more than may wait undetected.
     for (path, window) in [
         ("/known", 0),
         ("/large", 0),
@@ -397,7 +398,8 @@ async fn http2_settings_contain_the_maximum_frame_size() {
     );
 }
 
-/// Simulates a client whose calls have the same deadline. Found with 1,536 callers that gave up at once.
+/// Simulates a client whose calls have the same deadline. Found with 1,536 callers that gave up at
+/// once.
 #[tokio::test]
 async fn many_cancelled_calls_do_not_close_their_connection() {
     let server = open(10, Scheme::Http);

@@ -8,7 +8,8 @@ use crate::ControlGroupLimit;
 /// cgroups v1 report a number near 2^63 if there is no limit.
 const NO_LIMIT: u64 = 1 << 60;
 
-/// Returns the lowest memory limit of this process's control group and its parents, or `None` if they have none.
+/// Returns the lowest memory limit of this process's control group and its parents, or `None` if
+/// they have none.
 #[must_use]
 pub fn control_group_limit() -> Option<ControlGroupLimit> {
     lowest_limit(Path::new("/"))
@@ -24,8 +25,9 @@ fn lowest_limit(root: &Path) -> Option<ControlGroupLimit> {
     files.filter_map(limit).min_by_key(|limit| limit.bytes)
 }
 
-/// Returns the files that may contain a limit, for a line of `/proc/self/cgroup`: `0::/path` for v2, `4:memory:/path`
-/// for v1. In a container the path may be the host's and not exist there; the limit is then found in the mounted group.
+/// Returns the files that may contain a limit, for a line of `/proc/self/cgroup`: `0::/path` for
+/// v2, `4:memory:/path` for v1. In a container the path may be the host's and not exist there; the
+/// limit is then found in the mounted group.
 fn limit_files(root: &Path, line: &str) -> Vec<PathBuf> {
     let mut parts = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else {

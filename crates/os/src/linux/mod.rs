@@ -1,4 +1,4 @@
-//! The calls on Linux. `other.rs` has the same items for other systems.
+//! The Linux implementations. `other.rs` provides the same items for other systems.
 
 mod control_group;
 #[cfg(feature = "process-usage")]
@@ -33,7 +33,8 @@ pub fn flush_file_system(file: &File) -> io::Result<()> {
     Ok(rustix::fs::syncfs(file)?)
 }
 
-/// Raises the soft limit of open files to the hard one. The usual 1,024 are enough for only 30 engines.
+/// Raises the soft limit of open files to the hard one. The usual 1,024 are enough for only 30
+/// engines.
 pub fn raise_open_file_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;

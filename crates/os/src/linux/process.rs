@@ -12,8 +12,8 @@ use crate::ProcessUsage;
 pub fn process_usage() -> Option<ProcessUsage> {
     let process = Process::myself().ok()?;
     let stat = process.stat().ok()?;
-    // The kernel reports the start relative to the boot time, which is constant. As no clock is read, the value never
-    // changes, which would look like a restart.
+    // Derive the start time from the constant boot time instead of the clock. The value must never
+    // change, because a change would look like a restart.
     let boot_time = procfs::boot_time_secs().ok().map(Duration::from_secs);
     Some(ProcessUsage {
         resident_bytes: stat.rss_bytes().get(),

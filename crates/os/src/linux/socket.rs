@@ -7,10 +7,11 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 
-/// Lets the kernel close a TCP connection whose sent data is not acknowledged within `timeout` (`TCP_USER_TIMEOUT`).
+/// Lets the kernel close a TCP connection whose sent data is not acknowledged within `timeout`
+/// (`TCP_USER_TIMEOUT`).
 ///
 /// # Errors
-/// Returns an error if the socket is no TCP socket.
+/// Returns an error if the socket is not a TCP socket.
 pub fn set_ack_timeout(socket: &SockRef<'_>, timeout: Duration) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(timeout))
 }
@@ -18,7 +19,7 @@ pub fn set_ack_timeout(socket: &SockRef<'_>, timeout: Duration) -> io::Result<()
 /// Limits the unsent bytes that the kernel buffers for a TCP connection (`TCP_NOTSENT_LOWAT`).
 ///
 /// # Errors
-/// Returns an error if the socket is no TCP socket.
+/// Returns an error if the socket is not a TCP socket.
 pub fn limit_unsent_bytes(socket: &SockRef<'_>, bytes: u32) -> io::Result<()> {
     socket.set_tcp_notsent_lowat(bytes)
 }
@@ -31,9 +32,11 @@ pub struct ReadCounter {
 }
 
 impl ReadCounter {
-    /// Returns the bytes read from a TCP or Unix socket, or `None` if the kernel does not tell them.
+    /// Returns the bytes read from a TCP or Unix socket, or `None` if the kernel does not report
+    /// them.
     ///
-    /// The library may close the descriptor at any time, so `is_same_socket` is asked before an option is changed.
+    /// The library may close the descriptor at any time, so `is_same_socket` is asked before an
+    /// option is changed.
     pub fn bytes_read(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -42,8 +45,8 @@ impl ReadCounter {
         tcp_bytes_read(socket).or_else(|| self.unix_bytes_read(socket, is_same_socket))
     }
 
-    /// A Unix socket has no byte counter, but each read lowers its peek offset, which libzmq does not use. Counts from
-    /// the first call on.
+    /// Returns the bytes read from a Unix socket since the first call. Such a socket has no byte
+    /// counter, but each read lowers its peek offset, which libzmq does not use.
     fn unix_bytes_read(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -63,10 +66,12 @@ impl ReadCounter {
     }
 }
 
-/// Returns the bytes that a TCP socket has received, without those that are still in the kernel's buffer.
+/// Returns the bytes that a TCP socket has received, without those that are still in the kernel's
+/// buffer.
 fn tcp_bytes_read(fd: BorrowedFd<'_>) -> Option<u64> {
     const AT: usize = std::mem::offset_of!(libc::tcp_info, tcpi_bytes_received);
-    // In this order, bytes that arrive between the calls make the result too high, never too low.
+    // Read the buffered count first, so that bytes that arrive between the two calls make the
+    // result too high, never too low.
     let buffered = rustix::io::ioctl_fionread(fd).ok()?;
     let info: [u8; AT + 8] = option(fd, libc::IPPROTO_TCP, libc::TCP_INFO)?;
     Some(u64::from_ne_bytes(*info.last_chunk()?).saturating_sub(buffered))
@@ -92,8 +97,8 @@ fn set_peek_offset(fd: BorrowedFd<'_>, offset: c_int) -> bool {
     }
 }
 
-/// Resets a TCP connection and discards the kernel's buffer, which libzmq would still read after a shutdown. Does
-/// nothing to a Unix socket.
+/// Resets a TCP connection and discards the kernel's buffer, which libzmq would still read after a
+/// shutdown. Does nothing to a Unix socket.
 pub fn abort_tcp(fd: BorrowedFd<'_>) {
     let address = libc::sockaddr {
         sa_family: libc::AF_UNSPEC as libc::sa_family_t,

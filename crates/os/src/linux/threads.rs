@@ -3,7 +3,8 @@
 use std::fs::{self, DirEntry, File};
 use std::os::unix::fs::FileExt;
 
-/// Returns the threads of this process with `name`, which has no spaces. The list is empty if `/proc` cannot be read.
+/// Returns the threads of this process with `name`, which has no spaces. The list is empty if
+/// `/proc` cannot be read.
 #[must_use]
 pub fn threads_named(name: &str) -> Vec<ThreadMemory> {
     let has_name = |task: &DirEntry| {

@@ -1,4 +1,5 @@
-//! The breakers of all engines. They are one object, because evidence against an engine is relative to its peers.
+//! The breakers of all engines. They are one object, because evidence against an engine is relative
+//! to its peers.
 
 mod requests;
 mod watching;
@@ -14,13 +15,16 @@ use std::time::Duration;
 /// What the caller of [`Breakers`] has to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Send a probe, and pass its result to [`Breakers::probed`]. The engine gets no other probe until then.
+    /// Send a probe, and pass its result to [`Breakers::probed`]. The engine gets no other probe
+    /// until then.
     Probe(EngineKey),
-    /// Apply [`Hang::verdict`] to the engine's open attempts. It is repeated in each tick for which it holds.
+    /// Apply [`Hang::verdict`] to the engine's open attempts. This action repeats on every tick
+    /// while the engine hangs.
     Hangs(EngineKey, Hang),
     /// The engine has a new condition.
     Changed(EngineKey, Condition),
-    /// Count a rejection against the engine: another engine has then served the request, or none has tried it.
+    /// Count a rejection against the engine. Either another engine served the request afterwards,
+    /// or the request was not retried.
     Rejected(EngineKey),
 }
 
@@ -129,7 +133,7 @@ impl Breakers {
         }
     }
 
-    /// Records what connections to the engine and its metrics show.
+    /// Records whether the engine is up, asleep or unreachable.
     pub fn set_presence(&mut self, now: Duration, engine: EngineKey, presence: Presence) {
         self.update(now, engine, |breaker| breaker.set_presence(presence));
     }
@@ -141,17 +145,20 @@ impl Breakers {
         breaker.map_or(Condition::Unreachable, |breaker| breaker.condition)
     }
 
-    /// Returns true if every engine is ready, so that [`excluded`](Self::excluded) would return none. O(1).
+    /// Returns true if every engine is ready, so that [`excluded`](Self::excluded) would return
+    /// none. O(1).
     #[must_use]
     pub fn are_all_ready(&self) -> bool {
         self.unready == 0
     }
 
-    /// Returns the candidates that must not get a request's first attempt. O(1) while all engines are ready.
+    /// Returns the candidates that must not get a request's first attempt. O(1) while all engines
+    /// are ready.
     ///
-    /// These are the engines that are unreachable or asleep, and at most half of the others: those that were ejected
-    /// first. For prefill engines, the limit is half of all engines, because a request can do without them. If any
-    /// candidate generates responses, one that does is left.
+    /// Excludes the engines that are unreachable or asleep, and at most half of the others,
+    /// earliest ejection first. For prefill engines, the limit is half of all engines, because a
+    /// request can do without them. If any candidates generate responses, at least one of them
+    /// remains.
     #[must_use]
     pub fn excluded(&self, candidates: &[EngineKey]) -> Vec<EngineKey> {
         if self.are_all_ready() {
@@ -166,7 +173,8 @@ impl Breakers {
                 prefill.add(engine, breaker);
             }
         }
-        // As a last resort, an unreachable engine is better than a sleeping one: it may be back, and fails quickly.
+        // As a last resort, an unreachable engine is better than a sleeping one: it may be back,
+        // and fails quickly.
         if responding.present == 0 {
             if responding.unreachable.is_empty() {
                 responding.asleep.clear();
@@ -192,7 +200,7 @@ impl Breakers {
         })
     }
 
-    /// Changes a breaker, and adds the actions that follow from its new state.
+    /// Applies `change` to an engine's breaker, and queues the resulting actions.
     fn update(&mut self, now: Duration, engine: EngineKey, change: impl FnOnce(&mut Breaker)) {
         let Some(breaker) = self.engines.get_mut(&engine) else {
             return;
@@ -214,7 +222,7 @@ impl Breakers {
         }
     }
 
-    /// Returns those of the engines that have not been removed.
+    /// Returns each of `engines` with its breaker, skipping removed engines.
     fn known<'a>(
         &'a self,
         engines: &'a [EngineKey],
@@ -224,8 +232,8 @@ impl Breakers {
             .filter_map(|engine| Some((*engine, self.engines.get(engine)?)))
     }
 
-    /// Returns the engines that could take the requests of `peers`, including these. A request can do without a prefill
-    /// engine, so any engine of the group can take its place.
+    /// Returns the engines that could take the requests of `peers`, including the peers themselves.
+    /// A prefill engine is optional, so any engine of the group can replace it.
     fn substitutes(&self, peers: PeerGroup) -> impl Iterator<Item = (EngineKey, &Breaker)> {
         let group = self.groups.get(&peers.group);
         let members = group.map_or(&[][..], |group| &group.members);
@@ -246,14 +254,15 @@ impl Breakers {
     }
 }
 
-/// Candidates by their condition.
+/// Candidate engines, grouped by condition.
 #[derive(Debug, Default)]
 struct Tally {
     unreachable: Vec<EngineKey>,
     asleep: Vec<EngineKey>,
-    /// The number of all others.
+    /// Number of candidates that are reachable and awake.
     present: usize,
-    /// Those of them that take no request, with the time of their ejection.
+    /// The present candidates that take no requests, each with its ejection time, or
+    /// `Duration::MAX` if it is not ejected.
     failing: Vec<(Duration, EngineKey)>,
 }
 

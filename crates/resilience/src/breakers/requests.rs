@@ -1,12 +1,13 @@
 //! Follows a request through its attempts, and decides on retries.
 //!
-//! The retry budget asks about the target, not about the cause. An engine is *clean* for a flow if, since its last
-//! success, it has failed no request, or only those of one other flow. A retry at a clean engine is free, and any other
-//! costs a token. So if one engine dies with 500 requests, all are retried. If all engines refuse, none is clean after
-//! its first answer, and the tokens allow one retry for five requests.
+//! The cost of a retry depends on the target engine, not on the cause of the failure. An engine is
+//! *clean* for a flow if, since its last success, it has failed no request, or only those of one
+//! other flow. A retry at a clean engine is free, and any other costs a token from the retry
+//! budget. So if one engine dies with 500 requests, all are retried. If all engines refuse, none is
+//! clean after its first response, and the budget allows one retry per five requests.
 //!
-//! A rejection, such as status 400, leaves no mark until another engine has served the request. So a client's mistake
-//! takes no retry away from other requests.
+//! A rejection, such as status 400, leaves the engine clean until another engine serves the
+//! request. So one client's mistake does not use up the retries of other requests.
 
 use super::watching::COMPARISON_TIME;
 use super::{Action, Breakers};
@@ -34,8 +35,8 @@ impl Breakers {
         History::new(group, flow)
     }
 
-    /// Records that the request is sent to an engine. Two attempts with [`Blame::Shared`] that are open together count
-    /// as one for the limits on retries.
+    /// Records that the request is sent to an engine. Two attempts with [`Blame::Shared`] that are
+    /// open together count as one for the limits on retries.
     pub fn begin(
         &mut self,
         now: Duration,
@@ -51,7 +52,8 @@ impl Breakers {
             if is_trial {
                 breaker.open_trials += 1;
             }
-            // A silent engine gets only one request to prove itself, even before the next tick sees that request.
+            // Mark the request as waiting now instead of at the next tick, so that a silent engine
+            // receives only one test request.
             if blame == Blame::Own && breaker.silence.probes_prove_nothing() {
                 breaker.silence.waiting = Some(blame);
             }
@@ -71,7 +73,7 @@ impl Breakers {
         }
     }
 
-    /// Records the end of an attempt. Returns what the scheduler is to be told.
+    /// Records the end of an attempt. Returns the ending to report to the scheduler.
     #[expect(clippy::needless_pass_by_value, reason = "an attempt ends only once")]
     pub fn end(
         &mut self,
@@ -107,7 +109,8 @@ impl Breakers {
                     breaker.is_some_and(|breaker| breaker.may_reject_everything(now, history.flow));
                 self.record_failure(now, history, &attempt, failure);
                 let is_first = history.failures_at_engines() == 1;
-                // A retry cannot confirm the rejection of a pair, because either of its engines may be the cause.
+                // A retry cannot confirm the rejection of a pair, because either of its engines may
+                // be the cause.
                 let may_be_confirmed = may_retry && attempt.blame == Blame::Own;
                 if failure == Failure::Rejected && is_first && !may_be_confirmed {
                     history.unsettled = None;
@@ -123,8 +126,9 @@ impl Breakers {
                     }
                     Failure::Error | Failure::Broken => is_lone || self.has_confirmed_error(engine),
                 };
-                // Blame the engine only if a peer is clean for this flow. Otherwise a client whose requests fail
-                // everywhere would make the scheduler move other clients' conversations.
+                // Blame the engine only if a peer is clean for this flow. Otherwise a client whose
+                // requests fail everywhere would make the scheduler move other clients'
+                // conversations.
                 if is_suspect && self.has_clean_peer(engine, history.flow) {
                     Ending::Failed
                 } else {
@@ -134,11 +138,11 @@ impl Breakers {
         }
     }
 
-    /// Returns the candidates at which the request may be retried after its newest attempt has failed, or `None` if it
-    /// may not be retried.
+    /// Returns the candidates at which the request may be retried after its newest attempt has
+    /// failed, or `None` if it may not be retried.
     ///
-    /// It changes nothing, so it can also be asked while that attempt is still open. Call [`pay`](Self::pay) if the
-    /// retry takes place.
+    /// This method changes no state, so it can also be called while that attempt is still open.
+    /// Call [`pay`](Self::pay) if the retry is sent.
     #[must_use]
     pub fn retry_targets(
         &self,
@@ -155,8 +159,9 @@ impl Breakers {
             .collect();
         let is_fit =
             |breaker: &Breaker| breaker.takes_requests() && !breaker.silence.is_silent(&self.rules);
-        // A doubtful engine is better than an error. But it is not better than the engine where the request still waits,
-        // or than a rejection, which is probably right.
+        // Retry at a suspect engine only if the alternative is an error. It is no better than the
+        // engine where the request still waits, or than returning a rejection, which is probably
+        // correct.
         if matches!(after, Failure::Left | Failure::Rejected) || any_responder(&targets, is_fit) {
             targets.retain(|(_, breaker)| is_fit(breaker));
         }
@@ -166,7 +171,8 @@ impl Breakers {
             targets.retain(|(_, breaker)| is_clean(breaker));
             is_free = true;
         }
-        // An engine that fails all new requests still finishes older answers, and each of them makes it look clean.
+        // Prefer engines without recent errors. An engine that fails all new requests still
+        // finishes older responses, and each of those makes it look clean.
         let recently = self
             .ticked_at
             .unwrap_or_default()
@@ -184,7 +190,7 @@ impl Breakers {
         Some(RetryTargets { engines, is_free })
     }
 
-    /// Takes the cost of a retry from the budget, as far as the budget has it.
+    /// Charges a retry to the budget, which does not drop below zero.
     pub fn pay(&mut self, history: &History, targets: &RetryTargets) {
         if !targets.is_free
             && let Some(group) = self.groups.get_mut(&history.group)
@@ -250,7 +256,8 @@ impl Breakers {
         self.actions.push(Action::Rejected(engine));
     }
 
-    /// Confirms the request's error, now that `working` has worked on the request.
+    /// Confirms the request's earlier error, because the engine `working` has now made progress on
+    /// the same request.
     fn confirm(&mut self, now: Duration, history: &mut History, working: EngineKey) {
         let Some(error) = history.unsettled else {
             return;
@@ -260,8 +267,8 @@ impl Breakers {
                 .get(&engine)
                 .is_some_and(|breaker| breaker.peers.responds)
         };
-        // A success at a prefill engine does not confirm a responding engine's error: the request may fail only while
-        // its answer is generated.
+        // A success at a prefill engine does not confirm a responding engine's error: the request
+        // may fail only while its answer is generated.
         if responds(working) || !responds(error.engine) {
             self.settle(now, history, Evidence::Confirmed);
         }
@@ -289,8 +296,8 @@ impl Breakers {
     }
 }
 
-/// Returns true if a target passes the test. If any target generates responses, only those count, because a request
-/// cannot do with prefill engines alone.
+/// Returns true if any target passes `test`. Ignores prefill engines if any target generates
+/// responses, because prefill engines alone cannot serve a request.
 fn any_responder(targets: &[(EngineKey, &Breaker)], test: impl Fn(&Breaker) -> bool) -> bool {
     let has_responder = targets.iter().any(|(_, breaker)| breaker.peers.responds);
     targets

@@ -1,13 +1,15 @@
 //! Watches engines for silence, and judges the results of probes.
 //!
-//! Silence counts against an engine only while it has a *witness*: a peer that works. For example, engine A stops at
-//! 0 s and B is idle. At 3 s, A is silent and both are probed. B serves its probe, so A is *alone* from then on. At
-//! 7 s, A is ejected, and its requests without generated tokens leave. At 303 s, the others are given up too. If B had
-//! stopped as well, nothing would have happened.
+//! Silence counts against an engine only while it has a *witness*: a peer that works. For example,
+//! engine A stops at 0 s and B is idle. At 3 s, A is silent and both are probed. B serves its
+//! probe, so A is *alone* from then on. At 7 s, A is ejected, and its requests without generated
+//! tokens leave. At 303 s, the others are given up too. If B had stopped as well, nothing would
+//! have happened.
 //!
-//! If most engines stop together, they are probably paused, and will not resume at the same moment. Their waiting requests
-//! then stay until a peer has worked for [`Rules::abandon_after`](crate::Rules::abandon_after). Otherwise the first engine
-//! to resume would get the backlog of the whole fleet.
+//! If most engines stop together, they are probably paused, and will not resume at the same moment.
+//! Their waiting requests then stay until a peer has worked for
+//! [`Rules::abandon_after`](crate::Rules::abandon_after). Otherwise the first engine to resume
+//! would get the backlog of the whole fleet.
 
 use super::{Action, Breakers};
 use crate::breaker::{Breaker, PeerGroup};
@@ -17,26 +19,28 @@ use crate::{Condition, EjectionReason, EngineKey, Observation, Probe, TICK};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The time for which a peer's work makes it a witness. A scrape of its metrics is usually less than 2.3 s old.
+/// How long a peer counts as a witness after it last made progress. A scrape of its metrics is
+/// usually less than 2.3 s old.
 const WITNESS_TIME: Duration = Duration::from_secs(3);
-/// The time in which peers must have served without any error, for lone errors to count. It covers a client's usual
-/// pauses between retries, in which its bad request would reach a peer.
+/// Lone errors count against an engine only if, within this window, its peers served a request and
+/// had no error. It covers a client's usual pauses between retries, during which a bad request
+/// would also reach a peer.
 pub(super) const COMPARISON_TIME: Duration = Duration::from_secs(10);
 
-/// What the peers of a silent engine show.
+/// The state of a silent engine's peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Company {
-    /// A peer works.
+    /// At least one peer is making progress.
     Witness,
-    /// No peer works, and one is silent too.
+    /// No peer is making progress, and at least one is silent too.
     Paused,
     Unknown,
 }
 
 impl Breakers {
-    /// Lets time pass. Call it once in each [`TICK`], with all engines.
+    /// Advances the time. Call it once per [`TICK`], with an observation of every engine.
     ///
-    /// A late call counts as one tick, because a gateway that was frozen has seen nothing of its engines.
+    /// A late call counts as only one tick, because a frozen gateway could not observe its engines.
     pub fn tick(&mut self, now: Duration, engines: &[Observation<'_>]) {
         let ticked_at = self.ticked_at.replace(now);
         let elapsed = ticked_at.map_or(TICK, |ticked_at| now.saturating_sub(ticked_at).min(TICK));
@@ -142,7 +146,8 @@ impl Breakers {
         }
     }
 
-    /// Returns true if most engines have stopped. That is more likely a pause than a fault of each.
+    /// Returns true if most engines have stopped, which suggests a fleet-wide pause rather than
+    /// individual faults.
     fn have_most_stopped(&self, peers: PeerGroup) -> bool {
         let stopped = self.count_stopped(peers);
         self.rules.needs_witness && stopped > 1 && 2 * stopped > self.substitutes(peers).count()
@@ -164,7 +169,8 @@ impl Breakers {
         })
     }
 
-    /// Probes the peer that is most likely to serve the probe, unless a peer has just worked.
+    /// Probes the peer that is most likely to serve the probe, unless a peer made progress within
+    /// the last tick.
     fn seek_witness(&mut self, now: Duration, peers: PeerGroup) {
         if self.has_work_within(TICK, now, peers) {
             return;
@@ -216,7 +222,7 @@ fn observe(breaker: &mut Breaker, observation: &Observation<'_>, elapsed: Durati
     }
 }
 
-/// Returns when the oldest request was sent whose answer the engine is generating.
+/// Returns the send time of the oldest request for which the engine is generating a response.
 fn answering_since(
     now: Duration,
     worked_at: Option<Duration>,

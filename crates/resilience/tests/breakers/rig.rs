@@ -96,7 +96,8 @@ impl Rig {
             .begin(self.now, history, self.engines[engine].key, Blame::Own)
     }
 
-    /// Sends a request to `first`, and retries it as the rules allow. Returns the engines that were called.
+    /// Sends a request to `first`, and retries it as the rules allow. Returns the engines that were
+    /// called.
     pub(crate) fn send(
         &mut self,
         flow: FlowId,

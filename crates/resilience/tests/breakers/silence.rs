@@ -271,7 +271,8 @@ fn without_metrics_only_a_failed_probe_ends_an_answer_that_is_not_streamed() {
     }
 }
 
-/// Regression test: an engine that had closed its port to shut down lost the answers that it was finishing.
+/// Regression test: an engine that had closed its port to shut down lost the answers that it was
+/// finishing.
 #[test]
 fn closed_port_is_no_evidence_against_open_requests_but_a_vanished_host_is() {
     for (probe, hangs) in [(Probe::NotListening, false), (Probe::Failed, true)] {

@@ -17,14 +17,15 @@ pub(super) struct RecordedEngine {
     pub(super) endpoints: EngineEndpoints,
     /// Positions of the records of this generation, to publish them again after a restart.
     pub(super) history: Vec<usize>,
-    /// Set after a requested restart: the records of this generation must be published again first.
+    /// Whether this generation's records must be published again before playing continues. Set
+    /// after a requested restart.
     pub(super) needs_republish: bool,
     pub(super) replay_fault: ReplayFault,
     /// Subscriptions since the sockets were opened.
     pub(super) subscriptions: usize,
     /// Positions of the records that can be replayed.
     pub(super) buffer: VecDeque<usize>,
-    /// The engine connects to an endpoint that a subscriber binds, instead of binding one.
+    /// Whether the publish socket connects to a subscriber's endpoint instead of binding one.
     connects: bool,
     publish: Option<Socket>,
     pub(super) router: Option<Socket>,
@@ -203,7 +204,8 @@ fn prepare(socket: &Socket, endpoint: &str, options: &PublisherOptions) -> Resul
     socket.set_ipv6(endpoint.contains('['))
 }
 
-/// Connects, now or as soon as the endpoint is bound. Until then messages are lost, as with a real engine.
+/// Connects, now or as soon as the endpoint is bound. Until then messages are lost, as with a real
+/// engine.
 fn connect(socket: &Socket, endpoint: &str, options: &PublisherOptions) -> Result<(), zmq::Error> {
     prepare(socket, endpoint, options)?;
     socket.connect(endpoint)

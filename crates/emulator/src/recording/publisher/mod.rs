@@ -1,8 +1,9 @@
-//! Publishes a recording over ZeroMQ as the engines did. Each engine has an XPUB socket and a ROUTER socket for
-//! replays.
+//! Publishes a recording over ZeroMQ as the engines did. Each engine has an XPUB socket and a
+//! ROUTER socket for replays.
 //!
-//! Wire format of vLLM and SGLang: events are `[topic, seq u64 big-endian, payload]`. A replay request `[empty, start
-//! seq]` is answered with one message for each buffered batch from that seq on, and an end marker with seq `ff` x 8.
+//! Wire format of vLLM and SGLang: events are `[topic, seq u64 big-endian, payload]`. A replay
+//! request `[empty, start seq]` is answered with one message for each buffered batch from that seq
+//! on, and an end marker with seq `ff` x 8.
 
 mod engine;
 mod options;
@@ -36,8 +37,8 @@ pub struct EngineEndpoints {
     pub topic: String,
     /// The engine's data-parallel rank.
     pub dp_rank: u32,
-    /// Endpoint to subscribe to, such as `tcp://127.0.0.1:40001`. For an engine that connects: the endpoint to bind.
-    /// Stays the same after a restart.
+    /// Endpoint to subscribe to, such as `tcp://127.0.0.1:40001`. For an engine that connects: the
+    /// endpoint to bind. Stays the same after a restart.
     pub publish: String,
     /// Endpoint for replay requests.
     pub replay: String,
@@ -120,8 +121,9 @@ pub enum PublisherError {
 
 /// A running publisher with its own thread. Dropping it closes the sockets.
 ///
-/// Answers replay requests until it is dropped. The methods can be called from several threads and run one at a time;
-/// [`position`](Self::position) and [`stats`](Self::stats) always return immediately.
+/// Answers replay requests until it is dropped. The methods can be called from several threads and
+/// run one at a time; [`position`](Self::position) and [`stats`](Self::stats) always return
+/// immediately.
 pub struct Publisher {
     recording: Arc<Recording>,
     endpoints: Vec<EngineEndpoints>,
@@ -168,16 +170,17 @@ impl Publisher {
         &self.endpoints
     }
 
-    /// Waits until every engine has its [`subscribers`](PublisherOptions::subscribers). Returns false after the timeout
-    /// or if the publisher has stopped. Without subscribers, the first messages are lost and must be replayed.
+    /// Waits until every engine has its [`subscribers`](PublisherOptions::subscribers). Returns
+    /// false after the timeout or if the publisher has stopped. Without subscribers, the first
+    /// messages are lost and must be replayed.
     pub fn wait_for_subscribers(&self, timeout: Duration) -> bool {
         self.request(|reply| Command::WaitForSubscribers(timeout, reply))
             .unwrap_or(false)
     }
 
-    /// Publishes until `pos` records of the recording are published (the `pos` of a checkpoint), and returns their
-    /// number. Never goes back. Engines that were [restarted](Self::restart) first publish their current generation
-    /// again.
+    /// Publishes until `pos` records of the recording are published (the `pos` of a checkpoint),
+    /// and returns their number. Never goes back. Engines that were [restarted](Self::restart)
+    /// first publish their current generation again.
     ///
     /// # Errors
     /// If a socket fails or the publisher is stopped.
@@ -193,7 +196,8 @@ impl Publisher {
         self.play_until(self.recording.records.len())
     }
 
-    /// Like [`play_until`](Self::play_until), and calls `progress` with the position ten times a second and at the end.
+    /// Like [`play_until`](Self::play_until), and calls `progress` with the position ten times a
+    /// second and at the end.
     ///
     /// # Errors
     /// Like [`play_until`](Self::play_until).
@@ -226,9 +230,9 @@ impl Publisher {
         self.shared.stats()
     }
 
-    /// Restarts an engine: new sockets on the same ports, an empty replay buffer, seq from 0. Returns when the engine
-    /// is running and its previous subscribers are connected again. The next play first repeats the records of its
-    /// generation.
+    /// Restarts an engine: new sockets on the same ports, an empty replay buffer, seq from 0.
+    /// Returns when the engine is running and its previous subscribers are connected again. The
+    /// next play first repeats the records of its generation.
     ///
     /// # Errors
     /// If the engine does not exist or its port cannot be bound again.
@@ -244,8 +248,8 @@ impl Publisher {
         self.request(|reply| Command::SetReplayFault(engine, fault, reply))
     }
 
-    /// Tells the publisher to stop, even while publishing, and returns immediately. For signal handlers and other
-    /// threads. Running and later calls return [`PublisherError::Stopped`].
+    /// Signals the publisher to stop, even while publishing, and returns immediately. For signal
+    /// handlers and other threads. Running and later calls return [`PublisherError::Stopped`].
     pub fn halt(&self) {
         self.shared.stop.store(true, Ordering::Release);
     }
@@ -285,8 +289,8 @@ impl Publisher {
 
 impl Drop for Publisher {
     fn drop(&mut self) {
-        // Ignore the result: errors were already returned to the failed command, and a panic while panicking would
-        // abort.
+        // Ignore the result: errors were already returned to the failed command, and a panic while
+        // panicking would abort.
         self.halt();
         if let Some(thread) = self.thread.take() {
             drop(thread.join());

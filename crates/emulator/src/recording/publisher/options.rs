@@ -15,8 +15,8 @@ pub struct PublisherOptions {
     pub port: Option<u16>,
     /// Engine `i` answers replay requests on this port + `i`; `None` lets the OS choose.
     pub replay_port: Option<u16>,
-    /// Engines, by index, that publish by connecting to a subscriber's endpoint, as engines do if their configured
-    /// endpoint has a host. All others bind. Replay sockets always bind.
+    /// Engines, by index, that publish by connecting to a subscriber's endpoint, as engines do if
+    /// their configured endpoint has a host. All others bind. Replay sockets always bind.
     pub publish_to: BTreeMap<u32, String>,
     /// Speed of publishing.
     pub pace: Pace,
@@ -24,7 +24,8 @@ pub struct PublisherOptions {
     pub replay_frames: ReplayFrames,
     /// Replay buffer size per engine, in messages. Older messages are dropped, as in real engines.
     pub buffer_steps: usize,
-    /// Send high-water mark per subscriber, in messages. A full queue drops messages, as in real engines.
+    /// Send high-water mark per subscriber, in messages. A full queue drops messages, as in real
+    /// engines.
     pub hwm: i32,
     /// How long a closed socket continues to send queued messages.
     pub linger: Duration,
@@ -49,7 +50,7 @@ impl Default for PublisherOptions {
             replay_frames: ReplayFrames::Three,
             // vLLM's own default.
             buffer_steps: 10_000,
-            // More than any recording has: messages are only lost through injected faults.
+            // Larger than any recording, so that only injected faults lose messages.
             hwm: 1_000_000,
             linger: Duration::from_secs(1),
             downtime: Duration::from_millis(300),
@@ -111,13 +112,13 @@ pub struct Faults {
     pub lose: Vec<SeqRange>,
     /// Messages that are published twice in a row.
     pub dup: Vec<SeqRange>,
-    /// Fraction of messages dropped at random, from 0 to 1. Never drops an engine's last message before a stop: its
-    /// loss can only be detected by a later message.
+    /// Fraction of messages dropped at random, from 0 to 1. Never drops an engine's last message
+    /// before a stop: its loss can only be detected by a later message.
     pub drop_fraction: f64,
     /// Seed of the random drops.
     pub seed: u64,
-    /// The engine restarts after this (engine, seq), and immediately publishes its generation again from seq 0, so that
-    /// the truth stays valid.
+    /// The engine restarts after this (engine, seq), and immediately publishes its generation again
+    /// from seq 0, so that the truth stays valid.
     pub restart_after: Vec<(u32, u64)>,
     /// Faults of replay sockets, by engine.
     pub replay: BTreeMap<u32, ReplayFault>,
@@ -135,7 +136,8 @@ pub enum ReplayFault {
     Silent,
     /// Sends all messages, but no end marker.
     NoEndMarker,
-    /// Sends this many messages, then closes the socket until the engine restarts or the fault is set again.
+    /// Sends this many messages, then closes the socket until the engine restarts or the fault is
+    /// set again.
     DieMidway(usize),
     /// Sends this many messages and then stops, like an engine that hangs.
     StallAfter(usize),

@@ -16,9 +16,11 @@ use crate::recording::container::{Record, Recording};
 
 /// Maximum time to wait on the sockets before checking for commands and the clock.
 const TICK: Duration = Duration::from_millis(5);
-/// Without a pace, the sockets are polled once per this many messages. More often would be slower.
+/// Number of messages between socket polls when publishing is unpaced. Polling more often would be
+/// slower.
 const PUMP_EVERY: u64 = 64;
-/// The OS may hold a closed port for a moment. After this time it is in use by another process.
+/// How long to retry binding a port, which the OS may hold briefly after closing. After this time,
+/// another process is assumed to own it.
 const REBIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Reply<T> = SyncSender<Result<T, PublisherError>>;
@@ -160,7 +162,8 @@ impl Player {
     fn emit(&mut self, record: &Record, until: usize) -> Result<(), PublisherError> {
         let position = self.position;
         let faults = &self.options.faults;
-        // The loss can only be detected by a later message of the engine; see `Faults::drop_fraction`.
+        // Drop a message at random only if a later one from the same engine reveals the gap; see
+        // `Faults::drop_fraction`.
         let has_successor = self
             .next_of_engine
             .get(position)
@@ -275,7 +278,8 @@ impl Player {
                 break;
             }
             self.pump(Duration::ZERO)?;
-            // Polling has a resolution of 1 ms, which is too coarse for a thousand messages per second.
+            // Polling has a resolution of 1 ms, which is too coarse for a thousand messages per
+            // second.
             thread::sleep(left.min(TICK));
             self.check_stop()?;
         }
@@ -286,7 +290,7 @@ impl Player {
         self.pump_until(time, |_| false).map(drop)
     }
 
-    /// Handles the sockets until `done` returns true or the time is over. Returns whether `done` did.
+    /// Services the sockets until `done` returns true or `time` elapses. Returns false on timeout.
     fn pump_until(
         &mut self,
         time: Duration,

@@ -18,7 +18,7 @@ use crate::recording::header::Header;
 use crate::recording::tokens::{MAX_PROMPT_TOKENS, PromptSpec, TokenRule};
 use wire::{RawCheckpoint, RawHashes, RawQuery, fold_all};
 
-/// The longest recorded line is under 50 KiB.
+/// Maximum length of a line. The longest recorded one is under 50 KiB.
 const MAX_LINE_BYTES: u64 = 64 << 20;
 
 /// The engines' answers after the first [`pos`](Checkpoint::pos) records.
@@ -88,22 +88,24 @@ pub struct MmItem {
 /// One engine's own answer to a query.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Answer {
-    /// Number of tokens that the engine would reuse from its cache. vLLM never reuses a prompt's last token.
+    /// Number of tokens that the engine would reuse from its cache. vLLM never reuses a prompt's
+    /// last token.
     pub hit_tokens: u64,
-    /// The same, including the last token (vLLM only).
+    /// Like `hit_tokens`, but including the last token (vLLM only).
     #[serde(default)]
     pub raw_hit_tokens: Option<u64>,
-    /// For each cache group, one `0` or `1` per block hash: whether the block is cached, even if an earlier one is
-    /// missing.
+    /// For each cache group, one `0` or `1` per block hash: whether the block is cached, even if an
+    /// earlier one is missing.
     #[serde(default)]
     pub present: Vec<String>,
-    /// The same for the CPU tier, if the engine has one.
+    /// Like `present`, for the CPU tier, if the engine has one.
     #[serde(default)]
     pub present_cpu: Option<String>,
 }
 
 impl Query {
-    /// Returns the prompt's engine block hashes for blocks of `block_size` tokens, or `None` if the truth has none.
+    /// Returns the prompt's engine block hashes for blocks of `block_size` tokens, or `None` if the
+    /// truth has none.
     pub fn block_hashes_for(&self, block_size: u32) -> Option<&[u64]> {
         self.block_hashes.0.get(&block_size).map(Vec::as_slice)
     }
@@ -116,7 +118,8 @@ impl Answer {
     }
 
     /// Returns the length of the prefix on the CPU tier without a missing block, in block hashes of
-    /// [`hash_block_size`](crate::recording::EngineHeader::hash_block_size) tokens each; `None` for an engine without that tier.
+    /// [`hash_block_size`](crate::recording::EngineHeader::hash_block_size) tokens each; `None` for
+    /// an engine without that tier.
     pub fn host_prefix(&self) -> Option<u64> {
         let present = self.present_cpu.as_ref()?;
         Some(present.bytes().take_while(|bit| *bit == b'1').count() as u64)
@@ -170,7 +173,8 @@ pub struct Truth {
 }
 
 impl Truth {
-    /// Opens `CASE.truth.jsonl.gz`, and reads the header of `CASE.kvrec.gz` for the seed and the block sizes.
+    /// Opens `CASE.truth.jsonl.gz`, and reads the header of `CASE.kvrec.gz` for the seed and the
+    /// block sizes.
     ///
     /// # Errors
     /// If one of the two files cannot be read.

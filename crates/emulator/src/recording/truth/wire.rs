@@ -58,7 +58,8 @@ pub(super) fn fold_all(hashes: Vec<RawHash>) -> Result<Vec<u64>, String> {
     hashes.into_iter().map(fold).collect()
 }
 
-/// Converts a hash to 64 bits. Of byte strings the last eight bytes count, as in vLLM's own integer form.
+/// Converts a hash to 64 bits. A byte string is reduced to its last eight bytes, as in vLLM's own
+/// integer form.
 fn fold(hash: RawHash) -> Result<u64, String> {
     match hash {
         RawHash::Unsigned(value) => Ok(value),

@@ -1,5 +1,5 @@
-//! Explains TLS errors. The messages of rustls give the cause but no remedy. "The peer" is the other end of the
-//! connection.
+//! Explains TLS errors. The messages of rustls give the cause but no remedy. "The peer" is the
+//! other end of the connection.
 
 use std::error::Error;
 use std::io;
@@ -57,7 +57,8 @@ fn describe(error: &rustls::Error) -> String {
     }
 }
 
-/// Finds the cause in the error text: HTTP/2 errors only keep the text of the error that broke the connection.
+/// Finds the cause in the error text: HTTP/2 errors only keep the text of the error that broke the
+/// connection.
 fn describe_from_text(texts: &str) -> Option<String> {
     if texts.contains("minimum requirements") {
         return Some(

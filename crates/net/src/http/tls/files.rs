@@ -1,5 +1,5 @@
-//! Reads and parses the files of certificates, keys and CAs. Errors contain the configuration key and the path of the
-//! file.
+//! Reads and parses the files of certificates, keys and CAs. Errors contain the configuration key
+//! and the path of the file.
 
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -84,7 +84,6 @@ impl TlsFile {
 }
 
 impl TlsFiles {
-    /// Reads all files.
     pub(super) fn read(&self) -> Result<PemContents, TlsError> {
         Ok(PemContents {
             cert: self.cert.read()?,

@@ -1,6 +1,6 @@
-//! TLS for all listeners, by rustls. The public and the metrics listener share a server certificate; only the public
-//! one can require client certificates. On peer links both ends need a certificate. Certificates are reloaded while the
-//! node runs.
+//! TLS for all listeners, by rustls. The public and the metrics listener share a server
+//! certificate; only the public one can require client certificates. On peer links both ends need a
+//! certificate. Certificates are reloaded while the node runs.
 
 mod explain;
 mod files;
@@ -62,7 +62,7 @@ const PUBLIC_ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
 const PEER_ALPN: [&[u8]; 1] = [b"h2"];
 
 fn provider() -> Arc<CryptoProvider> {
-    // Passed explicitly, because another library may set the process's default.
+    // Pass the provider explicitly, because another library may set the process-wide default.
     Arc::new(ring::default_provider())
 }
 
@@ -121,8 +121,8 @@ impl PublicTls {
         TlsAcceptor::from(Arc::clone(&self.0.current().public))
     }
 
-    /// Returns the acceptor for the next connection to the metrics listener. It never requires a certificate, because
-    /// probes and scrapers often have none.
+    /// Returns the acceptor for the next connection to the metrics listener. It never requires a
+    /// certificate, because probes and scrapers often have none.
     pub fn metrics(&self) -> TlsAcceptor {
         TlsAcceptor::from(Arc::clone(&self.0.current().metrics))
     }
@@ -207,8 +207,8 @@ impl PeerTls {
         Ok((Self { configs, name }, reload))
     }
 
-    /// Starts TLS on an outgoing connection. Verifies that the certificate contains the host of `address`, or the name
-    /// that all peers share.
+    /// Starts TLS on an outgoing connection. Verifies that the certificate contains the host of
+    /// `address`, or the name that all peers share.
     pub async fn connect(
         &self,
         address: &str,
@@ -267,15 +267,15 @@ fn peer_configs(contents: &PemContents) -> Result<(PeerConfigs, i64), TlsError> 
     ))
 }
 
-/// Parses a name that certificates can contain. Unlike host names, it cannot have an underscore.
+/// Parses `tls.peer_name` as a name that a certificate can contain.
 fn server_name(name: &str) -> Result<ServerName<'static>, TlsError> {
     let invalid =
         |error: InvalidDnsNameError| TlsFile::new("tls.peer_name", name).error(error.to_string());
     ServerName::try_from(name.to_owned()).map_err(invalid)
 }
 
-/// Returns the name that the certificate of `address` must contain: the host without brackets, interface and trailing
-/// dot.
+/// Returns the name that the certificate of `address` must contain: the host without brackets,
+/// interface and trailing dot.
 fn name_of(address: &str) -> Option<ServerName<'static>> {
     let host = HostPort::parse(address).ok()?.host;
     let text = host

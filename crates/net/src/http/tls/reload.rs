@@ -1,5 +1,5 @@
-//! Reloads certificates while the node runs. New connections use a valid new certificate; an invalid one is rejected and
-//! the old one kept.
+//! Reloads certificates while the node runs. New connections use a valid new certificate; an
+//! invalid one is rejected and the old one kept.
 
 use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
@@ -9,7 +9,8 @@ use super::files::{PemContents, TlsError, TlsFiles};
 use crate::file_watcher::FileWatcher;
 use crate::http::metrics::NetMetrics;
 
-/// Reloads certificates when their files change. The caller must run it. It never returns; drop it to stop.
+/// Reloads certificates when their files change. The caller must run it. It never returns; drop it
+/// to stop.
 pub type CertificateReload = BoxFuture<'static, ()>;
 
 /// TLS settings built from certificate files, which are reloaded.
@@ -17,8 +18,8 @@ pub type CertificateReload = BoxFuture<'static, ()>;
 pub(super) struct Reloadable<T>(ArcSwap<T>);
 
 impl<T: Send + Sync + 'static> Reloadable<T> {
-    /// Loads the files. `build` makes the settings of
-    /// connections, and returns them with the expiry of the certificate.
+    /// Loads the files. `build` creates the TLS settings, and returns them with the certificate's
+    /// expiry.
     pub(super) fn load(
         listener: &'static str,
         files: &TlsFiles,
@@ -52,7 +53,8 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
                         last_error = None;
                     }
                     Err(error) => {
-                        // Unchanged files can become valid: the certificate may be valid only from a later time on.
+                        // Retry even if the files do not change, because the certificate's validity
+                        // may begin later.
                         watcher.invalidate();
                         if last_error.as_ref() != Some(&error) {
                             metrics.reload_refused(listener);

@@ -61,8 +61,8 @@ fn client(ca: &Authority, identity: Option<&Signed>) -> TlsConnector {
     TlsConnector::from(Arc::new(config))
 }
 
-/// Sends one byte in each direction, and returns the results of server and client. Only after that does a TLS 1.3
-/// client know whether its certificate was accepted.
+/// Sends one byte in each direction, and returns the results of server and client. Only after that
+/// does a TLS 1.3 client know whether its certificate was accepted.
 async fn exchange(
     acceptor: TlsAcceptor,
     connector: TlsConnector,
@@ -161,8 +161,8 @@ async fn only_certificates_of_the_configured_ca_are_accepted() {
             .unwrap_err()
             .contains("this node's certificate: it has expired")
     );
-    // If certificates are optional, none is accepted but a foreign one is not. The metrics listener is always like
-    // this.
+    // If certificates are optional, none is accepted but a foreign one is not. The metrics listener
+    // is always like this.
     let optional = public(&folder, Some(ClientAuth::Optional)).unwrap();
     for tls in [optional.public(), required.metrics()] {
         assert_eq!(asks(tls.clone(), None).await, (Ok(()), Ok(())));
@@ -223,8 +223,8 @@ async fn valid_certificates_are_reloaded_and_invalid_ones_rejected() {
             .1
             .is_ok()
     };
-    // Returns the numbers of taken and refused certificates after several checks. The clock only advances while no
-    // check is running, so the files are not changed during one.
+    // Returns the numbers of taken and refused certificates after several checks. The clock only
+    // advances while no check is running, so the files are not changed during one.
     let reloads = async || {
         tokio::time::sleep(Duration::from_secs(9)).await;
         metrics.reloads("public")
