@@ -1,5 +1,6 @@
-//! Generates Rust code from the `.proto` files, without needing `protoc`. With the feature `server`, the messages of
-//! the public API also get JSON (serde) and OpenAPI (utoipa) support, so that gRPC and HTTP share one definition.
+//! Generates Rust code from the `.proto` files, without needing `protoc`. With the feature
+//! `server`, the messages of the public API also get JSON (serde) and OpenAPI (utoipa) support, so
+//! that gRPC and HTTP share one definition.
 
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
@@ -39,7 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(folder.join("kvindex.v1.bin"), descriptors.encode_to_vec())?;
     let enums = descriptors.file.iter().flat_map(|file| &file.enum_type);
     std::fs::write(folder.join("words.rs"), String::from_iter(enums.map(words)))?;
-    // The node serves these from its table of calls.
+    // Generate no server code, because the node serves the public API from its own table of calls.
     let mut build = configure().build_server(false);
     if !cfg!(feature = "server") {
         return Ok(build.compile_fds(descriptors)?);
@@ -93,7 +94,7 @@ fn request_messages(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
     found
 }
 
-/// Returns the call of the macro in `src/words.rs` for an enum.
+/// Generates an enum's invocation of the `words!` macro from `src/words.rs`.
 fn words(descriptor: &EnumDescriptorProto) -> String {
     let prefix = descriptor.value[0].name().trim_end_matches("UNSPECIFIED");
     let words = descriptor.value.iter().zip(0..).map(|(value, number)| {
@@ -116,7 +117,7 @@ fn words(descriptor: &EnumDescriptorProto) -> String {
     )
 }
 
-/// Returns the attributes that make an enum field a word in JSON and OpenAPI.
+/// Returns the attributes that represent an enum field as a string in JSON and OpenAPI.
 fn as_word(field: &FieldDescriptorProto) -> String {
     let name = &field.type_name()[PUBLIC.len() + 1..];
     let (adapter, schema) = match field.label() {

@@ -4,8 +4,8 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{DecodeContext, WireType, skip_field};
 use prost::{DecodeError, Message};
 
-/// An encoded message, for servers that assemble responses from prepared parts. Only for sending: decoding discards all
-/// fields.
+/// An encoded message, for servers that assemble responses from prepared parts. Only for sending:
+/// decoding discards all fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Encoded(pub Bytes);
 

@@ -1,4 +1,4 @@
-//! What only kvindex's own node needs. It may change in any release.
+//! Items that only kvindex's own node needs. They may change in any release.
 
 pub use crate::encoded::Encoded;
 
@@ -39,7 +39,8 @@ mod tests {
     use super::peer::v1::{PeerReply, PeerRequest};
     use prost::Message;
 
-    /// Nodes of two releases exchange these messages during a rolling upgrade, so the encoding must not change.
+    /// Nodes of two releases exchange these messages during a rolling upgrade, so the encoding must
+    /// not change.
     #[test]
     fn peer_message_encoding_is_unchanged() {
         let request = PeerRequest { body: "ab".into() };

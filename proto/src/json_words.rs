@@ -1,4 +1,4 @@
-//! serde's adapters for enum fields, which are numbers in the messages and words in JSON.
+//! serde adapters for enum fields, which are numbers in protobuf and strings in JSON.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serializer};
@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::marker::PhantomData;
 use std::str::FromStr;
 
-/// A field with one value of `E`.
+/// Adapter for a field with a single value of `E`.
 pub(crate) struct Single<E>(PhantomData<E>);
 
 impl<E: TryFrom<i32> + Into<i32> + FromStr<Err = String> + Display + Default> Single<E> {
@@ -22,7 +22,7 @@ impl<E: TryFrom<i32> + Into<i32> + FromStr<Err = String> + Display + Default> Si
     }
 }
 
-/// A repeated field.
+/// Adapter for a repeated field of `E`.
 pub(crate) struct Repeated<E>(PhantomData<E>);
 
 impl<E: TryFrom<i32> + Into<i32> + FromStr<Err = String> + Display + Default> Repeated<E> {

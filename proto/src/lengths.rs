@@ -1,4 +1,4 @@
-//! Reads the lengths of an answer stream by stream.
+//! Per-stream access to the match lengths in a response.
 
 use crate::v1::{MatchLength, TierMatch, Trust, WorkerMatch};
 
@@ -48,8 +48,8 @@ impl MatchLength {
 }
 
 impl StreamLength<'_> {
-    /// Returns the match as a row, as the client's `served` takes it. The row has no description of the
-    /// worker and no doubts, and of the tiers only a prefix on the device.
+    /// Returns the match as a row, as the client's `served` takes it. The row has no description of
+    /// the worker and no doubts, and of the tiers only a prefix on the device.
     #[must_use]
     pub fn to_match(&self) -> WorkerMatch {
         let MatchLength {

@@ -1,7 +1,8 @@
 //! The messages and gRPC clients of kvindex, a KV-cache index and scheduler for LLM inference.
 //!
-//! Use this crate to call a kvindex node over a channel of your own, or to store and forward its messages. Routers
-//! should use `kvindex-client`, which re-exports these messages, and adds deadlines and fail-over.
+//! Use this crate to call a kvindex node over a channel of your own, or to store and forward its
+//! messages. Routers should use `kvindex-client`, which re-exports these messages, and adds
+//! deadlines and failover.
 //!
 //! ```
 //! use kvindex_proto::prost::Message;
@@ -20,11 +21,11 @@
 //! # Calling a node
 //!
 //! [`v1`] has a client for each service: [queries](v1::query_service_client::QueryServiceClient),
-//! [scheduling](v1::schedule_service_client::ScheduleServiceClient),
-//! [the last minutes of requests](v1::traffic_service_client::TrafficServiceClient),
-//! [workers and events](v1::ingest_service_client::IngestServiceClient), and the
-//! [cluster](v1::cluster_service_client::ClusterServiceClient). A call fails with a `tonic::Status`. It has no
-//! deadline unless you set one, and is not retried.
+//! [scheduling](v1::schedule_service_client::ScheduleServiceClient), [the last minutes of
+//! requests](v1::traffic_service_client::TrafficServiceClient), [workers and
+//! events](v1::ingest_service_client::IngestServiceClient), and the
+//! [cluster](v1::cluster_service_client::ClusterServiceClient). A call fails with a
+//! `tonic::Status`. It has no deadline unless you set one, and is not retried.
 //!
 //! ```no_run
 //! use kvindex_proto::tonic::transport::Channel;
@@ -42,8 +43,9 @@
 //!
 //! # Enums
 //!
-//! An enum field is an `i32`, as in all code of prost. Its getter returns the enum, and `Unspecified` for a value that
-//! this version does not know. Each enum also has the words of kvindex's JSON API:
+//! An enum field is an `i32`, as in all code of prost. Its getter returns the enum, and
+//! `Unspecified` for a value that this version does not know. Each enum also has the words of
+//! kvindex's JSON API:
 //!
 //! ```
 //! use kvindex_proto::v1::TrustState;
@@ -55,14 +57,14 @@
 //!
 //! # Stability
 //!
-//! Later releases add fields to messages and values to enums, and that does not count as a breaking change. Build
-//! messages with `..Default::default()`, and give each `match` a wildcard arm.
+//! Later releases add fields to messages and values to enums, and that does not count as a breaking
+//! change. Build messages with `..Default::default()`, and give each `match` a wildcard arm.
 //!
-//! `prost`, `tonic` and `bytes` are public dependencies. They are re-exported, so that you need not match their
-//! versions.
+//! `prost`, `tonic` and `bytes` are public dependencies. They are re-exported, so that you need not
+//! match their versions.
 //!
-//! The feature `server` is for kvindex's own node. It adds implementations of serde's and utoipa's traits, which are not
-//! stable. It changes no message and no encoding.
+//! The feature `server` is for kvindex's own node. It adds implementations of serde's and utoipa's
+//! traits, which are not stable. It changes no message and no encoding.
 
 #[cfg(feature = "server")]
 mod base64_bytes;
@@ -91,7 +93,8 @@ pub mod v1 {
     tonic::include_proto!("kvindex.v1");
 }
 
-/// The files of package `kvindex.v1` with their comments, as an encoded `google.protobuf.FileDescriptorSet`.
+/// The files of package `kvindex.v1` with their comments, as an encoded
+/// `google.protobuf.FileDescriptorSet`.
 pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("kvindex.v1");
 
 /// Compiles the README's example.

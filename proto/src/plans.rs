@@ -14,7 +14,8 @@ impl StepKind {
 }
 
 impl ScheduleResponse {
-    /// Returns the engine that computes the prompt, and so does the pull. `None` if there is no plan.
+    /// Returns the engine that computes the prompt, and so does the pull. `None` if there is no
+    /// plan.
     #[must_use]
     pub fn prompt_engine(&self) -> Option<&ScheduledEngine> {
         let mut steps = self.plan.iter();
@@ -28,7 +29,8 @@ impl ScheduleResponse {
         self.plan.last()?.engine.as_ref()
     }
 
-    /// Returns where the [`prompt_engine`](Self::prompt_engine) fetches a prefix; `None` if the plan has no pull.
+    /// Returns where the [`prompt_engine`](Self::prompt_engine) fetches a prefix; `None` if the
+    /// plan has no pull.
     #[must_use]
     pub fn pull(&self) -> Option<&PullSource> {
         self.plan.first()?.pull.as_ref()

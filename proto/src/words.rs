@@ -1,12 +1,13 @@
-//! The protocol's enums as words, for JSON, flags and messages: `TRUST_STATE_LIVE` is `live`, and the unspecified value is
-//! empty.
+//! The protocol's enums as words, for JSON, flags and messages: `TRUST_STATE_LIVE` is `live`, and
+//! the unspecified value is empty.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::v1::{self, Doubt, Trust, TrustState, WorkerMatch};
 
-/// The build script calls this for each enum, with its words in the order of their numbers.
+/// Implements the string conversions of an enum. The build script emits one call for each enum,
+/// with its names in numeric order.
 macro_rules! words {
     ($name:ident, $words:expr) => {
         impl v1::$name {
@@ -18,14 +19,16 @@ macro_rules! words {
                 Self::WORDS[self as usize]
             }
 
-            /// Returns the word for a field's number, or the number if this version does not know it.
+            /// Returns the word for a field's number, or the number if this version does not know
+            /// it.
             #[must_use]
             pub fn word(number: i32) -> String {
                 Self::try_from(number)
                     .map_or_else(|_| number.to_string(), |value| value.name().into())
             }
 
-            /// Returns the value of a request's field. The field's getter would turn an unknown one into the default.
+            /// Returns the value of a request's field. The field's getter would turn an unknown one
+            /// into the default.
             ///
             /// # Errors
             /// Returns the accepted words if this version does not know the number.

@@ -36,8 +36,8 @@ impl EngineHashes {
     }
 }
 
-/// Returns prefills with `entries` (block, holder) entries: conversations with shared system prompts, each
-/// held by two engines.
+/// Returns prefills with `entries` (block, holder) entries: conversations with shared system
+/// prompts, each held by two engines.
 pub(crate) fn prefills(entries: usize, hashes: EngineHashes) -> anyhow::Result<Recording> {
     let mut recording = Recording::open(Path::new(RECORDING))?;
     let pattern = recording.header.engines[0].clone();

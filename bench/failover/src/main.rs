@@ -1,6 +1,8 @@
-//! Measures how long a node of a cluster takes to restart, and an empty one to catch up. `../README.md` has the results.
+//! Measures how long a node of a cluster takes to restart, and an empty one to catch up.
+//! `../README.md` has the results.
 //!
-//! This program only drives real `kvindex serve` processes, so its own build profile does not matter.
+//! This program only drives real `kvindex serve` processes, so its own build profile does not
+//! matter.
 
 mod engines;
 mod load;

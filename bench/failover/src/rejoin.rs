@@ -18,8 +18,8 @@ const NODES: usize = 3;
 /// Timeout for starting a node and for catching up.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Batches a second while the index is filled. The logs then get more entries than they keep behind a snapshot, so a
-/// joining node needs the snapshots.
+/// Batches a second while the index is filled. The logs then get more entries than they keep behind
+/// a snapshot, so a joining node needs the snapshots.
 const FILL_RATE: f64 = 1500.0;
 /// Number of the node that is killed.
 const KILLED: usize = NODES - 1;
@@ -118,7 +118,8 @@ fn snapshot_sizes(data_dir: &Path, suffix: &str) -> anyhow::Result<Vec<u64>> {
     Ok(sizes)
 }
 
-/// Checks the number of entries of a node. Walks the whole index, so it must not be used for polling.
+/// Checks the number of entries of a node. Walks the whole index, so it must not be used for
+/// polling.
 async fn check_entries(cluster: &Cluster, number: usize, entries: u64) -> anyhow::Result<()> {
     let held = cluster.metric(number, "kvindex_index_entries").await;
     ensure!(

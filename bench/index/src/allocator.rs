@@ -6,7 +6,8 @@ use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout};
 use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed};
 
-/// Counting is off while times are measured, because it would slow down the indexes that allocate most.
+/// Counting is off while times are measured, because it would slow down the indexes that allocate
+/// most.
 static IS_COUNTING: AtomicBool = AtomicBool::new(false);
 static FREED_BYTES: AtomicIsize = AtomicIsize::new(0);
 

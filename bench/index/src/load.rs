@@ -1,8 +1,8 @@
 //! Turns a trace into the queries and events that an index would get.
 //!
-//! Simulated engines with LRU caches stand behind a cache-aware router. They serve the trace in rounds of 32 requests.
-//! In a round, the router first asks about each prompt. Then the engines evict as much as the round needs, compute
-//! the prompts, and decode the answers in turns.
+//! Simulated engines with LRU caches stand behind a cache-aware router. They serve the trace in
+//! rounds of 32 requests. In a round, the router first asks about each prompt. Then the engines
+//! evict as much as the round needs, compute the prompts, and decode the answers in turns.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -45,7 +45,8 @@ pub(crate) fn tokens(blocks: &[Block]) -> Vec<u32> {
     blocks.into_flattened()
 }
 
-/// The number of a *passage*: consecutive blocks that prompts share as a whole, with the same prefix before them.
+/// The number of a *passage*: consecutive blocks that prompts share as a whole, with the same
+/// prefix before them.
 type PassageId = usize;
 
 /// An engine's number, and the leading blocks of a prompt that it holds.
@@ -141,7 +142,8 @@ impl Load {
     }
 }
 
-/// Returns the requests in the order of the trace. If it has sessions, `concurrent` of them take turns.
+/// Returns the requests in the order of the trace. If it has sessions, `concurrent` of them take
+/// turns.
 fn in_arrival_order(trace: &[TracedRequest], concurrent: usize) -> Vec<&TracedRequest> {
     if trace.iter().all(|request| request.session.is_none()) {
         return trace.iter().collect();
@@ -257,7 +259,8 @@ impl Engine {
         }
     }
 
-    /// Evicts blocks until the cache has `capacity`, or none is left that was last used by `used_by`. Returns them.
+    /// Evicts blocks until the cache has `capacity`, or none is left that was last used by
+    /// `used_by`. Returns them.
     fn evict(&mut self, capacity: usize, used_by: u64, passages: &Passages) -> Vec<Block> {
         let mut evicted = Vec::new();
         while self.blocks > capacity
@@ -364,7 +367,8 @@ impl Fleet {
         }
     }
 
-    /// Returns the removals that bring all caches back to their size, among the blocks last used by `used_by`.
+    /// Returns the removals that bring all caches back to their size, among the blocks last used by
+    /// `used_by`.
     fn evict(&mut self, used_by: u64) -> Vec<Step> {
         let mut removals = Vec::new();
         for (number, engine) in self.engines.iter_mut().enumerate() {

@@ -1,4 +1,5 @@
-//! Compares kvindex-core with other prefix indexes on public traces. `../README.md` has the method and the results.
+//! Compares kvindex-core with other prefix indexes on public traces. `../README.md` has the method
+//! and the results.
 
 mod allocator;
 mod indexes;
@@ -159,7 +160,8 @@ impl Passes {
             .filter_map(move |pass| pass.get(&contender).map(value))
     }
 
-    /// Adds a row with the median of the passes for each index. `smg` is the variant in SMG's column.
+    /// Adds a row with the median of the passes for each index. `smg` is the variant in SMG's
+    /// column.
     fn add_figure(&self, results: &mut Results, (name, value): Figure, smg: Contender) {
         let row = results.row("figures");
         row.set("trace", self.name).set("figure", name);
@@ -170,7 +172,8 @@ impl Passes {
         row.spread("kvindex ÷ SMG", pairs.map(|(ours, theirs)| ours / theirs));
     }
 
-    /// Adds the size of the load. Fails if an index has given a wrong answer, because its times then mean nothing.
+    /// Adds the size of the load. Fails if an index has given a wrong answer, because its times
+    /// then mean nothing.
     fn add_answers(&self, results: &mut Results, load: &Load) -> anyhow::Result<()> {
         for (contender, measured) in self.measured.iter().flatten() {
             let wrong = measured.wrong_answers;

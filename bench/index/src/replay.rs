@@ -1,7 +1,8 @@
 //! Replays a load on several indexes, and checks their answers.
 //!
-//! The load has three parts. The first fills the caches, and is not timed. In the second, the indexes take turns, so
-//! that a change of the machine's speed affects all alike. In the third, queries run beside a writer.
+//! The load has three parts. The first fills the caches, and is not timed. In the second, the
+//! indexes take turns, so that a change of the machine's speed affects all alike. In the third,
+//! queries run beside a writer.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -16,7 +17,8 @@ use crate::load::{BLOCK_TOKENS, Block, Load, Phase, Round, Step, tokens};
 
 /// Rounds in a turn of one index.
 const TURN_ROUNDS: usize = 10;
-/// Blocks that are prepared and applied together. So few are still in the CPU's cache, as events are after decoding.
+/// Blocks that are prepared and applied together. So few are still in the CPU's cache, as events
+/// are after decoding.
 const GROUP_BLOCKS: usize = 1024;
 
 /// The rate of the writer beside the queries, about that of the largest published service.

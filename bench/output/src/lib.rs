@@ -1,4 +1,5 @@
-//! The result format of all benchmarks, which `bench/README.md` describes and `bench/report.py` renders.
+//! The result format of all benchmarks, which `bench/README.md` describes and `bench/report.py`
+//! renders.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,8 @@ impl Results {
         rows.last_mut().expect("a row was just added")
     }
 
-    /// Prints the results as JSON, with one row per line for readable diffs. Prints nothing if there is no table.
+    /// Prints the results as JSON, with one row per line for readable diffs. Prints nothing if
+    /// there is no table.
     pub fn print(&self) {
         let tables = Vec::from_iter(self.tables.iter().map(|(name, rows)| {
             let rows = Vec::from_iter(rows.iter().map(Row::to_json));
@@ -46,7 +48,8 @@ impl Row {
         self
     }
 
-    /// Sets `column` to the median of the values, and `column (min)` and `column (max)` to their range.
+    /// Sets `column` to the median of the values, and `column (min)` and `column (max)` to their
+    /// range.
     pub fn spread(&mut self, column: &str, values: impl IntoIterator<Item = f64>) -> &mut Self {
         let values = Vec::from_iter(values);
         let values = || values.iter().copied();

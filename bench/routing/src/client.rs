@@ -30,7 +30,8 @@ impl Default for Client {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Path {
     Router,
-    /// To this engine. The router sees the request only in the engine's metrics, and no figure counts it.
+    /// To this engine. The router sees the request only in the engine's metrics, and no figure
+    /// counts it.
     Direct(usize),
 }
 

@@ -1,4 +1,5 @@
-//! Opens the connections that a scheduler asks for, as a node does: with a request of one token that names the source.
+//! Opens the connections that a scheduler asks for, as a node does: with a request of one token
+//! that names the source.
 
 use std::collections::VecDeque;
 
@@ -7,7 +8,8 @@ use kvindex_scheduler::{Connection, ConnectionOutcome, Scheduler};
 
 use crate::router::{Opening, World};
 
-/// Seconds from the response until the connection counts as open, because the handshake runs beside the request.
+/// Seconds from the response until the connection counts as open, because the handshake runs beside
+/// the request.
 const SETTLING_S: f64 = 1.0;
 
 #[derive(Default)]

@@ -87,7 +87,8 @@ pub struct Figures {
     pub to_end: f64,
     /// Requests that arrive in a second.
     pub rate: f64,
-    /// Requests that end in a second, while others arrive. It is 0 for a whole trace with timestamps.
+    /// Requests that end in a second, while others arrive. It is 0 for a whole trace with
+    /// timestamps.
     pub completed: f64,
     /// Share of the prompt tokens that were cached.
     pub hit_rate: f64,
@@ -188,7 +189,8 @@ pub(crate) fn sorted(values: impl Iterator<Item = f64>) -> Vec<f64> {
     values
 }
 
-/// Returns the smallest of the sorted values that at least this share of all values does not exceed.
+/// Returns the smallest of the sorted values that at least this share of all values does not
+/// exceed.
 pub(crate) fn quantile(sorted: &[f64], share: f64) -> f64 {
     let rank = (share * sorted.len() as f64).ceil() as usize;
     sorted

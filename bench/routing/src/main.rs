@@ -23,11 +23,12 @@ use kvindex_routing_bench::trace::Trace;
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Traces in Mooncake's format, with timestamps or with sessions; optionally gzipped. Without them, a third of the
-    /// seeds is left out
+    /// Traces in Mooncake's format, with timestamps or with sessions; optionally gzipped. Without
+    /// them, a third of the seeds is left out
     #[arg(long, global = true, num_args = 1.., value_name = "FILE")]
     traces: Vec<PathBuf>,
-    /// Keeps capacities and the peers' figures for later runs. Delete it after a change of the simulation
+    /// Keeps capacities and the peers' figures for later runs. Delete it after a change of the
+    /// simulation
     #[arg(long, global = true, value_name = "FILE")]
     cache: Option<PathBuf>,
     /// Appends the scheduler's figures in `scenarios` and `cells` to a file, for --earlier
@@ -135,7 +136,8 @@ enum PullCommand {
 
 #[derive(Args)]
 struct Replays {
-    /// Seeds of the arrivals, as FIRST-LAST. A time is the mean of their runs. Tune only on seeds below 1000
+    /// Seeds of the arrivals, as FIRST-LAST. A time is the mean of their runs. Tune only on seeds
+    /// below 1000
     #[arg(long, default_value = "1-3", value_parser = parse_seeds)]
     seeds: RangeInclusive<u64>,
     /// Speeds of the links in Gbit/s, with commas between them

@@ -1,5 +1,5 @@
-//! The policies of other routers, by their published formulas. A replica knows only its own requests.
-//! It sees their first tokens even if the client does not stream.
+//! The policies of other routers, by their published formulas. A replica knows only its own
+//! requests. It sees their first tokens even if the client does not stream.
 
 use kvindex_emulator::model::{BlockCache, Metrics, Stages, saved_tokens};
 use kvindex_scheduler::Plan;
@@ -25,7 +25,8 @@ const TUNED_PREFILL_SCALE: f64 = 4.0;
 struct Thresholds {
     /// A request follows the best match if that has more than this share of its prompt.
     hit: f64,
-    /// It ignores matches if the busiest engine exceeds the idlest by this many requests, and by this factor.
+    /// It ignores matches if the busiest engine exceeds the idlest by this many requests, and by
+    /// this factor.
     requests_apart: f64,
     requests_factor: f64,
 }
@@ -97,7 +98,8 @@ struct Signals {
 
 impl<'a> PeerRouter<'a> {
     pub(crate) fn new(peer: Peer, scenario: &'a Scenario<'a>) -> Self {
-        // llm-d sizes its table of sent blocks by the engine's cache. Dynamo's expires after a time, but gets the same.
+        // llm-d sizes its table of sent blocks by the engine's cache. Dynamo's expires after a
+        // time, but gets the same.
         let tree_caches = if peer == Peer::Sglang {
             SGLANG_TREE_CACHES
         } else {
@@ -124,8 +126,8 @@ impl<'a> PeerRouter<'a> {
         }
     }
 
-    /// Returns true if the peer matches prompts with those that it has sent. llm-d, Dynamo and SMG have such a mode, for
-    /// fleets in which not all engines publish events.
+    /// Returns true if the peer matches prompts with those that it has sent. llm-d, Dynamo and SMG
+    /// have such a mode, for fleets in which not all engines publish events.
     fn uses_own_tree(&self) -> bool {
         match self.peer {
             Peer::Sglang => true,
@@ -173,7 +175,8 @@ impl<'a> PeerRouter<'a> {
         }
     }
 
-    /// Returns the leading blocks of a prompt that unfinished requests share, if the peer's formula needs them.
+    /// Returns the leading blocks of a prompt that unfinished requests share, if the peer's formula
+    /// needs them.
     fn shared_blocks(&self, record: &EngineRecord<'_>, request: &Request) -> usize {
         if !matches!(self.peer, Peer::Dynamo | Peer::DynamoTuned | Peer::Hermes)
             || request.client.lookup == Lookup::Missing

@@ -1,4 +1,5 @@
-//! What one replica of a gateway knows about prompts: the blocks that it has rendered, and where it has sent each turn.
+//! What one replica of a gateway knows about prompts: the blocks that it has rendered, and where it
+//! has sent each turn.
 //!
 //! The product's rule decides when a prompt is rendered. The memory has no limit.
 
@@ -12,8 +13,8 @@ use crate::trace::Request;
 
 /// A gateway does not render a prompt below 2 KiB, which is about this many tokens.
 const SHORT_PROMPT_TOKENS: u64 = 512;
-/// Seconds for a call to an engine's tokenizer, and for each token of it. `bench/gateway/README.md` measures 361 ms
-/// for 100,000 tokens.
+/// Seconds for a call to an engine's tokenizer, and for each token of it. `bench/gateway/README.md`
+/// measures 361 ms for 100,000 tokens.
 const RENDER_CALL_S: f64 = 0.003;
 const RENDER_TOKEN_S: f64 = 3.6e-6;
 /// A gateway delays a rendering for which no request waits by this many seconds for each token.
@@ -45,7 +46,8 @@ impl Dialogue {
 
 #[derive(Default)]
 pub(crate) struct PromptMemory<'a> {
-    /// The prompts that an engine is rendering, by the bits of the time at which it ends, and by their number.
+    /// The prompts that an engine is rendering, by the bits of the time at which it ends, and by
+    /// their number.
     rendering: BTreeMap<(u64, usize), &'a Request>,
     /// By block: whether a rendered prompt has it.
     rendered: Vec<bool>,
@@ -157,7 +159,8 @@ impl<'a> PromptMemory<'a> {
         }
     }
 
-    /// Returns where this replica has sent the longest earlier turn, or else the last request with the same key.
+    /// Returns where this replica has sent the longest earlier turn, or else the last request with
+    /// the same key.
     pub(crate) fn previous_turn(&self, request: &Request, known_tokens: u32) -> Option<Hint> {
         let dialogue = Dialogue::of(request);
         let mut blocks = request.blocks.iter().rev();

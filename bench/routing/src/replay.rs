@@ -67,7 +67,8 @@ struct Replay<'a> {
     router: Box<dyn Router + 'a>,
     traffic: Traffic,
     observer: &'a mut dyn Observer,
-    /// The arrivals that depend on no answer, the next one last. They would only slow down the heap.
+    /// The arrivals that depend on no answer, the next one last. They would only slow down the
+    /// heap.
     starts: Vec<Arrival>,
     arrivals: BinaryHeap<Reverse<Arrival>>,
     /// Those that are still to come.
@@ -315,7 +316,8 @@ impl Replay<'_> {
         }));
     }
 
-    /// As in vLLM, each choice is a request of its own in the engine. A prefill engine is asked for one.
+    /// As in vLLM, each choice is a request of its own in the engine. A prefill engine is asked for
+    /// one.
     fn submit(&mut self, request: &Request, engine: usize) {
         let plan = self.plan_of(request);
         let mut job = request.job();
@@ -473,7 +475,8 @@ mod tests {
     use crate::setup::Peer;
     use crate::trace::BLOCK_TOKENS;
 
-    /// Returns 120 conversations that begin with a long prompt and grow by a block in each of ten turns.
+    /// Returns 120 conversations that begin with a long prompt and grow by a block in each of ten
+    /// turns.
     fn sessions() -> Vec<Request> {
         let request = |number: usize| {
             let session = number as u64 / 10;

@@ -31,7 +31,8 @@ pub(crate) struct Response {
     pub(crate) engine: usize,
     pub(crate) request: usize,
     pub(crate) progress: Progress,
-    /// The prompt tokens that the plan's first engine has not computed, if this part of the response tells.
+    /// The prompt tokens that the plan's first engine has not computed, if this part of the
+    /// response tells.
     pub(crate) cached_tokens: Option<u64>,
 }
 
@@ -50,7 +51,8 @@ pub(crate) struct Routed {
     pub(crate) plan: Plan<usize>,
 }
 
-/// A request of the node, which names a source only to open the connection. They are numbered from 0.
+/// A request of the node, which names a source only to open the connection. They are numbered
+/// from 0.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Opening {
     pub(crate) number: usize,
@@ -75,7 +77,8 @@ pub(crate) trait Router {
     /// Returns the requests that were routed since the last call.
     fn take_routed(&mut self) -> Vec<Routed>;
 
-    /// Called after [`advance`](Self::advance) when an engine changes. A router may act only on what it would be told.
+    /// Called after [`advance`](Self::advance) when an engine changes. A router may act only on
+    /// what it would be told.
     fn change_fleet(&mut self, _world: &World, _change: FleetChange) {}
 
     /// Returns the requests that should open connections, since the last call.

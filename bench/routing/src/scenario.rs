@@ -16,8 +16,8 @@ const DEFAULT_LINK_GBITS: u32 = 400;
 /// A fleet, its routers and its requests.
 pub(crate) struct Scenario<'a> {
     pub(crate) requests: &'a [Request],
-    /// In the order in which they join. All have the same size of a block. Only prefill engines of pairs have other
-    /// stages than the first.
+    /// In the order in which they join. All have the same size of a block. Only prefill engines of
+    /// pairs have other stages than the first.
     pub(crate) fleet: Vec<Member>,
     pub(crate) traffic: Traffic,
     /// Number of routers.
@@ -39,7 +39,8 @@ pub(crate) struct Conditions {
     /// Whether callers name the conversation of a request.
     pub(crate) has_keys: bool,
     pub(crate) publishers: Publishers,
-    /// The number of engines that are ranks behind one address, and report only the sum of their loads.
+    /// The number of engines that are ranks behind one address, and report only the sum of their
+    /// loads.
     pub(crate) ranks_per_address: usize,
     pub(crate) telemetry: Telemetry,
     pub(crate) usage: Usage,
@@ -217,7 +218,8 @@ impl<'a> Scenario<'a> {
         }
     }
 
-    /// Returns the number that a choice has in its engine. That of the first choice is the request's own.
+    /// Returns the number that a choice has in its engine. That of the first choice is the
+    /// request's own.
     pub(crate) fn job_number(&self, request: &Request, choice: u32) -> usize {
         request.number + choice as usize * self.requests.len()
     }

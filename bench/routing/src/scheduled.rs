@@ -1,4 +1,5 @@
-//! Drives kvindex's scheduler with the intervals of a node. Reports of each replica arrive in batches, as from a client.
+//! Drives kvindex's scheduler with the intervals of a node. Reports of each replica arrive in
+//! batches, as from a client.
 //!
 //! Engines join in the order of their numbers, so each has the same number in every scheduler.
 
@@ -31,7 +32,8 @@ const OUTPUT_S: f64 = 1.0;
 const CHECKS_PER_TICK: usize = 256;
 /// Seconds between two batches of reports of a replica.
 const REPORT_PAUSE_S: f64 = 0.005;
-/// Seconds of a `Schedule` call. `bench/node/README.md` has 0.4 to 0.6 ms at the node; the rest is the round trip.
+/// Seconds of a `Schedule` call. `bench/node/README.md` has 0.4 to 0.6 ms at the node; the rest is
+/// the round trip.
 const SCHEDULE_S: f64 = 0.001;
 
 pub(crate) struct ScheduledRouter<'a> {
@@ -247,7 +249,8 @@ impl<'a> ScheduledRouter<'a> {
         described
     }
 
-    /// Returns a gateway's guess: the conversation's last engine, or else one on which all replicas agree.
+    /// Returns a gateway's guess: the conversation's last engine, or else one on which all replicas
+    /// agree.
     fn hint(&self, replica: usize, request: &Request) -> Hint {
         if let Some(last_route) = self.replicas[replica]
             .last_routes
@@ -306,7 +309,8 @@ impl<'a> ScheduledRouter<'a> {
                 memory.record_missed(known);
             }
         }
-        // A gateway forgets a detour, so that the next turn returns to where the other replicas expect it.
+        // A gateway forgets a detour, so that the next turn returns to where the other replicas
+        // expect it.
         let is_detour = matches!(
             assignment.reason,
             Reason::BestMatchBusy | Reason::LeastLoaded
@@ -394,7 +398,8 @@ impl<'a> ScheduledRouter<'a> {
         let ranks = self.scenario.conditions.ranks_per_address;
         for (of_address, first) in scrapes.metrics.chunks(ranks).zip((0..).step_by(ranks)) {
             let engines = Vec::from_iter((first..).take(of_address.len()).map(EngineId));
-            // A decode engine counts what it gets from a prefill engine as pulled, so a node ignores its counter.
+            // A decode engine counts what it gets from a prefill engine as pulled, so a node
+            // ignores its counter.
             let role = self.scenario.fleet[first as usize].role;
             let counts_pulls = self.scenario.has_host_tiers() && role != Role::Decode;
             let each = || of_address.iter();
@@ -524,7 +529,8 @@ impl Router for ScheduledRouter<'_> {
             .scrapes
             .as_ref()
             .map_or(self.scrape_timer.next, |scrapes| scrapes.arrive_at);
-        // Without waiting requests, prefills and connections, a tick can wait for the next change of the world.
+        // Without waiting requests, prefills and connections, a tick can wait for the next change
+        // of the world.
         let has_waiting = self.schedulers[0].queue_load().requests > 0;
         if has_waiting || !self.prefills.is_empty() || self.scenario.has_host_tiers() {
             next = next.min(self.ticks.next);

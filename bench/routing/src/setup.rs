@@ -24,10 +24,11 @@ pub struct Setup {
     pub slowness: f64,
     /// Number of routers. Each request goes to a random one.
     pub replicas: usize,
-    /// With timestamps: the time to compute all prompts without a cache ÷ the time that the fleet has. With sessions:
-    /// concurrent sessions for each engine.
+    /// With timestamps: the time to compute all prompts without a cache ÷ the time that the fleet
+    /// has. With sessions: concurrent sessions for each engine.
     pub load: f64,
-    /// Whether requests with equal timestamps arrive at once. Otherwise they are spread until the next timestamp.
+    /// Whether requests with equal timestamps arrive at once. Otherwise they are spread until the
+    /// next timestamp.
     pub bursts: bool,
     /// Seed of arrivals and ties.
     pub seed: u64,
@@ -86,7 +87,8 @@ pub enum Routing {
     Admission,
     /// The same as `Scheduler`, but no request waits in its queue.
     NoQueue,
-    /// The same as `Scheduler`, but its callers accept no pulls. That matters only if the engines have host tiers.
+    /// The same as `Scheduler`, but its callers accept no pulls. That matters only if the engines
+    /// have host tiers.
     NoPulls,
     /// A scheduler in each replica, without an index.
     NoNode,
@@ -103,7 +105,8 @@ pub enum Peer {
     LeastRequests,
     /// NVIDIA Dynamo's KV router.
     Dynamo,
-    /// Dynamo's router with the settings that were best on real servers; see `bench/arena/routers.py`.
+    /// Dynamo's router with the settings that were best on real servers; see
+    /// `bench/arena/routers.py`.
     DynamoTuned,
     /// `dynamo-two-tier-cost-fn` (ai-dynamo/dynamo#14498), the default from Dynamo 1.8 on.
     DynamoTwoTier,
@@ -111,7 +114,8 @@ pub enum Peer {
     Llmd,
     /// The "optimized baseline" of llm-d 1.0.
     LlmdSticky,
-    /// `cache_aware` of SGLang's gateway and SMG, with its own tree of the prompts that it has sent.
+    /// `cache_aware` of SGLang's gateway and SMG, with its own tree of the prompts that it has
+    /// sent.
     Sglang,
     /// The same formula with the exact index.
     Smg,

@@ -1,4 +1,5 @@
-//! The requests of a simulation, and how they are made of a [published trace](kvindex_emulator::trace).
+//! The requests of a simulation, and how they are made of a [published
+//! trace](kvindex_emulator::trace).
 
 use foldhash::{HashMap, HashSet};
 use std::borrow::Cow;
@@ -26,9 +27,11 @@ pub struct Request {
     pub tokens: u64,
     /// Length of the answer in tokens.
     pub output: u64,
-    /// The prompt's full blocks, as small numbers that stand for their prefixes. Engines never cache the last, partial one.
+    /// The prompt's full blocks, as small numbers that stand for their prefixes. Engines never
+    /// cache the last, partial one.
     pub blocks: Vec<u64>,
-    /// Its session. The turns of a session are neighbours, and each follows the answer to the one before.
+    /// Its session. The turns of a session are neighbours, and each follows the answer to the one
+    /// before.
     pub session: Option<u64>,
     /// The key that a gateway would derive from the prompt's prefix.
     pub conversation: u64,
@@ -67,7 +70,8 @@ impl Request {
         usize::try_from(self.tokens.div_ceil(BLOCK_TOKENS)).unwrap_or(usize::MAX)
     }
 
-    /// Returns the number of leading blocks that both prompts have, but at least `known`. O(1) if they have no more.
+    /// Returns the number of leading blocks that both prompts have, but at least `known`. O(1) if
+    /// they have no more.
     pub(crate) fn common_blocks(&self, other: &Self, known: usize) -> usize {
         let own = self.blocks.iter().skip(known);
         let pairs = own.zip(other.blocks.iter().skip(known));
@@ -101,7 +105,8 @@ impl Trace {
         })
     }
 
-    /// Returns true if its requests follow each other in sessions, and false if they have timestamps.
+    /// Returns true if its requests follow each other in sessions, and false if they have
+    /// timestamps.
     pub(crate) fn has_sessions(&self) -> bool {
         self.requests[0].session.is_some()
     }
@@ -184,8 +189,8 @@ fn number_blocks(requests: &mut [Request]) {
     }
 }
 
-/// A conversation's key is the first block of the prompt that only few requests share; earlier blocks belong to the
-/// system prompt. A prompt without such a block is its own conversation.
+/// A conversation's key is the first block of the prompt that only few requests share; earlier
+/// blocks belong to the system prompt. A prompt without such a block is its own conversation.
 fn find_conversations(requests: &mut [Request]) {
     /// A block that more than one in `SHARED` requests have belongs to a system prompt.
     const SHARED: usize = 100;
@@ -207,7 +212,8 @@ fn find_conversations(requests: &mut [Request]) {
     }
 }
 
-/// Returns the requests of a file, with further copies of its sessions if it has sessions but fewer than `wanted`.
+/// Returns the requests of a file, with further copies of its sessions if it has sessions but fewer
+/// than `wanted`.
 pub(crate) fn with_sessions(requests: &[Request], wanted: usize) -> Cow<'_, [Request]> {
     let sessions = requests.chunk_by(|one, other| one.session == other.session);
     let copies = (wanted * SESSION_COPIES).div_ceil(sessions.count());
@@ -219,7 +225,8 @@ pub(crate) fn with_sessions(requests: &[Request], wanted: usize) -> Cow<'_, [Req
     Cow::Owned(copied)
 }
 
-/// Repeats all sessions until there are so many `copies` of each. Only blocks that several sessions have stay the same.
+/// Repeats all sessions until there are so many `copies` of each. Only blocks that several sessions
+/// have stay the same.
 fn copy_sessions(requests: &mut Vec<Request>, copies: usize) {
     let count = requests.len();
     let blocks = block_count(requests);

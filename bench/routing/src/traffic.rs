@@ -7,7 +7,8 @@ use kvindex_emulator::model::Stages;
 use crate::setup::Setup;
 use crate::trace::{Request, SESSION_COPIES};
 
-/// The sessions of a whole trace start within the ramp, and are measured after the warm-up. In seconds.
+/// The sessions of a whole trace start within the ramp, and are measured after the warm-up. In
+/// seconds.
 const RAMP_S: f64 = 600.0;
 const WARM_UP_S: f64 = 900.0;
 /// Longer pauses in a session are cut to this many seconds.
@@ -29,9 +30,11 @@ pub(crate) struct Start {
 pub(crate) struct Traffic {
     /// The arrivals that depend on no answer.
     pub(crate) starts: Vec<Start>,
-    /// In a closed loop: the first requests of further sessions. The last one starts when a session ends.
+    /// In a closed loop: the first requests of further sessions. The last one starts when a session
+    /// ends.
     pub(crate) spare_sessions: Option<Vec<usize>>,
-    /// The requests that arrive in this time are measured. It ends early if a closed loop has no session left.
+    /// The requests that arrive in this time are measured. It ends early if a closed loop has no
+    /// session left.
     pub(crate) measured: Range<f64>,
 }
 

@@ -122,7 +122,8 @@ impl Cluster {
         Ok(self.nodes.len() - 1)
     }
 
-    /// Returns a port for a node: `in_namespace` in a network namespace, and otherwise one that stays reserved.
+    /// Returns a port for a node: `in_namespace` in a network namespace, and otherwise one that
+    /// stays reserved.
     fn reserve_port(&mut self, in_namespace: u16) -> anyhow::Result<u16> {
         if let Network::Namespaces(_) = self.options.network {
             return Ok(in_namespace);
@@ -206,7 +207,8 @@ impl Cluster {
     /// Sends an HTTP GET request. Returns status and body, or `None` without an answer.
     pub async fn get(&self, number: usize, path: &str) -> Option<(u16, String)> {
         let address = self.address(number);
-        // Each call has a new client, because a kept connection may lead to a process that was killed.
+        // Each call has a new client, because a kept connection may lead to a process that was
+        // killed.
         let (client, request) = match &self.secrets {
             None => (
                 HttpClient::default(),

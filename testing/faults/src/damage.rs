@@ -43,8 +43,8 @@ fn fill(folder: &Path) -> anyhow::Result<PathBuf> {
     Ok(path)
 }
 
-/// A node with a full disk must stop and log the reason, must not stay up after a restart, and must recover once the
-/// disk has space.
+/// A node with a full disk must stop and log the reason, must not stay up after a restart, and must
+/// recover once the disk has space.
 pub(crate) async fn disk_full(play: &TestSettings, victim: Victim) -> anyhow::Result<Outcome> {
     let name = match victim {
         Victim::Leader => "full-leader",
@@ -171,7 +171,8 @@ pub(crate) async fn corrupt_log(play: &TestSettings) -> anyhow::Result<Outcome> 
 /// Corrupts a snapshot. Snapshots are taken after every MiB of log here.
 pub(crate) async fn corrupt_snapshot(play: &TestSettings) -> anyhow::Result<Outcome> {
     let mut play = play.clone();
-    // A single shard and a higher event rate, so that a snapshot is taken before the recording ends.
+    // A single shard and a higher event rate, so that a snapshot is taken before the recording
+    // ends.
     play.options
         .flags
         .extend(["--cluster-snapshot-log", "1MiB", "--cluster-shards", "1"].map(String::from));
@@ -226,8 +227,8 @@ fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a node from an outdated copy of its data. It must detect that, stop, and rejoin under a new id without
-/// disturbing the leaders.
+/// Starts a node from an outdated copy of its data. It must detect that, stop, and rejoin under a
+/// new id without disturbing the leaders.
 pub(crate) async fn old_copy(play: &TestSettings) -> anyhow::Result<Outcome> {
     let mut stage = Harness::set_up(play, "old-copy", LENGTH, Replay::Off).await?;
     let victim = stage.follower().await?;

@@ -1,5 +1,5 @@
-//! Engines that play a recording over ZeroMQ at a steady rate, and the batches that they have published at each
-//! position.
+//! Engines that play a recording over ZeroMQ at a steady rate, and the batches that they have
+//! published at each position.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -29,7 +29,8 @@ pub(crate) struct Case {
 }
 
 impl Case {
-    /// Opens a recording up to the first restart of an engine. Batch numbers identify progress only until then.
+    /// Opens a recording up to the first restart of an engine. Batch numbers identify progress only
+    /// until then.
     pub(crate) fn open(path: &Path) -> anyhow::Result<Self> {
         let recording = Arc::new(Recording::open(path)?);
         let mut heard = BTreeSet::new();
@@ -86,8 +87,8 @@ pub(crate) struct Engines {
 }
 
 impl Engines {
-    /// Opens the engines' sockets. At an infinite rate, batches are sent as fast as subscribers accept them. Each
-    /// engine waits for `nodes` subscribers.
+    /// Opens the engines' sockets. At an infinite rate, batches are sent as fast as subscribers
+    /// accept them. Each engine waits for `nodes` subscribers.
     pub(crate) fn start(
         case: &Arc<Case>,
         host: &str,

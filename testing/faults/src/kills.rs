@@ -12,8 +12,9 @@ use crate::stage::{Harness, Outcome, TestSettings};
 /// Seconds before a killed node is restarted.
 const DOWNTIME_S: f64 = 0.5;
 
-/// Kills `count` leaders, and adds their write gaps to `results`. Returns the text to print and whether the run passed.
-/// Uses several clusters in sequence, because a recording ends before all kills are done.
+/// Kills `count` leaders, and adds their write gaps to `results`. Returns the text to print and
+/// whether the run passed. Uses several clusters in sequence, because a recording ends before all
+/// kills are done.
 pub(crate) async fn run(
     results: &mut Results,
     play: &TestSettings,

@@ -1,7 +1,9 @@
-//! Fault tests with real processes: three `kvindex serve`, engines that play a recording over ZeroMQ, and clients that
-//! query continuously. Prints the effect of each fault on clients and engines.
+//! Fault tests with real processes: three `kvindex serve`, engines that play a recording over
+//! ZeroMQ, and clients that query continuously. Prints the effect of each fault on clients and
+//! engines.
 //!
-//! Fails if a batch is lost, a running node does not answer, nodes differ, or an answer differs from the engine's.
+//! Fails if a batch is lost, a running node does not answer, nodes differ, or an answer differs
+//! from the engine's.
 
 mod clients;
 mod damage;
@@ -42,10 +44,12 @@ struct Args {
     /// Kill the leader N times instead of running all faults
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "50")]
     kills: Option<usize>,
-    /// Print the write gaps of the kills as JSON for bench/failover/results, and the report to stderr
+    /// Print the write gaps of the kills as JSON for bench/failover/results, and the report to
+    /// stderr
     #[arg(long, requires = "kills")]
     json: bool,
-    /// Run fleets at full speed under a memory cap instead of the faults, and check that memory stays flat
+    /// Run fleets at full speed under a memory cap instead of the faults, and check that memory
+    /// stays flat
     #[arg(long, conflicts_with_all = ["only", "kills"])]
     soak: bool,
     /// Duration of the soak test in minutes

@@ -1,8 +1,10 @@
-//! Network that can be partitioned. Each node runs in its own network namespace; another namespace, the hub, routes
-//! between them. This program runs in the hub, so it reaches every node during a partition.
+//! Network that can be partitioned. Each node runs in its own network namespace; another namespace,
+//! the hub, routes between them. This program runs in the hub, so it reaches every node during a
+//! partition.
 //!
-//! A routing rule in the hub silently drops packets from one node to another: one rule cuts one direction, two rules
-//! cut both. Needs root and `ip`. Without them all nodes run on loopback and cannot be partitioned.
+//! A routing rule in the hub silently drops packets from one node to another: one rule cuts one
+//! direction, two rules cut both. Needs root and `ip`. Without them all nodes run on loopback and
+//! cannot be partitioned.
 
 use std::process::{Command, ExitStatus, Stdio};
 
@@ -33,7 +35,8 @@ fn ip(arguments: &str) -> anyhow::Result<()> {
 }
 
 impl Network {
-    /// Creates the namespaces, runs this program again in the hub with the same arguments, and returns its exit status.
+    /// Creates the namespaces, runs this program again in the hub with the same arguments, and
+    /// returns its exit status.
     ///
     /// # Errors
     /// Returns an error if namespaces cannot be created.
@@ -43,7 +46,8 @@ impl Network {
             Command::new("ip")
                 .args(["netns", "exec", &format!("{prefix}-hub")])
                 .arg(std::env::current_exe()?)
-                // First, because arguments after `--` go to the nodes. The program would start itself without end.
+                // First, because arguments after `--` go to the nodes. The program would start
+                // itself without end.
                 .args(["--namespaces", &prefix])
                 .args(std::env::args_os().skip(1))
                 .status()

@@ -8,7 +8,8 @@ use crate::engines::Replay;
 use crate::rows::{LENGTH, others};
 use crate::stage::{Harness, Outcome, TestSettings};
 
-/// Duration of the partition: several elections, and longer than a node takes to report that it is disconnected.
+/// Duration of the partition: several elections, and longer than a node takes to report that it is
+/// disconnected.
 const PARTITION_TIME: Duration = Duration::from_secs(4);
 
 /// Which of the leader's packets are dropped.

@@ -19,8 +19,8 @@ pub fn find() -> anyhow::Result<PathBuf> {
     Ok(program)
 }
 
-/// Builds `kvindex` in the profile of the running program, so that no test uses an outdated one. Does nothing unless
-/// `cargo run` started this program.
+/// Builds `kvindex` in the profile of the running program, so that no test uses an outdated one.
+/// Does nothing unless `cargo run` started this program.
 ///
 /// # Errors
 /// Returns an error if the build fails.

@@ -1,5 +1,5 @@
-//! Progress of each node with each engine's batches: measures interruptions of writes and counts missing batches at the
-//! end.
+//! Progress of each node with each engine's batches: measures interruptions of writes and counts
+//! missing batches at the end.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -91,8 +91,8 @@ pub async fn until_applied(
     Ok(since.elapsed())
 }
 
-/// Returns the number of batches that a node has not applied, once it makes no more progress. All batches of a stream
-/// that started a new generation count, because it did so after a loss.
+/// Returns the number of batches that a node has not applied, once it makes no more progress. All
+/// batches of a stream that started a new generation count, because it did so after a loss.
 pub async fn missing(node: &Channel, last: &[Batch]) -> anyhow::Result<u64> {
     let mut before = Applied::default();
     let mut moved = Instant::now();
@@ -113,7 +113,8 @@ pub async fn missing(node: &Channel, last: &[Batch]) -> anyhow::Result<u64> {
     }
 }
 
-/// Returns the number of batches that a node has lost in gaps since its start, or 0 if the metric cannot be read.
+/// Returns the number of batches that a node has lost in gaps since its start, or 0 if the metric
+/// cannot be read.
 pub async fn lost_in_gaps(cluster: &Cluster, number: usize) -> u64 {
     cluster
         .metric(number, "kvindex_ingest_gap_batches_total")

@@ -1,5 +1,5 @@
-//! Certificates and tokens of a test cluster: two certificate authorities created here, and tokens created with
-//! `kvindex token new`. Also configures clients to use them.
+//! Certificates and tokens of a test cluster: two certificate authorities created here, and tokens
+//! created with `kvindex token new`. Also configures clients to use them.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Environment of one fault: a new cluster, engines that play a recording, clients that query, and the final checks.
+//! Environment of one fault: a new cluster, engines that play a recording, clients that query, and
+//! the final checks.
 
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -197,7 +198,8 @@ impl Harness {
         self.cluster.kill(number)
     }
 
-    /// Records the time from `fault` until all `survivors` have applied a later batch of every engine.
+    /// Records the time from `fault` until all `survivors` have applied a later batch of every
+    /// engine.
     pub(crate) async fn measure_gap(
         &mut self,
         fault: Instant,

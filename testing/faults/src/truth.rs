@@ -1,4 +1,5 @@
-//! Compares the nodes' answers with the engines' own at the end of a test, in the same way as `kvindex demo`.
+//! Compares the nodes' answers with the engines' own at the end of a test, in the same way as
+//! `kvindex demo`.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Parses any text as a configuration or access file. Must not panic; an accepted file must print as text that is
-//! accepted again.
+//! Parses any text as a configuration or access file. Must not panic; an accepted file must print
+//! as text that is accepted again.
 #![no_main]
 
 use kvindex_server::fuzz;

@@ -1,4 +1,5 @@
-//! Decodes and hashes any bytes as an event batch. Must not panic; the result must not be larger than the input.
+//! Decodes and hashes any bytes as an event batch. Must not panic; the result must not be larger
+//! than the input.
 #![no_main]
 
 use kvindex_server::fuzz;

@@ -1,6 +1,6 @@
-//! Reads any bytes as a request body of another indexer's API, in JSON or MessagePack. The result must not be larger
-//! than the input and must survive a round trip; errors must be reported as client errors. Run with `cargo +nightly
-//! fuzz run dialect`.
+//! Reads any bytes as a request body of another indexer's API, in JSON or MessagePack. The result
+//! must not be larger than the input and must survive a round trip; errors must be reported as
+//! client errors. Run with `cargo +nightly fuzz run dialect`.
 #![no_main]
 
 use kvindex_server::fuzz;

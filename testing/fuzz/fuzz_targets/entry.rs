@@ -1,5 +1,5 @@
-//! Decodes any bytes as a log entry. Must not panic; a decoded entry must survive a round trip and be in proportion to
-//! the input.
+//! Decodes any bytes as a log entry. Must not panic; a decoded entry must survive a round trip and
+//! be in proportion to the input.
 #![no_main]
 
 use kvindex_server::fuzz;

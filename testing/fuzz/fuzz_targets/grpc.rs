@@ -1,4 +1,5 @@
-//! Decodes any bytes as the gRPC message of each call, down to the query, worker or events. Must not panic.
+//! Decodes any bytes as the gRPC message of each call, down to the query, worker or events. Must
+//! not panic.
 #![no_main]
 
 use kvindex_server::fuzz;

@@ -1,5 +1,5 @@
-//! Parses any bytes as the HTTP body of each call, down to the query, worker or events. Must not panic. Run with `cargo
-//! +nightly fuzz run http`.
+//! Parses any bytes as the HTTP body of each call, down to the query, worker or events. Must not
+//! panic. Run with `cargo +nightly fuzz run http`.
 #![no_main]
 
 use kvindex_server::fuzz;

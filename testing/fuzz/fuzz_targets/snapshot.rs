@@ -1,5 +1,5 @@
-//! Restores any bytes as an index snapshot with a valid checksum. Must not panic; the restored index must be
-//! consistent.
+//! Restores any bytes as an index snapshot with a valid checksum. Must not panic; the restored
+//! index must be consistent.
 #![no_main]
 
 use kvindex_server::fuzz;

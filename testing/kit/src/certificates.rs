@@ -1,4 +1,5 @@
-//! Certificates for tests: authorities, signed certificates, and files that can be replaced while a node runs.
+//! Certificates for tests: authorities, signed certificates, and files that can be replaced while a
+//! node runs.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

@@ -91,7 +91,8 @@ impl Request {
         })
     }
 
-    /// Sends the request and returns when the headers have arrived, for a response that is a stream.
+    /// Sends the request and returns when the headers have arrived, for a response that is a
+    /// stream.
     ///
     /// # Errors
     /// Returns an error if no response begins.
@@ -170,7 +171,8 @@ impl Response {
         self.optional_header(name).unwrap_or_default()
     }
 
-    /// Returns the first value of a header, for a test that distinguishes a missing header from an empty one.
+    /// Returns the first value of a header, for a test that distinguishes a missing header from an
+    /// empty one.
     pub fn optional_header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }

@@ -6,7 +6,8 @@ const TICK: Duration = Duration::from_millis(2);
 /// Maximum time that one stall adds to the clock.
 const MAX_STEP: Duration = Duration::from_millis(25);
 
-/// Makes tokio's clock follow real time, except while the test is stalled. Needs a current-thread runtime.
+/// Makes tokio's clock follow real time, except while the test is stalled. Needs a current-thread
+/// runtime.
 pub fn ignore_stalls() {
     tokio::time::pause();
     let (tick, mut ticks) = tokio::sync::mpsc::channel(1);
@@ -25,12 +26,14 @@ pub fn ignore_stalls() {
     });
 }
 
-/// Like [`ignore_stalls`], but the clock jumps to the next timer while all tasks are idle. This is faster, and suits
-/// only tests without sockets, because a task that waits for a socket is idle too.
+/// Like [`ignore_stalls`], but the clock jumps to the next timer while all tasks are idle. This is
+/// faster, and suits only tests without sockets, because a task that waits for a socket is idle
+/// too.
 pub fn skip_idle_time() {
     const STEP: Duration = Duration::from_millis(1);
     tokio::time::pause();
-    // A paused clock advances only while all tasks are idle. These steps advance it while a task is busy.
+    // A paused clock advances only while all tasks are idle. These steps advance it while a task is
+    // busy.
     let (tick, mut ticks) = tokio::sync::mpsc::channel(1);
     std::thread::spawn(move || {
         while tick.blocking_send(()).is_ok() {

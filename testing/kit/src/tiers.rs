@@ -28,12 +28,14 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// Prints the seed, for a test that depends on it only through the index's hash tables, such as a test of their sizes.
+/// Prints the seed, for a test that depends on it only through the index's hash tables, such as a
+/// test of their sizes.
 pub fn print_seed() {
     seed();
 }
 
-/// Returns [`count`] consecutive seeds. The first is [`seed`], so `TEST_SEED` can repeat a failed one at once.
+/// Returns [`count`] consecutive seeds. The first is [`seed`], so `TEST_SEED` can repeat a failed
+/// one at once.
 pub fn seeds(everyday: u64, full: u64) -> Range<u64> {
     let first = seed();
     first..first + count(everyday, full)

@@ -11,21 +11,23 @@
 //! wait::until("both blocks match", async || wait::equal(client.matched().await, 2)).await;
 //! ```
 //!
-//! Inside `tokio::spawn`, write `async move ||` and let the condition own what it uses. The compiler cannot prove that
-//! a wait is `Send` if its condition borrows.
+//! Inside `tokio::spawn`, write `async move ||` and let the condition own what it uses. The
+//! compiler cannot prove that a wait is `Send` if its condition borrows.
 //!
-//! A wait fails after [`TIMEOUT`] of real time. If tokio's clock is paused, the pauses between two checks advance it,
-//! and other threads still get the full real time.
+//! A wait fails after [`TIMEOUT`] of real time. If tokio's clock is paused, the pauses between two
+//! checks advance it, and other threads still get the full real time.
 
 use std::fmt::{Debug, Display};
 use std::panic::Location;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
-/// Timeout of every wait, long enough for a busy machine. Also suits a setting whose timeout must not fire in a test.
+/// Timeout of every wait, long enough for a busy machine. Also suits a setting whose timeout must
+/// not fire in a test.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause between two checks starts short, because most conditions hold soon, and doubles up to [`MAX_PAUSE`].
+/// The pause between two checks starts short, because most conditions hold soon, and doubles up to
+/// [`MAX_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(20);
 
@@ -102,7 +104,8 @@ pub fn satisfies<T>(value: T, predicate: impl FnOnce(&T) -> bool) -> Result<T, T
     }
 }
 
-/// Checks `condition` until it holds, and returns its value. `what` completes the sentence "waiting until …".
+/// Checks `condition` until it holds, and returns its value. `what` completes the sentence "waiting
+/// until …".
 ///
 /// # Panics
 /// Panics after [`TIMEOUT`], also if a check never returns.
@@ -209,7 +212,8 @@ impl Wait {
     }
 }
 
-/// Returns `None` after `timeout`. A thread measures the time, because a paused clock would jump to tokio's timer.
+/// Returns `None` after `timeout`. A thread measures the time, because a paused clock would jump to
+/// tokio's timer.
 async fn timeout_in_real_time<F: Future>(timeout: Duration, future: F) -> Option<F::Output> {
     let (_stop_on_drop, stopped) = sync_channel::<()>(0);
     let (expire, expired) = tokio::sync::oneshot::channel();

@@ -1,4 +1,5 @@
-//! The other parts of a cluster: the endpoint slice controller, and a kubelet that starts every pod.
+//! The other parts of a cluster: the endpoint slice controller, and a kubelet that starts every
+//! pod.
 
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,7 +46,8 @@ fn wanted(store: &Store) -> BTreeMap<Key, Value> {
                 .all(|(key, value)| pod["metadata"]["labels"].get(key) == Some(value))
         };
         let ended = |pod: &Value| matches!(text(pod, "/status/phase"), "Succeeded" | "Failed");
-        // Like the real controller, skip pods on unknown nodes: an endpoint's topology comes from its node.
+        // Like the real controller, skip pods on unknown nodes: an endpoint's topology comes from
+        // its node.
         let placed = |pod: &Value| store.nodes.contains(text(pod, "/spec/nodeName"));
         let pods: Vec<&Arc<Value>> = store
             .all(Resource::Pods)
@@ -125,8 +127,8 @@ fn reconcile(store: &mut Store, wanted: BTreeMap<Key, Value>) {
     }
 }
 
-/// Returns a manifest's pod in its running state. Fields of its `status` are kept, the others are generated. A
-/// container whose `restartCount` differs from `known` counts as restarted.
+/// Returns a manifest's pod in its running state. Fields of its `status` are kept, the others are
+/// generated. A container whose `restartCount` differs from `known` counts as restarted.
 pub(crate) fn as_kubelet(key: &Key, object: &Value, known: Option<&Value>) -> Value {
     let mut pod = object.clone();
     if key.resource != Resource::Pods {

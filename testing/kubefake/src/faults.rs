@@ -7,7 +7,8 @@ use std::time::Duration;
 pub struct Faults {
     /// Answer every request with this status, such as 429 or 500.
     pub answer: Option<u16>,
-    /// Report an expired resource version inside a stream with status 200, instead of as status 410.
+    /// Report an expired resource version inside a stream with status 200, instead of as
+    /// status 410.
     pub expire_in_stream: bool,
     /// Interval of bookmarks.
     pub bookmark_every: Duration,

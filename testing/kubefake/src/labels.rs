@@ -1,4 +1,5 @@
-//! Validation of labels as in the API server: keys are `[prefix/]name`, values look like names or are empty.
+//! Validation of labels as in the API server: keys are `[prefix/]name`, values look like names or
+//! are empty.
 
 use serde_json::Value;
 
@@ -10,7 +11,8 @@ const MAX_PREFIX: usize = 253;
 /// Checks an object's labels.
 ///
 /// # Errors
-/// 400 if a value is not text, such as `dpSize: 2` without quotes; 422 if a key or value has a wrong form.
+/// 400 if a value is not text, such as `dpSize: 2` without quotes; 422 if a key or value has a
+/// wrong form.
 pub(crate) fn check(object: &Value) -> Result<(), Refusal> {
     for (key, value) in object["metadata"]["labels"]
         .as_object()

@@ -1,5 +1,6 @@
-//! A fake Kubernetes API server for tests and demos: pods, services and endpoint slices over real HTTP, with paged
-//! lists, watches, bookmarks, expired versions, access control and injected faults.
+//! A fake Kubernetes API server for tests and demos: pods, services and endpoint slices over real
+//! HTTP, with paged lists, watches, bookmarks, expired versions, access control and injected
+//! faults.
 //!
 //! Its behaviour follows a real server (1.36). `tests/it/conformance.rs` runs against the server in
 //! `KVINDEX_TEST_KUBECONFIG`, so that both can be compared. The crate does not depend on kvindex.

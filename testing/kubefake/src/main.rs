@@ -1,4 +1,5 @@
-//! The `kubefake` command: serves the pods and services of a YAML file, and applies changes of the file.
+//! The `kubefake` command: serves the pods and services of a YAML file, and applies changes of the
+//! file.
 
 use anyhow::Context;
 use clap::Parser;

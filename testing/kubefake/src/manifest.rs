@@ -15,12 +15,12 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// Parses one or more YAML documents. The items of a `List` become separate objects. `namespace` is the default
-    /// namespace.
+    /// Parses one or more YAML documents. The items of a `List` become separate objects.
+    /// `namespace` is the default namespace.
     ///
     /// # Errors
-    /// If the text is not valid YAML, or an object has an unsupported kind, no name, an invalid label, or is defined
-    /// twice.
+    /// If the text is not valid YAML, or an object has an unsupported kind, no name, an invalid
+    /// label, or is defined twice.
     pub fn parse(text_of_file: &str, namespace: &str) -> anyhow::Result<Self> {
         let documents: Vec<Value> =
             serde_saphyr::from_multiple(text_of_file).context("invalid YAML")?;

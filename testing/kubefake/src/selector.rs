@@ -1,5 +1,5 @@
-//! Label and field selectors with the API server's semantics. Implemented separately from kvindex's own, so that they
-//! do not share bugs.
+//! Label and field selectors with the API server's semantics. Implemented separately from kvindex's
+//! own, so that they do not share bugs.
 
 use serde_json::Value;
 

@@ -223,8 +223,8 @@ impl Fake {
             .map(|object| (**object).clone())
     }
 
-    /// Deletes an object. A pod on a node terminates for its grace period first. Returns false if there is no such
-    /// object.
+    /// Deletes an object. A pod on a node terminates for its grace period first. Returns false if
+    /// there is no such object.
     #[must_use]
     pub fn delete(&self, key: &Key, grace_s: u64) -> bool {
         self.world.delete(key, Some(grace_s)).is_ok()

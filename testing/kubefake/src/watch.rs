@@ -168,8 +168,8 @@ impl Watch {
         true
     }
 
-    /// Returns the event for a change. An object that starts or stops matching the selectors appears as added or
-    /// deleted.
+    /// Returns the event for a change. An object that starts or stops matching the selectors
+    /// appears as added or deleted.
     fn event(&self, change: &Change) -> Option<Bytes> {
         let before = change
             .before

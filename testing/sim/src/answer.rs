@@ -65,8 +65,9 @@ impl Running {
 
     /// Returns true if the index holds exactly what the engine holds.
     ///
-    /// If batches were declared lost and the coverage is not complete, a subset is enough. Without a replay socket the
-    /// loss of the last batch cannot be detected, so a stream that is behind is accepted.
+    /// If batches were declared lost and the coverage is not complete, a subset is enough. Without
+    /// a replay socket the loss of the last batch cannot be detected, so a stream that is behind is
+    /// accepted.
     pub(crate) fn matches_engine(
         &self,
         checker: &Checker,
@@ -91,7 +92,8 @@ impl Running {
         held == *truth
     }
 
-    /// Returns the blocks whose number of copies differs from the engine's, with the indexed number.
+    /// Returns the blocks whose number of copies differs from the engine's, with the indexed
+    /// number.
     pub(crate) fn difference(&self, stream: &StreamId, truth: &Truth) -> Truth {
         let held = held_of(&self.server.index(), stream);
         let all = held.iter().chain(truth);

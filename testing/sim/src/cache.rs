@@ -1,4 +1,5 @@
-//! Random events of an engine: the simulated engine's cache, with clears, duplicate copies and an offload tier.
+//! Random events of an engine: the simulated engine's cache, with clears, duplicate copies and an
+//! offload tier.
 
 use kvindex_core::engine::ClearPolicy;
 use kvindex_core::internal::mirror::{HashProfile, MirrorPrompt};
@@ -31,8 +32,9 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Creates an empty cache. `salt` makes the block hashes differ from those of other runs, as a random seed does.
-    /// Without one, they are vLLM's default hashes, from which missed prefixes can be recovered.
+    /// Creates an empty cache. `salt` makes the block hashes differ from those of other runs, as a
+    /// random seed does. Without one, they are vLLM's default hashes, from which missed prefixes
+    /// can be recovered.
     #[must_use]
     pub(crate) fn new(salt: Option<u64>, capacity: usize, cleared: ClearPolicy) -> Self {
         let device = BTreeMap::new();
@@ -132,7 +134,8 @@ impl Cache {
         }
     }
 
-    /// Stores a duplicate of a chain, as an engine does that computes the same prompt twice at once.
+    /// Stores a duplicate of a chain, as an engine does that computes the same prompt twice at
+    /// once.
     fn copy(&mut self, rng: &mut Rng) -> Option<KvEvent> {
         let path = self.any(rng)?;
         for len in 1..=path.len() {

@@ -1,5 +1,5 @@
-//! Simulated clients: read from any node at any read level and write registers through any node. The outcome of a
-//! failed write is unknown.
+//! Simulated clients: read from any node at any read level and write registers through any node.
+//! The outcome of a failed write is unknown.
 
 use kvindex_core::replication::{ReadLevel, ShardId};
 use kvindex_server::cluster::{ClusterError, WorkerError};

@@ -1,5 +1,5 @@
-//! Simulated disk of a node. Written data survives the process; only flushed data surely survives a power loss, which
-//! keeps a random prefix of the unflushed writes.
+//! Simulated disk of a node. Written data survives the process; only flushed data surely survives a
+//! power loss, which keeps a random prefix of the unflushed writes.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -83,8 +83,8 @@ struct DiskState {
     written: Content,
     /// Content that survives a power loss.
     flushed: Content,
-    /// Unflushed writes with their numbers, in order. The log and the snapshots have one queue each, because they are
-    /// separate files: flushing one does not flush the other.
+    /// Unflushed writes with their numbers, in order. The log and the snapshots have one queue
+    /// each, because they are separate files: flushing one does not flush the other.
     unflushed: [VecDeque<(u64, Write)>; 2],
     writes: u64,
     rng: Rng,
@@ -93,7 +93,8 @@ struct DiskState {
     full: bool,
     was_full: bool,
     is_doomed: bool,
-    /// Number of times that the data was wiped or set aside, plus 1. A node id belongs to one incarnation.
+    /// Number of times that the data was wiped or set aside, plus 1. A node id belongs to one
+    /// incarnation.
     incarnation: u64,
 }
 
@@ -165,7 +166,8 @@ impl Disk {
         Some(state.written.record.as_ref()?.identity.node)
     }
 
-    /// Sets whether an operator is about to discard the disk. Its node then stops like one without a data directory.
+    /// Sets whether an operator is about to discard the disk. Its node then stops like one without
+    /// a data directory.
     pub(crate) fn set_doomed(&self, is_doomed: bool) {
         self.state.lock().is_doomed = is_doomed;
     }

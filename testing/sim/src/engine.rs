@@ -1,5 +1,5 @@
-//! Simulated engine: a cache that publishes its events in numbered batches over a lossy socket and keeps a buffer for
-//! replays. After a restart the cache is empty and batch numbers start at 0.
+//! Simulated engine: a cache that publishes its events in numbered batches over a lossy socket and
+//! keeps a buffer for replays. After a restart the cache is empty and batch numbers start at 0.
 
 use kvindex_core::{BatchSeq, EventBatch, StreamId};
 use kvindex_ingest::decode::decode;
@@ -20,7 +20,8 @@ use crate::query::clear_policy;
 use crate::rng::{Latency, Rng};
 use crate::world::World;
 
-/// Capacity of a subscriber's queue. Further messages are dropped, as by a PUB socket at its high-water mark.
+/// Capacity of a subscriber's queue. Further messages are dropped, as by a PUB socket at its
+/// high-water mark.
 const HIGH_WATER: usize = 4096;
 
 /// One published batch.
@@ -219,8 +220,8 @@ impl Engine {
         }
     }
 
-    /// Restarts the engine with an empty cache and batch numbers from 0. All connections break. Returns the number of
-    /// the new run.
+    /// Restarts the engine with an empty cache and batch numbers from 0. All connections break.
+    /// Returns the number of the new run.
     pub(crate) fn restart(&self) -> u64 {
         let state = &mut *self.state.lock();
         state.run += 1;
@@ -319,7 +320,8 @@ impl EnginePlan {
 }
 
 impl Subscription {
-    /// Requests a replay from batch `from` on. The reply arrives on the same connection, behind earlier messages.
+    /// Requests a replay from batch `from` on. The reply arrives on the same connection, behind
+    /// earlier messages.
     pub(crate) fn request_replay(&self, request: u64, from: u64) {
         let engine = Arc::clone(&self.engine);
         let node = self.node;

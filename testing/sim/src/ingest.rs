@@ -1,5 +1,5 @@
-//! Runs the server's ingest in a simulated process: links to simulated engines, and wrappers that report its orders and
-//! acknowledged proposals to the trace and the invariants.
+//! Runs the server's ingest in a simulated process: links to simulated engines, and wrappers that
+//! report its orders and acknowledged proposals to the trace and the invariants.
 
 use futures_util::future::BoxFuture;
 use kvindex_core::ids::Registration;
@@ -82,7 +82,8 @@ impl Environment for Host {
     }
 }
 
-/// A link to a simulated engine. As with ZeroMQ, connection events, batches and replies have separate queues.
+/// A link to a simulated engine. As with ZeroMQ, connection events, batches and replies have
+/// separate queues.
 struct SimulatedLink {
     subscription: Subscription,
     /// Number of the latest replay request. Replies to earlier ones are ignored.
@@ -243,7 +244,8 @@ impl cluster::Streams for Streams {
     }
 }
 
-/// Reports accepted commands to the invariants. Sometimes proposes them again, which must have no effect.
+/// Reports accepted commands to the invariants. Sometimes proposes them again, which must have no
+/// effect.
 struct ObservedSink {
     host: Host,
     sink: Arc<dyn CommandSink>,

@@ -1,6 +1,7 @@
-//! Deterministic simulation of kvindex clusters in one thread with virtual time. The server's own cluster code,
-//! replicas, logs, sequencers and indexes run on simulated networks, disks, clocks and engines. The seed determines the
-//! whole run: the same seed gives the same trace, byte for byte.
+//! Deterministic simulation of kvindex clusters in one thread with virtual time. The server's own
+//! cluster code, replicas, logs, sequencers and indexes run on simulated networks, disks, clocks
+//! and engines. The seed determines the whole run: the same seed gives the same trace, byte for
+//! byte.
 //!
 //! Start with `world.rs`, then read one file of `invariants/` and one of `faults/`.
 

@@ -1,4 +1,5 @@
-//! `kvindex-sim`: runs seeds, prints injected faults and violations, and replays a single seed with its trace.
+//! `kvindex-sim`: runs seeds, prints injected faults and violations, and replays a single seed with
+//! its trace.
 
 use clap::Parser;
 use kvindex_sim::faults::Kind;

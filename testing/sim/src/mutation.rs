@@ -1,4 +1,5 @@
-//! Deliberate bugs that show whether the invariants detect anything. A simulation that misses them all proves nothing.
+//! Deliberate bugs that show whether the invariants detect anything. A simulation that misses them
+//! all proves nothing.
 
 use strum::VariantArray;
 

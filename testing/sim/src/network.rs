@@ -1,5 +1,6 @@
-//! Simulated network between nodes. Each message has its own delay, so messages can be reordered. Requests and replies
-//! can be lost, requests can be duplicated, and links can be cut in one direction or both.
+//! Simulated network between nodes. Each message has its own delay, so messages can be reordered.
+//! Requests and replies can be lost, requests can be duplicated, and links can be cut in one
+//! direction or both.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -158,8 +159,8 @@ impl Network {
         self.exchange(from, to, handle).await
     }
 
-    /// Takes a request over the link from one node's machine to another node, runs `handle` in that node's process, and
-    /// takes the reply back.
+    /// Takes a request over the link from one node's machine to another node, runs `handle` in that
+    /// node's process, and takes the reply back.
     pub(crate) async fn exchange<
         T: Send + 'static,
         Handling: Future<Output = T> + Send + 'static,
@@ -233,7 +234,8 @@ impl Transport for SimTransport {
                 from,
                 [to, request.len() as u64, xxh3_64(&request)],
             );
-            // Shard messages tolerate duplicates. Node messages rely on a connection, which does not duplicate.
+            // Shard messages tolerate duplicates. Node messages rely on a connection, which does
+            // not duplicate.
             let of_a_shard = request.first() != Some(&NODE_MESSAGE);
             if of_a_shard && self.network.draw_duplicate(from, to) {
                 tokio::spawn(Arc::clone(&self.network).deliver(from, to, request.clone()));

@@ -1,5 +1,6 @@
-//! Simulated node: a permanent disk and a sequence of processes that use it. Each process is built from the server's
-//! own cluster code in the same way as in the server, with simulated dependencies.
+//! Simulated node: a permanent disk and a sequence of processes that use it. Each process is built
+//! from the server's own cluster code in the same way as in the server, with simulated
+//! dependencies.
 
 use bytes::Bytes;
 use kvindex_core::replication::{NodeId, Replica, Role, ShardId};
@@ -130,7 +131,8 @@ impl Node {
             .is_some_and(|process| !process.is_killed())
     }
 
-    /// Starts a process unless one is running or the node was removed, because a removed node would join again.
+    /// Starts a process unless one is running or the node was removed, because a removed node would
+    /// join again.
     pub(crate) fn start(self: &Arc<Self>, world: &Arc<World>) {
         if self.is_running() || world.is_removed(self.number) {
             return;
@@ -172,7 +174,8 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
     config.limits.index_bytes = plan.caps.of_node(node.number).unwrap_or(0);
     // The journal for `explain` would take most of such a small index.
     config.index.journal_removals = 0;
-    // The time only goes into explanations and statistics. A real clock would change the digests of the logs.
+    // The time only goes into explanations and statistics. A real clock would change the digests of
+    // the logs.
     let clock = || WALL_MS.unsigned_abs();
     let server = Arc::new(Server::with_clock(&config, Metrics::new(), clock));
     let checker = Arc::clone(&world.checker);

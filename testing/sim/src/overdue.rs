@@ -1,5 +1,5 @@
-//! Checks that a match that may be too long is suspect: a node must not trust a stream for long while its index lacks a
-//! batch that the node has received.
+//! Checks that a match that may be too long is suspect: a node must not trust a stream for long
+//! while its index lacks a batch that the node has received.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

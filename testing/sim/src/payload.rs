@@ -1,4 +1,5 @@
-//! Encodes a simulated engine's events as vLLM does: `[time, [event, ...]]` in msgpack, each event a map.
+//! Encodes a simulated engine's events as vLLM does: `[time, [event, ...]]` in msgpack, each event
+//! a map.
 
 use kvindex_core::{EngineBlockHash, KvEvent, Tier};
 use kvindex_ingest::internal::Payload;

@@ -1,5 +1,5 @@
-//! Derives the parameters of a run from its seed: cluster size, engines, quality of network and disks, and the faults
-//! with their times.
+//! Derives the parameters of a run from its seed: cluster size, engines, quality of network and
+//! disks, and the faults with their times.
 
 use kvindex_core::replication::RaftSettings;
 use kvindex_core::{DpRank, StreamId, WorkerId};
@@ -16,12 +16,14 @@ use crate::rng::{Latency, Rng};
 /// Time of the first fault. The cluster needs some content before it.
 const FIRST_FAULT_MS: u64 = 1_500;
 
-/// Share of the runs in which operators are the only faults. Some of their steps are safe only then.
+/// Share of the runs in which operators are the only faults. Some of their steps are safe only
+/// then.
 const OPERATOR_RUNS_PERCENT: u32 = 15;
 
 /// Maximum number of nodes in a run.
 pub(crate) const MAX_NODES: u64 = 7;
-/// Range of the lowest memory cap in bytes. Workers alone take about 10 KiB, the engines' blocks as much again.
+/// Range of the lowest memory cap in bytes. Workers alone take about 10 KiB, the engines' blocks as
+/// much again.
 const CAP_BYTES: Range<usize> = 12 * 1024..40 * 1024;
 /// The longest delay of a message on a slow link.
 const LONGEST_DELAY_MS: u64 = 1_000;
@@ -76,13 +78,14 @@ pub(crate) struct Plan {
     pub faults_end_ms: u64,
 }
 
-/// The lowest memory cap of the nodes' indexes in bytes, or `None` without caps. Low enough for the engines to reach
-/// it.
+/// The lowest memory cap of the nodes' indexes in bytes, or `None` without caps. Low enough for the
+/// engines to reach it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Caps(Option<usize>);
 
 impl Caps {
-    /// Draws caps for half of all runs, with a separate generator so that the rest of the plan does not depend on them.
+    /// Draws caps for half of all runs, with a separate generator so that the rest of the plan does
+    /// not depend on them.
     fn of(seed: u64) -> Self {
         let mut rng = Rng::of(seed, "caps");
         let lowest = CAP_BYTES.start + rng.below(CAP_BYTES.len());
@@ -203,8 +206,9 @@ impl Plan {
                 .all(|fault| fault.kind == Kind::Membership)
     }
 
-    /// Returns the cluster size that a starting node is configured with. Once a cluster of one has grown, the size is
-    /// larger, so that an empty node does not bootstrap a second cluster while the first is unreachable.
+    /// Returns the cluster size that a starting node is configured with. Once a cluster of one has
+    /// grown, the size is larger, so that an empty node does not bootstrap a second cluster while
+    /// the first is unreachable.
     #[must_use]
     pub(crate) fn size_with(&self, nodes_created: u64) -> u16 {
         let size = if self.nodes == 1 && nodes_created > 1 {

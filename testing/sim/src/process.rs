@@ -9,8 +9,8 @@ use std::task::Poll;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep_until};
 
-/// Blocks a node's input and output while the node is paused. Timers keep running, so a paused node wakes up with
-/// elections that it could not hold.
+/// Blocks a node's input and output while the node is paused. Timers keep running, so a paused node
+/// wakes up with elections that it could not hold.
 #[derive(Debug, Default)]
 pub(crate) struct Pause {
     paused_until: Mutex<Option<Instant>>,

@@ -14,8 +14,8 @@ pub(crate) const MODEL: &str = "m";
 /// Block size in tokens.
 pub(crate) const BLOCK: u32 = 2;
 
-/// Returns the registration of a worker. Its offload tiers move single blocks, so that the index does not have to infer
-/// chunks.
+/// Returns the registration of a worker. Its offload tiers move single blocks, so that the index
+/// does not have to infer chunks.
 #[must_use]
 pub(crate) fn spec(worker: WorkerId) -> WorkerSpec {
     let cleared = clear_policy(&worker);
@@ -62,8 +62,8 @@ pub(crate) fn sequence_hashes(path: &[u8]) -> Vec<SequenceHash> {
     hashes
 }
 
-/// Returns what the streams with a match serve of a prompt. Most prompts are queried by tokens, so that the node
-/// samples them for prefix recovery.
+/// Returns what the streams with a match serve of a prompt. Most prompts are queried by tokens, so
+/// that the node samples them for prefix recovery.
 pub(crate) fn find_matches(node: &Node, path: &[u8]) -> BTreeMap<StreamId, Served> {
     let hashes = sequence_hashes(path);
     let tokens = tokens(path);

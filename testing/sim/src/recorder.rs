@@ -1,5 +1,5 @@
-//! Wrapper around a node's state machine. Forwards all calls, records the last applied entry of each shard, and reports
-//! to the checker.
+//! Wrapper around a node's state machine. Forwards all calls, records the last applied entry of
+//! each shard, and reports to the checker.
 
 use bytes::Bytes;
 use kvindex_core::StreamId;

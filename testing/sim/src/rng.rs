@@ -37,7 +37,8 @@ impl Rng {
         Self(seed ^ 0x6b76_696e_6465_7873)
     }
 
-    /// Creates an independent generator for one purpose, so that draws elsewhere do not change its sequence.
+    /// Creates an independent generator for one purpose, so that draws elsewhere do not change its
+    /// sequence.
     #[must_use]
     pub(crate) fn of(seed: u64, purpose: &str) -> Self {
         Self(xxhash_rust::xxh3::xxh3_64_with_seed(

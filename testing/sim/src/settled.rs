@@ -1,5 +1,5 @@
-//! Checks whether the cluster is complete (all members run and are listed) and idle (all replicas have applied the same
-//! entries and every stream matches its engine).
+//! Checks whether the cluster is complete (all members run and are listed) and idle (all replicas
+//! have applied the same entries and every stream matches its engine).
 
 use kvindex_core::internal::replication::shard_of;
 use kvindex_core::replication::{NodeId, ShardId};
@@ -16,8 +16,9 @@ impl World {
             .or_else(|| self.shards().find_map(|shard| self.unequal(shard)))
     }
 
-    /// Returns the first reason why the cluster is not complete, or `None`. In a complete cluster every node that was
-    /// not removed runs and is listed, and every node sees the same members of every shard.
+    /// Returns the first reason why the cluster is not complete, or `None`. In a complete cluster
+    /// every node that was not removed runs and is listed, and every node sees the same members of
+    /// every shard.
     pub(crate) fn incomplete(&self) -> Option<String> {
         let mut listed = BTreeMap::new();
         for node in self.nodes() {
@@ -73,7 +74,8 @@ impl World {
         None
     }
 
-    /// Returns the first difference between the replicas of a shard, or between them and the engines.
+    /// Returns the first difference between the replicas of a shard, or between them and the
+    /// engines.
     fn unequal(&self, shard: ShardId) -> Option<String> {
         let Some(leader) = self.leader(shard) else {
             return Some(format!("{shard} has no leader"));

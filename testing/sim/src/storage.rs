@@ -1,4 +1,5 @@
-//! Simulated persistent storage of a node, as the server requires it: identity record, log and snapshots.
+//! Simulated persistent storage of a node, as the server requires it: identity record, log and
+//! snapshots.
 
 use kvindex_core::internal::replication::SnapshotStore;
 use kvindex_core::internal::replication::log_store::LogBackend;

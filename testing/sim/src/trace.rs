@@ -1,4 +1,5 @@
-//! Event log of a run. Its digest shows whether two runs were identical; its last events are printed with a violation.
+//! Event log of a run. Its digest shows whether two runs were identical; its last events are
+//! printed with a violation.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -9,7 +10,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Number of events kept for the report of a violation.
 const MAX_RECENT_EVENTS: usize = 120;
 
-/// An event. Frequent events carry only numbers, which are cheap and still distinguish runs; rare ones carry text.
+/// An event. Frequent events carry only numbers, which are cheap and still distinguish runs; rare
+/// ones carry text.
 #[derive(Debug, Clone)]
 struct Line {
     at_ms: u64,

@@ -1,5 +1,6 @@
-//! Definitions of simulated workers: engines with their streams, and registers, which are workers without streams. A
-//! register's value is a label of its definition, so writing it takes the same path as any worker change.
+//! Definitions of simulated workers: engines with their streams, and registers, which are workers
+//! without streams. A register's value is a label of its definition, so writing it takes the same
+//! path as any worker change.
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::internal::replication::shard_of;

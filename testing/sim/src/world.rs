@@ -24,8 +24,8 @@ use crate::rng::Rng;
 use crate::trace::{Trace, Verbosity};
 use crate::workers;
 
-/// Virtual time in which the cluster must recover after the last repair. Covers a node that lost its data: it has to
-/// join again, and its old id has to be removed from every shard step by step.
+/// Virtual time in which the cluster must recover after the last repair. Covers a node that lost
+/// its data: it has to join again, and its old id has to be removed from every shard step by step.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Virtual time that the engines keep running after the last fault.
 const ENGINES_CONTINUE: Duration = Duration::from_millis(700);
@@ -53,7 +53,8 @@ pub(crate) struct World {
     nodes: Mutex<BTreeMap<u64, Arc<Node>>>,
     /// Nodes that were removed from the cluster.
     removed: Mutex<BTreeSet<u64>>,
-    /// Held while a node or its data is taken away, until the cluster has recovered. Allows one such change at a time.
+    /// Held while a node or its data is taken away, until the cluster has recovered. Allows one
+    /// such change at a time.
     pub operator: tokio::sync::Mutex<()>,
     engines_stopped: AtomicBool,
     /// Last number given to a query or write.
@@ -185,8 +186,8 @@ impl World {
         }
     }
 
-    /// Reports that a process stopped by itself, which is a violation unless the disk was full or the node is
-    /// being removed.
+    /// Reports that a process stopped by itself, which is a violation unless the disk was full or
+    /// the node is being removed.
     pub(crate) fn stopped_itself(&self, node: &Node, reason: &str) {
         self.trace.log("stops", node.number, reason);
         if !node.disk.was_full() && !node.disk.is_doomed() {
@@ -357,7 +358,8 @@ impl World {
         }
     }
 
-    /// Writes a register that no client uses in every shard. Retries, because the leader may change meanwhile.
+    /// Writes a register that no client uses in every shard. Retries, because the leader may change
+    /// meanwhile.
     async fn final_write(&self) -> bool {
         for shard in self.shards() {
             let Some(id) = workers::register_id(shard, workers::REGISTERS, self.plan.shards) else {

@@ -12,8 +12,8 @@ fn invariants_hold_for_even_seeds() {
     check(0);
 }
 
-/// Runs every second seed, so that two tests share the work. The seeds are fixed, because few entries are possible
-/// with others.
+/// Runs every second seed, so that two tests share the work. The seeds are fixed, because few
+/// entries are possible with others.
 fn check(odd: u64) {
     for seed in (1..=kvindex_testkit::count(4, 24)).filter(|seed| seed % 2 == odd) {
         let report = Run {
@@ -66,8 +66,8 @@ fn each_invariant_of_requests_finds_its_planted_fault() {
     }
 }
 
-/// Runs repeat only in the build of `cargo sim`. In others, the order in which tokio wakes tasks and the sizes of the
-/// index's tables are random.
+/// Runs repeat only in the build of `cargo sim`. In others, the order in which tokio wakes tasks
+/// and the sizes of the index's tables are random.
 #[cfg(all(tokio_unstable, kvindex_mutations))]
 #[test]
 fn same_seed_gives_the_same_trace() {

@@ -1,7 +1,8 @@
-//! The two baselines: a map from each block's hash to the engines that hold the block, as in simple routers.
+//! The two baselines: a map from each block's hash to the engines that hold the block, as in simple
+//! routers.
 //!
-//! They need engines that all use the same hashes, and a router that can compute them. Here that hash is the cheap XXH3,
-//! and events need no hashing at all.
+//! They need engines that all use the same hashes, and a router that can compute them. Here that
+//! hash is the cheap XXH3, and events need no hashing at all.
 
 use std::time::Duration;
 

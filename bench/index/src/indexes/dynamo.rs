@@ -1,5 +1,5 @@
-//! NVIDIA Dynamo's production index, from the crate `dynamo-kv-router`: the concurrent compressed radix tree. A writer
-//! thread takes events from a queue, and queries run on the calling thread.
+//! NVIDIA Dynamo's production index, from the crate `dynamo-kv-router`: the concurrent compressed
+//! radix tree. A writer thread takes events from a queue, and queries run on the calling thread.
 
 use std::time::Duration;
 

@@ -32,7 +32,8 @@ pub(crate) enum Change {
     Removed,
 }
 
-/// An index. The times include the hashing of tokens, but no conversion between this program's types and the index's.
+/// An index. The times include the hashing of tokens, but no conversion between this program's
+/// types and the index's.
 pub(crate) trait Index: Sync {
     /// Applies batches until queries see them, and returns the CPU time.
     fn apply(&self, batches: Vec<Batch>) -> Duration;

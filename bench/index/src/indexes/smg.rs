@@ -1,4 +1,5 @@
-//! The index of Shepherd Model Gateway: `ChainIndex` of the crate `kv-index`. Its queries take no lock.
+//! The index of Shepherd Model Gateway: `ChainIndex` of the crate `kv-index`. Its queries take no
+//! lock.
 
 use std::time::Duration;
 

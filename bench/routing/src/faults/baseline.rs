@@ -1,10 +1,12 @@
-//! A plain balancer: it chooses the engine with the fewest requests, and retries a failed request once.
+//! A plain balancer: it chooses the engine with the fewest requests, and retries a failed request
+//! once.
 //!
-//! It refuses a request that does not fit into its memory. It avoids an engine that accepts no connection, as a health
-//! check once a second would.
+//! It refuses a request that does not fit into its memory. It avoids an engine that accepts no
+//! connection, as a health check once a second would.
 //!
-//! It has Envoy's outlier detection by `consecutive_5xx`, with the default numbers, except that half of the engines may be
-//! ejected instead of a tenth. Like Envoy, it neither retries nor counts a status 400 or 401.
+//! It has Envoy's outlier detection by `consecutive_5xx`, with the default numbers, except that
+//! half of the engines may be ejected instead of a tenth. Like Envoy, it neither retries nor counts
+//! a status 400 or 401.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Adds two faults and some invalid requests to a generated scenario.
 //!
-//! The scenario first runs without a fault. Its requests then arrive at the times of that run, whatever becomes of
-//! earlier ones, so every balancer gets the same requests.
+//! The scenario first runs without a fault. Its requests then arrive at the times of that run,
+//! whatever becomes of earlier ones, so every balancer gets the same requests.
 
 use std::ops::Range;
 
@@ -19,10 +19,12 @@ use crate::trace::{Request, block_count};
 const MIN_DURATION_S: f64 = 150.0;
 /// The gateway's default memory budget.
 const MEMORY_BYTES: usize = 256 << 20;
-/// The memory of a request: its connection, and two copies of a body with four bytes for each token.
+/// The memory of a request: its connection, and two copies of a body with four bytes for each
+/// token.
 const REQUEST_BYTES: usize = 64 << 10;
 const TOKEN_BYTES: usize = 8;
-/// A client waits as long as OpenAI's library does, and longer if it expects a long answer. In seconds.
+/// A client waits as long as OpenAI's library does, and longer if it expects a long answer. In
+/// seconds.
 const PATIENCE_S: f64 = 600.0;
 const PATIENCE_PER_TOKEN_S: f64 = 0.5;
 /// The load in [`Fault::Overload`], in capacities.
@@ -73,14 +75,16 @@ impl Fault {
         Self::ALL[(seed as usize + rotation) % Self::ALL.len()]
     }
 
-    /// Draws the second fault of a scenario. Overload is only a first fault, because it decides the load.
+    /// Draws the second fault of a scenario. Overload is only a first fault, because it decides the
+    /// load.
     fn draw_second(self, dice: &mut Dice) -> Self {
         let mut others = Self::ALL.to_vec();
         others.retain(|other| ![self, Self::Overload, Self::None].contains(other));
         dice.one_of(&others)
     }
 
-    /// Returns true if the fault takes no capacity away for good, so that its backlog can be compared.
+    /// Returns true if the fault takes no capacity away for good, so that its backlog can be
+    /// compared.
     pub(crate) fn leaves_backlog(self) -> bool {
         matches!(
             self,
@@ -159,7 +163,8 @@ pub(super) struct Change {
     pub(super) transition: Transition,
 }
 
-/// The two cases of a seed. A gain under the second fault could hide a loss under the first, so that also runs alone.
+/// The two cases of a seed. A gain under the second fault could hide a loss under the first, so
+/// that also runs alone.
 pub(crate) struct Cases {
     pub(crate) alone: Case,
     pub(crate) combined: Case,
@@ -176,15 +181,16 @@ pub(crate) struct Case {
     ranks_per_engine: usize,
     /// Whether the operator has set `--admission`.
     pub(super) has_admission: bool,
-    /// Whether the operator has given [some conversations](Order::is_interactive) a higher priority.
+    /// Whether the operator has given [some conversations](Order::is_interactive) a higher
+    /// priority.
     pub(super) has_priorities: bool,
     /// In the order of their times.
     pub(super) orders: Vec<Order>,
     pub(super) changes: Vec<Change>,
     /// The time from which every engine answers a scrape with an error.
     pub(super) metrics_fail_s: f64,
-    /// The requests that have arrived by this time are the *backlog*: when an engine first resumes from a pause, or else
-    /// at the end of the load.
+    /// The requests that have arrived by this time are the *backlog*: when an engine first resumes
+    /// from a pause, or else at the end of the load.
     pub(super) backlog_at_s: f64,
     /// The balancer's memory limit.
     pub(super) memory_bytes: usize,
@@ -418,7 +424,8 @@ impl Case {
         self.backlog_at_s = self.backlog_at_s.min(at_s);
     }
 
-    /// Gives some engines a limit below their share of the mean open requests, or all a limit above it.
+    /// Gives some engines a limit below their share of the mean open requests, or all a limit above
+    /// it.
     fn add_limits(&mut self, open_requests: f64, dice: &mut Dice) {
         let mut engines = Vec::from_iter(0..self.engine_count());
         let mut factor = dice.uniform(1.0..2.0);
@@ -460,7 +467,8 @@ impl Case {
         }
     }
 
-    /// Makes well-behaved clients send some requests that every engine rejects, such as prompts that are too long.
+    /// Makes well-behaved clients send some requests that every engine rejects, such as prompts
+    /// that are too long.
     fn add_invalid_requests(&mut self, dice: &mut Dice) {
         let share = dice.scale(0.01..0.1);
         for number in 0..self.orders.len() {
@@ -486,7 +494,8 @@ impl Case {
         }
     }
 
-    /// Adds copies of the load with other prompts. `blocks` is the number of distinct blocks in the load.
+    /// Adds copies of the load with other prompts. `blocks` is the number of distinct blocks in the
+    /// load.
     fn add_overload(&mut self, blocks: u64, dice: &mut Dice) {
         let originals = self.orders.clone();
         for copy in 1..OVERLOAD as u64 {
@@ -502,7 +511,8 @@ impl Case {
     }
 }
 
-/// Sends every request through the balancer, with one choice. In half of the scenarios, the clients have several keys.
+/// Sends every request through the balancer, with one choice. In half of the scenarios, the clients
+/// have several keys.
 fn simplify_clients(draft: &mut Draft, dice: &mut Dice) {
     let flows = dice.one_of(&[1, 20]);
     draft.clients.direct_share = 0.0;
@@ -516,7 +526,8 @@ fn simplify_clients(draft: &mut Draft, dice: &mut Dice) {
     }
 }
 
-/// Returns the most memory that the open requests of a run have needed. Both slices have the same order.
+/// Returns the most memory that the open requests of a run have needed. Both slices have the same
+/// order.
 fn peak_bytes(run: &[Served], orders: &[Order]) -> usize {
     let bytes_at = |time: f64| {
         let requests = run.iter().zip(orders);

@@ -1,7 +1,8 @@
-//! One router with its node: [`Admission`] accepts a request, the scheduler places it, and [`Breakers`] decides the rest.
+//! One router with its node: [`Admission`] accepts a request, the scheduler places it, and
+//! [`Breakers`] decides the rest.
 //!
-//! The index is exact and has no lag. Only a first attempt may wait in the scheduler's queue. Without
-//! admission, it waits only while half of the memory is free.
+//! The index is exact and has no lag. Only a first attempt may wait in the scheduler's queue.
+//! Without admission, it waits only while half of the memory is free.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -323,7 +324,8 @@ impl Gateway {
         self.accepted[&order].sent.as_ref().map(|sent| sent.call)
     }
 
-    /// Ends the oldest requests until the accepted ones fit. Only [`Omission::RefusalOnArrival`] does that.
+    /// Ends the oldest requests until the accepted ones fit. Only [`Omission::RefusalOnArrival`]
+    /// does that.
     fn make_room(&mut self, network: &mut Network<'_>) {
         while self.admission.accepted_bytes() > network.case.memory_bytes
             && let Some(order) = self.accepted.keys().next().copied()

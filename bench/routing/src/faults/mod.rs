@@ -32,10 +32,12 @@ pub(crate) struct Tally {
     pub(crate) failed: usize,
     /// Those of them whose stream had begun. No balancer can retry these.
     pub(crate) cut: usize,
-    /// Requests that the balancer has ended at an engine that runs, or at a paused one that had generated a token.
+    /// Requests that the balancer has ended at an engine that runs, or at a paused one that had
+    /// generated a token.
     pub(crate) aborted: usize,
     pub(crate) ejections: usize,
-    /// Seconds from the case's `backlog_at_s` to the last answer to a request that had arrived by then.
+    /// Seconds from the case's `backlog_at_s` to the last answer to a request that had arrived by
+    /// then.
     pub(crate) backlog_s: f64,
     /// Whether every counter of the balancer and of the engines has returned to zero.
     pub(crate) is_settled: bool,

@@ -26,7 +26,8 @@ pub(super) enum State {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transition {
     To(State),
-    /// It takes requests and answers for its metrics, but computes nothing until it resumes. Its state stays.
+    /// It takes requests and answers for its metrics, but computes nothing until it resumes. Its
+    /// state stays.
     Pause,
     Resume,
 }

@@ -8,7 +8,8 @@ use crate::traffic::REMOTE_TOKEN_S;
 
 /// The lowest limit on running requests.
 pub(super) const MIN_SLOTS: usize = 16;
-/// A fleet is above its capacity if a token of an answer takes longer than this many steps of an idle engine.
+/// A fleet is above its capacity if a token of an answer takes longer than this many steps of an
+/// idle engine.
 pub(super) const MAX_STEPS_PER_TOKEN: f64 = 8.0;
 
 /// Two sorts of engines, which alternate. They are equal in about two of five fleets.

@@ -8,7 +8,8 @@ use crate::trace::{BLOCK_TOKENS, Request, block_count};
 
 /// A generated conversation ends when its prompt has this many tokens.
 const MAX_PROMPT_TOKENS: u64 = 100_000;
-/// Chat templates drop the reasoning of earlier turns, so at most this many tokens of an answer enter the next prompt.
+/// Chat templates drop the reasoning of earlier turns, so at most this many tokens of an answer
+/// enter the next prompt.
 const MAX_KEPT_ANSWER_TOKENS: u64 = 1000;
 /// No answer of a trace is made longer than this many tokens.
 const MAX_ANSWER_TOKENS: u64 = 32_000;
@@ -107,7 +108,8 @@ pub(crate) struct Load {
     pub(super) sessions: Vec<Session>,
     pub(crate) pacing: Pacing,
     pub(super) block_tokens: u64,
-    /// The mean seconds from the first to the last turn of a conversation, without the answers, and its mean turns.
+    /// The mean seconds from the first to the last turn of a conversation, without the answers, and
+    /// its mean turns.
     pub(super) pauses_s: f64,
     pub(super) turns: f64,
     pub(super) description: String,

@@ -1,7 +1,8 @@
 //! Draws a fleet and a load from a seed.
 //!
-//! The seed gives the load as a share of the fleet's capacity, which is found by running peers. So a `Draft` becomes
-//! a scenario only with a *level*: requests per second, or in a closed loop the number of concurrent sessions.
+//! The seed gives the load as a share of the fleet's capacity, which is found by running peers. So
+//! a `Draft` becomes a scenario only with a *level*: requests per second, or in a closed loop the
+//! number of concurrent sessions.
 
 pub(crate) mod clients;
 pub(crate) mod dice;
@@ -43,13 +44,16 @@ const MIN_REQUESTS_PER_ENGINE: usize = 250;
 const MIN_CONVERSATIONS: f64 = 5.0;
 /// In a closed loop, the mean number of requests that each concurrent session sends at least.
 const MIN_CLOSED_TURNS: f64 = 50.0;
-/// A closed loop has this many times the requests that it will probably send, because its last sessions stay unfinished.
+/// A closed loop has this many times the requests that it will probably send, because its last
+/// sessions stay unfinished.
 const CLOSED_RESERVE: usize = 4;
-/// Shares of a run's duration: a closed loop starts its sessions, measuring begins, and late engines join.
+/// Shares of a run's duration: a closed loop starts its sessions, measuring begins, and late
+/// engines join.
 const RAMP: f64 = 0.15;
 const WARM_UP: f64 = 0.25;
 pub(crate) const JOIN: f64 = 0.4;
-/// A load with bursts has this many. They take a share of the time, and have a larger share of the arrivals.
+/// A load with bursts has this many. They take a share of the time, and have a larger share of the
+/// arrivals.
 const BURSTS: f64 = 12.0;
 const BURST_TIME: f64 = 0.2;
 const BURST_ARRIVALS: f64 = 0.4;
@@ -90,7 +94,8 @@ struct Size {
 }
 
 impl<'a> Generator<'a> {
-    /// Creates a generator of fleets with 2 to 32 engines. Without traces, a third of the seeds has no scenario.
+    /// Creates a generator of fleets with 2 to 32 engines. Without traces, a third of the seeds has
+    /// no scenario.
     #[must_use]
     pub fn new(traces: &'a [Trace]) -> Self {
         Self {
@@ -272,13 +277,15 @@ impl Draft {
         }
     }
 
-    /// Returns the share of the engines that are there from the start. Until the others join, so is the load.
+    /// Returns the share of the engines that are there from the start. Until the others join, so is
+    /// the load.
     fn early_share(&self) -> f64 {
         self.fleet.early_engines() as f64 / self.fleet.engines as f64
     }
 
     fn open_traffic(&self, requests_per_s: f64) -> Traffic {
-        // The arrivals before the late engines join, and all of them, in durations of the run at the full rate.
+        // The arrivals before the late engines join, and all of them, in durations of the run at
+        // the full rate.
         let early = JOIN * self.early_share();
         let all = early + 1.0 - JOIN;
         let duration_s = self.load.requests.len() as f64 / requests_per_s / all;
@@ -348,8 +355,9 @@ impl Draft {
         self.capacity_of(&mut [Peer::Lmetric, Peer::LlmdSticky, Peer::Smg, Peer::Llmd])
     }
 
-    /// Returns the highest level at which a peer is still fast. That means a p90 of the time to first token within 2 s
-    /// plus three times that of an idle engine with a perfect cache, and [`MAX_STEPS_PER_TOKEN`].
+    /// Returns the highest level at which a peer is still fast. That means a p90 of the time to
+    /// first token within 2 s plus three times that of an idle engine with a perfect cache, and
+    /// [`MAX_STEPS_PER_TOKEN`].
     pub(crate) fn capacity_of(&self, peers: &mut [Peer]) -> f64 {
         let slowest = self.fleet.spec(1);
         let matched = self.load.requests.iter().zip(self.load.ideal_matches());

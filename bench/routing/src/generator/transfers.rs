@@ -1,4 +1,5 @@
-//! What a seed adds to its scenario for the tables about pulls: host tiers, links, pairs and a rolling update.
+//! What a seed adds to its scenario for the tables about pulls: host tiers, links, pairs and a
+//! rolling update.
 //!
 //! These come from dice of their own, so a seed has the same fleet and load in all tables.
 
@@ -15,9 +16,11 @@ const DICE: u64 = 0x7075_6c6c << 32;
 /// The speeds of links in Gbit/s. Pairs move every prompt, so they get only the fast ones.
 const LINKS: [u32; 5] = [10, 25, 100, 200, 400];
 const PAIR_LINKS: [u32; 3] = [100, 200, 400];
-/// The share of a run's duration after which engines are replaced. The late engines have joined by then.
+/// The share of a run's duration after which engines are replaced. The late engines have joined by
+/// then.
 const UPDATE: f64 = 0.6;
-/// A rolling update replaces one of this many engines at once, as a Kubernetes Deployment does by default.
+/// A rolling update replaces one of this many engines at once, as a Kubernetes Deployment does by
+/// default.
 const REPLACED_ONE_OF: usize = 4;
 /// The least number of prefill engines for each decode engine.
 const MIN_PREFILL_SHARE: f64 = 0.25;

@@ -12,13 +12,16 @@ use crate::scenario::{Patience, Scenario};
 use crate::setup::{Routing, Setup};
 use crate::trace::Trace;
 
-/// The agents for each engine in the table of a trace. About four contexts of the coding agents fit into a cache.
+/// The agents for each engine in the table of a trace. About four contexts of the coding agents fit
+/// into a cache.
 const AGENTS: [u32; 7] = [2, 3, 4, 6, 8, 12, 16];
 /// The size of a host tier in that table ÷ that of the KV cache.
 const HOST_TIER: f64 = 3.0;
-/// Admission has lost a scenario if it completes less than this share of the requests that complete without it.
+/// Admission has lost a scenario if it completes less than this share of the requests that complete
+/// without it.
 const LOST: f64 = 0.97;
-/// Overloaded runs vary by a few percent, so a scenario that seems lost is measured again with this many.
+/// Overloaded runs vary by a few percent, so a scenario that seems lost is measured again with this
+/// many.
 const REPEATED_RUNS: u32 = 8;
 
 /// How a generated scenario is changed.

@@ -66,7 +66,8 @@ struct Value {
 }
 
 impl<'a> Cell<'a> {
-    /// Returns, for each trace, a prefill pool and engines that also decode, each with a small and a large cache.
+    /// Returns, for each trace, a prefill pool and engines that also decode, each with a small and
+    /// a large cache.
     pub(super) fn all(
         bench: &'a Bench,
         traces: &'a [Trace],

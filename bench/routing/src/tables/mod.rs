@@ -22,7 +22,8 @@ use crate::store::Store;
 
 /// The name of the product's scheduler in tables.
 const KVINDEX: &str = "kvindex";
-/// Seconds that are added to both times of a ratio, because no user notices a difference between very short times.
+/// Seconds that are added to both times of a ratio, because no user notices a difference between
+/// very short times.
 const UNNOTICED_S: f64 = 0.02;
 /// The number of routers in the tables that have several.
 const REPLICAS: usize = 4;

@@ -1,4 +1,5 @@
-//! Fleets in which some or all engines publish no KV events: the scheduler against the best peer that needs none.
+//! Fleets in which some or all engines publish no KV events: the scheduler against the best peer
+//! that needs none.
 
 use std::ops::RangeInclusive;
 
@@ -53,7 +54,8 @@ pub(crate) struct UnseenRun {
 }
 
 impl UnseenRun {
-    /// Runs a seed on each fleet. The peers use no events and see each rank, so they are the same on all of them.
+    /// Runs a seed on each fleet. The peers use no events and see each rank, so they are the same
+    /// on all of them.
     pub(crate) fn measure(bench: &Bench, draft: &Draft) -> [Self; FLEETS.len()] {
         let mut scenario = bench.scenario(draft);
         scenario.conditions.publishers = Publishers::None;
@@ -73,7 +75,8 @@ impl UnseenRun {
     }
 }
 
-/// Runs the seeds on each fleet, with and without a shared system prompt, and names the `worst` scenarios.
+/// Runs the seeds on each fleet, with and without a shared system prompt, and names the `worst`
+/// scenarios.
 pub fn compare(
     bench: &Bench,
     generator: Generator<'_>,

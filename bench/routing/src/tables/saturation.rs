@@ -1,7 +1,7 @@
 //! Priorities and fair shares in a saturated fleet.
 //!
-//! Each client sends its next request when the last one has ended. So the fleet stays saturated, but the waits stay
-//! below the queue's timeout. No two prompts share a block.
+//! Each client sends its next request when the last one has ended. So the fleet stays saturated,
+//! but the waits stay below the queue's timeout. No two prompts share a block.
 
 use kvindex_bench_output::Results;
 use kvindex_emulator::model::{AnswerMemory, ModelSpec, Stages};
@@ -18,7 +18,8 @@ use crate::traffic::{Start, Traffic};
 const ENGINES: usize = 4;
 /// Large enough that memory is never the limit.
 const CACHE_BLOCKS: usize = 4000;
-/// Clients start within the ramp, and are measured from the end of the warm-up to the end. In seconds.
+/// Clients start within the ramp, and are measured from the end of the warm-up to the end. In
+/// seconds.
 const RAMP_S: f64 = 10.0;
 const WARM_UP_S: f64 = 30.0;
 const END_S: f64 = 150.0;

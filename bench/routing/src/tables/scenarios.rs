@@ -77,7 +77,8 @@ pub(crate) struct Comparison {
     pub(crate) scheduler: Figures,
 }
 
-/// A policy against the best of some others, which is chosen anew for each figure. Above 1, the policy is worse.
+/// A policy against the best of some others, which is chosen anew for each figure. Above 1, the
+/// policy is worse.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ratios {
     pub(crate) mean: f64,

@@ -173,8 +173,9 @@ fn flows_get_equal_shares_that_least_requests_does_not_give() {
 
 #[test]
 fn invariants_hold_under_faults() {
-    // Single scenarios of these faults go either way, so their sums need more of them: chance decides how many streams an
-    // engine has when it dies, and under overload or with full engines kvindex gains only where caches help.
+    // Single scenarios of these faults go either way, so their sums need more of them: chance
+    // decides how many streams an engine has when it dies, and under overload or with full engines
+    // kvindex gains only where caches help.
     let is_noisy = |fault| {
         matches!(
             fault,

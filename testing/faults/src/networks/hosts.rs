@@ -174,8 +174,8 @@ impl<'a> Hosts<'a> {
         Ok(began.elapsed())
     }
 
-    /// Registers an engine on host 2 by name with the node on host 1. Returns the time from the registration to the
-    /// connection.
+    /// Registers an engine on host 2 by name with the node on host 1. Returns the time from the
+    /// registration to the connection.
     pub(crate) fn engine_by_name(&mut self, listens: &str) -> anyhow::Result<Duration> {
         let case = cases_dir().join("conv-a");
         let mut engine = self.wires.command(2, &self.program);
@@ -228,7 +228,8 @@ impl<'a> Hosts<'a> {
         self.get(host, "/v1/workers")
     }
 
-    /// Waits until each node's path to the other one is in the wanted state. Returns the time it took.
+    /// Waits until each node's path to the other one is in the wanted state. Returns the time it
+    /// took.
     pub(crate) fn until_paths(
         &self,
         wanted: impl Fn(&[u64]) -> bool,
@@ -239,7 +240,8 @@ impl<'a> Hosts<'a> {
             let mut states = Vec::new();
             for (host, other) in [(1, v4(2)), (2, v4(1))] {
                 let metrics = self.get(host, "/metrics")?;
-                // Select the path to the peer's advertised address; its name is only used for the first contact.
+                // Select the path to the peer's advertised address; its name is only used for the
+                // first contact.
                 let paths = metric_samples(&metrics)
                     .filter(|sample| sample.name == "kvindex_degrade_state_current")
                     .filter(|sample| {

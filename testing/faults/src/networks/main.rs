@@ -1,5 +1,6 @@
-//! Tests kvindex on IPv4, IPv6 and dual-stack networks, also with one unreachable address family: two real nodes, a
-//! client and an engine in network namespaces. Prints the time of each connection and fails if one takes too long.
+//! Tests kvindex on IPv4, IPv6 and dual-stack networks, also with one unreachable address family:
+//! two real nodes, a client and an engine in network namespaces. Prints the time of each connection
+//! and fails if one takes too long.
 //!
 //! Needs root and `ip`. Without them it prints SKIPPED and exits with success.
 
@@ -196,8 +197,8 @@ fn main() -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Drops what one node sends to the other. Requests in both directions then time out, both paths are blocked, and both
-/// recover afterwards.
+/// Drops what one node sends to the other. Requests in both directions then time out, both paths
+/// are blocked, and both recover afterwards.
 fn one_way(program: &std::path::Path) -> anyhow::Result<String> {
     let network = &NETWORKS[2];
     let wires = NetNamespaces::make(network.families, &network.names())?;

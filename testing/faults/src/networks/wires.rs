@@ -1,5 +1,5 @@
-//! Two hosts and a router, each in its own network namespace, with configurable address families, host names and
-//! unreachable addresses.
+//! Two hosts and a router, each in its own network namespace, with configurable address families,
+//! host names and unreachable addresses.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -27,8 +27,8 @@ pub(crate) fn v4(host: usize) -> String {
     format!("10.232.{host}.1")
 }
 
-/// Returns a host's IPv6 address. It is not a unique local address (`fd00::/8`), because resolvers sort those behind
-/// IPv4.
+/// Returns a host's IPv6 address. It is not a unique local address (`fd00::/8`), because resolvers
+/// sort those behind IPv4.
 pub(crate) fn v6(host: usize) -> String {
     format!("2001:db8:{host}::1")
 }

@@ -1,5 +1,5 @@
-//! A group of engines that repeatedly registers, plays its recording at full speed, is compared with the engines' own
-//! answers on every node, and unregisters.
+//! A group of engines that repeatedly registers, plays its recording at full speed, is compared
+//! with the engines' own answers on every node, and unregisters.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! A tenant that stores blocks continuously and never removes any. Its blocks must be evicted first when the index
-//! exceeds its cap.
+//! A tenant that stores blocks continuously and never removes any. Its blocks must be evicted first
+//! when the index exceeds its cap.
 
 use std::time::Duration;
 

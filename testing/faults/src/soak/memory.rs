@@ -1,8 +1,9 @@
 //! Checks that the memory of processes and indexes stays flat.
 //!
-//! The time after the warm-up is divided into parts, and each part's median is compared with the first one's. A mean
-//! over the whole time would hide steady growth, and medians ignore the temporary memory of snapshots. The comparison
-//! is valid only if the index has the same size in all parts.
+//! The time after the warm-up is divided into parts, and each part's median is compared with the
+//! first one's. A mean over the whole time would hide steady growth, and medians ignore the
+//! temporary memory of snapshots. The comparison is valid only if the index has the same size in
+//! all parts.
 
 use std::time::Duration;
 
@@ -140,8 +141,9 @@ impl Memory {
         }
     }
 
-    /// Returns the time when the first node's index reaches 90 % of its cap, but at least `warm_up`. From then on all
-    /// nodes evict the same blocks; their index sizes differ, so some may never reach their cap.
+    /// Returns the time when the first node's index reaches 90 % of its cap, but at least
+    /// `warm_up`. From then on all nodes evict the same blocks; their index sizes differ, so some
+    /// may never reach their cap.
     fn warm(&self, warm_up: Duration, cap: u64) -> Option<Duration> {
         let full = |look: &&Sample| look.index >= cap / 10 * 9;
         let first = self

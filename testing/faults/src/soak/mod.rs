@@ -1,7 +1,7 @@
-//! Soak test: fleets that play at full speed, leave and return; a tenant that stores continuously under a memory cap;
-//! and clients that query all the time. Uses TLS and tokens on all listeners and renews certificates during the run.
-//! Memory must be flat once the cap is reached, and all answers about the fleets must match the engines', also while
-//! the other tenant is evicted.
+//! Soak test: fleets that play at full speed, leave and return; a tenant that stores continuously
+//! under a memory cap; and clients that query all the time. Uses TLS and tokens on all listeners
+//! and renews certificates during the run. Memory must be flat once the cap is reached, and all
+//! answers about the fleets must match the engines', also while the other tenant is evicted.
 
 mod fleet;
 mod glutton;
@@ -24,10 +24,12 @@ use memory::{Memory, SAMPLE_INTERVAL};
 
 /// Number of fleets.
 const FLEETS: usize = 3;
-/// Memory cap of each node's index: the smallest allowed value, several times the size of the fleets' blocks.
+/// Memory cap of each node's index: the smallest allowed value, several times the size of the
+/// fleets' blocks.
 const CAP_BYTES: u64 = 16 << 20;
-/// Minimum share of the run that is warm-up. It also takes at least three minutes, because the log store's tables grow
-/// for that long, but at most half of the run, so short runs are less meaningful.
+/// Minimum share of the run that is warm-up. It also takes at least three minutes, because the log
+/// store's tables grow for that long, but at most half of the run, so short runs are less
+/// meaningful.
 const WARM_UP: f64 = 0.25;
 const MIN_WARM_UP: Duration = Duration::from_secs(180);
 const MAX_WARM_UP_SHARE: f64 = 0.5;
@@ -171,7 +173,8 @@ pub(crate) async fn run(
     Ok((page, good))
 }
 
-/// Returns the security of the listeners as text, and whether all of them loaded the renewed certificates.
+/// Returns the security of the listeners as text, and whether all of them loaded the renewed
+/// certificates.
 async fn tls_status(cluster: &Cluster) -> (String, bool) {
     if cluster.secrets().is_none() {
         return ("listeners: no TLS, no tokens".into(), true);

@@ -7,7 +7,8 @@ use tokio::runtime::Runtime;
 
 use crate::TestNode;
 
-/// A [`TestNode`] on its own runtime. Dropping it stops the node, and panics if a task of the node has failed.
+/// A [`TestNode`] on its own runtime. Dropping it stops the node, and panics if a task of the node
+/// has failed.
 #[derive(Debug)]
 pub struct BlockingNode {
     /// `None` only during the drop.

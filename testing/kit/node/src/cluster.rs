@@ -21,7 +21,8 @@ use crate::node::{TestNode, config, until_available};
 /// Number of shards. Few keep the tests fast, and with three each of three nodes leads one.
 pub const SHARDS: u16 = 3;
 
-/// Twice the default, because eight clusters may share two cores. Late heartbeats would cause repeated elections.
+/// Twice the default, because eight clusters may share two cores. Late heartbeats would cause
+/// repeated elections.
 const HEARTBEAT: Duration = Duration::from_millis(200);
 
 /// The ports and the data directory of a node, which are kept over restarts.
@@ -36,7 +37,8 @@ struct Slot {
 /// A cluster with numbered slots, in each of which a node can start and stop.
 #[derive(Debug)]
 pub struct TestCluster {
-    /// Configuration of the nodes that start from now on. [`Self::config`] adds the addresses and the data directory.
+    /// Configuration of the nodes that start from now on. [`Self::config`] adds the addresses and
+    /// the data directory.
     pub base: Config,
     slots: Vec<Slot>,
 }
@@ -189,7 +191,8 @@ impl TestCluster {
         replica.map_or(0, |replica| replica.identity().node.0)
     }
 
-    /// Returns the reason why a node is not a member yet, or no longer one; empty while it is a member.
+    /// Returns the reason why a node is not a member yet, or no longer one; empty while it is a
+    /// member.
     pub fn not_joined_reason(&self, slot: usize) -> String {
         match self.running(slot).cluster().readiness() {
             Err(reason @ (NotReady::NotJoined { .. } | NotReady::Removed { .. })) => {
@@ -266,8 +269,8 @@ impl TestCluster {
             .unwrap();
     }
 
-    /// Calls [`Self::hand_over`] and waits until the target leads. Asks again in each new term, because an election can
-    /// undo a transfer before the test sees it.
+    /// Calls [`Self::hand_over`] and waits until the target leads. Asks again in each new term,
+    /// because an election can undo a transfer before the test sees it.
     pub async fn move_leader(&self, through: usize, shard: usize, target: usize) {
         let mut asked_in_term = None;
         wait::until(format!("slot {target} leads shard {shard}"), async || {
@@ -284,7 +287,8 @@ impl TestCluster {
         .await;
     }
 
-    /// Calls [`wait::until`]. A timeout also shows the directory and the shards of every running node.
+    /// Calls [`wait::until`]. A timeout also shows the directory and the shards of every running
+    /// node.
     pub async fn wait<O: Outcome>(&self, what: &str, condition: impl Fn(&Self) -> O) -> O::Value {
         wait::until(what, || {
             let outcome = condition(self).into_result();
@@ -316,7 +320,8 @@ impl TestCluster {
         }
     }
 
-    /// Waits until all running nodes have applied the same entries. Returns the digest of each shard.
+    /// Waits until all running nodes have applied the same entries. Returns the digest of each
+    /// shard.
     pub async fn wait_equal(&self) -> Vec<Option<u64>> {
         let all = wait::until("all nodes have applied the same entries", || async {
             let mut all = Vec::new();
@@ -329,7 +334,8 @@ impl TestCluster {
         all[0].iter().map(|(_, digest)| *digest).collect()
     }
 
-    /// Waits until the directory and every shard have these members, as (id, is voter), on all running nodes.
+    /// Waits until the directory and every shard have these members, as (id, is voter), on all
+    /// running nodes.
     pub async fn wait_members(&self, expected: &[(u64, bool)]) {
         let has_members = |slot: usize| {
             self.known(slot) == expected

@@ -2,7 +2,8 @@
 //!
 //! - [`TestNode`] is one node in the test's process, with gRPC and HTTP clients.
 //! - [`BlockingNode`] is such a node on its own runtime, for a test that is not async.
-//! - [`TestCluster`] is several nodes with logs on disk, which the test starts and stops one by one.
+//! - [`TestCluster`] is several nodes with logs on disk, which the test starts and stops one by
+//!   one.
 //! - [`Binary`] runs the real program: its commands, and a node or a router as a [`ServerProcess`].
 //! - [`messages`] builds the requests and events that most tests need.
 //!

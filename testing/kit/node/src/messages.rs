@@ -36,7 +36,8 @@ pub fn tokens(count: u32) -> Vec<u32> {
     (0..count).collect()
 }
 
-/// Returns an event that stores the first `blocks` blocks of [`tokens`], with engine block hashes 100, 101 and so on.
+/// Returns an event that stores the first `blocks` blocks of [`tokens`], with engine block hashes
+/// 100, 101 and so on.
 pub fn stored(blocks: u32) -> v1::PublishEvent {
     v1::PublishEvent {
         r#type: v1::EventType::Stored.into(),

@@ -25,7 +25,8 @@ const MAX_ANSWER_BYTES: usize = 64 << 20;
 
 /// Returns the default configuration with a shorter `server.drain`, after applying `change`.
 ///
-/// Each shard costs CPU time even while idle, so only the full tier of tests runs the default number of shards.
+/// Each shard costs CPU time even while idle, so only the full tier of tests runs the default
+/// number of shards.
 pub fn config(change: impl FnOnce(&mut Config)) -> Config {
     raise_open_file_limit();
     let mut config = Config::defaults();
@@ -35,7 +36,8 @@ pub fn config(change: impl FnOnce(&mut Config)) -> Config {
     config
 }
 
-/// Raises the soft limit of open files to the hard one, as the binary does. The tests need more than the usual 1,024.
+/// Raises the soft limit of open files to the hard one, as the binary does. The tests need more
+/// than the usual 1,024.
 pub fn raise_open_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let limit = Rlimit {
@@ -45,7 +47,8 @@ pub fn raise_open_file_limit() {
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
-/// A node on a reserved port of `127.0.0.1`. Its clients use neither TLS nor a token, and connect at their first call.
+/// A node on a reserved port of `127.0.0.1`. Its clients use neither TLS nor a token, and connect
+/// at their first call.
 #[derive(Debug)]
 pub struct TestNode {
     /// The node, for checks of its internal state.
@@ -76,7 +79,8 @@ impl TestNode {
         Self::start_on(&ReservedPort::new().unwrap(), config).await
     }
 
-    /// Starts a node on a port that clients already know, such as the one that [`Self::stop`] has returned.
+    /// Starts a node on a port that clients already know, such as the one that [`Self::stop`] has
+    /// returned.
     ///
     /// # Errors
     /// Returns the reason why the node did not start.
@@ -93,7 +97,8 @@ impl TestNode {
         })
     }
 
-    /// Stops the node gracefully. Returns its port, which refuses connections for as long as the test keeps it.
+    /// Stops the node gracefully. Returns its port, which refuses connections for as long as the
+    /// test keeps it.
     ///
     /// # Panics
     /// Panics if a task of the node has failed.
@@ -106,7 +111,8 @@ impl TestNode {
         drop(self.query);
         drop(self.ingest);
         self.running.shutdown().await?;
-        // A process would release the lock when it exits. Here, the node's last task releases it a little later.
+        // A process would release the lock when it exits. Here, the node's last task releases it a
+        // little later.
         if let Some(data_dir) = data_dir
             && let Ok(lock) = File::open(data_dir.join("log/lock"))
         {
@@ -145,7 +151,8 @@ impl TestNode {
         (response.status, response.text())
     }
 
-    /// Sends a POST request with JSON. Returns status and body; a body that is not JSON becomes a JSON string.
+    /// Sends a POST request with JSON. Returns status and body; a body that is not JSON becomes a
+    /// JSON string.
     pub async fn post(&self, path: &str, body: &Value) -> (u16, Value) {
         let (status, text) = self.http("POST", path, body.to_string()).await;
         (
@@ -235,8 +242,8 @@ fn lazy_channel(address: SocketAddr) -> Channel {
         .connect_lazy()
 }
 
-/// Repeats a call while it is unavailable, and returns its first other result. In a cluster, a stall of the machine can
-/// cause an election at any time.
+/// Repeats a call while it is unavailable, and returns its first other result. In a cluster, a
+/// stall of the machine can cause an election at any time.
 ///
 /// # Errors
 /// Returns every status other than `Unavailable`.

@@ -9,7 +9,8 @@ use kvindex_testkit::http::Request;
 use kvindex_testkit::wait;
 use serde_json::Value;
 
-/// The `kvindex` binary at a path. Cargo tells the path only to the tests of the package that builds the binary.
+/// The `kvindex` binary at a path. Cargo tells the path only to the tests of the package that
+/// builds the binary.
 #[derive(Debug, Clone, Copy)]
 pub struct Binary {
     path: &'static str,
@@ -143,7 +144,8 @@ impl Process {
         Self { child, output }
     }
 
-    /// Returns the next line of the standard output, without its line break. Panics if the output has ended.
+    /// Returns the next line of the standard output, without its line break. Panics if the output
+    /// has ended.
     pub fn read_line(&mut self) -> String {
         let line = (&mut self.output).lines().next();
         line.expect("the process prints another line").unwrap()
@@ -207,7 +209,8 @@ impl ServerProcess {
         Finished::run(&mut self.command(arguments))
     }
 
-    /// Like [`Self::run`], and returns the standard output. Panics if the command fails or prints a warning.
+    /// Like [`Self::run`], and returns the standard output. Panics if the command fails or prints a
+    /// warning.
     pub fn ok(&self, arguments: &[&str]) -> String {
         let finished = self.run(arguments);
         assert!(

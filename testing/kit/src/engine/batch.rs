@@ -21,8 +21,8 @@ enum Kind {
 }
 
 impl Event {
-    /// Creates an event that stores a prompt's first blocks on the GPU. `tokens` is divided evenly among the blocks,
-    /// whose engine block hashes are `hashes`.
+    /// Creates an event that stores a prompt's first blocks on the GPU. `tokens` is divided evenly
+    /// among the blocks, whose engine block hashes are `hashes`.
     pub fn stored(hashes: &[u64], tokens: &[u32]) -> Self {
         Self {
             tokens: tokens.to_vec(),

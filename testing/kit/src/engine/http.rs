@@ -1,4 +1,5 @@
-//! The HTTP server of a scripted engine: it records each request and looks its path up in the script.
+//! The HTTP server of a scripted engine: it records each request and looks its path up in the
+//! script.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -105,7 +106,8 @@ async fn respond(
         headers,
         body,
     };
-    // Chosen before the request is recorded: a test that has seen the request may change the route for the next one.
+    // Chosen before the request is recorded: a test that has seen the request may change the route
+    // for the next one.
     let route = script.route(request.path());
     let is_authorized = script.is_authorized(&request);
     script.requests.lock().push(request.clone());

@@ -1,8 +1,8 @@
 //! An inference engine that does what a test tells it, over real HTTP and real ZeroMQ.
 //!
-//! A [`ScriptedEngine`] answers HTTP requests by a table of routes that the test may change at any time, and records
-//! the requests. Its [`EventSocket`] publishes KV events. Further data-parallel ranks, and engines of which a test needs
-//! only the events, are an [`EventSocket`] each.
+//! A [`ScriptedEngine`] answers HTTP requests by a table of routes that the test may change at any
+//! time, and records the requests. Its [`EventSocket`] publishes KV events. Further data-parallel
+//! ranks, and engines of which a test needs only the events, are an [`EventSocket`] each.
 //!
 //! ```text
 //! let engine = ScriptedEngine::start();
@@ -45,8 +45,9 @@ pub struct ScriptedEngine {
 }
 
 impl ScriptedEngine {
-    /// Starts an engine that describes itself as vLLM 0.34.0 does: it serves the model `llama`, has a cache of 4,096
-    /// tokens in blocks of 16, and publishes the events of rank 0 on [`Self::events`].
+    /// Starts an engine that describes itself as vLLM 0.34.0 does: it serves the model `llama`, has
+    /// a cache of 4,096 tokens in blocks of 16, and publishes the events of rank 0 on
+    /// [`Self::events`].
     pub fn start() -> Self {
         let engine = Self::without_routes();
         let models = json!({"data": [{"id": "llama", "owned_by": "vllm", "parent": null}]});
@@ -82,8 +83,8 @@ impl ScriptedEngine {
         &self.events
     }
 
-    /// Answers all requests for `path`, of any method, with `response`: for example a text, a [`Json`], a
-    /// [`StatusCode`], or a pair of a status and a body. `path` may be [`OTHER_PATHS`].
+    /// Answers all requests for `path`, of any method, with `response`: for example a text, a
+    /// [`Json`], a [`StatusCode`], or a pair of a status and a body. `path` may be [`OTHER_PATHS`].
     pub fn answer<R>(&self, path: &str, response: R)
     where
         R: IntoResponse + Clone + Send + Sync + 'static,
@@ -91,8 +92,9 @@ impl ScriptedEngine {
         self.answer_with(path, move |_| std::future::ready(response.clone()));
     }
 
-    /// Like [`Self::answer`], with a response that `respond` computes. It may wait first, or return a stream with
-    /// [`Body::from_stream`]. It must not block, because all requests share one thread.
+    /// Like [`Self::answer`], with a response that `respond` computes. It may wait first, or return
+    /// a stream with [`Body::from_stream`]. It must not block, because all requests share one
+    /// thread.
     pub fn answer_with<F>(&self, path: &str, respond: impl Fn(Request) -> F + Send + Sync + 'static)
     where
         F: Future<Output: IntoResponse> + Send + 'static,
@@ -122,7 +124,8 @@ impl ScriptedEngine {
         matching.cloned().collect()
     }
 
-    /// Closes the HTTP port and all its connections. The port stays reserved, so it refuses connections.
+    /// Closes the HTTP port and all its connections. The port stays reserved, so it refuses
+    /// connections.
     pub fn stop_http(&mut self) {
         self.server = None;
     }

@@ -1,4 +1,5 @@
-//! The ZeroMQ sockets of an engine's rank: one publishes batches, the other answers replay requests.
+//! The ZeroMQ sockets of an engine's rank: one publishes batches, the other answers replay
+//! requests.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +15,8 @@ const SUBSCRIBED: u8 = 1;
 /// The sequence number that ends a replay.
 const END_SEQ: u64 = u64::MAX;
 
-/// The publisher of one data-parallel rank. Like a real one, it drops messages while it has no subscriber.
+/// The publisher of one data-parallel rank. Like a real one, it drops messages while it has no
+/// subscriber.
 pub struct EventSocket {
     socket: Mutex<zmq::Socket>,
     address: SocketAddr,
@@ -79,7 +81,8 @@ impl EventSocket {
         endpoint(self.address)
     }
 
-    /// Waits for the next subscription, so that it receives all later messages. Each subscription ends one wait.
+    /// Waits for the next subscription, so that it receives all later messages. Each subscription
+    /// ends one wait.
     pub async fn wait_for_subscriber(&self) {
         wait::until("a subscription", async || self.take_subscription()).await;
     }
@@ -132,7 +135,8 @@ impl EventSocket {
         *self.socket.lock() = publisher();
     }
 
-    /// Stops the socket and binds its address again, as when the engine restarts. Sequence numbers start at 0 again.
+    /// Stops the socket and binds its address again, as when the engine restarts. Sequence numbers
+    /// start at 0 again.
     pub fn restart(&self) {
         self.stop();
         self.next_seq.store(0, Ordering::Relaxed);
@@ -207,7 +211,8 @@ impl ReplaySocket {
     }
 }
 
-/// Opens a socket in a context of its own, so that dropping it returns only when its port is closed.
+/// Opens a socket in a context of its own, so that dropping it returns only when its port is
+/// closed.
 fn open(kind: zmq::SocketType) -> zmq::Socket {
     let socket = zmq::Context::new().socket(kind).expect("a socket");
     socket.set_linger(0).expect("a valid option");
@@ -224,7 +229,8 @@ fn publisher() -> zmq::Socket {
 }
 
 fn bind(socket: &zmq::Socket, address: SocketAddr) {
-    // A child process that another test is starting holds a copy of the previous listener until it calls exec.
+    // A child process that another test is starting holds a copy of the previous listener until it
+    // calls exec.
     wait::until_blocking(format!("{address} is free"), || {
         socket.bind(&endpoint(address)).is_ok()
     });

@@ -88,7 +88,8 @@ async fn changes_of_the_manifest_are_served() {
     let api: Api<Pod> = Api::default_namespaced(Client::try_from(config).unwrap());
     let before = pods(&api).await;
     assert_eq!(names(&before), ["a", "b"]);
-    // An invalid file changes nothing. Then one container restarts, one pod is removed and one is added.
+    // An invalid file changes nothing. Then one container restarts, one pod is removed and one is
+    // added.
     replace(&file, "kind: [");
     let mut errors = BufReader::new(running.0.stderr.take().unwrap()).lines();
     assert!(errors.any(|line| {

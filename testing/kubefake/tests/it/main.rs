@@ -1,4 +1,5 @@
-//! Tests of the fake server. The conformance tests also run against the server in `KVINDEX_TEST_KUBECONFIG`.
+//! Tests of the fake server. The conformance tests also run against the server in
+//! `KVINDEX_TEST_KUBECONFIG`.
 #![allow(clippy::unwrap_used)]
 
 mod binary;

@@ -1,5 +1,5 @@
-//! A simple router without the client: it calls the blocking `Schedule` at any node, repeats that call, and reports the
-//! end to one node, once or twice.
+//! A simple router without the client: it calls the blocking `Schedule` at any node, repeats that
+//! call, and reports the end to one node, once or twice.
 
 use kvindex_client::v1;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Takes a caller's gRPC calls over the simulated network, and tells the checker what reaches a node. The planted bugs
-//! of scheduling are here too.
+//! Takes a caller's gRPC calls over the simulated network, and tells the checker what reaches a
+//! node. The planted bugs of scheduling are here too.
 
 use bytes::{BufMut, Bytes};
 use http_body_util::{BodyExt, Full};
@@ -31,7 +31,8 @@ const FRAME_HEAD_BYTES: usize = 5;
 /// A node keeps a decision for this long until its caller fetches it; see `PollDecisions`.
 const FETCH_TIME_MS: u64 = 2_500;
 
-/// The connections of one caller. It shares the machine of a node, and so that node's partitions and slow links.
+/// The connections of one caller. It shares the machine of a node, and so that node's partitions
+/// and slow links.
 #[derive(Debug)]
 pub(super) struct Connection {
     /// Weak, because a client's tasks may outlive the run.
@@ -120,7 +121,8 @@ impl Connection {
                     pending(),
                 ));
             }
-            // A call that its caller has given up is still on its way. The node then sees it cancelled.
+            // A call that its caller has given up is still on its way. The node then sees it
+            // cancelled.
             let (_is_awaited, cancelled) = oneshot::channel::<()>();
             let cancelled = async move { drop(cancelled.await) };
             match tokio::spawn(deliver(world, machine, node, call, cancelled)).await? {

@@ -1,5 +1,5 @@
-//! Routers that have their requests scheduled. They use the real client, and the real API of any node. Some leave while
-//! a request waits, some crash, and some repeat their calls.
+//! Routers that have their requests scheduled. They use the real client, and the real API of any
+//! node. Some leave while a request waits, some crash, and some repeat their calls.
 
 pub(crate) mod batch_job;
 mod blocking;
@@ -113,7 +113,8 @@ fn draw_request(world: &World, rng: &mut Rng) -> v1::ScheduleRequest {
     }
 }
 
-/// Returns the time after which a caller stops waiting for its decision, and whether that is its own choice.
+/// Returns the time after which a caller stops waiting for its decision, and whether that is its
+/// own choice.
 fn draw_patience(request: &v1::ScheduleRequest, rng: &mut Rng) -> (Duration, bool) {
     if rng.percent(LEAVING_PERCENT) {
         return (Duration::from_millis(rng.within(0..400)), true);
@@ -160,8 +161,8 @@ fn count_decision(world: &World, choice: &v1::ScheduleResponse) {
     });
 }
 
-/// A fault may keep a node from answering, or take the workers away. It cannot make a node call the request invalid, or
-/// say that it is over.
+/// A fault may keep a node from answering, or take the workers away. It cannot make a node call the
+/// request invalid, or say that it is over.
 fn check_error(world: &World, error: &CallError) {
     if let CallError::Refused { code, .. } = error
         && matches!(
@@ -189,7 +190,8 @@ fn announce(world: &World, client: &Client, rng: &mut Rng) -> Reservation {
     })
 }
 
-/// Plays the engine's response. Some responses outlast a lease, so that only renewals keep their reservations.
+/// Plays the engine's response. Some responses outlast a lease, so that only renewals keep their
+/// reservations.
 async fn respond(mut reservation: Reservation, rng: &mut Rng) {
     sleep(Duration::from_millis(rng.within(0..1_200))).await;
     match rng.below(20) {
@@ -202,8 +204,8 @@ async fn respond(mut reservation: Reservation, rng: &mut Rng) {
     reservation.end(Some(0), 100);
 }
 
-/// Sends some requests to the cluster after its recovery. Each must get a node's decision, and leave the ledger with its
-/// end, long before its lease runs out.
+/// Sends some requests to the cluster after its recovery. Each must get a node's decision, and
+/// leave the ledger with its end, long before its lease runs out.
 pub(crate) async fn run_last_requests(world: &Arc<World>) {
     let mut rng = Rng::of(world.plan.seed, "last requests");
     let client = Router::start(world, &mut rng).client;

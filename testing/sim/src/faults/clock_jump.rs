@@ -1,4 +1,5 @@
-//! Moves a node's wall clock back or ahead. The index treats time as data only, so only timestamps may differ.
+//! Moves a node's wall clock back or ahead. The index treats time as data only, so only timestamps
+//! may differ.
 
 use super::ActiveFault;
 

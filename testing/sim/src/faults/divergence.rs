@@ -1,5 +1,6 @@
-//! Changes the state of a shard on some nodes without a log entry, as a bug would. The nodes must notice it, and become
-//! equal again. The change drains a worker, because no invariant of the index depends on that.
+//! Changes the state of a shard on some nodes without a log entry, as a bug would. The nodes must
+//! notice it, and become equal again. The change drains a worker, because no invariant of the index
+//! depends on that.
 
 use kvindex_core::internal::replication::shard_of;
 use kvindex_core::replication::{Entry, LogPosition, ShardCommand, StateMachine};

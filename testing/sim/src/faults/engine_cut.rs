@@ -1,4 +1,5 @@
-//! Breaks the connection between one node and one engine. The other nodes still receive the engine's events.
+//! Breaks the connection between one node and one engine. The other nodes still receive the
+//! engine's events.
 
 use super::ActiveFault;
 

@@ -1,4 +1,5 @@
-//! Restarts an engine: empty cache, batch numbers from 0, and no message that announces the restart.
+//! Restarts an engine: empty cache, batch numbers from 0, and no message that announces the
+//! restart.
 
 use tokio::time::sleep;
 

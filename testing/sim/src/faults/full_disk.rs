@@ -1,5 +1,5 @@
-//! Makes every write fail. The process must stop instead of acknowledging entries that it could not store, and restarts
-//! when the disk has space again.
+//! Makes every write fail. The process must stop instead of acknowledging entries that it could not
+//! store, and restarts when the disk has space again.
 
 use super::ActiveFault;
 

@@ -1,4 +1,5 @@
-//! Fault injection, one file per fault. Each fault lasts for a time and is then repaired; several can overlap.
+//! Fault injection, one file per fault. Each fault lasts for a time and is then repaired; several
+//! can overlap.
 
 mod clock_jump;
 mod crash;
@@ -71,7 +72,8 @@ pub enum Kind {
     EngineCut,
     /// Batches are lost between engines and subscribers.
     EventGap,
-    /// An operator adds, removes, replaces or restarts nodes, changes votes, or transfers leadership.
+    /// An operator adds, removes, replaces or restarts nodes, changes votes, or transfers
+    /// leadership.
     Membership,
     /// A snapshot is taken at once and the log before it is purged.
     SnapshotNow,
@@ -129,8 +131,8 @@ impl ActiveFault {
         sleep(self.duration).await;
     }
 
-    /// Waits until the cluster is complete again, for at most [`MAX_POLLS`] polls. The end of the run checks it for
-    /// good.
+    /// Waits until the cluster is complete again, for at most [`MAX_POLLS`] polls. The end of the
+    /// run checks it for good.
     async fn wait_until_complete(&self) {
         for _ in 0..MAX_POLLS {
             sleep(POLL).await;

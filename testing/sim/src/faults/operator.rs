@@ -1,8 +1,8 @@
-//! An operator who follows docs/operations.md in random order and without pauses. The operator sees only what a real
-//! one sees: the answers of commands, readiness, and the list of nodes.
+//! An operator who follows docs/operations.md in random order and without pauses. The operator sees
+//! only what a real one sees: the answers of commands, readiness, and the list of nodes.
 //!
-//! The invariant is that no such sequence loses a shard's quorum. A lost quorum shows as a step that never ends, or as
-//! a shard without a leader afterwards.
+//! The invariant is that no such sequence loses a shard's quorum. A lost quorum shows as a step
+//! that never ends, or as a shard without a leader afterwards.
 
 use kvindex_core::replication::{NodeId, ReadLevel};
 use kvindex_server::cluster::{
@@ -22,9 +22,11 @@ use crate::rng::Rng;
 use crate::world::World;
 
 const INVARIANT: &str = "no operator's step loses a quorum";
-/// Time in which a step must end. All other faults end within 10 s, and a command may wait for 20 s.
+/// Time in which a step must end. All other faults end within 10 s, and a command may wait for
+/// 20 s.
 const STEP_TIMEOUT: Duration = Duration::from_secs(45);
-/// The operator starts no step later than this after the planned end of all faults, in milliseconds.
+/// The operator starts no step later than this after the planned end of all faults, in
+/// milliseconds.
 const OVERTIME_MS: u64 = 4_000;
 /// Interval at which the operator polls readiness.
 const POLL: Duration = Duration::from_millis(5);
@@ -42,7 +44,8 @@ enum Procedure {
     /// Two operators demote a node each, at the same time.
     DemoteTwo,
     Remove,
-    /// A node is lost. The operator removes it and a live one, and tries the live one first in half of all cases.
+    /// A node is lost. The operator removes it and a live one, and tries the live one first in half
+    /// of all cases.
     RemoveLostAndLive,
     /// Each node in turn is lost, and replaced at its address.
     ReplaceAll,
@@ -176,7 +179,8 @@ impl Operator<'_> {
     }
 
     async fn restart(&self, node: &Arc<Node>, procedure: Procedure) {
-        // The last voter, or one of two, can go only if it manages to leave, which another fault could prevent.
+        // The last voter, or one of two, can go only if it manages to leave, which another fault
+        // could prevent.
         let can_leave = self.world.nodes().len() >= 2 && self.world.plan.has_only_operators();
         let is_documented = match procedure {
             Procedure::ReplaceAll => self.can_spare_a_voter(),
@@ -219,7 +223,8 @@ impl Operator<'_> {
         }
     }
 
-    /// Sends a command to any node. Returns `None` if there is none, or if it is killed before it answers.
+    /// Sends a command to any node. Returns `None` if there is none, or if it is killed before it
+    /// answers.
     async fn send(&self, command: MemberCommand) -> Option<Result<(), MemberError>> {
         let target = self.pick(&self.world.members())?;
         let cluster = Arc::clone(&target.cluster);
@@ -308,8 +313,8 @@ impl Operator<'_> {
     }
 }
 
-/// The bug of [`Mutation::RemoveByDirectory`]: counts the voters of the directory instead of those of the shards, and
-/// returns before the shards have changed.
+/// The bug of [`Mutation::RemoveByDirectory`]: counts the voters of the directory instead of those
+/// of the shards, and returns before the shards have changed.
 async fn remove_by_directory(cluster: &Cluster, node: NodeId) -> Result<(), MemberError> {
     let directory = cluster.directory();
     if !directory

@@ -1,4 +1,5 @@
-//! Cuts the power of machines: the process ends and its unflushed writes are lost, except for a random prefix.
+//! Cuts the power of machines: the process ends and its unflushed writes are lost, except for a
+//! random prefix.
 
 use super::ActiveFault;
 

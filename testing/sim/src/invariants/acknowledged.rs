@@ -1,5 +1,5 @@
-//! An acknowledged write is applied at the acknowledged position and stays applied. A write that failed or has an
-//! unknown outcome may be present or absent.
+//! An acknowledged write is applied at the acknowledged position and stays applied. A write that
+//! failed or has an unknown outcome may be present or absent.
 
 use kvindex_core::replication::ShardId;
 use std::collections::BTreeMap;

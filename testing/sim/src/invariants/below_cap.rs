@@ -1,5 +1,5 @@
-//! With a memory cap, every node is below its cap at the end of the run, and evictions do not remove much more than
-//! needed.
+//! With a memory cap, every node is below its cap at the end of the run, and evictions do not
+//! remove much more than needed.
 
 use kvindex_core::Command;
 
@@ -22,9 +22,10 @@ impl Invariant for BelowCap {
         "below the memory cap"
     }
 
-    /// Evictions aim at 5 % below the lowest cap. Entry sizes are estimates and tables shrink by half, so only an index
-    /// below half of the lowest cap counts as over-evicted. A node that joins or restarts is small for another reason:
-    /// it lacks entries of other shards. The shards' leaders evict independently, so this checks their sum.
+    /// Evictions aim at 5 % below the lowest cap. Entry sizes are estimates and tables shrink by
+    /// half, so only an index below half of the lowest cap counts as over-evicted. A node that
+    /// joins or restarts is small for another reason: it lacks entries of other shards. The shards'
+    /// leaders evict independently, so this checks their sum.
     fn applied(&mut self, applied: &Applied<'_>, ledger: &Ledger) -> CheckResult {
         let replica = applied.replica;
         let at = applied.at.index;

@@ -1,5 +1,5 @@
-//! Replicas that have applied a shard up to the same entry hold the same data of it, whether from the log or from a
-//! snapshot.
+//! Replicas that have applied a shard up to the same entry hold the same data of it, whether from
+//! the log or from a snapshot.
 
 use kvindex_core::internal::replication::shard_of;
 use kvindex_core::replication::{LogPosition, ShardId};
@@ -52,7 +52,8 @@ fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
         .workers
         .iter()
         .filter(|worker| shard_of(&worker.definition.spec.id, shards) == shard)
-        // Only the fault `divergence` drains workers. The end of the run checks that the nodes have repaired it.
+        // Only the fault `divergence` drains workers. The end of the run checks that the nodes have
+        // repaired it.
         .map(|worker| RegisteredWorker {
             drained: false,
             ..worker.clone()

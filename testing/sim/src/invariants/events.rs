@@ -1,4 +1,5 @@
-//! Events that the checker receives: applied entries, acknowledgements, queries, answers, and register operations.
+//! Events that the checker receives: applied entries, acknowledgements, queries, answers, and
+//! register operations.
 
 use kvindex_core::ids::Generation;
 use kvindex_core::internal::replication::shard_of;

@@ -1,5 +1,5 @@
-//! The index holds exactly the engine's blocks if every batch was applied or if the coverage is complete; otherwise a
-//! subset of them.
+//! The index holds exactly the engine's blocks if every batch was applied or if the coverage is
+//! complete; otherwise a subset of them.
 
 use kvindex_core::Coverage;
 

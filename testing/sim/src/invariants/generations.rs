@@ -1,4 +1,5 @@
-//! A new generation starts without the blocks of earlier ones, and each generation matches a single run of the engine.
+//! A new generation starts without the blocks of earlier ones, and each generation matches a single
+//! run of the engine.
 
 use std::collections::BTreeSet;
 

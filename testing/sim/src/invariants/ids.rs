@@ -1,5 +1,5 @@
-//! A node id is assigned once, because it stands for the votes and entries of the node's data. A node that lost its
-//! data must join under a new id.
+//! A node id is assigned once, because it stands for the votes and entries of the node's data. A
+//! node that lost its data must join under a new id.
 
 use kvindex_core::replication::NodeId;
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! Every answer names the log entries that it is based on. Replaying the log up to them in the naive model must give
-//! the same answer.
+//! Every answer names the log entries that it is based on. Replaying the log up to them in the
+//! naive model must give the same answer.
 
 use kvindex_core::StreamId;
 use kvindex_core::replication::ShardId;

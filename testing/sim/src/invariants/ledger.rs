@@ -1,5 +1,5 @@
-//! Reference state of a run, kept outside the nodes: what the engines published, and the shards' logs as recorded when
-//! the first node applied each entry.
+//! Reference state of a run, kept outside the nodes: what the engines published, and the shards'
+//! logs as recorded when the first node applied each entry.
 
 use kvindex_core::command::{Batch, Change, StreamEvents};
 use kvindex_core::ids::{Generation, Registration};
@@ -78,8 +78,9 @@ pub(crate) struct StreamState {
     pub(crate) complete: bool,
     /// Runs of the engine that match this generation.
     pub(crate) runs: Option<BTreeSet<u64>>,
-    /// True if the generation mixes two runs of an engine without a replay socket: it restarted, and its batch numbers
-    /// continued where the previous run had ended, which a subscriber cannot detect.
+    /// True if the generation mixes two runs of an engine without a replay socket: it restarted,
+    /// and its batch numbers continued where the previous run had ended, which a subscriber cannot
+    /// detect.
     pub(crate) mixed: bool,
 }
 
@@ -90,7 +91,8 @@ pub(crate) struct Ledger {
     without_replay: BTreeSet<StreamId>,
     pub(crate) logs: BTreeMap<ShardId, BTreeMap<u64, Committed>>,
     pub(crate) stream_states: BTreeMap<StreamId, StreamState>,
-    /// Registered workers with their registration number, which is the log index of the registration.
+    /// Registered workers with their registration number, which is the log index of the
+    /// registration.
     registered: BTreeMap<WorkerId, (Registration, WorkerDefinition)>,
     /// Position of each command by its digest; the last one of equal commands.
     positions: BTreeMap<(ShardId, u64), u64>,
@@ -179,7 +181,8 @@ impl Ledger {
         self.logs.get(&shard)?.get(&index)
     }
 
-    /// Returns true if the entry is the latest of its log, so that [`Self::stream_states`] describe the state after it.
+    /// Returns true if the entry is the latest of its log, so that [`Self::stream_states`] describe
+    /// the state after it.
     pub(crate) fn is_latest(&self, shard: ShardId, index: u64) -> bool {
         self.logs
             .get(&shard)
@@ -255,8 +258,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Converts a worker change into index commands. Simulated workers never change their event source, and are never
-    /// cleared.
+    /// Converts a worker change into index commands. Simulated workers never change their event
+    /// source, and are never cleared.
     fn resolve(&mut self, change: HostCommand, at: LogPosition) -> Vec<Command> {
         match change {
             HostCommand::Worker(WorkerChange::Register {
@@ -362,7 +365,8 @@ impl Ledger {
         }
     }
 
-    /// Returns true if the command belongs to the current registration and generation. A later generation starts here.
+    /// Returns true if the command belongs to the current registration and generation. A later
+    /// generation starts here.
     fn enter(
         &mut self,
         stream: &StreamId,

@@ -1,8 +1,8 @@
-//! A linearizable read sees everything that was acknowledged, or seen by such a read, before it began. The same holds
-//! for lease reads while clocks run at the same rate.
+//! A linearizable read sees everything that was acknowledged, or seen by such a read, before it
+//! began. The same holds for lease reads while clocks run at the same rate.
 //!
-//! Log positions and batch numbers only grow, so this check is complete and takes linear time. Registers can take any
-//! value and are checked by a search in `registers`.
+//! Log positions and batch numbers only grow, so this check is complete and takes linear time.
+//! Registers can take any value and are checked by a search in `registers`.
 
 use kvindex_core::replication::{ReadLevel, ShardId};
 use kvindex_core::{Command, StreamId, WorkerId};
@@ -34,7 +34,8 @@ impl Floor {
 #[derive(Debug, Default)]
 pub(super) struct Linearizable {
     floor: Floor,
-    /// Workers that were unregistered. Their batch numbers may have restarted, so only log positions are compared.
+    /// Workers that were unregistered. Their batch numbers may have restarted, so only log
+    /// positions are compared.
     unregistered: BTreeSet<WorkerId>,
     pending: BTreeMap<u64, Floor>,
 }

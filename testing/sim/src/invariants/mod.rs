@@ -1,5 +1,5 @@
-//! Invariants, one file each. The checker receives everything that engines publish, nodes apply and clients see, and
-//! keeps the first violation.
+//! Invariants, one file each. The checker receives everything that engines publish, nodes apply and
+//! clients see, and keeps the first violation.
 
 mod acknowledged;
 mod below_cap;
@@ -158,7 +158,8 @@ impl Checker {
         self.state.lock().violation.clone()
     }
 
-    /// Records a violation of a rule that has no file here, for example that a cluster must recover.
+    /// Records a violation of a rule that has no file here, for example that a cluster must
+    /// recover.
     pub(crate) fn fail(&self, invariant: &'static str, detail: impl Into<String>) {
         self.record_violation(&mut self.state.lock(), invariant, detail.into());
     }

@@ -1,4 +1,5 @@
-//! All nodes apply the same entries at the same positions, in order, and applied entries never change.
+//! All nodes apply the same entries at the same positions, in order, and applied entries never
+//! change.
 
 use kvindex_core::replication::LogPosition;
 

@@ -1,4 +1,5 @@
-//! Batches of a worker are applied in order, each once. A batch is only skipped after a gap was declared.
+//! Batches of a worker are applied in order, each once. A batch is only skipped after a gap was
+//! declared.
 
 use kvindex_core::replication::ShardCommand;
 use kvindex_core::{Command, StreamId};

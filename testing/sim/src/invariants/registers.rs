@@ -1,6 +1,6 @@
-//! Clients' registers are linearizable: one order of all reads and writes explains every value and agrees with real
-//! time. Each register is checked separately with the algorithm of Wing and Gong, improved by Lowe. A write of unknown
-//! outcome may take effect at any later time, or never.
+//! Clients' registers are linearizable: one order of all reads and writes explains every value and
+//! agrees with real time. Each register is checked separately with the algorithm of Wing and Gong,
+//! improved by Lowe. A write of unknown outcome may take effect at any later time, or never.
 
 use kvindex_core::replication::ShardId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,7 +56,8 @@ impl Invariant for Registers {
                     .find(|operation| operation.writes && operation.value == value);
                 write.into_iter().for_each(|write| write.end = now);
             }
-            // A rejected write must never be visible. A read that returns its value finds no valid order.
+            // A rejected write must never be visible. A read that returns its value finds no valid
+            // order.
             RegisterEvent::WriteRejected { register, value } => {
                 let history = self.histories.entry(register).or_default();
                 history.retain(|operation| !(operation.writes && operation.value == value));

@@ -1,4 +1,5 @@
-//! The invariants of scheduled requests. They compare what the callers have sent with what the nodes hold.
+//! The invariants of scheduled requests. They compare what the callers have sent with what the
+//! nodes hold.
 //!
 //! | invariant | meaning |
 //! |---|---|
@@ -41,7 +42,8 @@ const CALL_TIME_MS: u64 = 500;
 /// Time in which the last requests end, and their leases run out.
 const DRAIN_TIME: Duration = Duration::from_secs(20);
 
-/// What became of the requests of some runs. A simulation in which no request waits would prove little.
+/// What became of the requests of some runs. A simulation in which no request waits would prove
+/// little.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestCounts {
     /// Requests that got a plan from a node.
@@ -108,7 +110,8 @@ struct Seen {
     enlisted_ages: BTreeMap<(u64, u64), u64>,
     /// The requests whose end has reached a node, with the first such node and its latest process.
     arrived_ends: BTreeMap<u64, (u64, u64)>,
-    /// The ends that were repeated after a restart of that node, which has lost its count and counts them anew.
+    /// The ends that were repeated after a restart of that node, which has lost its count and
+    /// counts them anew.
     ends_after_restart: u64,
     /// The part of them whose call was neither cancelled nor cut short by a crash.
     accepted_ends: BTreeSet<u64>,
@@ -127,11 +130,13 @@ struct Hold {
     longest_ms: u64,
 }
 
-/// Identifies the one scheduler that all nodes use. If it is equal at two times, no other one has decided in between.
+/// Identifies the one scheduler that all nodes use. If it is equal at two times, no other one has
+/// decided in between.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StableScheduler {
     node: u64,
-    /// For each process: its node, its run, the terms of its shards, and the calls that it could not forward.
+    /// For each process: its node, its run, the terms of its shards, and the calls that it could
+    /// not forward.
     processes: Vec<(u64, u64, Vec<u64>, u64)>,
 }
 
@@ -287,7 +292,8 @@ impl RequestChecker {
         }
     }
 
-    /// Waits until all callers have ended their requests and all ledgers are empty. Then checks the counts.
+    /// Waits until all callers have ended their requests and all ledgers are empty. Then checks the
+    /// counts.
     pub(crate) async fn finish(&self, world: &World) {
         let mut left = DRAIN_TIME;
         while let Some(detail) = self.remainder(world) {

@@ -15,7 +15,8 @@ use crate::trace::{Request, Trace};
 const ENGINES: usize = 8;
 const CACHE_BLOCKS: usize = 4000;
 const SESSIONS_PER_ENGINE: f64 = 12.0;
-/// When the fleet changes, and for how many seconds it is then measured. All sessions have started 15 minutes before.
+/// When the fleet changes, and for how many seconds it is then measured. All sessions have started
+/// 15 minutes before.
 const CHANGE_AT_S: f64 = 1500.0;
 const MEASURED_S: f64 = 120.0;
 
@@ -91,7 +92,8 @@ impl Site<'_> {
     }
 }
 
-/// Compares the time after each incident with the same time without one, on the first trace with sessions.
+/// Compares the time after each incident with the same time without one, on the first trace with
+/// sessions.
 ///
 /// # Errors
 /// Returns an error if no trace has sessions.

@@ -17,7 +17,8 @@ fn drafts(seeds: Range<u64>) -> impl Iterator<Item = Draft> {
     seeds.filter_map(move |seed| generator.draw(seed))
 }
 
-/// Returns sessions like those of coding agents: a long first prompt, and many turns that each add a few blocks.
+/// Returns sessions like those of coding agents: a long first prompt, and many turns that each add
+/// a few blocks.
 fn agents() -> Vec<Request> {
     let mut random = fastrand::Rng::with_seed(1);
     let mut requests = Vec::new();

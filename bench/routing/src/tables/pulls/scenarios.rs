@@ -14,11 +14,12 @@ use crate::tables::{Bench, distinct};
 
 /// Pulls have done harm if the mean time to first token is above this ratio.
 const HARM: f64 = 1.1;
-/// Each further run of a scenario has this share of the load of the run before. That is too little to matter, but it
-/// shifts the arrivals against the engines' steps, and thus changes all later choices.
+/// Each further run of a scenario has this share of the load of the run before. That is too little
+/// to matter, but it shifts the arrivals against the engines' steps, and thus changes all later
+/// choices.
 const LOAD_STEP: f64 = 0.9995;
-/// A scenario that seems to show harm is measured again with this many runs. A single burst can decide the mean of one
-/// run, which then varies by 20 % without any pull.
+/// A scenario that seems to show harm is measured again with this many runs. A single burst can
+/// decide the mean of one run, which then varies by 20 % without any pull.
 const CONFIRMING_RUNS: u16 = 20;
 
 /// One scenario with and without pulls.
@@ -29,7 +30,8 @@ pub(crate) struct PullComparison {
     pub(crate) description: String,
     pub(crate) with_pulls: Outcome,
     without_pulls: Outcome,
-    /// The ratio of the means over [`CONFIRMING_RUNS`]; `None` if the first runs have shown no harm.
+    /// The ratio of the means over [`CONFIRMING_RUNS`]; `None` if the first runs have shown no
+    /// harm.
     confirmed_ratio: Option<f64>,
 }
 

@@ -11,11 +11,14 @@ use crate::tables::Bench;
 use crate::tables::cells::{Cell, CellOptions};
 use crate::trace::{Trace, with_sessions};
 
-/// Sessions are measured for at most this many seconds ÷ the engines, which is 10 minutes with 64 engines.
+/// Sessions are measured for at most this many seconds ÷ the engines, which is 10 minutes with 64
+/// engines.
 const MAX_ENGINE_SECONDS: f64 = 38_400.0;
-/// A run needs this many sessions for each concurrent one, or none would be left at the end of that time.
+/// A run needs this many sessions for each concurrent one, or none would be left at the end of that
+/// time.
 const SESSION_RESERVE: f64 = 2.0;
-/// Sessions for each engine on small caches. Their prompts no longer fit into the host tiers from about 14 on.
+/// Sessions for each engine on small caches. Their prompts no longer fit into the host tiers from
+/// about 14 on.
 const CROWDS: [u32; 3] = [8, 12, 14];
 
 /// What is compared.
@@ -93,7 +96,8 @@ impl<'a> Case<'a> {
     }
 }
 
-/// Compares each cell with and without pulls. An engine has the load that it has in a cell of eight.
+/// Compares each cell with and without pulls. An engine has the load that it has in a cell of
+/// eight.
 ///
 /// # Errors
 /// Returns an error if a request does not fit into the small cache, or if no cell is selected.
