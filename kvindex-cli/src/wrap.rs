@@ -1,30 +1,25 @@
 //! Wraps text to the width of the terminal.
 
+use textwrap::core::{Word, break_words};
+use textwrap::wrap_algorithms::wrap_first_fit;
 use unicode_width::UnicodeWidthStr;
 
 /// Wraps a text to lines of at most `max_width` columns. Longer words are split. A command in
 /// backticks stays on one line if it fits, and so does a number with its percent sign.
 pub(crate) fn wrapped(text: &str, max_width: usize) -> Vec<String> {
     let max_width = max_width.max(8);
-    let mut lines = vec![String::new()];
-    for word in words(text, max_width) {
-        let mut rest = word;
-        while let Some(line) = lines.last_mut() {
-            let blank = usize::from(!line.is_empty());
-            if line.width() + blank + rest.width() <= max_width {
-                line.push_str(if blank == 1 { " " } else { "" });
-                line.push_str(rest);
-                break;
-            }
-            if line.is_empty() {
-                let (part, left) = rest.split_at(fitting_len(rest, max_width));
-                line.push_str(part);
-                rest = left;
-            }
-            lines.push(String::new());
-        }
-    }
-    lines
+    let spaced = words(text, max_width).into_iter().map(|text| {
+        let mut word = Word::from(text);
+        word.whitespace = " ";
+        word
+    });
+    let fragments = break_words(spaced, max_width);
+    let join = |line: &[Word<'_>]| {
+        let parts = line.iter().flat_map(|word| [word.word, word.whitespace]);
+        parts.collect::<String>().trim_end().to_owned()
+    };
+    let lines = wrap_first_fit(&fragments, &[max_width as f64]);
+    lines.into_iter().map(join).collect()
 }
 
 /// Splits a text at white space, except before a percent sign and within a command of at most
@@ -50,23 +45,6 @@ fn words(text: &str, max_width: usize) -> Vec<&str> {
         rest = rest[end..].trim_start();
     }
     words
-}
-
-/// Returns the length in bytes of the longest prefix that fits, which is at least one character.
-fn fitting_len(text: &str, max_width: usize) -> usize {
-    let mut end = 0;
-    for (at, c) in text.char_indices() {
-        let after = at + c.len_utf8();
-        if end > 0
-            && text
-                .get(..after)
-                .is_some_and(|part| part.width() > max_width)
-        {
-            break;
-        }
-        end = after;
-    }
-    end
 }
 
 #[cfg(test)]
