@@ -178,7 +178,7 @@ def overview_rows():
     figure = "CPU time of a JSON query with 100,000 tokens"
     yield row(service, figure, "Dynamo's indexer", result["÷ Dynamo"])
 
-    router = "[router](#will-my-first-token-come-sooner)"
+    router = "[router](#will-my-ttft-be-lower)"
     arena = load("arena.json")["tables"]
     for name, peer in (
         ("round robin", "round robin"),
@@ -263,7 +263,7 @@ def gateway_rows():
     gateways = {
         "envoy": "Envoy alone, with round robin",
         "smg": "SMG",
-        "one-command": "kvindex's router with its node inside",
+        "one-command": "kvindex's router with its embedded node",
         "router": "kvindex's router and a separate node",
         "picker": "kvindex's picker and node, with Envoy",
     }

@@ -39,7 +39,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let folder = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(folder.join("kvindex.v1.bin"), descriptors.encode_to_vec())?;
     let enums = descriptors.file.iter().flat_map(|file| &file.enum_type);
-    std::fs::write(folder.join("words.rs"), String::from_iter(enums.map(words)))?;
+    std::fs::write(
+        folder.join("words.rs"),
+        enums.map(words).collect::<String>(),
+    )?;
     // Generate no server code, because the node serves the public API from its own table of calls.
     let mut build = configure().build_server(false);
     if !cfg!(feature = "server") {
@@ -80,7 +83,7 @@ fn request_messages(descriptors: &FileDescriptorSet) -> BTreeSet<String> {
         .iter()
         .flat_map(|file| &file.service)
         .flat_map(|service| &service.method);
-    let mut open = Vec::from_iter(methods.map(|method| method.input_type()));
+    let mut open: Vec<_> = methods.map(|method| method.input_type()).collect();
     let mut found = BTreeSet::new();
     while let Some(name) = open.pop() {
         let mut messages = descriptors.file.iter().flat_map(|file| &file.message_type);
@@ -113,7 +116,7 @@ fn words(descriptor: &EnumDescriptorProto) -> String {
     format!(
         "words!({}, {:?});\n",
         descriptor.name(),
-        Vec::from_iter(words)
+        words.into_iter().collect::<Vec<_>>()
     )
 }
 

@@ -295,8 +295,8 @@ def interval(ratios):
 
 def verdict(low, high):
     if low is None or low <= 1 <= high:
-        return "level"
-    return "sooner" if high < 1 else "later"
+        return "no significant difference"
+    return "lower" if high < 1 else "higher"
 
 
 def with_interval(name, ratio, low, high):
@@ -306,7 +306,7 @@ def with_interval(name, ratio, low, high):
 def total_row(rows):
     """Returns the result of all loads. `rows` compare one router with the best peer of each."""
     ratio = geometric_mean(row["TTFT ÷ peer"] for row in rows)
-    later = sum(row["result"] == "later" for row in rows)
+    later = sum(row["result"] == "higher" for row in rows)
     return {
         "router": rows[0]["router"],
         "TTFT ÷ best peer, geometric mean": ratio,

@@ -1,4 +1,4 @@
-# The router with a node inside:
+# The router with an embedded node:
 #   ENGINES="10.0.0.7:8000 10.0.0.8:8000" docker compose -f deploy/compose/router.yaml up
 # Load the image of deploy/release first: docker load -i kvindex-0.1.0-image-amd64.tar.
 name: kvindex-router

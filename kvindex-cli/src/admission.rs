@@ -9,14 +9,14 @@ pub(crate) fn describe(admission: &v1::ModelAdmission) -> String {
         "holds nothing back at present".into()
     } else {
         format!(
-            "has {} conversations admitted, and {} waiting for room",
+            "has {} conversations admitted, and {} waiting for free capacity",
             admission.admitted_conversations, admission.waiting_conversations
         )
     };
     match admission.ranks_without_capacity {
         0 => state,
         count => format!(
-            "{state}; it cannot protect {count} engines, because they have not told the size of their cache"
+            "{state}; it cannot protect {count} engines, because they have not reported the size of their cache"
         ),
     }
 }

@@ -155,7 +155,7 @@ pub(crate) fn token(file: Option<&Path>) -> anyhow::Result<Option<String>> {
 
 /// Returns the client configuration for a comma-separated list of addresses.
 pub(crate) fn nodes(addresses: &str) -> ClientConfig {
-    ClientConfig::of(addresses.split(',').map(str::trim))
+    ClientConfig::from_servers(addresses.split(',').map(str::trim))
 }
 
 /// Returns the client configuration for the server flags.

@@ -1,15 +1,16 @@
 //! Parses engine addresses given on the command line.
 
+use anyhow::anyhow;
 use kvindex_core::command::GapPolicy;
 use kvindex_engines::EngineAddress;
 use kvindex_engines::workers::RawWorker;
 
 /// Parses `HOST:PORT`, or an API base URL such as `http://10.0.0.7:8000/v1`.
-pub(crate) fn parse(text: &str) -> Result<EngineAddress, String> {
+pub(crate) fn parse(text: &str) -> anyhow::Result<EngineAddress> {
     let url = text.trim_end_matches('/');
     let url = url.strip_suffix("/v1").unwrap_or(url);
     let address = EngineAddress::parse(url).or_else(|error| {
-        let with_port = format!("{url}:{}", default_port(url).ok_or(&error)?);
+        let with_port = format!("{url}:{}", default_port(url).ok_or(error)?);
         EngineAddress::parse(&with_port).map_err(|_| error)
     })?;
     let worker = RawWorker {
@@ -18,7 +19,7 @@ pub(crate) fn parse(text: &str) -> Result<EngineAddress, String> {
     };
     worker
         .check(GapPolicy::Purge)
-        .map_err(|error| error.message)?;
+        .map_err(|error| anyhow!(error.message))?;
     Ok(address)
 }
 

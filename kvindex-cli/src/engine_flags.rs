@@ -9,7 +9,7 @@ use kvindex_engines::engine_command;
 const MODEL: &str = "MODEL";
 
 /// Converts the API's engine kind, which defaults to vLLM.
-pub(crate) fn kind_of(engine: v1::EngineKind) -> EngineKind {
+pub(crate) fn engine_kind(engine: v1::EngineKind) -> EngineKind {
     match engine {
         v1::EngineKind::Unspecified | v1::EngineKind::Vllm => EngineKind::Vllm,
         v1::EngineKind::Sglang => EngineKind::Sglang,

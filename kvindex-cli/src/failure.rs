@@ -65,7 +65,7 @@ impl Failure {
     pub(crate) fn symptom(&self) -> Option<Symptom> {
         match self {
             Self::Unreachable { .. } => Some(Symptom::NoAnswer),
-            Self::Refused { code, message, .. } => Symptom::of_refusal(*code, message),
+            Self::Refused { code, message, .. } => Symptom::from_refusal(*code, message),
             Self::Usage(_) | Self::WrongServer(_) | Self::NoApiServer(_) | Self::NoMatch(_) => None,
         }
     }

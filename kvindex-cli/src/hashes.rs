@@ -1,6 +1,8 @@
 //! The notation of block hashes on the command line: 16 hexadecimal digits, such as
 //! `2d7d9303707b5a37`.
 
+use anyhow::anyhow;
+
 const DIGITS: usize = 16;
 
 /// Formats a hash as every command prints it.
@@ -12,7 +14,7 @@ pub(crate) fn format(hash: u64) -> String {
 /// with a `0x` prefix.
 ///
 /// The notation is chosen for the whole list, because one decimal hash in 2,000 has 16 digits too.
-pub(crate) fn parse_list(words: &[&str]) -> Result<Vec<u64>, String> {
+pub(crate) fn parse_list(words: &[&str]) -> anyhow::Result<Vec<u64>> {
     let is_hexadecimal = words.iter().all(|word| word.len() == DIGITS);
     let parse_word = |word: &&str| {
         let parsed = match word.strip_prefix("0x") {
@@ -21,7 +23,7 @@ pub(crate) fn parse_list(words: &[&str]) -> Result<Vec<u64>, String> {
             None => word.parse(),
         };
         parsed.map_err(|_| {
-            format!(
+            anyhow!(
                 "{word:?} is not a hash; write each with {DIGITS} hexadecimal digits, or each as a decimal number up to {}",
                 u64::MAX
             )
@@ -31,7 +33,7 @@ pub(crate) fn parse_list(words: &[&str]) -> Result<Vec<u64>, String> {
 }
 
 /// Parses one hash.
-pub(crate) fn parse(word: &str) -> Result<u64, String> {
+pub(crate) fn parse(word: &str) -> anyhow::Result<u64> {
     parse_list(&[word]).map(|hashes| hashes[0])
 }
 
@@ -49,7 +51,7 @@ mod tests {
         for notation in notations {
             let words = hashes.map(notation);
             let words = words.each_ref().map(String::as_str);
-            assert_eq!(parse_list(&words), Ok(hashes.to_vec()), "{words:?}");
+            assert_eq!(parse_list(&words).ok(), Some(hashes.to_vec()), "{words:?}");
         }
         assert!(parse("2d7d").is_err());
     }

@@ -70,13 +70,12 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
             output::line("no model found; `kvindex workers` lists the registered ones")?;
         }
         Output::Table => {
-            let width = OutputStyle::of_stdout().width.min(100);
-            let sections = Vec::from_iter(
-                response
-                    .models
-                    .iter()
-                    .map(|hits| section(hits, &schedules, minutes, width)),
-            );
+            let width = OutputStyle::for_stdout().width.min(100);
+            let sections: Vec<_> = response
+                .models
+                .iter()
+                .map(|hits| section(hits, &schedules, minutes, width))
+                .collect();
             output::line(&sections.join("\n\n\n"))?;
         }
     }
@@ -84,11 +83,11 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) fn model_name(hits: &v1::ModelHits) -> String {
-    name_of(&hits.tenant, &hits.model)
+    model_label(&hits.tenant, &hits.model)
 }
 
 /// Returns `model M`, with the tenant unless that is the default.
-pub(crate) fn name_of(tenant: &str, model: &str) -> String {
+pub(crate) fn model_label(tenant: &str, model: &str) -> String {
     let of_tenant = if tenant == kvindex_core::worker::DEFAULT_TENANT {
         String::new()
     } else {

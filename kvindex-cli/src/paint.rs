@@ -33,7 +33,7 @@ pub(crate) struct OutputStyle {
 
 impl OutputStyle {
     /// Detects the width and colour support of standard output.
-    pub(crate) fn of_stdout() -> Self {
+    pub(crate) fn for_stdout() -> Self {
         let is_terminal = std::io::stdout().is_terminal();
         let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let colours = is_terminal

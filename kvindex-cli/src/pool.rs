@@ -59,9 +59,12 @@ pub(crate) fn run(args: PoolArgs, format: Output) -> anyhow::Result<ExitCode> {
             .await?;
         let check = pool::check(pool, &loaded.config.discovery, &tokens, args.max_keys);
         let check = tokio::time::timeout(TIMEOUT, check).await;
-        check
-            .unwrap_or_else(|_| Err(format!("the master did not answer within {TIMEOUT:?}")))
-            .map_err(anyhow::Error::msg)
+        match check {
+            Ok(result) => Ok(result?),
+            Err(_) => Err(anyhow::anyhow!(
+                "the master did not answer within {TIMEOUT:?}"
+            )),
+        }
     })?;
 
     match format {

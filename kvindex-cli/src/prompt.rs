@@ -1,6 +1,6 @@
 //! Flags of `match` and `explain` that define the prompt and select workers.
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args};
 use kvindex_client::v1::{self, PromptItem};
@@ -255,7 +255,7 @@ impl PromptArgs {
             .into_iter()
             .map(|worker| worker.model)
             .collect();
-        match Vec::from_iter(models).as_slice() {
+        match models.into_iter().collect::<Vec<_>>().as_slice() {
             [] => Err(Failure::NoMatch("no workers are registered for this tenant".into()).into()),
             [only] => Ok(only.clone()),
             several => Err(failure::usage(format!(
@@ -274,9 +274,9 @@ impl PromptArgs {
         if let Some(hash) = self.prefix {
             Ok(PromptInput::HotPrefix(hash))
         } else if let Some(list) = &self.sequence_hashes {
-            hashes_of("--sequence-hashes", list).map(PromptInput::SequenceHashes)
+            parse_hashes("--sequence-hashes", list).map(PromptInput::SequenceHashes)
         } else if let Some(list) = &self.engine_hashes {
-            hashes_of("--engine-hashes", list).map(PromptInput::EngineHashes)
+            parse_hashes("--engine-hashes", list).map(PromptInput::EngineHashes)
         } else if let Some(given) = &self.text {
             text("--text", given.clone())
         } else if let Some(path) = &self.text_file {
@@ -284,9 +284,9 @@ impl PromptArgs {
         } else if let Some(path) = &self.request {
             PromptInput::from_json(&read_text("--request", path)?).context("--request")
         } else if let Some(path) = &self.tokens_file {
-            tokens_of("--tokens-file", &read_text("--tokens-file", path)?)
+            parse_tokens("--tokens-file", &read_text("--tokens-file", path)?)
         } else {
-            tokens_of("--tokens", self.tokens.as_deref().unwrap_or_default())
+            parse_tokens("--tokens", self.tokens.as_deref().unwrap_or_default())
         }
     }
 }
@@ -453,7 +453,7 @@ impl PromptConverter<'_> {
                 code: Code::FailedPrecondition,
                 message,
             } => {
-                anyhow::anyhow!(message)
+                anyhow!(message)
             }
             error => failure::from_call(self.server, error),
         })
@@ -493,7 +493,7 @@ pub(crate) fn unresolved_hash(hash: u64) -> anyhow::Error {
     .into()
 }
 
-fn tokens_of(flag: &str, text: &str) -> anyhow::Result<PromptInput> {
+fn parse_tokens(flag: &str, text: &str) -> anyhow::Result<PromptInput> {
     let number = |word: &str| {
         word.parse().map_err(|_| {
             failure::usage(format!(
@@ -552,7 +552,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
         .filter(|word| !word.is_empty())
 }
 
-fn hashes_of(flag: &str, text: &str) -> anyhow::Result<Vec<u64>> {
+fn parse_hashes(flag: &str, text: &str) -> anyhow::Result<Vec<u64>> {
     let words: Vec<&str> = words(text).collect();
     if words.is_empty() {
         return Err(failure::usage(format!(
@@ -563,7 +563,7 @@ fn hashes_of(flag: &str, text: &str) -> anyhow::Result<Vec<u64>> {
 }
 
 /// Parses `ID:OFFSET:LENGTH`. Splits from the end, because the ID may contain colons.
-fn parse_item(text: &str) -> Result<PromptItem, String> {
+fn parse_item(text: &str) -> anyhow::Result<PromptItem> {
     let mut parts = text.rsplitn(3, ':');
     let length = parts.next();
     let offset = parts.next();
@@ -571,10 +571,10 @@ fn parse_item(text: &str) -> Result<PromptItem, String> {
     let number = |name: &str, text: Option<&str>| {
         text.unwrap_or_default()
             .parse()
-            .map_err(|_| format!("{name} must be a number of tokens, 0 or more"))
+            .map_err(|_| anyhow!("{name} must be a number of tokens, 0 or more"))
     };
     match identifier {
-        None | Some("") => Err("must be ID:OFFSET:LENGTH, such as 4f1c:12:576".into()),
+        None | Some("") => Err(anyhow!("must be ID:OFFSET:LENGTH, such as 4f1c:12:576")),
         Some(identifier) => Ok(PromptItem {
             identifier: identifier.into(),
             offset: number("OFFSET", offset)?,
@@ -584,10 +584,10 @@ fn parse_item(text: &str) -> Result<PromptItem, String> {
 }
 
 /// Parses `KEY=VALUE`.
-pub(crate) fn parse_label(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_label(text: &str) -> anyhow::Result<(String, String)> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.into(), value.into())),
-        _ => Err("must be KEY=VALUE".into()),
+        _ => Err(anyhow!("must be KEY=VALUE")),
     }
 }
 

@@ -112,7 +112,7 @@ fn has_arrived(signal: &mut Signal) -> bool {
     signal.recv().now_or_never().is_some()
 }
 
-fn parse_max_size(text: &str) -> Result<usize, String> {
+fn parse_max_size(text: &str) -> Result<usize, kvindex_server::config::InvalidValue> {
     parse_size(text, 1 << 10..=MAX_TOTAL_BYTES)
 }
 

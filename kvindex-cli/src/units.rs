@@ -1,32 +1,33 @@
 //! Parsers for duration and size flags. Values take units, as in the configuration file.
 
+use anyhow::anyhow;
 use kvindex_server::config::{parse_duration, parse_size};
 use std::time::Duration;
 
 /// Parses a duration from `MIN_MS` to `MAX_MS` milliseconds.
 pub(crate) fn duration<const MIN_MS: u64, const MAX_MS: u64>(
     text: &str,
-) -> Result<Duration, String> {
-    parse_duration(text, MIN_MS..=MAX_MS)
+) -> anyhow::Result<Duration> {
+    Ok(parse_duration(text, MIN_MS..=MAX_MS)?)
 }
 
 /// Parses a duration of up to a day, or 0.
-pub(crate) fn wait(text: &str) -> Result<Duration, String> {
+pub(crate) fn wait(text: &str) -> anyhow::Result<Duration> {
     duration::<0, 86_400_000>(text)
 }
 
 /// Parses a size of up to 1 MiB, or 0.
-pub(crate) fn text_size(text: &str) -> Result<usize, String> {
-    parse_size(text, 0..=1 << 20)
+pub(crate) fn text_size(text: &str) -> anyhow::Result<usize> {
+    Ok(parse_size(text, 0..=1 << 20)?)
 }
 
 /// Parses a duration of at least a second.
-pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
+pub(crate) fn time_limit(text: &str) -> anyhow::Result<Duration> {
     duration::<1000, { u64::MAX }>(text)
-        .map_err(|_| "must be at least 1s, written with a unit as in 10s, 5m or 3h".to_owned())
+        .map_err(|_| anyhow!("must be at least 1s, written with a unit as in 10s, 5m or 3h"))
 }
 
 /// Parses a size of at least 1 MiB.
-pub(crate) fn memory(text: &str) -> Result<usize, String> {
-    parse_size(text, 1 << 20..=1 << 44)
+pub(crate) fn memory(text: &str) -> anyhow::Result<usize> {
+    Ok(parse_size(text, 1 << 20..=1 << 44)?)
 }

@@ -34,7 +34,7 @@ pub(crate) enum Symptom {
 
 impl Symptom {
     /// Classifies a refused call. Returns `None` if only a node would return this error.
-    pub(crate) fn of_refusal(code: Code, message: &str) -> Option<Self> {
+    pub(crate) fn from_refusal(code: Code, message: &str) -> Option<Self> {
         // For a non-gRPC response, tonic derives the code from the HTTP status and notes that in
         // the message.
         let is_http = ["protocol error", "HTTP status code"]

@@ -42,15 +42,17 @@ pub(crate) enum QuerySize {
 }
 
 impl QuerySize {
-    pub(crate) fn of<'a>(requests: impl IntoIterator<Item = &'a v1::MatchRequest>) -> Self {
-        Self::of_prompts(
+    pub(crate) fn from_requests<'a>(
+        requests: impl IntoIterator<Item = &'a v1::MatchRequest>,
+    ) -> Self {
+        Self::from_prompts(
             requests
                 .into_iter()
                 .filter_map(|request| request.prompt.as_ref()),
         )
     }
 
-    pub(crate) fn of_prompts<'a>(prompts: impl IntoIterator<Item = &'a v1::Prompt>) -> Self {
+    pub(crate) fn from_prompts<'a>(prompts: impl IntoIterator<Item = &'a v1::Prompt>) -> Self {
         let length = |prompt: &v1::Prompt| {
             let hashes = prompt.sequence_hashes.len() + prompt.engine_block_hashes.len();
             prompt.token_ids.len() + prompt.token_ids_le.len() / size_of::<u32>() + hashes

@@ -14,7 +14,7 @@ fn client(endpoints: usize, hedge: Hedge) -> Client {
     fastrand::seed(kvindex_testkit::seed());
     let names = (1..=endpoints).map(|port| format!("http://127.0.0.1:{port}"));
     // Disable probes: nothing listens on these ports.
-    let config = ClientConfig::of(names)
+    let config = ClientConfig::from_servers(names)
         .probe_interval(Duration::from_secs(3600))
         .hedge(hedge);
     Client::connect(config.routing_timeout(Duration::from_secs(2))).unwrap()
@@ -84,7 +84,7 @@ async fn hedged_call_counts_as_an_attempt() {
 #[tokio::test(start_paused = true)]
 async fn stale_answer_is_returned_if_the_next_endpoint_refuses() {
     let names = ["http://127.0.0.1:1", "http://127.0.0.1:2"];
-    let config = ClientConfig::of(names)
+    let config = ClientConfig::from_servers(names)
         .probe_interval(Duration::from_secs(3600))
         .hedge(Hedge::Off);
     let client = Client::connect(config.max_age(MS)).unwrap();
@@ -125,7 +125,8 @@ async fn only_timeouts_of_ordinary_queries_exclude_a_node() {
         (LARGE_QUERY, EndpointState::Broken),
     ] {
         let client = client(1, Hedge::Off);
-        let size = QuerySize::of([&(&PromptTokens::new("llama", &vec![1; tokens])).into()]);
+        let size =
+            QuerySize::from_requests([&(&PromptTokens::new("llama", &vec![1; tokens])).into()]);
         for _ in 0..30 {
             client
                 .routing_call(size, |_| std::future::pending(), fresh)

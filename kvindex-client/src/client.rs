@@ -53,7 +53,7 @@ impl Client {
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), kvindex_client::ConnectError> {
-    /// let client = Client::connect(ClientConfig::of(["127.0.0.1:9590", "127.0.0.1:9591"]))?;
+    /// let client = Client::connect(ClientConfig::from_servers(["127.0.0.1:9590", "127.0.0.1:9591"]))?;
     /// assert_eq!(client.stats().endpoints.len(), 2);
     /// # Ok(())
     /// # }

@@ -89,7 +89,7 @@ impl ClientConfig {
     /// port is 9590, and the client uses TLS if a [CA](Self::ca) is set.
     #[must_use]
     pub fn new(server: impl Into<String>) -> Self {
-        Self::of([server])
+        Self::from_servers([server])
     }
 
     /// Creates a configuration for several nodes of one cluster. For each call the client draws two
@@ -100,13 +100,13 @@ impl ClientConfig {
     /// use kvindex_client::{ClientConfig, Hedge};
     /// use std::time::Duration;
     ///
-    /// let config = ClientConfig::of(["http://10.0.0.1:9590", "http://10.0.0.2:9590", "http://10.0.0.3:9590"])
+    /// let config = ClientConfig::from_servers(["http://10.0.0.1:9590", "http://10.0.0.2:9590", "http://10.0.0.3:9590"])
     ///     .hedge(Hedge::After(Duration::from_millis(3)))
     ///     .max_age(Duration::from_secs(2));
     /// assert_eq!(config.servers().len(), 3);
     /// ```
     #[must_use]
-    pub fn of(servers: impl IntoIterator<Item = impl Into<String>>) -> Self {
+    pub fn from_servers(servers: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             servers: servers.into_iter().map(Into::into).collect(),
             routing_timeout: DEFAULT_ROUTING_TIMEOUT,

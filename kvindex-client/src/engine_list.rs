@@ -93,7 +93,7 @@ pub struct EngineSelection {
 impl EngineList {
     /// Creates a list, or returns `None` if there is no engine.
     pub fn new<'a>(engines: impl IntoIterator<Item = ListedEngine<'a>>) -> Option<Self> {
-        let engines = Vec::from_iter(engines);
+        let engines: Vec<_> = engines.into_iter().collect();
         if engines.is_empty() {
             return None;
         }
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn exclusion_names_its_engine_however_the_sets_are_ordered() {
-        let names = Vec::from_iter((0..30).map(|number| format!("engine-{number}")));
+        let names: Vec<_> = (0..30).map(|number| format!("engine-{number}")).collect();
         let engines = names.iter().zip(0..).map(|(name, number)| ListedEngine {
             name,
             dp_rank: Some(number % 3),
@@ -198,7 +198,7 @@ mod tests {
             pd_group: None,
         });
         let list = EngineList::new(engines).expect("the list has engines");
-        let sent = Vec::from_iter(list.0.sets.iter().flat_map(|set| &set.names));
+        let sent: Vec<_> = list.0.sets.iter().flat_map(|set| &set.names).collect();
         for (position, name) in names.iter().enumerate() {
             let excluded = list.without([position, names.len()]).excluded;
             assert_eq!(excluded.len(), 1);

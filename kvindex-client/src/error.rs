@@ -141,7 +141,7 @@ impl CallVerdict {
     }
 
     /// Classifies a failed call that had the given timeout.
-    pub(crate) fn of(status: &Status, error: &CallError, timeout: Duration) -> Self {
+    pub(crate) fn from_status(status: &Status, error: &CallError, timeout: Duration) -> Self {
         let code = status.code();
         // An overloaded node sends a pushback time; a node that rejects an oversized query does
         // not.
@@ -199,7 +199,7 @@ pub(crate) async fn with_timeout<T>(
         }
         Ok(Err(status)) => {
             let error = CallError::from_status(&status);
-            let verdict = CallVerdict::of(&status, &error, after);
+            let verdict = CallVerdict::from_status(&status, &error, after);
             Err((error, verdict))
         }
         Err(_) => Err((CallError::TimedOut { after }, CallVerdict::timed_out())),

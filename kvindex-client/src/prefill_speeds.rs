@@ -36,9 +36,9 @@ impl PrefillSpeeds {
         let Some(prompt) = &request.prompt else {
             return routing_timeout;
         };
-        let known = self.by_model().get(&key_of(prompt)).copied();
+        let known = self.by_model().get(&model_key(prompt)).copied();
         let tokens_per_s = known.unwrap_or(DEFAULT_TOKENS_PER_S);
-        let tokens = request.total_tokens.max(tokens_of(prompt));
+        let tokens = request.total_tokens.max(token_count(prompt));
         let seconds = PREFILL_SHARE * tokens as f64 / f64::from(tokens_per_s);
         let bounded = seconds.min(MAX_SCHEDULE_TIMEOUT.as_secs_f64());
         Duration::from_secs_f64(bounded).max(routing_timeout)
@@ -56,7 +56,7 @@ impl PrefillSpeeds {
         if by_model.len() > MAX_MODELS {
             by_model.clear();
         }
-        by_model.insert(key_of(prompt), response.prefill_tokens_per_s);
+        by_model.insert(model_key(prompt), response.prefill_tokens_per_s);
     }
 
     fn by_model(&self) -> MutexGuard<'_, HashMap<(String, String), u32>> {
@@ -65,11 +65,11 @@ impl PrefillSpeeds {
     }
 }
 
-fn key_of(prompt: &v1::Prompt) -> (String, String) {
+fn model_key(prompt: &v1::Prompt) -> (String, String) {
     (prompt.tenant.clone(), prompt.model.clone())
 }
 
-fn tokens_of(prompt: &v1::Prompt) -> u64 {
+fn token_count(prompt: &v1::Prompt) -> u64 {
     let token_ids = prompt.token_ids.len() + prompt.token_ids_le.len() / size_of::<u32>();
     let blocks = prompt.sequence_hashes.len() + prompt.engine_block_hashes.len();
     token_ids as u64 + blocks as u64 * u64::from(prompt.block_size)
@@ -92,11 +92,11 @@ mod tests {
     #[test]
     fn timeout_follows_the_prefill_time_between_its_bounds() {
         let speeds = PrefillSpeeds::default();
-        let told = v1::ScheduleResponse {
+        let reported = v1::ScheduleResponse {
             prefill_tokens_per_s: 2000,
             ..Default::default()
         };
-        speeds.record(&request("slow", 0), &told);
+        speeds.record(&request("slow", 0), &reported);
         speeds.record(&request("slow", 0), &v1::ScheduleResponse::default());
         for (model, total_tokens, floor, expected) in [
             ("unknown", 0, 20, 20),

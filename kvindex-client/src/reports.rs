@@ -206,7 +206,7 @@ impl Reports {
             tracing::warn!(
                 %cause,
                 lost_so_far,
-                "no node was told about some requests, so `kvindex top` and the status page lack them; \
+                "some requests were reported to no node, so `kvindex top` and the status page lack them; \
                  check the nodes with `kvindex doctor`"
             );
         }

@@ -68,13 +68,13 @@ impl Client {
     /// ```
     pub async fn match_prompt(&self, mut request: v1::MatchRequest) -> Answer {
         request.will_report |= self.will_report();
-        let size = QuerySize::of([&request]);
+        let size = QuerySize::from_requests([&request]);
         let call = |channel| {
             let mut query = query_client(channel, self.config.max_answer_bytes);
             let request = request.clone();
             async move { query.r#match(request).await }
         };
-        match self.routing_call(size, call, age_of).await {
+        match self.routing_call(size, call, response_age).await {
             Ok(response) => Answer::from_parts(Some(response), None),
             Err(error) => Answer::unknown(error),
         }
@@ -102,14 +102,14 @@ impl Client {
         requests
             .iter_mut()
             .for_each(|request| request.will_report |= self.will_report());
-        let size = QuerySize::of(&requests);
+        let size = QuerySize::from_requests(&requests);
         let request = v1::MatchBatchRequest { requests };
         let call = |channel| {
             let mut query = query_client(channel, self.config.max_answer_bytes);
             let request = request.clone();
             async move { query.match_batch(request).await }
         };
-        let failed = match self.routing_call(size, call, oldest_of).await {
+        let failed = match self.routing_call(size, call, oldest_age).await {
             Ok(response) if response.results.len() == query_count => {
                 return response
                     .results
@@ -139,7 +139,7 @@ fn best_and_lengths(request: v1::MatchRequest) -> v1::MatchRequest {
 }
 
 /// Returns the age of an answer, or `None` if it is unknown.
-fn age_of(response: &v1::MatchResponse) -> Option<Duration> {
+fn response_age(response: &v1::MatchResponse) -> Option<Duration> {
     age_of_freshness(response.freshness.as_ref())
 }
 
@@ -151,12 +151,12 @@ pub(crate) fn age_of_freshness(freshness: Option<&v1::Freshness>) -> Option<Dura
     }
 }
 
-fn oldest_of(response: &v1::MatchBatchResponse) -> Option<Duration> {
+fn oldest_age(response: &v1::MatchBatchResponse) -> Option<Duration> {
     let answers = response
         .results
         .iter()
         .filter_map(|result| result.response.as_ref());
     answers
-        .map(age_of)
+        .map(response_age)
         .try_fold(Duration::ZERO, |oldest, age| age.map(|age| age.max(oldest)))
 }

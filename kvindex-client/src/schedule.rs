@@ -372,7 +372,7 @@ impl Client {
     ) -> Result<v1::ScheduleResponse, CallError> {
         let balancer = self.balancer();
         let limits = CallLimits {
-            size: QuerySize::of_prompts(&request.prompt),
+            size: QuerySize::from_prompts(&request.prompt),
             timeout: if balancer.are_all_down() {
                 self.config.routing_timeout
             } else {

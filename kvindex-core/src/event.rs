@@ -453,7 +453,7 @@ impl BlockStored {
         }
         let chunks = self.token_ids.chunks_exact(size).enumerate();
         chunks
-            .map(|(i, tokens)| hasher.local(tokens, &self.identity_of(i)))
+            .map(|(i, tokens)| hasher.local(tokens, &self.identity_keys(i)))
             .collect()
     }
 
@@ -467,7 +467,7 @@ impl BlockStored {
     ) -> Column<LocalBlockHash> {
         let mut salt = self.salt();
         let mut other_blocks = usize::from(salt.is_some())..self.extra_keys.len();
-        if other_blocks.any(|i| !self.extra_keys_of(i).is_empty()) {
+        if other_blocks.any(|i| !self.block_extra_keys(i).is_empty()) {
             return Column::new();
         }
         if salt.is_none() && self.may_omit_salt() {
@@ -488,7 +488,7 @@ impl BlockStored {
     /// Returns the extra keys of the prompt's first block, if the event lists it and they consist
     /// of a salt.
     fn salt(&self) -> Option<&[ExtraKey]> {
-        let keys = self.extra_keys_of(0);
+        let keys = self.block_extra_keys(0);
         // Limit the salt's length: each event that borrows the salt hashes it again, and no query
         // can have a longer one.
         let is_salt = matches!(keys, [ExtraKey::Text(salt)] if salt.len() <= MAX_SALT_BYTES);
@@ -507,7 +507,7 @@ impl BlockStored {
 
     /// Returns the extra keys of block `i` without the adapter's name, which is part of the
     /// namespace.
-    fn extra_keys_of(&self, i: usize) -> &[ExtraKey] {
+    fn block_extra_keys(&self, i: usize) -> &[ExtraKey] {
         let keys = self.extra_keys.get(i).map_or(&[][..], Vec::as_slice);
         match (&self.lora_name, keys) {
             (Some(lora), [ExtraKey::Text(first), rest @ ..]) if lora == first => rest,
@@ -517,8 +517,8 @@ impl BlockStored {
 
     /// Returns everything besides tokens that the hash of block `i` covers: its extra keys, the
     /// salt if it is a first block, and the lookahead tokens.
-    fn identity_of(&self, i: usize) -> Vec<ExtraKey> {
-        let mut keys = self.extra_keys_of(i).to_vec();
+    fn identity_keys(&self, i: usize) -> Vec<ExtraKey> {
+        let mut keys = self.block_extra_keys(i).to_vec();
         if i == 0
             && self.parent.is_none()
             && let Some(salt) = &self.cache_salt

@@ -239,16 +239,16 @@ impl SequenceHash {
     #[must_use]
     pub fn chain(parent: Option<Self>, local: LocalBlockHash) -> Self {
         let Some(parent) = parent else {
-            return Self::of(local.0);
+            return Self::from_raw(local.0);
         };
         let mut bytes = [0u8; 16];
         bytes[..8].copy_from_slice(&parent.0.to_le_bytes());
         bytes[8..].copy_from_slice(&local.0.to_le_bytes());
-        Self::of(xxh3_64_with_seed(&bytes, HASH_SEED))
+        Self::from_raw(xxh3_64_with_seed(&bytes, HASH_SEED))
     }
 
     #[inline]
-    fn of(hash: u64) -> Self {
+    fn from_raw(hash: u64) -> Self {
         #[cfg(test)]
         let hash = hash & SEQUENCE_HASH_MASK.get();
         Self(hash)

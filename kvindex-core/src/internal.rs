@@ -7,6 +7,7 @@ pub mod replication;
 pub use crate::index::HeldBlock;
 pub use crate::index::outcome::ChangeEvent;
 pub use crate::index::usage::{TenantUsage, Usage};
+pub use crate::invariant::BrokenInvariant;
 pub use crate::namespace::Namespace;
 pub use crate::query::hashed::QueryCost;
 pub use crate::query::held_prefix::HeldPrefix;

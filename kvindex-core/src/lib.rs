@@ -126,6 +126,7 @@ mod index;
 mod inline_vec;
 #[doc(hidden)]
 pub mod internal;
+mod invariant;
 pub mod limits;
 mod mirror;
 mod named_values;

@@ -65,7 +65,9 @@ mod tests {
 
     #[test]
     fn pieces_of_any_size_come_back_and_take_at_most_one_further_block() {
-        let text = Vec::from_iter((0..3 * BLOCK_BYTES + 5).map(|position| (position % 251) as u8));
+        let text: Vec<_> = (0..3 * BLOCK_BYTES + 5)
+            .map(|position| (position % 251) as u8)
+            .collect();
         for piece_bytes in [100, 8192, BLOCK_BYTES - 1, BLOCK_BYTES, text.len()] {
             let mut buffer = BlockBuffer::default();
             for piece in text.chunks(piece_bytes) {

@@ -1,7 +1,7 @@
 //! Bounds the memory and the time that requests take.
 //!
 //! Each connection and request holds a [`Lease`] on its bytes. A complete request is *accepted* if
-//! it passes load shedding ([`Admission`]), and is refused otherwise. An accepted request is never
+//! it passes load shedding ([`LoadShedder`]), and is refused otherwise. An accepted request is never
 //! ended to free memory.
 //!
 //! Unused connections and uploads share the memory that accepted requests leave free. When that
@@ -10,7 +10,7 @@
 //! client leaves open. See docs/decisions/0056-refuse-on-arrival.md.
 
 use futures_util::task::AtomicWaker;
-use kvindex_resilience::{Admission, Charge, Overloaded};
+use kvindex_resilience::{Charge, LoadShedder, Overloaded};
 use kvindex_scheduler::FlowId;
 use parking_lot::Mutex;
 use std::cmp::Reverse;
@@ -146,7 +146,7 @@ impl LastProgress {
 #[derive(Debug)]
 struct LeaseTable {
     /// Load shedding state. Tracks the bytes of the entries that have a `charge`.
-    admission: Admission,
+    shedder: LoadShedder,
     entries: HashMap<u64, LeaseEntry>,
     /// Total bytes of all entries.
     bytes: usize,
@@ -205,7 +205,7 @@ impl Budget {
 
     pub(crate) fn with_retry_after(max_bytes: usize, retry_after: Duration) -> Arc<Self> {
         let table = LeaseTable {
-            admission: Admission::new(max_bytes),
+            shedder: LoadShedder::new(max_bytes),
             entries: HashMap::new(),
             bytes: 0,
             next_id: 0,
@@ -239,7 +239,7 @@ impl Budget {
     /// Returns the bytes of the accepted requests. Excludes idle connections and uploads, because
     /// they can be evicted.
     pub(crate) fn accepted_bytes(&self) -> usize {
-        self.table.lock().admission.accepted_bytes()
+        self.table.lock().shedder.accepted_bytes()
     }
 
     /// Creates a lease on `base` bytes that waits for its client. While the budget is full, all
@@ -360,7 +360,7 @@ impl LeaseTable {
         let bytes = entry.bytes();
         self.bytes += bytes;
         if let Some(charge) = &mut entry.charge {
-            self.admission.resize(charge, bytes);
+            self.shedder.resize(charge, bytes);
         }
     }
 
@@ -372,7 +372,7 @@ impl LeaseTable {
         {
             bytes += connection.bytes();
         }
-        self.admission.check(flow, bytes)
+        self.shedder.check(flow, bytes)
     }
 
     /// Returns the bytes that a lease and its connection need without a body.
@@ -395,12 +395,12 @@ impl LeaseTable {
         let Some(entry) = self.entries.get_mut(&id) else {
             return;
         };
-        entry.charge = Some(self.admission.charge(flow, entry.bytes()));
+        entry.charge = Some(self.shedder.charge(flow, entry.bytes()));
         let connection_id = entry.connection;
         if let Some(connection) = connection_id.and_then(|id| self.entries.get_mut(&id)) {
             connection.accepted_streams += 1;
             if connection.charge.is_none() {
-                connection.charge = Some(self.admission.charge(flow, connection.bytes()));
+                connection.charge = Some(self.shedder.charge(flow, connection.bytes()));
             }
         }
     }
@@ -413,7 +413,7 @@ impl LeaseTable {
         let Some(charge) = entry.charge.take() else {
             return;
         };
-        self.admission.release(charge);
+        self.shedder.release(charge);
         if let Some(connection_id) = entry.connection
             && let Some(connection) = self.entries.get_mut(&connection_id)
         {
@@ -452,8 +452,8 @@ impl LeaseTable {
 
     /// Returns true if the leases without an accepted request could grow by `bytes`.
     fn can_grow(&self, bytes: usize) -> bool {
-        let arriving_bytes = self.bytes - self.admission.accepted_bytes();
-        arriving_bytes + bytes <= self.admission.bytes_for_arrivals()
+        let arriving_bytes = self.bytes - self.shedder.accepted_bytes();
+        arriving_bytes + bytes <= self.shedder.bytes_for_arrivals()
     }
 
     /// Evicts leases without an accepted request until the remaining ones fit.
@@ -504,7 +504,7 @@ impl LeaseTable {
         let mut leases: Vec<_> = self
             .endable()
             .filter(|(_, entry)| entry.is_evictable())
-            .map(|(id, entry)| (id, entry, self.share_of(entry)))
+            .map(|(id, entry)| (id, entry, self.attributed_bytes(entry)))
             .collect();
         if leases.iter().any(|(_, entry, _)| entry.is_unused(now)) {
             leases.retain(|(_, entry, _)| entry.is_unused(now));
@@ -525,7 +525,7 @@ impl LeaseTable {
     }
 
     /// Returns the bytes of a lease, including a stream's share of its connection.
-    fn share_of(&self, entry: &LeaseEntry) -> usize {
+    fn attributed_bytes(&self, entry: &LeaseEntry) -> usize {
         let connection = entry.connection.and_then(|id| self.entries.get(&id));
         entry.bytes() + connection.map_or(0, |connection| connection.bytes() / connection.streams)
     }
@@ -616,7 +616,7 @@ impl Lease {
         let fixed_bytes = self.budget.table.lock().fixed_bytes(self.id);
         let bytes = fixed_bytes + BODY_COPIES * body_bytes;
         let max_bytes = self.budget.max_bytes;
-        if Admission::new(max_bytes).check(flow, bytes).is_ok() {
+        if LoadShedder::new(max_bytes).check(flow, bytes).is_ok() {
             return Refusal::from(Overloaded).with_retry_after(self.budget.retry_after);
         }
         let message = format!(
@@ -817,7 +817,7 @@ mod tests {
         let new_request = budget.lease(10);
         assert_eq!(new_request.accept(FLOW, 0), Err(Overloaded));
         assert_eq!(ended(&[small, large, token_ids, new_request]), 0);
-        assert_eq!(budget.table.lock().admission.accepted_bytes(), 0);
+        assert_eq!(budget.table.lock().shedder.accepted_bytes(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -834,12 +834,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn burst_of_connections_waits_and_displaces_only_old_ones() {
         let budget = Budget::new(6400);
-        let burst = Vec::from_iter((0..200).filter_map(|_| budget.try_lease(100)));
+        let burst: Vec<_> = (0..200).filter_map(|_| budget.try_lease(100)).collect();
         assert_eq!((burst.len(), ended(&burst)), (63, 0));
         let accepted = burst.iter().filter(|lease| lease.accept(FLOW, 0).is_ok());
         assert_eq!((accepted.count(), ended(&burst)), (60, 0));
         advance(2 * START_TIME).await;
-        let next = Vec::from_iter((0..200).filter_map(|_| budget.try_lease(100)));
+        let next: Vec<_> = (0..200).filter_map(|_| budget.try_lease(100)).collect();
         assert_eq!((ended(&burst[..60]), ended(&burst[60..])), (0, 3));
         assert_eq!((next.len(), ended(&next)), (3, 0));
     }
@@ -921,7 +921,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn connection_counts_once_while_it_has_accepted_streams() {
         let budget = Budget::new(1000);
-        let accepted_bytes = || budget.table.lock().admission.accepted_bytes();
+        let accepted_bytes = || budget.table.lock().shedder.accepted_bytes();
         let connection = budget.lease(900);
         let [first, second] = [10; 2].map(|bytes| connection.stream(bytes));
         for stream in [&first, &second] {

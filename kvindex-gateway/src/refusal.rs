@@ -24,6 +24,7 @@ pub(crate) struct Refusal {
 
 /// The reason why the gateway refuses a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum RefusalReason {
     InvalidBody,
@@ -127,7 +128,7 @@ impl Refusal {
     }
 
     pub(crate) fn not_admitted(retry_after: Duration, api: Option<Api>) -> Self {
-        let message = "the engines had no room for this request within --queue-timeout; send it again, and a held conversation keeps its queue position";
+        let message = "the engines had no free capacity for this request within --queue-timeout; send it again, and a held conversation keeps its queue position";
         Self {
             retry_after,
             api,
@@ -187,5 +188,21 @@ impl IntoResponse for Refusal {
             response.headers_mut().insert(header::CONNECTION, close);
         }
         response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strum::VariantNames;
+
+    /// Dashboards and clients match these names, so renaming a variant is a visible change.
+    #[test]
+    fn reason_names_are_stable() {
+        let expected = "invalid_body unknown_model other_route other_origin unverified_key \
+            slow_client body_too_large compressed_body saturated not_admitted memory_full \
+            headers_too_large gateway_message gateway_mode upgrade no_endpoints empty_subset \
+            engine_failed idle";
+        assert_eq!(RefusalReason::VARIANTS.join(" "), expected);
     }
 }

@@ -129,13 +129,13 @@ pub fn has_hash_profile(source: &Subscription) -> bool {
 
 /// Returns whether a stream's hashes match its hash profile.
 #[must_use]
-pub fn hash_check_of(status: &StreamStatus) -> HashCheck {
+pub fn stream_hash_check(status: &StreamStatus) -> HashCheck {
     status.hash_check
 }
 
 /// Returns the number of blocks that a batch changes.
 #[must_use]
-pub fn blocks_of(batch: &EventBatch) -> usize {
+pub fn count_changed_blocks(batch: &EventBatch) -> usize {
     batch
         .events
         .iter()

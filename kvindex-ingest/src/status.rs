@@ -338,7 +338,7 @@ impl Clock {
         u64::try_from(self.0.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub(super) fn instant_of(&self, time_ms: u64) -> Instant {
+    pub(super) fn instant_at(&self, time_ms: u64) -> Instant {
         self.0 + std::time::Duration::from_millis(time_ms)
     }
 }

@@ -25,13 +25,13 @@ use crate::batcher::RegisteredStream;
 /// use kvindex_ingest::Subscription;
 ///
 /// let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
-/// let subscription_of = |rank: u32| {
+/// let subscription = |rank: u32| {
 ///     Subscription::new(&worker, format!("tcp://vllm-0:{}", 5557 + rank))
 ///         .with_replay(format!("tcp://vllm-0:{}", 6590 + rank))
 ///         .with_rank(DpRank(rank))
 /// };
-/// assert_eq!(subscription_of(0).stream.to_string(), "vllm-0/dp0");
-/// assert_eq!(subscription_of(1).endpoint, "tcp://vllm-0:5558");
+/// assert_eq!(subscription(0).stream.to_string(), "vllm-0/dp0");
+/// assert_eq!(subscription(1).endpoint, "tcp://vllm-0:5558");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,8 +12,8 @@ fn main() -> Result<(), NoEngine> {
     let now = Duration::ZERO;
     let cold = scheduler.add_engine(now);
     let warm = scheduler.add_engine(now);
-    let candidates = Candidates::from_iter([cold, warm].map(Candidate::new));
-    let matches = Matches::from_iter([(warm, Cached::on_device(900))]);
+    let candidates: Candidates = [cold, warm].map(Candidate::new).into_iter().collect();
+    let matches: Matches = [(warm, Cached::on_device(900))].into_iter().collect();
     let offer = Offer::new(Arc::new(candidates)).with_matches(matches);
     let id = RequestId(1);
     let submission = scheduler.submit(now, id, Request::matched(1000), offer)?;

@@ -115,10 +115,11 @@ impl Candidate {
 /// ```
 /// use kvindex_scheduler::{Candidate, Candidates, EngineId, Role};
 ///
-/// let pair = Candidates::from_iter([
+/// let engines = [
 ///     Candidate::new(EngineId(0)).with_role(Role::Prefill),
 ///     Candidate::new(EngineId(1)).with_role(Role::Decode),
-/// ]);
+/// ];
+/// let pair: Candidates = engines.into_iter().collect();
 /// assert!(pair.prefill_engines().contains(EngineId(0)));
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -152,7 +153,7 @@ impl Candidates {
     }
 
     /// Returns the engines of a candidate's group.
-    pub(crate) fn group_of(&self, engine: EngineId) -> &[EngineId] {
+    pub(crate) fn group_members(&self, engine: EngineId) -> &[EngineId] {
         &self.groups[self.group_number(engine)]
     }
 

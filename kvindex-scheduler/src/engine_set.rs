@@ -31,13 +31,13 @@ impl EngineSet {
         if word >= self.words.len() {
             self.words.resize(word + 1, 0);
         }
-        self.words[word] |= bit_of(engine);
+        self.words[word] |= bit_mask(engine);
     }
 
     /// Removes an engine.
     pub fn remove(&mut self, engine: EngineId) {
         if let Some(word) = self.words.get_mut(engine.index() / WORD_BITS) {
-            *word &= !bit_of(engine);
+            *word &= !bit_mask(engine);
         }
     }
 
@@ -45,7 +45,7 @@ impl EngineSet {
     #[inline]
     #[must_use]
     pub fn contains(&self, engine: EngineId) -> bool {
-        self.word(engine.index() / WORD_BITS) & bit_of(engine) != 0
+        self.word(engine.index() / WORD_BITS) & bit_mask(engine) != 0
     }
 
     /// Returns the number of engines.
@@ -171,7 +171,7 @@ impl FromIterator<EngineId> for EngineSet {
 }
 
 #[inline]
-fn bit_of(engine: EngineId) -> u64 {
+fn bit_mask(engine: EngineId) -> u64 {
     1 << (engine.index() % WORD_BITS)
 }
 

@@ -8,6 +8,6 @@ pub use crate::known_prefix::{
 
 /// Returns the bytes that `candidates` has allocated.
 #[must_use]
-pub fn heap_bytes_of(candidates: &Candidates) -> usize {
+pub fn candidates_heap_bytes(candidates: &Candidates) -> usize {
     candidates.heap_bytes()
 }

@@ -121,7 +121,7 @@ mod tests {
     fn twenty_turns_or_more_render_less_than_a_fifth_of_their_tokens() {
         for turns in 20..=200 {
             for first in (0..=100_000).step_by(500) {
-                let lengths = Vec::from_iter((1..=turns).map(|turn| first + 5000 * turn));
+                let lengths: Vec<_> = (1..=turns).map(|turn| first + 5000 * turn).collect();
                 let sent: u64 = lengths.iter().sum();
                 assert!(5 * rendered_tokens(&lengths) < sent, "{turns}, {first}");
             }
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_prefix_that_tells_too_little_is_rendered_again() {
+    fn only_an_uninformative_prefix_is_rendered_again() {
         use PartRelation::{EarlierTurn, Opening, Other};
         use RenderTime::{Later, Never, Now};
         for (length, relation, was_missed, expected) in [

@@ -12,10 +12,10 @@
 //! let now = Duration::ZERO;
 //! let mut scheduler = Scheduler::default();
 //! let engines = [scheduler.add_engine(now), scheduler.add_engine(now)];
-//! let candidates = Arc::new(Candidates::from_iter(engines.map(Candidate::new)));
+//! let candidates = Arc::new(engines.into_iter().map(Candidate::new).collect());
 //!
 //! // The second engine has cached 900 of the prompt's 1,000 tokens.
-//! let matches = Matches::from_iter([(engines[1], Cached::on_device(900))]);
+//! let matches: Matches = [(engines[1], Cached::on_device(900))].into_iter().collect();
 //! let offer = Offer::new(candidates).with_matches(matches);
 //! let submission = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
 //! let Submission::Decided(Decision::Assigned(assignment)) = submission else {
@@ -111,7 +111,7 @@ pub use engine_set::{EngineId, EngineSet};
 pub use error::NoEngine;
 pub use matches::{Cached, Matches};
 pub use plan::{InvalidPlan, Plan, Pull, Step};
-pub use policy::Policy;
+pub use policy::{Policy, UnknownPolicy};
 pub use prefix::Prefix;
 pub use pulls::{
     Connection, ConnectionOutcome, HostPrefixes, PeerStatus, PeerTier, PullOutcome, PullReport,

@@ -11,9 +11,9 @@ use crate::engine_set::{EngineId, EngineSet};
 /// use kvindex_scheduler::{Cached, EngineId, EngineSet, Matches};
 ///
 /// let mut matches = Matches::default();
-/// matches.push(Cached::on_device(512), EngineSet::from_iter([EngineId(0), EngineId(2)]));
-/// assert_eq!(matches.of(EngineId(2)).all, 512);
-/// assert_eq!(matches.of(EngineId(1)).all, 0);
+/// matches.push(Cached::on_device(512), [EngineId(0), EngineId(2)].into_iter().collect());
+/// assert_eq!(matches.get(EngineId(2)).all, 512);
+/// assert_eq!(matches.get(EngineId(1)).all, 0);
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Matches {
@@ -31,7 +31,7 @@ impl Matches {
 
     /// Returns the match of one engine. O(groups).
     #[must_use]
-    pub fn of(&self, engine: EngineId) -> Cached {
+    pub fn get(&self, engine: EngineId) -> Cached {
         let mut groups = self.groups.iter();
         let group = groups.find(|(_, engines)| engines.contains(engine));
         group.map_or_else(Cached::default, |(cached, _)| *cached)
@@ -57,7 +57,7 @@ impl FromIterator<(EngineId, Cached)> for Matches {
         for (engine, cached) in engines {
             match matches.groups.iter_mut().find(|group| group.0 == cached) {
                 Some((_, engines)) => engines.insert(engine),
-                None => matches.push(cached, EngineSet::from_iter([engine])),
+                None => matches.push(cached, [engine].into_iter().collect()),
             }
         }
         matches

@@ -13,7 +13,7 @@ use std::fmt;
 /// use kvindex_scheduler::{Plan, Pull};
 ///
 /// let plan = Plan::pair("b", "c").with_pull(Pull { source: "a", tokens: 4000 });
-/// let names = Vec::from_iter(plan.steps().map(|step| step.name()));
+/// let names: Vec<_> = plan.steps().map(|step| step.name()).collect();
 /// assert_eq!(names, ["pull", "prefill", "decode"]);
 /// assert_eq!((*plan.first(), *plan.responder()), ("b", "c"));
 /// ```
@@ -284,7 +284,12 @@ mod tests {
                 let steps = (0..length).map(|position| kinds[number / 4_usize.pow(position) % 4]);
                 if let Ok(plan) = Plan::from_steps(steps.clone()) {
                     assert!(plan.into_steps().eq(steps));
-                    plans.push(Vec::from_iter(plan.steps().map(|step| step.name())).join(" "));
+                    plans.push(
+                        plan.steps()
+                            .map(|step| step.name())
+                            .collect::<Vec<_>>()
+                            .join(" "),
+                    );
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! The selectable policies.
 
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// How an engine is chosen. Requests wait in the queue only with [`Policy::Cost`].
 #[derive(
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
     strum::IntoStaticStr,
 )]
 #[cfg_attr(test, derive(strum::VariantArray))]
-#[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_policy)]
+#[strum(serialize_all = "snake_case", parse_err_ty = UnknownPolicy, parse_err_fn = unknown_policy)]
 #[non_exhaustive]
 pub enum Policy {
     /// Chooses by cached prefix and load.
@@ -47,9 +48,22 @@ impl Policy {
     }
 }
 
-fn unknown_policy(_name: &str) -> String {
-    let names = Vec::from_iter(Policy::ALL.iter().map(|policy| policy.name()));
-    format!("must be one of {}", names.join(", "))
+/// A name is that of no [`Policy`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnknownPolicy;
+
+impl fmt::Display for UnknownPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<_> = Policy::ALL.iter().map(|policy| policy.name()).collect();
+        write!(f, "must be one of {}", names.join(", "))
+    }
+}
+
+impl std::error::Error for UnknownPolicy {}
+
+fn unknown_policy(_name: &str) -> UnknownPolicy {
+    UnknownPolicy
 }
 
 #[cfg(test)]

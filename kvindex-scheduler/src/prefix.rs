@@ -31,7 +31,8 @@ impl Prefix {
     /// such as those of two adapters, have nothing in common.
     #[must_use]
     pub fn new(hashes: &[u64], block_size: u32, namespace: u64) -> Self {
-        let samples = (1..).map_while(|count| Some(hashes.get(blocks_of(count) - 1)? ^ namespace));
+        let samples =
+            (1..).map_while(|count| Some(hashes.get(blocks_covered(count) - 1)? ^ namespace));
         Self {
             samples: samples.collect(),
             block_size,
@@ -52,7 +53,7 @@ impl Prefix {
 
     /// Returns the length that the samples cover.
     pub(crate) fn tokens(&self) -> u32 {
-        self.tokens_of(self.samples.len())
+        self.tokens_covered(self.samples.len())
     }
 
     /// Rounds `tokens` down to the whole blocks that the index can show. Excludes the last token,
@@ -70,16 +71,16 @@ impl Prefix {
     /// 24 and so on.
     pub(crate) fn anchors(&self) -> impl Iterator<Item = Anchor> {
         (1..).map_while(|number| {
-            let samples = samples_within(length_of(number, ANCHORS_PER_DOUBLING));
+            let samples = samples_within(length_after_steps(number, ANCHORS_PER_DOUBLING));
             Some(Anchor {
                 hash: *self.samples.get(samples - 1)?,
-                tokens: self.tokens_of(samples),
+                tokens: self.tokens_covered(samples),
             })
         })
     }
 
-    fn tokens_of(&self, samples: usize) -> u32 {
-        (blocks_of(samples) as u32).saturating_mul(self.block_size)
+    fn tokens_covered(&self, samples: usize) -> u32 {
+        (blocks_covered(samples) as u32).saturating_mul(self.block_size)
     }
 
     /// Returns the length in tokens of the longest common prefix with any of `others`, but at least
@@ -105,17 +106,17 @@ impl Prefix {
                 }
             }
         }
-        known.max(self.tokens_of(common))
+        known.max(self.tokens_covered(common))
     }
 }
 
 /// Returns the number of blocks that the first `samples` samples cover.
-fn blocks_of(samples: usize) -> usize {
-    length_of(samples, SAMPLES_PER_DOUBLING)
+fn blocks_covered(samples: usize) -> usize {
+    length_after_steps(samples, SAMPLES_PER_DOUBLING)
 }
 
 /// Returns the length after `steps` steps, if the size of a step doubles with the length.
-fn length_of(steps: usize, steps_per_doubling: usize) -> usize {
+fn length_after_steps(steps: usize, steps_per_doubling: usize) -> usize {
     let doublings = (steps / steps_per_doubling).saturating_sub(1);
     (steps - doublings * steps_per_doubling) << doublings
 }
@@ -132,9 +133,9 @@ mod tests {
 
     #[test]
     fn common_length_is_never_too_long_and_nearly_exact() {
-        let prompt = Prefix::new(&Vec::from_iter(0..2000), 16, 7);
+        let prompt = Prefix::new(&(0..2000).collect::<Vec<_>>(), 16, 7);
         for common in 0..=2000 {
-            let hashes = Vec::from_iter((0..common).chain(5000..5100));
+            let hashes: Vec<_> = (0..common).chain(5000..5100).collect();
             let tokens = common as u32 * 16;
             for known in [0, tokens / 2, tokens] {
                 let found =

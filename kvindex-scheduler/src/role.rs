@@ -49,7 +49,7 @@ impl Role {
 
     /// Like [`Role::parse`], but an unknown word means [`Role::Aggregate`].
     #[must_use]
-    pub fn of_label(label: Option<&str>) -> Self {
+    pub fn from_label(label: Option<&str>) -> Self {
         Self::parse(label).unwrap_or_default()
     }
 
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_read_in_any_case_and_unknown_ones_are_told_apart() {
+    fn labels_are_read_in_any_case_and_unknown_ones_are_detected() {
         for role in [Role::Aggregate, Role::Prefill, Role::Decode, Role::Encode] {
             let padded = format!(" {} ", role.name().to_uppercase());
             assert_eq!(Role::parse(Some(role.name())), Some(role));
@@ -86,6 +86,6 @@ mod tests {
         assert_eq!(Role::parse(None), Some(Role::Aggregate));
         assert_eq!(Role::parse(Some("encode-prefill")), Some(Role::Prefill));
         assert_eq!(Role::parse(Some("proxy")), None);
-        assert_eq!(Role::of_label(Some("proxy")), Role::Aggregate);
+        assert_eq!(Role::from_label(Some("proxy")), Role::Aggregate);
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct Work {
 
 impl Work {
     /// Returns the work for a prompt: loading its cached part, and computing the rest.
-    pub(crate) fn of_prompt(tokens: u32, cached: Cached) -> Self {
+    pub(crate) fn for_prompt(tokens: u32, cached: Cached) -> Self {
         let Cached { device, host, all } = cached.map(|length| length.min(tokens));
         let from_host = TRANSFER_SHARE * f64::from(host.saturating_sub(device));
         let from_storage = STORAGE_SHARE * f64::from(all.saturating_sub(host));
@@ -34,12 +34,12 @@ impl Work {
     }
 
     /// Returns the work for computing these positions of a prompt.
-    pub(crate) fn of_range(tokens: Range<u32>) -> Self {
-        Self::of_prompt(tokens.end, Cached::on_device(tokens.start))
+    pub(crate) fn for_range(tokens: Range<u32>) -> Self {
+        Self::for_prompt(tokens.end, Cached::on_device(tokens.start))
     }
 
     /// Returns the work for tokens that need no attention, such as transferred ones.
-    pub(crate) fn of_tokens(tokens: f64) -> Self {
+    pub(crate) fn from_tokens(tokens: f64) -> Self {
         Self { tokens, pairs: 0.0 }
     }
 }

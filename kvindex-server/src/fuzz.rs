@@ -16,10 +16,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::access::{Caller, check_access};
 use crate::api::{ValidatedQuery, parse_json, publication, raw_worker, walk_message};
-use crate::compat::{QueryBy, WireFormat, prompt_of};
+use crate::compat::{QueryBy, WireFormat, parse_prompt};
 use crate::config::{ApiLimits, Config, Setting};
 use kvindex_ingest::decode::decode;
-use kvindex_ingest::internal::blocks_of;
+use kvindex_ingest::internal::count_changed_blocks;
 
 /// Limits of a small node: larger inputs must be refused, not buffered. Created once, because a run
 /// has millions of inputs.
@@ -39,7 +39,7 @@ pub fn event_batch(payload: &[u8]) -> bool {
     let Ok(decoded) = decode(payload) else {
         return false;
     };
-    assert!(blocks_of(&decoded.batch) <= payload.len());
+    assert!(count_changed_blocks(&decoded.batch) <= payload.len());
     let changes = StreamHasher::new(EngineProfile::default()).hash(&decoded.batch);
     // All skipped events together add one change.
     let unreadable = usize::from(decoded.skipped.total() > 0);
@@ -115,7 +115,7 @@ pub fn dialect_body(input: &[u8]) -> bool {
     } else {
         QueryBy::Tokens
     };
-    let prompt = match prompt_of(wire, by, body, &LIMITS) {
+    let prompt = match parse_prompt(wire, by, body, &LIMITS) {
         Ok(prompt) => prompt,
         Err(status) => {
             assert!(status.is_client_error(), "refused with {status}");
@@ -155,7 +155,7 @@ pub fn dialect_body(input: &[u8]) -> bool {
     };
     for (wire, body) in again {
         assert_eq!(
-            prompt_of(wire, by, &body, &LIMITS).as_ref(),
+            parse_prompt(wire, by, &body, &LIMITS).as_ref(),
             Ok(&prompt),
             "{wire:?} {written}"
         );

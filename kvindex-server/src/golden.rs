@@ -31,8 +31,11 @@ pub(crate) fn check_messages<T>(name: &str, examples: &[T])
 where
     T: Serialize + DeserializeOwned + VariantNames + PartialEq + Debug,
 {
-    let bodies = Vec::from_iter(examples.iter().map(body_of));
-    let kinds = BTreeSet::from_iter(bodies.iter().map(|body| kind_of(&parse(&mut &body[..]))));
+    let bodies: Vec<_> = examples.iter().map(encode_body).collect();
+    let kinds: BTreeSet<_> = bodies
+        .iter()
+        .map(|body| variant_name(&parse(&mut &body[..])))
+        .collect();
     assert_eq!(kinds, T::VARIANTS.iter().map(ToString::to_string).collect());
 
     let golden = file(name, &bodies.concat());
@@ -55,7 +58,7 @@ pub(crate) fn shaped_like<T: DeserializeOwned>(value: &impl Serialize) -> T {
     decode_response(&encode_response(value)).unwrap()
 }
 
-fn body_of(message: &impl Serialize) -> Vec<u8> {
+fn encode_body(message: &impl Serialize) -> Vec<u8> {
     encode_response(message)[HEAD_BYTES..].to_vec()
 }
 
@@ -70,7 +73,7 @@ fn receive<T: DeserializeOwned>(body: &Value) -> T {
 }
 
 /// Returns the name of an enum's variant.
-fn kind_of(message: &Value) -> String {
+fn variant_name(message: &Value) -> String {
     let name = message.as_map().map_or(message, |entries| &entries[0].0);
     name.as_str().unwrap().to_owned()
 }
@@ -98,11 +101,10 @@ fn with_added_fields(value: Value) -> Value {
         Value::Map(entries) => {
             let first_key = entries.first().and_then(|(key, _)| key.as_str());
             let is_struct = first_key.is_some_and(|key| key.starts_with(char::is_lowercase));
-            let mut entries = Vec::from_iter(
-                entries
-                    .into_iter()
-                    .map(|(key, value)| (key, with_added_fields(value))),
-            );
+            let mut entries: Vec<_> = entries
+                .into_iter()
+                .map(|(key, value)| (key, with_added_fields(value)))
+                .collect();
             // `Duration` and `Range` are serde's own structs, which reject unknown fields.
             let is_of_serde = ["secs", "start"].into_iter().any(|key| {
                 entries

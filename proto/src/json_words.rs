@@ -9,7 +9,7 @@ use std::str::FromStr;
 /// Adapter for a field with a single value of `E`.
 pub(crate) struct Single<E>(PhantomData<E>);
 
-impl<E: TryFrom<i32> + Into<i32> + FromStr<Err = String> + Display + Default> Single<E> {
+impl<E: TryFrom<i32> + Into<i32> + FromStr<Err: Display> + Display + Default> Single<E> {
     pub(crate) fn serialize<S: Serializer>(number: &i32, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(&E::try_from(*number).unwrap_or_default())
     }
@@ -25,7 +25,7 @@ impl<E: TryFrom<i32> + Into<i32> + FromStr<Err = String> + Display + Default> Si
 /// Adapter for a repeated field of `E`.
 pub(crate) struct Repeated<E>(PhantomData<E>);
 
-impl<E: TryFrom<i32> + Into<i32> + FromStr<Err = String> + Display + Default> Repeated<E> {
+impl<E: TryFrom<i32> + Into<i32> + FromStr<Err: Display> + Display + Default> Repeated<E> {
     pub(crate) fn serialize<S: Serializer>(numbers: &[i32], to: S) -> Result<S::Ok, S::Error> {
         to.collect_seq(
             numbers

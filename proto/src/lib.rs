@@ -79,6 +79,7 @@ mod plans;
 mod words;
 
 pub use codes::{code_name, parse_code};
+pub use words::UnknownWord;
 pub use {bytes, prost, tonic};
 
 /// The messages and gRPC clients of the package `kvindex.v1`, which is the public API of a node.

@@ -32,17 +32,18 @@ macro_rules! words {
             ///
             /// # Errors
             /// Returns the accepted words if this version does not know the number.
-            pub fn checked(number: i32) -> Result<Self, String> {
-                Self::try_from(number).map_err(|_| refusal(&number.to_string(), Self::WORDS))
+            pub fn checked(number: i32) -> Result<Self, UnknownWord> {
+                Self::try_from(number)
+                    .map_err(|_| UnknownWord::new(&number.to_string(), Self::WORDS))
             }
         }
 
         impl FromStr for v1::$name {
-            type Err = String;
+            type Err = UnknownWord;
 
-            fn from_str(text: &str) -> Result<Self, String> {
+            fn from_str(text: &str) -> Result<Self, UnknownWord> {
                 let number = Self::WORDS.iter().position(|word| *word == text);
-                Self::checked(number.ok_or_else(|| refusal(text, Self::WORDS))? as i32)
+                Self::checked(number.ok_or_else(|| UnknownWord::new(text, Self::WORDS))? as i32)
             }
         }
 
@@ -83,12 +84,31 @@ macro_rules! words {
 
 include!(concat!(env!("OUT_DIR"), "/words.rs"));
 
-fn refusal(text: &str, words: &[&str]) -> String {
-    format!(
-        "is \"{text:.64}\", must be one of {}",
-        words[1..].join(", ")
-    )
+/// A text or number is no value of an enum. Displays with the accepted words.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnknownWord {
+    text: String,
+    accepted: &'static [&'static str],
 }
+
+impl UnknownWord {
+    /// `words` begins with the unspecified value, which is not offered.
+    fn new(text: &str, words: &'static [&'static str]) -> Self {
+        Self {
+            text: format!("{text:.64}"),
+            accepted: &words[1..],
+        }
+    }
+}
+
+impl fmt::Display for UnknownWord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let accepted = self.accepted.join(", ");
+        write!(f, "is \"{}\", must be one of {accepted}", self.text)
+    }
+}
+
+impl std::error::Error for UnknownWord {}
 
 impl WorkerMatch {
     /// Returns how reliable the match is.

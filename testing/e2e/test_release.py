@@ -6,6 +6,7 @@ import os
 import platform
 import sys
 import tarfile
+import zipfile
 
 import pytest
 
@@ -18,6 +19,15 @@ pytestmark = pytest.mark.needs(*release.TOOLS)
 def only(folder, pattern):
     (path,) = folder.glob(pattern)
     return path
+
+
+@pytest.fixture(scope="module")
+def unpacked(release_files):
+    """The folder from the release's archive."""
+    folder = processes.folder() / "archive"
+    with tarfile.open(only(release_files, f"*-linux-{release.ARCH}.tar.gz")) as archive:
+        archive.extractall(folder, filter="data")
+    return only(folder, "kvindex-*")
 
 
 @pytest.fixture(scope="module")
@@ -82,14 +92,14 @@ def test_each_file_has_its_checksum(release_files):
     }
 
 
-def test_the_binary_needs_no_environment(release_files):
-    binary = only(release_files, f"kvindex-*-linux-{release.ARCH}")
+def test_the_binary_needs_no_environment(unpacked):
+    binary = unpacked / "kvindex"
     assert processes.run("env", "-i", binary, "--version").stdout.startswith("kvindex ")
 
 
-def test_the_bill_of_materials_describes_the_binary(release_files):
+def test_the_bill_of_materials_describes_the_binary(release_files, unpacked):
     bill = json.loads(only(release_files, f"*-{release.ARCH}.cdx.json").read_text())
-    binary = only(release_files, f"kvindex-*-linux-{release.ARCH}").read_bytes()
+    binary = (unpacked / "kvindex").read_bytes()
     assert (
         bill["metadata"]["component"]["hashes"][0]["content"]
         == hashlib.sha256(binary).hexdigest()
@@ -99,6 +109,26 @@ def test_the_bill_of_materials_describes_the_binary(release_files):
     }
     assert licences["tokio"] == [{"expression": "MIT"}]
     assert "zeromq-src" in licences and "proptest" not in licences
+    assert licences["libzmq"] == [{"expression": "LGPL-3.0-or-later"}]
+    assert licences["glibc"] == [{"expression": "LGPL-2.1-or-later"}]
+
+
+def test_archive_wheel_and_image_have_a_notice_for_each_component(
+    release_files, unpacked
+):
+    name = "THIRD-PARTY-NOTICES"
+    notices = (unpacked / name).read_bytes()
+    with zipfile.ZipFile(only(release_files, f"*{platform.machine()}.whl")) as wheel:
+        (path,) = (path for path in wheel.namelist() if path.endswith(name))
+        assert wheel.read(path) == notices
+    with tarfile.open(only(release_files, f"*-image-{release.ARCH}.tar")) as image:
+        layer = tarfile.open(fileobj=image.extractfile("layer.tar"))
+        assert layer.extractfile(f"usr/share/doc/kvindex/{name}").read() == notices
+
+    lines = {line.strip() for line in notices.decode().splitlines()}
+    bill = json.loads(only(release_files, f"*-{release.ARCH}.cdx.json").read_text())
+    assert {f"{one['name']} {one['version']}" for one in bill["components"]} <= lines
+    assert {"GNU LESSER GENERAL PUBLIC LICENSE", "Version 2.1, February 1999"} <= lines
 
 
 def test_the_images_user_can_run_the_binary_and_write_its_data(release_files):
@@ -113,7 +143,9 @@ def test_the_images_user_can_run_the_binary_and_write_its_data(release_files):
         }
     data = files["var/lib/kvindex"]
     assert f"{data.uid}:{data.gid}" == user != "0:0"
-    assert {file.mode for file in files.values()} == {0o755}
+    for file in files.values():
+        is_document = file.isfile() and file.name.startswith("usr/share/")
+        assert file.mode == (0o644 if is_document else 0o755)
 
 
 @pytest.mark.needs(tools.HADOLINT)

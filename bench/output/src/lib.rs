@@ -24,10 +24,14 @@ impl Results {
     /// Prints the results as JSON, with one row per line for readable diffs. Prints nothing if
     /// there is no table.
     pub fn print(&self) {
-        let tables = Vec::from_iter(self.tables.iter().map(|(name, rows)| {
-            let rows = Vec::from_iter(rows.iter().map(Row::to_json));
-            format!("{}: [\n{}\n]", Value::from(*name), rows.join(",\n"))
-        }));
+        let tables: Vec<_> = self
+            .tables
+            .iter()
+            .map(|(name, rows)| {
+                let rows: Vec<_> = rows.iter().map(Row::to_json).collect();
+                format!("{}: [\n{}\n]", Value::from(*name), rows.join(",\n"))
+            })
+            .collect();
         if !tables.is_empty() {
             let conditions = self.conditions.to_json();
             let tables = tables.join(",\n");
@@ -51,7 +55,7 @@ impl Row {
     /// Sets `column` to the median of the values, and `column (min)` and `column (max)` to their
     /// range.
     pub fn spread(&mut self, column: &str, values: impl IntoIterator<Item = f64>) -> &mut Self {
-        let values = Vec::from_iter(values);
+        let values: Vec<_> = values.into_iter().collect();
         let values = || values.iter().copied();
         self.set(column, median(values()))
             .set(&format!("{column} (min)"), values().reduce(f64::min))
@@ -63,13 +67,13 @@ impl Row {
             .0
             .iter()
             .map(|(name, value)| format!("{}: {value}", Value::from(name.as_str())));
-        format!("{{{}}}", Vec::from_iter(fields).join(", "))
+        format!("{{{}}}", fields.into_iter().collect::<Vec<_>>().join(", "))
     }
 }
 
 /// Returns the middle value, the upper one of two, or NaN if there are no values.
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
-    let mut values = Vec::from_iter(values);
+    let mut values: Vec<_> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }

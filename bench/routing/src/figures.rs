@@ -184,7 +184,7 @@ pub(crate) fn geometric_mean(values: impl Iterator<Item = f64>) -> f64 {
 }
 
 pub(crate) fn sorted(values: impl Iterator<Item = f64>) -> Vec<f64> {
-    let mut values = Vec::from_iter(values);
+    let mut values: Vec<_> = values.into_iter().collect();
     values.sort_unstable_by(f64::total_cmp);
     values
 }

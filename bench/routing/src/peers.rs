@@ -284,7 +284,7 @@ impl<'a> PeerRouter<'a> {
         if self.peer == Peer::RoundRobin {
             return self.sent[replica] % all.len();
         }
-        let mut costs = Vec::from_iter(self.costs(all).into_iter().enumerate());
+        let mut costs: Vec<_> = self.costs(all).into_iter().enumerate().collect();
         self.random.shuffle(&mut costs);
         let cheapest = costs
             .into_iter()
@@ -296,9 +296,9 @@ impl<'a> PeerRouter<'a> {
 impl Router for PeerRouter<'_> {
     fn arrive(&mut self, world: &World, replica: usize, number: usize) {
         let request = &self.scenario.requests[number];
-        let all = Vec::from_iter(
-            (0..world.joined).map(|engine| self.signals(world, replica, engine, request)),
-        );
+        let all: Vec<_> = (0..world.joined)
+            .map(|engine| self.signals(world, replica, engine, request))
+            .collect();
         let engine = self.choose(replica, &all);
         let Signals {
             new_tokens,

@@ -98,13 +98,12 @@ pub(crate) fn run(
     routing: Routing,
     observer: &mut dyn Observer,
 ) -> Option<Run> {
-    let mut starts = Vec::from_iter(
-        scenario
-            .traffic
-            .starts
-            .iter()
-            .map(|start| Arrival::at_router(*start)),
-    );
+    let mut starts: Vec<_> = scenario
+        .traffic
+        .starts
+        .iter()
+        .map(|start| Arrival::at_router(*start))
+        .collect();
     starts.sort_unstable_by(|one, other| other.cmp(one));
     let mut replay = Replay {
         scenario,
@@ -481,8 +480,9 @@ mod tests {
         let request = |number: usize| {
             let session = number as u64 / 10;
             let turn = number as u64 % 10;
-            let blocks =
-                Vec::from_iter((0..20 + session % 40 + turn).map(|block| 100 * session + block));
+            let blocks: Vec<_> = (0..20 + session % 40 + turn)
+                .map(|block| 100 * session + block)
+                .collect();
             let tokens = blocks.len() as u64 * BLOCK_TOKENS + 9;
             Request {
                 number,

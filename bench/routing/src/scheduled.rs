@@ -146,13 +146,14 @@ impl<'a> ScheduledRouter<'a> {
     fn add_engines(&mut self, world: &World) {
         for member in &self.scenario.fleet[self.joined..world.joined] {
             let told_cache = self.scenario.conditions.told_cache;
-            let told = told_cache.map(|factor| (factor * member.spec.cache_tokens() as f64) as u64);
+            let reported =
+                told_cache.map(|factor| (factor * member.spec.cache_tokens() as f64) as u64);
             let host_tier = member.spec.host_tier;
             let host_tokens = host_tier.map(|tier| tier.blocks as u64 * member.spec.block_tokens);
             let peer_tier = host_tier.map(|_| PeerTier::new("all"));
             for scheduler in &mut self.schedulers {
                 let engine = scheduler.add_engine(world.time());
-                scheduler.set_cache_tokens(engine, told);
+                scheduler.set_cache_tokens(engine, reported);
                 scheduler.set_host_tokens(engine, host_tokens);
                 scheduler.set_peer_tier(world.time(), engine, peer_tier.clone());
                 self.present.insert(engine);
@@ -397,7 +398,7 @@ impl<'a> ScheduledRouter<'a> {
         }
         let ranks = self.scenario.conditions.ranks_per_address;
         for (of_address, first) in scrapes.metrics.chunks(ranks).zip((0..).step_by(ranks)) {
-            let engines = Vec::from_iter((first..).take(of_address.len()).map(EngineId));
+            let engines: Vec<_> = (first..).take(of_address.len()).map(EngineId).collect();
             // A decode engine counts what it gets from a prefill engine as pulled, so a node
             // ignores its counter.
             let role = self.scenario.fleet[first as usize].role;

@@ -72,7 +72,7 @@ impl Store {
     }
 
     fn insert(&self, key: &str, numbers: Vec<f64>) {
-        let texts = Vec::from_iter(numbers.iter().map(f64::to_string));
+        let texts: Vec<_> = numbers.iter().map(f64::to_string).collect();
         let line = format!("{key}\t{}\n", texts.join(" "));
         if let Some(mut file) = self.file.as_ref()
             && let Err(error) = file.write_all(line.as_bytes())

@@ -315,7 +315,10 @@ mod tests {
             .collect();
         requests.push(request(300, &[0]));
         find_conversations(&mut requests);
-        let sessions = Vec::from_iter(requests.iter().map(|request| request.conversation));
+        let sessions: Vec<_> = requests
+            .iter()
+            .map(|request| request.conversation)
+            .collect();
         assert_eq!(sessions[0], sessions[1]);
         assert_ne!(sessions[1], sessions[2]);
         assert_eq!(sessions.iter().collect::<HashSet<_>>().len(), 151);

@@ -50,7 +50,7 @@ impl Traffic {
         }
         let clients = (setup.load * setup.engines as f64).round().max(1.0) as usize;
         let sessions = requests.chunk_by(|one, other| one.session == other.session);
-        let mut sessions = Vec::from_iter(sessions.map(|session| session[0].number));
+        let mut sessions: Vec<_> = sessions.map(|session| session[0].number).collect();
         let distinct = sessions.len().div_ceil(SESSION_COPIES);
         sessions.truncate((MIN_ROUNDS * clients).next_multiple_of(distinct));
         random.shuffle(&mut sessions);

@@ -12,7 +12,7 @@ pub(crate) fn is_name(text: &str) -> bool {
     (1..=MAX_NAME_BYTES).contains(&text.len()) && !text.contains(char::is_control)
 }
 
-pub(crate) fn is_passing_failure(status: StatusCode) -> bool {
+pub(crate) fn is_transient_failure(status: StatusCode) -> bool {
     status == StatusCode::TOO_MANY_REQUESTS
         || status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
 }

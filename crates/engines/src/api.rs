@@ -62,7 +62,7 @@ impl Api {
     /// Returns the API of a path. Matches only the suffix, because a gateway may remove a prefix
     /// later.
     #[must_use]
-    pub fn of_path(path: &str) -> Option<Self> {
+    pub fn from_path(path: &str) -> Option<Self> {
         let path = path
             .split('?')
             .next()
@@ -76,7 +76,7 @@ impl Api {
 
     /// Infers the API from a request's fields, for a request without a path.
     #[must_use]
-    pub fn of_body(body: &RequestBody) -> Option<Self> {
+    pub fn from_body(body: &RequestBody) -> Option<Self> {
         let has = |field| body.raw(field).is_some();
         let has_marker = |(field, marker): (&str, &str)| {
             body.text(field).is_some_and(|json| json.contains(marker))
@@ -111,9 +111,9 @@ mod tests {
     #[test]
     fn api_is_found_by_the_end_of_the_path() {
         for &api in Api::VARIANTS {
-            assert_eq!(Api::of_path(api.path()), Some(api));
+            assert_eq!(Api::from_path(api.path()), Some(api));
             assert_eq!(
-                Api::of_path(&format!("/team/model{}?beta=true", api.path())),
+                Api::from_path(&format!("/team/model{}?beta=true", api.path())),
                 Some(api)
             );
         }
@@ -123,7 +123,7 @@ mod tests {
             "/v1/responses/resp_1",
             "/",
         ] {
-            assert_eq!(Api::of_path(other), None, "{other}");
+            assert_eq!(Api::from_path(other), None, "{other}");
         }
     }
 
@@ -147,7 +147,7 @@ mod tests {
             (r#"{"model": "m"}"#, None),
         ] {
             assert_eq!(
-                Api::of_body(&RequestBody::parse(&body.into()).unwrap()),
+                Api::from_body(&RequestBody::parse(&body.into()).unwrap()),
                 api,
                 "{body}"
             );

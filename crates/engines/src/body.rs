@@ -297,7 +297,11 @@ impl RequestBody {
 
     /// Returns the JSON text, with the fields sorted by name. Their values are not changed.
     pub fn to_bytes(&self) -> Bytes {
-        let names = Vec::from_iter(self.fields.keys().map(|name| json!(name).to_string()));
+        let names: Vec<_> = self
+            .fields
+            .keys()
+            .map(|name| json!(name).to_string())
+            .collect();
         let mut pieces: Vec<&[u8]> = vec![b"{"];
         for (i, (name, value)) in names.iter().zip(self.fields.values()).enumerate() {
             if i > 0 {

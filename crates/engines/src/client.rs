@@ -16,6 +16,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Size of a connection's buffers.
 const BUFFER_BYTES: usize = 32 << 10;
+
+/// A text is no [`EngineAddress`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("must be HOST:PORT or https://HOST:PORT, such as 10.0.0.7:8000")]
+pub struct InvalidEngineAddress;
 /// Prefixes of the rustls errors for a rejected server certificate, and for a server that does not
 /// speak TLS.
 const VERIFICATION_ERRORS: [&str; 2] = ["invalid peer certificate", "received corrupt message"];
@@ -34,7 +39,7 @@ impl EngineAddress {
     ///
     /// # Errors
     /// If the text has no port, or has a user or a path.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, InvalidEngineAddress> {
         let secure = text.strip_prefix("https://");
         let authority = secure
             .or(text.strip_prefix("http://"))
@@ -45,7 +50,7 @@ impl EngineAddress {
                 authority: authority.into(),
                 is_https: secure.is_some(),
             }),
-            _ => Err("must be HOST:PORT or https://HOST:PORT, such as 10.0.0.7:8000".into()),
+            _ => Err(InvalidEngineAddress),
         }
     }
 

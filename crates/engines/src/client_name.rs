@@ -5,6 +5,11 @@ use std::str::FromStr;
 /// Maximum length of a client name; longer ones are ignored. Known clients use up to 20 bytes.
 const MAX_NAME_BYTES: usize = 32;
 
+/// A text is no [`ClientName`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("must have at most {MAX_NAME_BYTES} letters, digits, dots, hyphens and underscores")]
+pub struct InvalidClientName;
+
 /// A product's name, such as `opencode`; empty if it is unknown. It is safe to show in a terminal
 /// or a page.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -13,7 +18,7 @@ pub struct ClientName(String);
 impl ClientName {
     /// Returns the first product of a `User-Agent` header, without its version.
     #[must_use]
-    pub fn of_user_agent(header: &str) -> Self {
+    pub fn from_user_agent(header: &str) -> Self {
         let product = header.split(['/', ' ']).next().unwrap_or_default();
         product.parse().unwrap_or_default()
     }
@@ -26,14 +31,12 @@ impl ClientName {
 }
 
 impl FromStr for ClientName {
-    type Err = String;
+    type Err = InvalidClientName;
 
-    fn from_str(name: &str) -> Result<Self, String> {
+    fn from_str(name: &str) -> Result<Self, InvalidClientName> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if name.len() > MAX_NAME_BYTES || !name.bytes().all(is_allowed) {
-            return Err(format!(
-                "must have at most {MAX_NAME_BYTES} letters, digits, dots, hyphens and underscores"
-            ));
+            return Err(InvalidClientName);
         }
         Ok(Self(name.to_owned()))
     }
@@ -58,7 +61,7 @@ mod tests {
             ("\u{1b}[2J", ""),
             ("a-name-that-is-longer-than-any-product", ""),
         ] {
-            assert_eq!(ClientName::of_user_agent(header).as_str(), name);
+            assert_eq!(ClientName::from_user_agent(header).as_str(), name);
         }
     }
 }

@@ -19,7 +19,7 @@ pub enum UnusableEvents {
     /// The engine publishes no KV events.
     Off,
     /// The engine does not report whether or where it publishes, like vLLM before 0.31.
-    NotTold,
+    NotReported,
     /// Some ranks run on other machines, whose addresses the engine does not report.
     SeveralMachines,
     /// This rank does not publish on a TCP port of the engine's host.
@@ -30,17 +30,20 @@ impl UnusableEvents {
     /// Returns why kvindex cannot subscribe to the events of the engine at this address; `None` if
     /// it can for all ranks.
     #[must_use]
-    pub fn of(told: &EngineDescription, engine: &EngineAddress) -> Option<Self> {
-        let sources = match told.events.as_deref() {
-            None => return Some(Self::NotTold),
+    pub fn from_description(reported: &EngineDescription, engine: &EngineAddress) -> Option<Self> {
+        let sources = match reported.events.as_deref() {
+            None => return Some(Self::NotReported),
             Some([]) => return Some(Self::Off),
             Some(sources) => sources,
         };
-        let local = BTreeSet::from_iter(told.local_publishers(engine).map(|source| source.rank));
+        let local: BTreeSet<_> = reported
+            .local_publishers(engine)
+            .map(|source| source.rank)
+            .collect();
         let unusable = sources
             .iter()
             .find(|source| !local.contains(&source.rank))?;
-        if told.machines > Some(1) && !local.is_empty() {
+        if reported.machines > Some(1) && !local.is_empty() {
             return Some(Self::SeveralMachines);
         }
         Some(Self::OtherHost(unusable.rank))
@@ -53,10 +56,11 @@ impl WorkerDefinition {
     /// # Errors
     /// Returns an error if the engine is too old, if the endpoints that it reports contradict each
     /// other, or if the hash profile does not fit the engine.
-    pub fn completed(&self, told: &EngineDescription) -> Result<Self, FieldError> {
+    pub fn completed(&self, reported: &EngineDescription) -> Result<Self, FieldError> {
         // Check the reported version even if the definition names another one, because the engine
         // is authoritative.
-        told.check_version()
+        reported
+            .check_version()
             .map_err(|error| FieldError::new("engine_version", error.to_string()))?;
         let mut completed = self.clone();
         let Some(engine) = self.engine_address() else {
@@ -66,18 +70,18 @@ impl WorkerDefinition {
             let spec = &mut completed.spec;
             match field {
                 EngineField::Model => {
-                    spec.model = told.models.model_name().unwrap_or_default().into();
+                    spec.model = reported.models.model_name().unwrap_or_default().into();
                 }
-                EngineField::Engine => spec.engine = told.kind.unwrap_or(self.kind_if_untold()),
-                EngineField::EngineVersion => spec.engine_version.clone_from(&told.version),
-                EngineField::Role => spec.role = told.role.map(|role| role.name().to_owned()),
-                EngineField::Streams => completed.take_ranks(told, &engine)?,
+                EngineField::Engine => spec.engine = reported.kind.unwrap_or(self.assumed_kind()),
+                EngineField::EngineVersion => spec.engine_version.clone_from(&reported.version),
+                EngineField::Role => spec.role = reported.role.map(|role| role.name().to_owned()),
+                EngineField::Streams => completed.take_ranks(reported, &engine)?,
             }
         }
         // Derive the rank routing even for explicitly configured streams, because no field sets it.
         // Discovery has its own rules.
         if self.spec.pod.is_none()
-            && let Some(ranks) = &told.ranks
+            && let Some(ranks) = &reported.ranks
             && ranks.iter().copied().map(DpRank).eq(completed.ranks())
         {
             // A server that has only some of the engine's ranks counts them from 0.
@@ -87,14 +91,14 @@ impl WorkerDefinition {
                 RankRouting::LocalHeader
             };
         }
-        completed.take_transfer_report(&told.transfer);
+        completed.take_transfer_report(&reported.transfer);
         completed.check_hash_profile()?;
         Ok(completed)
     }
 
     /// Returns the kind to assume for an engine that identifies as neither vLLM nor SGLang. One
     /// with KV events is probably vLLM behind a proxy.
-    fn kind_if_untold(&self) -> EngineKind {
+    fn assumed_kind(&self) -> EngineKind {
         if self.streams.is_empty() {
             EngineKind::Other
         } else {
@@ -104,22 +108,24 @@ impl WorkerDefinition {
 
     fn take_ranks(
         &mut self,
-        told: &EngineDescription,
+        reported: &EngineDescription,
         engine: &EngineAddress,
     ) -> Result<(), FieldError> {
         // Keep the known streams and ranks after a response in an unexpected format, or a failed
         // scrape.
         let has_publishers = !self.streams.is_empty() || self.withheld_streams().next().is_some();
-        if told.events.is_none() && has_publishers {
+        if reported.events.is_none() && has_publishers {
             return Ok(());
         }
-        let ranks = match &told.ranks {
+        let ranks = match &reported.ranks {
             Some(ranks) => ranks.iter().copied().map(DpRank).collect(),
-            None if told.has_metrics.is_none() && !self.needs_engine() => self.ranks(),
+            None if reported.has_metrics.is_none() && !self.needs_engine() => self.ranks(),
             None => BTreeSet::from([DpRank(0)]),
         };
-        let publishers = told.local_publishers(engine);
-        let streams = Vec::from_iter(publishers.map(|source| told_stream(source, engine)));
+        let publishers = reported.local_publishers(engine);
+        let streams: Vec<_> = publishers
+            .map(|source| reported_stream(source, engine))
+            .collect();
         self.streams = sources::from_streams(&streams)?;
         self.set_ranks(ranks);
         Ok(())
@@ -128,15 +134,15 @@ impl WorkerDefinition {
     fn take_transfer_report(&mut self, report: &TransferReport) {
         // Keep the previous settings if the report is incomplete, so that one failed call does not
         // remove a pair's connector.
-        if report.gap.is_some() && self.transfer.told.is_some() {
+        if report.gap.is_some() && self.transfer.reported.is_some() {
             return;
         }
         let is_relevant = report.concerns(self);
-        self.transfer.told = is_relevant.then(|| Box::new(report.settings.clone()));
+        self.transfer.reported = is_relevant.then(|| Box::new(report.settings.clone()));
     }
 }
 
-fn told_stream(source: &EventSource, engine: &EngineAddress) -> RawStream {
+fn reported_stream(source: &EventSource, engine: &EngineAddress) -> RawStream {
     let endpoint = |socket: &Option<EventSocket>| socket.as_ref()?.endpoint(engine);
     RawStream {
         dp_rank: source.rank,

@@ -16,7 +16,7 @@ use std::ops::Range;
 use std::time::Duration;
 use tokio::time::timeout;
 
-use crate::answers::{is_missing_route, is_name, is_passing_failure};
+use crate::answers::{is_missing_route, is_name, is_transient_failure};
 use crate::client::{EngineAddress, EngineCall, EngineError};
 use crate::event_sources::{self, EventSource, EventSummary, PublisherConfig};
 use crate::load::ScrapedLoad;
@@ -306,7 +306,7 @@ impl Questions {
     ) -> Result<Option<T>, DescribeError> {
         match self.get(path).await? {
             (StatusCode::OK, body) => Ok(serde_json::from_slice(&body).ok()),
-            (status, _) if is_passing_failure(status) => Err(DescribeError::Status(path, status)),
+            (status, _) if is_transient_failure(status) => Err(DescribeError::Status(path, status)),
             _ => Ok(None),
         }
     }
@@ -357,11 +357,11 @@ impl Questions {
         description.version = self
             .json::<Version>("/version")
             .await?
-            .map(|told| told.version);
+            .map(|reported| reported.version);
         let publishers = self
             .json::<BTreeMap<u32, PublisherConfig>>("/kv_event_sources")
             .await?;
-        description.events = publishers.and_then(event_sources::of_vllm);
+        description.events = publishers.and_then(event_sources::parse_vllm);
         // Other servers have `/version` too.
         let has_vllm_version = description.version.is_some() && description.models.owner.is_none();
         if has_vllm_version || description.events.is_some() {
@@ -375,7 +375,7 @@ impl Questions {
             Ok((status, _)) if EngineMetrics::are_off(status) => {
                 description.has_metrics = Some(false);
             }
-            Ok((status, _)) if !is_passing_failure(status) => {}
+            Ok((status, _)) if !is_transient_failure(status) => {}
             _ => description.transfer.gap = Some(ReportGap::Metrics),
         }
         Ok(())
@@ -450,7 +450,7 @@ impl EngineDescription {
             .unwrap_or(1);
         self.ranks = checked_ranks(0..ranks);
         self.kind = Some(EngineKind::Sglang);
-        self.events = event_sources::of_sglang(info.kv_events_config.as_deref(), summary, ranks);
+        self.events = event_sources::parse_sglang(info.kv_events_config.as_deref(), summary, ranks);
         self.block_size = summary
             .and_then(|summary| summary.block_size)
             .or(info.page_size);

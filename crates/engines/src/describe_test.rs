@@ -120,7 +120,7 @@ async fn ranks_are_told_without_events() {
             ["running", "waiting"]
                 .map(|name| format!("vllm:num_requests_{name}{{engine=\"{rank}\"}} 0\n"))
         };
-        String::from_iter(ranks.iter().flat_map(lines))
+        ranks.iter().flat_map(lines).collect::<String>()
     };
     for (owner, path, answer, expected) in [
         ("vllm", "/metrics", json!(gauges(&[0, 1])), Some(vec![0, 1])),

@@ -103,7 +103,9 @@ impl PublisherConfig {
 
 /// Parses vLLM's `/kv_event_sources`, which lists each rank's own ports. Returns `None` unless all
 /// ranks are below `MAX_DP_RANKS`.
-pub(crate) fn of_vllm(mut publishers: BTreeMap<u32, PublisherConfig>) -> Option<Vec<EventSource>> {
+pub(crate) fn parse_vllm(
+    mut publishers: BTreeMap<u32, PublisherConfig>,
+) -> Option<Vec<EventSource>> {
     publishers.retain(|_, config| {
         config.enable_kv_cache_events != Some(false) && config.publisher.as_deref() != Some("null")
     });
@@ -128,7 +130,7 @@ pub(crate) fn of_vllm(mut publishers: BTreeMap<u32, PublisherConfig>) -> Option<
 
 /// Reads SGLang's `--kv-events-config`, or else its summary. Rank n adds n to both ports. Returns
 /// `None` if the flag's text or the number of ranks is invalid.
-pub(crate) fn of_sglang(
+pub(crate) fn parse_sglang(
     flag: Option<&str>,
     summary: Option<&EventSummary>,
     ranks: u32,

@@ -115,7 +115,7 @@ impl EngineFlag {
                 "kvindex then sees the requests of other clients, and notices an engine that hangs."
             }
             Self::CachedTokens => {
-                "Responses then tell their cached tokens, so kvindex measures each request's hit rate."
+                "Responses then report their cached tokens, so kvindex measures each request's hit rate."
             }
             Self::Rendering => {
                 "kvindex then also finds cached prefixes for the Messages and Responses APIs of coding agents."
@@ -128,20 +128,23 @@ impl EngineFlag {
 
     /// Returns the flag's state according to an engine's description.
     #[must_use]
-    pub fn state(self, told: &EngineDescription) -> FlagState {
+    pub fn state(self, description: &EngineDescription) -> FlagState {
         if self
-            .spelling(told.kind.unwrap_or(EngineKind::Other))
+            .spelling(description.kind.unwrap_or(EngineKind::Other))
             .is_none()
         {
             return FlagState::Present;
         }
         let is_on = match self {
-            Self::PrefixCaching => told.caches_prefixes,
-            Self::PageSize => told.block_size.map(|size| size > DEFAULT_PAGE_SIZE),
-            Self::Load => told.has_metrics,
-            Self::CachedTokens => told.reports_cached_tokens,
-            Self::Rendering => told.renders_messages,
-            Self::KvEvents => told.events.as_ref().map(|sources| !sources.is_empty()),
+            Self::PrefixCaching => description.caches_prefixes,
+            Self::PageSize => description.block_size.map(|size| size > DEFAULT_PAGE_SIZE),
+            Self::Load => description.has_metrics,
+            Self::CachedTokens => description.reports_cached_tokens,
+            Self::Rendering => description.renders_messages,
+            Self::KvEvents => description
+                .events
+                .as_ref()
+                .map(|sources| !sources.is_empty()),
         };
         match is_on {
             Some(true) => FlagState::Present,
@@ -153,7 +156,7 @@ impl EngineFlag {
     /// Returns true if engines of this kind never report the flag, so that only inference responses
     /// reveal it.
     #[must_use]
-    pub fn is_never_told(self, kind: EngineKind) -> bool {
+    pub fn is_never_reported(self, kind: EngineKind) -> bool {
         self == Self::CachedTokens && kind == EngineKind::Vllm
     }
 

@@ -140,8 +140,8 @@ mod tests {
                 .concat()
             {
                 let array = serde_json::from_str::<Vec<&RawValue>>(&json).unwrap_or_default();
-                let expected = Vec::from_iter(array.iter().map(|item| item.get()));
-                assert_eq!(Vec::from_iter(items(&json)), expected, "{json}");
+                let expected: Vec<_> = array.iter().map(|item| item.get()).collect();
+                assert_eq!(items(&json).collect::<Vec<_>>(), expected, "{json}");
 
                 let object = serde_json::from_str::<BTreeMap<String, &RawValue>>(&json).ok();
                 let mut fields = BTreeMap::new();
@@ -150,7 +150,8 @@ mod tests {
                 });
                 assert_eq!(is_object, object.is_some(), "{json}");
                 let parsed = object.into_iter().flatten();
-                let expected = BTreeMap::from_iter(parsed.map(|(name, value)| (name, value.get())));
+                let expected: BTreeMap<_, _> =
+                    parsed.map(|(name, value)| (name, value.get())).collect();
                 assert_eq!(fields, expected, "{json}");
             }
         }

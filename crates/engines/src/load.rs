@@ -37,7 +37,7 @@ pub struct ScrapedLoad(Vec<RankLoad>);
 
 impl FromIterator<RankLoad> for ScrapedLoad {
     fn from_iter<I: IntoIterator<Item = RankLoad>>(ranks: I) -> Self {
-        let mut ranks = Vec::from_iter(ranks);
+        let mut ranks: Vec<_> = ranks.into_iter().collect();
         ranks.sort_by_key(|load| load.rank);
         Self(ranks)
     }
@@ -72,7 +72,7 @@ impl ScrapedLoad {
         ranks.sort_unstable();
         let has_numbers = self.0.iter().all(|load| load.rank.is_some());
         if !has_numbers || self.0.len() > ranks.len() {
-            let engines = Vec::from_iter(ranks.iter().map(|rank| rank.engine));
+            let engines: Vec<_> = ranks.iter().map(|rank| rank.engine).collect();
             record(&engines, self.total());
         } else if self.0.len() == ranks.len() {
             // Match by position, because an engine may number its own ranks from 0.

@@ -45,7 +45,7 @@ pub enum MediaError {
         "kvindex matches only media that the request contains, and lets no engine download a URL; send them as base64"
     )]
     NotEmbedded,
-    #[error("the engine does not tell the hashes of these media")]
+    #[error("the engine does not report the hashes of these media")]
     NoHashes,
     #[error("the request exceeds {} MiB with its media", MAX_MEDIA_REQUEST_BYTES >> 20)]
     TooLarge,

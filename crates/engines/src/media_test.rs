@@ -39,7 +39,7 @@ fn chat(contents: &[&[Value]]) -> Value {
     let messages = roles
         .zip(contents)
         .map(|(role, content)| json!({"role": role, "content": content}));
-    json!({"messages": Vec::from_iter(messages)})
+    json!({"messages": messages.into_iter().collect::<Vec<_>>()})
 }
 
 fn body_of(request: &Value) -> RequestBody {
@@ -48,7 +48,7 @@ fn body_of(request: &Value) -> RequestBody {
 
 fn prompt_of(request: &Value) -> PromptRequest {
     let body = body_of(request);
-    PromptRequest::read(Api::of_body(&body).unwrap(), &body, EngineKind::Vllm).unwrap()
+    PromptRequest::read(Api::from_body(&body).unwrap(), &body, EngineKind::Vllm).unwrap()
 }
 
 fn media_request(request: &Value) -> Result<MediaRequest, MediaError> {
@@ -208,7 +208,10 @@ fn items_of_all_modalities_are_read_or_none() {
         json!({"audio": [at(4, 2)], "image": [at(1, 2), at(7, 3)]}),
     );
     let items = rendered.unwrap().items;
-    let order = Vec::from_iter(items.iter().map(|item| (&*item.identifier, item.offset)));
+    let order: Vec<_> = items
+        .iter()
+        .map(|item| (&*item.identifier, item.offset))
+        .collect();
     assert_eq!(order, [("a", 1), ("s", 4), ("b", 7)]);
 
     for (hashes, placeholders) in [
@@ -249,7 +252,7 @@ async fn engine_that_cannot_render_media_gets_them_once() {
         }
         assert!(!renderer.may_render_media(&engine, Api::Chat));
         let requests = server.requests();
-        let paths = Vec::from_iter(requests.iter().map(|request| request.path()));
+        let paths: Vec<_> = requests.iter().map(|request| request.path()).collect();
         assert_eq!(paths, [RENDER_PATH]);
     }
 }

@@ -171,7 +171,7 @@ impl BlockHashing {
     /// O(tokens).
     #[must_use]
     pub fn hashes(self, token_ids: &[u8], salt: Option<&str>) -> Vec<u64> {
-        self.hashes_of(Prompt::tokens(Tokens::LeBytes(token_ids), salt, &[]))
+        self.hash_prompt(Prompt::tokens(Tokens::LeBytes(token_ids), salt, &[]))
     }
 
     /// Like [`Self::hashes`], for a prompt with media.
@@ -186,7 +186,7 @@ impl BlockHashing {
             ));
         }
         let tokens = Tokens::LeBytes(&rendered.token_ids);
-        self.hashes_of(Prompt::tokens(tokens, salt, &items))
+        self.hash_prompt(Prompt::tokens(tokens, salt, &items))
     }
 
     /// Returns true if the hashes distinguish images.
@@ -201,7 +201,7 @@ impl BlockHashing {
         salt.is_none() || self.scheme.salt
     }
 
-    fn hashes_of(self, prompt: Prompt<'_>) -> Vec<u64> {
+    fn hash_prompt(self, prompt: Prompt<'_>) -> Vec<u64> {
         Query::new("", prompt)
             .block_hashes(self.block_size, self.scheme)
             .iter()
@@ -481,13 +481,12 @@ mod tests {
         let roles = ["system"]
             .iter()
             .chain(["user", "assistant"].iter().cycle());
-        let messages = Vec::from_iter(
-            roles
-                .zip(texts)
-                .map(|(role, text)| json!({"role": role, "content": text})),
-        );
+        let messages: Vec<_> = roles
+            .zip(texts)
+            .map(|(role, text)| json!({"role": role, "content": text}))
+            .collect();
         let body = RequestBody::parse(&json!({"messages": messages}).to_string().into()).unwrap();
-        let ids = Vec::from_iter(texts.concat().bytes().map(u32::from));
+        let ids: Vec<_> = texts.concat().bytes().map(u32::from).collect();
         (
             PromptRequest::read(Api::Chat, &body, EngineKind::Vllm).unwrap(),
             pack(&ids).into(),
@@ -516,8 +515,8 @@ mod tests {
     #[test]
     fn each_turn_replaces_the_one_before() {
         let memory = PromptMemory::default();
-        let texts = Vec::from_iter((0..40).map(|n| format!("{n:8}").repeat(200)));
-        let texts = Vec::from_iter(texts.iter().map(String::as_str));
+        let texts: Vec<_> = (0..40).map(|n| format!("{n:8}").repeat(200)).collect();
+        let texts: Vec<_> = texts.iter().map(String::as_str).collect();
         for count in (2..40).step_by(2) {
             remember(&memory, &texts[..count]);
             let (tokens, render_time) = recall(&memory, &texts[..count + 2]).unwrap();
@@ -621,8 +620,8 @@ mod tests {
     #[test]
     fn branch_is_matched_by_its_trunk_until_an_engine_lacks_that() {
         let memory = PromptMemory::default();
-        let texts = Vec::from_iter((0..20).map(|n| format!("{n:8}").repeat(500)));
-        let mut texts = Vec::from_iter(texts.iter().map(String::as_str));
+        let texts: Vec<_> = (0..20).map(|n| format!("{n:8}").repeat(500)).collect();
+        let mut texts: Vec<_> = texts.iter().map(String::as_str).collect();
         remember(&memory, &texts);
         texts.truncate(14);
         texts.extend(["Another answer.", "Why?"]);

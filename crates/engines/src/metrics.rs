@@ -275,8 +275,9 @@ impl EngineMetrics {
             sample.label("sleep_state") == Some("awake") && sample.value() == Some(0.0)
         };
         // The hashes are summed, because the order of the lines may change.
-        let progress = named(&PROGRESS)
-            .map(|sample| xxh3_64_with_seed(sample.name.as_bytes(), value_of(sample).to_bits()));
+        let progress = named(&PROGRESS).map(|sample| {
+            xxh3_64_with_seed(sample.name.as_bytes(), sample_value(sample).to_bits())
+        });
         Self {
             waiting: total(&waiting),
             running: total(&running),
@@ -357,7 +358,7 @@ fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
     let sum = |name: &str| {
         let series = samples.iter().filter(|sample| sample.name == name);
         series
-            .map(|sample| value_of(sample) as u64)
+            .map(|sample| sample_value(sample) as u64)
             .reduce(u64::saturating_add)
     };
     let (tokens, cached) = if let Some(cached) = sum("vllm:prompt_tokens_cached_total") {
@@ -413,7 +414,7 @@ fn requests(gauge: f64) -> u32 {
 }
 
 /// Returns the value of a sample, or 0 if it is not a finite number.
-fn value_of(sample: &MetricSample<'_>) -> f64 {
+fn sample_value(sample: &MetricSample<'_>) -> f64 {
     sample.value().unwrap_or(0.0)
 }
 

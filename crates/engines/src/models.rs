@@ -126,7 +126,7 @@ pub fn select_model<E>(
     name: Option<&str>,
     model_of: impl Fn(&E) -> &EngineModel,
 ) -> Result<ModelSelection<E>, UnknownModel> {
-    let models = Vec::from_iter(engines.iter().map(&model_of));
+    let models: Vec<_> = engines.iter().map(&model_of).collect();
     let Some(name) = name else {
         let model = common_name(&models).and_then(|name| main_model(&models, name));
         return Ok(ModelSelection {

@@ -585,11 +585,10 @@ mod tests {
 
     fn chat(contents: &[Value]) -> Value {
         let roles = ["user", "assistant"].iter().cycle();
-        let messages = Vec::from_iter(
-            roles
-                .zip(contents)
-                .map(|(role, it)| json!({"role": role, "content": it})),
-        );
+        let messages: Vec<_> = roles
+            .zip(contents)
+            .map(|(role, it)| json!({"role": role, "content": it}))
+            .collect();
         json!({"model": "m", "messages": messages})
     }
 

@@ -309,8 +309,8 @@ fn first_change(
     next: &[RequestPart],
 ) -> Option<PartChange> {
     let is_in_section = |part: &&RequestPart| part.kind.section() == section;
-    let old = Vec::from_iter(previous.iter().filter(is_in_section).copied());
-    let new = Vec::from_iter(next.iter().filter(is_in_section).copied());
+    let old: Vec<_> = previous.iter().filter(is_in_section).copied().collect();
+    let new: Vec<_> = next.iter().filter(is_in_section).copied().collect();
     let equal = count_equal(&old, &new);
     let old_part = old.get(equal).copied();
     let new_part = new.get(equal).copied();
@@ -379,7 +379,7 @@ mod tests {
 
     fn parts_for(kind: EngineKind, request: &Value) -> Vec<RequestPart> {
         let body = body(request);
-        let api = Api::of_body(&body).unwrap();
+        let api = Api::from_body(&body).unwrap();
         PromptRequest::read(api, &body, kind)
             .unwrap()
             .outline
@@ -394,7 +394,7 @@ mod tests {
     fn described(previous: &Value, next: &Value) -> String {
         let found = changes(&parts(previous), &parts(next));
         let describe = |change: &PartChange| format!("{} {}", change.path, change.edit.name());
-        Vec::from_iter(found.iter().map(describe)).join(", ")
+        found.iter().map(describe).collect::<Vec<_>>().join(", ")
     }
 
     /// Returns a chat with a tool and a message for each character.
@@ -402,8 +402,8 @@ mod tests {
         let tool = |name: char| json!({"type": "function", "function": {"name": name}});
         let message = |text: char| json!({"role": "user", "content": text});
         json!({
-            "tools": Vec::from_iter(tools.chars().map(tool)),
-            "messages": Vec::from_iter(messages.chars().map(message)),
+            "tools": tools.chars().map(tool).collect::<Vec<_>>(),
+            "messages": messages.chars().map(message).collect::<Vec<_>>(),
         })
     }
 
@@ -433,7 +433,7 @@ mod tests {
             let names = found
                 .iter()
                 .map(|part| format!("{} {:?}", part.path, part.kind));
-            assert_eq!(Vec::from_iter(names).join(", "), expected);
+            assert_eq!(names.into_iter().collect::<Vec<_>>().join(", "), expected);
             for part in found {
                 let field = &request[part.path.field()];
                 let value = part.path.index().map_or(field, |index| &field[index]);

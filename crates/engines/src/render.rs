@@ -199,11 +199,13 @@ impl Renderer {
     ) -> Result<RenderedMedia, MediaError> {
         match engine {
             RenderTarget::Trusted(address) => {
-                media_of(self.client.fetch(address, call, max_bytes).await).await
+                parse_media_response(self.client.fetch(address, call, max_bytes).await).await
             }
             RenderTarget::Metered(reader, engine) => {
                 let calls = reader.calls_to(engine.clone());
-                let read = async move { media_of(calls.json_up_to(call, max_bytes).await).await };
+                let read = async move {
+                    parse_media_response(calls.json_up_to(call, max_bytes).await).await
+                };
                 on_reader_thread(read).await
             }
         }
@@ -269,12 +271,13 @@ impl Renderer {
     async fn call(&self, engine: RenderTarget<'_>, call: EngineCall) -> Result<Bytes, PromptError> {
         match engine {
             RenderTarget::Trusted(address) => {
-                ids_of(self.client.fetch(address, call, MAX_RESPONSE_BYTES).await).await
+                parse_ids_response(self.client.fetch(address, call, MAX_RESPONSE_BYTES).await).await
             }
             RenderTarget::Metered(reader, engine) => {
                 let calls = reader.calls_to(engine.clone());
-                let read =
-                    async move { ids_of(calls.json_up_to(call, MAX_RESPONSE_BYTES).await).await };
+                let read = async move {
+                    parse_ids_response(calls.json_up_to(call, MAX_RESPONSE_BYTES).await).await
+                };
                 on_reader_thread(read).await
             }
         }
@@ -285,13 +288,15 @@ fn render_path(api: Api) -> String {
     format!("{}/render", api.path())
 }
 
-async fn ids_of(response: Result<(StatusCode, Bytes), EngineError>) -> Result<Bytes, PromptError> {
+async fn parse_ids_response(
+    response: Result<(StatusCode, Bytes), EngineError>,
+) -> Result<Bytes, PromptError> {
     let body = successful_body(response)?;
     let ids = large_work::run(body.len(), || read_ids(&body)).await;
     ids.ok_or_else(|| PromptError::Failed("the response has no token ids".into()))
 }
 
-async fn media_of(
+async fn parse_media_response(
     response: Result<(StatusCode, Bytes), EngineError>,
 ) -> Result<RenderedMedia, MediaError> {
     if matches!(response, Err(EngineError::TooLarge(_))) {
@@ -365,7 +370,7 @@ mod tests {
     ) -> Result<Bytes, PromptError> {
         let body = RequestBody::parse(&body.into()).unwrap();
         let request =
-            PromptRequest::read(Api::of_body(&body).unwrap(), &body, EngineKind::Vllm).unwrap();
+            PromptRequest::read(Api::from_body(&body).unwrap(), &body, EngineKind::Vllm).unwrap();
         renderer
             .token_ids(&request, engine, &HeaderMap::new())
             .await
@@ -427,7 +432,10 @@ mod tests {
         }
         let requests = server.requests();
         assert_eq!(
-            Vec::from_iter(requests.iter().map(|request| request.path())),
+            requests
+                .iter()
+                .map(|request| request.path())
+                .collect::<Vec<_>>(),
             [
                 "/v1/completions/render",
                 "/tokenize",

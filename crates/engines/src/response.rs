@@ -143,7 +143,7 @@ pub struct ResponseReader {
 }
 
 impl EventKind {
-    fn of(start: &[u8]) -> Self {
+    fn classify(start: &[u8]) -> Self {
         let value_of = |field: &[u8]| {
             let mut lines = start.split(|byte| *byte == b'\n');
             lines.find_map(|line| Some(line.strip_prefix(field)?.trim_ascii()))
@@ -165,7 +165,7 @@ impl EventKind {
 }
 
 impl BodyFormat {
-    fn of(start: &[u8]) -> Self {
+    fn detect(start: &[u8]) -> Self {
         let mut starts = STREAM_STARTS.iter().map(|known| known.as_bytes());
         if starts.clone().any(|known| start.starts_with(known)) {
             Self::Events
@@ -236,7 +236,7 @@ impl ResponseReader {
         }
         let earlier = self.start.clone();
         keep(&mut self.start, piece, START_BYTES);
-        self.format = BodyFormat::of(&self.start);
+        self.format = BodyFormat::detect(&self.start);
         if self.format == BodyFormat::Unknown {
             self.incomplete_bytes = self.start.len();
             return;
@@ -313,7 +313,7 @@ impl ResponseReader {
 
     /// Ends the current event, whose last bytes are `unscanned`.
     fn end_event(&mut self, unscanned: &[u8]) {
-        let mut kind = EventKind::of(&self.start);
+        let mut kind = EventKind::classify(&self.start);
         self.start.clear();
         self.event_count += 1;
         let is_error = matches!(kind, EventKind::Error | EventKind::LastError);

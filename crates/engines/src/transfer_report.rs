@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-use crate::answers::{is_name, is_passing_failure};
+use crate::answers::{is_name, is_transient_failure};
 use crate::client::{EngineAddress, EngineCall};
 use crate::metrics::{CACHE_CONFIG, MOONCAKE_SERIES, NIXL_SERIES, OFFLOADING_SERIES, TIER_SERIES};
 use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
@@ -137,7 +137,7 @@ impl TransferReport {
         let parallel = &config["parallel_config"];
         set_combined(identity, KvProperty::Parallelism, parallel, &sizes);
         if let Some(transfer) = config.get("kv_transfer_config") {
-            let variable = |name: &str| info["vllm_env"].get(name).map(text_of);
+            let variable = |name: &str| info["vllm_env"].get(name).map(unquoted_text);
             read_vllm_transfer_config(&mut self.settings, transfer, variable);
         }
     }
@@ -146,7 +146,7 @@ impl TransferReport {
         let settings = &mut self.settings;
         settings.lists_all_connectors = true;
         settings.connectors.extend(role.map(|_| Connector::Sglang));
-        settings.bootstrap_port = port_of(&info.disaggregation_bootstrap_port);
+        settings.bootstrap_port = parse_port(&info.disaggregation_bootstrap_port);
         for (property, value) in [
             (KvProperty::Revision, &info.revision),
             (KvProperty::DataType, &info.dtype),
@@ -190,19 +190,24 @@ fn read_weights(identity: &mut KvIdentity, model: &Value) {
         match model.get(field) {
             None => {}
             Some(Value::Null) => identity.set(property, if_null),
-            Some(value) => identity.set(property, text_of(value).trim_start_matches("torch.")),
+            Some(value) => {
+                identity.set(property, unquoted_text(value).trim_start_matches("torch."));
+            }
         }
     }
 }
 
 /// Sets a property to the values of several fields of `object`.
 fn set_combined(identity: &mut KvIdentity, property: KvProperty, object: &Value, fields: &[&str]) {
-    let values: Vec<String> = fields.iter().map(|field| text_of(&object[field])).collect();
+    let values: Vec<String> = fields
+        .iter()
+        .map(|field| unquoted_text(&object[field]))
+        .collect();
     identity.set(property, &values.join(" "));
 }
 
 /// Returns a string without its quotes, and any other value as JSON.
-fn text_of(value: &Value) -> String {
+fn unquoted_text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
@@ -210,8 +215,8 @@ fn text_of(value: &Value) -> String {
 }
 
 /// Returns a port that is given as a number or as a string.
-fn port_of(value: &Value) -> Option<u16> {
-    let port: u16 = text_of(value).parse().ok()?;
+fn parse_port(value: &Value) -> Option<u16> {
+    let port: u16 = unquoted_text(value).parse().ok()?;
     (port > 0).then_some(port)
 }
 
@@ -238,7 +243,7 @@ pub fn read_vllm_transfer_config(
             "NixlConnector" | "NixlPullConnector" => Connector::Nixl,
             "MooncakeConnector" => {
                 let port = variable("VLLM_MOONCAKE_BOOTSTRAP_PORT").map(Value::String);
-                settings.bootstrap_port = port.as_ref().and_then(port_of);
+                settings.bootstrap_port = port.as_ref().and_then(parse_port);
                 Connector::Mooncake
             }
             "OffloadingConnector" => {
@@ -280,7 +285,7 @@ fn read_peer_tier(
     let host = host.and_then(|host| Host::parse(host.as_str()?).ok());
     settings.peer_host = host.as_ref().map(Host::lookup_name);
     settings.peer_port = match setting("port", "VLLM_P2P_SIDE_CHANNEL_PORT") {
-        Some(port) => port_of(&port),
+        Some(port) => parse_port(&port),
         None => Some(DEFAULT_PEER_PORT),
     };
 }
@@ -309,10 +314,10 @@ impl EngineReader {
                     let info: Value = serde_json::from_slice(&body).unwrap_or_default();
                     report.read_vllm_settings(&info);
                 }
-                Ok(Ok((status, _))) if !is_passing_failure(status) => {}
+                Ok(Ok((status, _))) if !is_transient_failure(status) => {}
                 _ => report.gap = report.gap.or(Some(ReportGap::Settings)),
             }
-            worker.transfer.told = Some(Box::new(report.settings.clone()));
+            worker.transfer.reported = Some(Box::new(report.settings.clone()));
             if let Some(name) = worker.peer_host_name() {
                 let resolved = timeout_at(deadline, look_up(&name, &engine.owner)).await;
                 let addresses = resolved.ok().and_then(Result::ok).unwrap_or_default();

@@ -57,7 +57,7 @@ fn every_kind_of_connector_is_read_from_its_configuration() {
         (class("NixlPushConnector"), vec![Other]),
         (multi, vec![Nixl, Offloading]),
     ] {
-        let connectors = Vec::from_iter(settings_of(&config).connectors);
+        let connectors: Vec<_> = settings_of(&config).connectors.into_iter().collect();
         assert_eq!(connectors, expected, "{config}");
     }
 }

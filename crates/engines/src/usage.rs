@@ -113,7 +113,7 @@ pub(crate) struct UsageScanner {
 }
 
 impl Key {
-    fn of(text: &[u8], container: Container) -> Self {
+    fn classify(text: &[u8], container: Container) -> Self {
         use Container::{Details, Error, Message, Response, Root, Usage};
         match (container, text) {
             (Root, b"message") => Self::Opens(Message),
@@ -240,7 +240,7 @@ impl UsageScanner {
                     self.error_type = status_of_type(&self.text).or(self.error_type);
                     self.key = Key::Other;
                 } else if let (0, Some(container)) = (self.skipped, self.path.last()) {
-                    self.key = Key::of(&self.text, *container);
+                    self.key = Key::classify(&self.text, *container);
                 }
             }
             b'\\' => {
@@ -388,7 +388,10 @@ mod tests {
     }
 
     fn stream(events: &[&str]) -> String {
-        String::from_iter(events.iter().map(|data| format!("data: {data}\n\n")))
+        events
+            .iter()
+            .map(|data| format!("data: {data}\n\n"))
+            .collect::<String>()
     }
 
     #[test]

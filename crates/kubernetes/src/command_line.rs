@@ -118,7 +118,7 @@ impl EngineFlags {
         group_index: Option<u32>,
     ) -> Option<Self> {
         let commands = shell::commands(arguments, &mut variables);
-        let line = FlagList::of_engine(commands, group_index)?;
+        let line = FlagList::find_engine_command(commands, group_index)?;
         let is_sglang = line.is_sglang();
         let mut notes: Vec<String> = line.hidden_flags().into_iter().collect();
         let ranks = if is_sglang {
@@ -197,7 +197,7 @@ impl FlagList {
 
     /// Returns the command that most likely starts the engine. A script may contain one for the
     /// leader and one for followers, behind a condition that cannot be evaluated.
-    fn of_engine(commands: Vec<ShellCommand>, group_index: Option<u32>) -> Option<Self> {
+    fn find_engine_command(commands: Vec<ShellCommand>, group_index: Option<u32>) -> Option<Self> {
         let is_follower = group_index.is_some_and(|index| index > 0);
         let lines = commands
             .into_iter()
@@ -327,7 +327,7 @@ impl FlagList {
 
     /// Returns a `[flag, value]` pair for each occurrence of one of `flags`, including the form
     /// `--flag.field`.
-    fn settings_of(&self, flags: &[&str]) -> Vec<&[String]> {
+    fn flag_value_pairs(&self, flags: &[&str]) -> Vec<&[String]> {
         let is_wanted = |pair: &&[String]| {
             let name = pair[0].split('.').next().unwrap_or_default();
             flags.contains(&name)
@@ -338,7 +338,7 @@ impl FlagList {
     fn vllm_transfer(&self, variables: &mut Variables) -> TransferSettings {
         let mut settings = TransferSettings::default();
         for (property, flags) in WEIGHT_FLAGS {
-            let value = match self.settings_of(flags).as_slice() {
+            let value = match self.flag_value_pairs(flags).as_slice() {
                 [] => KvIdentity::DEFAULT.to_owned(),
                 [[_, value]] if value == "auto" => KvIdentity::DEFAULT.to_owned(),
                 [[_, value]] if property != KvProperty::ModelOverrides => value.clone(),
@@ -354,7 +354,7 @@ impl FlagList {
         if let Some(seed) = variables.get("PYTHONHASHSEED") {
             settings.identity.set(KvProperty::HashSeed, &shown(&seed));
         }
-        let config = match self.settings_of(&[TRANSFER_FLAG]).as_slice() {
+        let config = match self.flag_value_pairs(&[TRANSFER_FLAG]).as_slice() {
             // `--kv-offloading-size` makes vLLM choose a connector itself.
             [] if self.has(&["--kv-offloading-size"]) => None,
             [] => Some(Value::Null),
@@ -444,17 +444,18 @@ impl FlagList {
             .and_then(|rest| Some(rest.rsplit_once(':')?.0));
         let is_wildcard =
             matches!(host, Some("*" | "[::]")) || is_sglang && host == Some("0.0.0.0");
-        let Some(publish) = port_of(endpoint).filter(|_| config.bind.unwrap_or(is_wildcard)) else {
+        let Some(publish) = endpoint_port(endpoint).filter(|_| config.bind.unwrap_or(is_wildcard))
+        else {
             let expected = "a fixed port that the engine binds, such as tcp://*:5557";
             return Err(unreadable("the events' endpoint", endpoint, expected));
         };
         let replay = config.replay_endpoint.as_deref();
-        if let Some(endpoint) = replay.filter(|endpoint| port_of(endpoint).is_none()) {
+        if let Some(endpoint) = replay.filter(|endpoint| endpoint_port(endpoint).is_none()) {
             notes.push(unreadable("replay_endpoint", endpoint, "a fixed TCP port"));
         }
         Ok(EventPorts {
             publish,
-            replay: replay.and_then(port_of),
+            replay: replay.and_then(endpoint_port),
         })
     }
 
@@ -606,7 +607,7 @@ fn ranks_of_node(total: u32, nodes: u32, node: u32) -> (u32, u32) {
     )
 }
 
-fn port_of(endpoint: &str) -> Option<u16> {
+fn endpoint_port(endpoint: &str) -> Option<u16> {
     endpoint
         .strip_prefix("tcp://")?
         .rsplit_once(':')?

@@ -15,6 +15,11 @@ const MAX_PORT_NAME: usize = 15;
 /// Kubernetes' limit on a label's key: a prefix of 253 characters, a slash, and a name of 63.
 const MAX_LABEL_KEY: usize = 317;
 
+/// A discovery setting is malformed. The message states the accepted form.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidSetting(String);
+
 /// Configuration of discovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscoveryConfig {
@@ -112,17 +117,17 @@ pub enum PortRef {
 }
 
 impl FromStr for PortRef {
-    type Err = String;
+    type Err = InvalidSetting;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidSetting> {
         let is_name = text.len() <= MAX_PORT_NAME
             && text.contains(|letter: char| letter.is_ascii_lowercase());
         match text.parse() {
             Ok(number @ 1..) => Ok(Self::Number(number)),
             _ if is_name => Ok(Self::Name(text.into())),
-            _ => Err(format!(
+            _ => Err(InvalidSetting(format!(
                 "must be a number from 1 to 65535, or a port's name of at most {MAX_PORT_NAME} characters"
-            )),
+            ))),
         }
     }
 }
@@ -185,9 +190,9 @@ impl Default for LabelKeys {
 }
 
 impl FromStr for LabelKeys {
-    type Err = String;
+    type Err = InvalidSetting;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidSetting> {
         let mut keys = Self::default();
         for entry in text
             .split(',')
@@ -200,15 +205,15 @@ impl FromStr for LabelKeys {
                 .into_iter()
                 .find(|(known, _)| *known == name.trim())
             else {
-                return Err(format!(
+                return Err(InvalidSetting(format!(
                     "{name} must be one of {}",
                     keys.by_name().map(|(known, _)| known).join(", ")
-                ));
+                )));
             };
             if !(1..=MAX_LABEL_KEY).contains(&key.len()) {
-                return Err(format!(
+                return Err(InvalidSetting(format!(
                     "{name} needs a label's key of at most {MAX_LABEL_KEY} characters: {name}=KEY"
-                ));
+                )));
             }
             *field = key.trim().into();
         }
@@ -225,7 +230,9 @@ impl fmt::Display for LabelKeys {
             .into_iter()
             .zip(defaults.by_name())
             .filter(|(own, default)| own != default);
-        Vec::from_iter(changed.map(|((name, key), _)| format!("{name}={key}")))
+        changed
+            .map(|((name, key), _)| format!("{name}={key}"))
+            .collect::<Vec<_>>()
             .join(",")
             .fmt(f)
     }

@@ -16,7 +16,7 @@ use super::labels::engine_of_label;
 use super::leaders::Leaders;
 use super::objects::Pod;
 use super::proxies::Proxies;
-use super::ranks::{PodRanks, ranks_of};
+use super::ranks::{PodRanks, pod_ranks};
 use super::roles::{self, Stages};
 use super::transfer;
 use super::verdict::{PodReport, Verdict};
@@ -114,18 +114,18 @@ pub(super) struct PodContext<'a> {
 }
 
 impl PodContext<'_> {
-    fn facts_of(&self, pod: &EnginePod<'_>) -> Option<&EngineFacts> {
+    fn engine_facts(&self, pod: &EnginePod<'_>) -> Option<&EngineFacts> {
         self.facts.get(&pod.worker_id()?)
     }
 }
 
 /// Returns the engine in a pod, or the reason why there is none.
-pub(super) fn engine_of<'a>(
+pub(super) fn define_engine<'a>(
     pod: &EnginePod<'a>,
     context: &PodContext<'a>,
     report: &mut PodReport,
 ) -> Result<FoundEngine, Verdict> {
-    let facts = context.facts_of(pod).cloned().unwrap_or_default();
+    let facts = context.engine_facts(pod).cloned().unwrap_or_default();
     let facts = if pod.is_follower() {
         EngineFacts::default()
     } else {
@@ -138,7 +138,7 @@ pub(super) fn engine_of<'a>(
         all: ranks,
         streams,
         is_first_known,
-    } = ranks_of(pod, &facts)?;
+    } = pod_ranks(pod, &facts)?;
     let container = pod.container;
     let (Some(run), Some(worker_id)) = (&container.run, pod.worker_id()) else {
         let why = if container.waiting_reason.is_empty() {
@@ -191,7 +191,10 @@ pub(super) fn engine_of<'a>(
         .map_err(|error| refusal(&error, pod))?;
     definition.set_ranks(ranks.into_iter().map(DpRank));
     if definition.is_part_of_pair() {
-        definition.pd_proxy = context.proxies.of(described.pod, pod.config).cloned();
+        definition.pd_proxy = context
+            .proxies
+            .address_for(described.pod, pod.config)
+            .cloned();
     }
     // Use the leader's readiness for a follower, which receives its requests through the leader and
     // often has no probe of its own.
@@ -202,7 +205,7 @@ pub(super) fn engine_of<'a>(
             "the pod is being deleted: it gets no new requests, and stays a worker while its engine runs".into(),
         );
     }
-    definition.transfer.from_pod = transfer::of_command_line(&described, &definition);
+    definition.transfer.from_pod = transfer::from_command_line(&described, &definition);
     let first_stream = definition.streams.first();
     let base = first_stream.and_then(|stream| Endpoint::parse(&stream.endpoint).ok());
     Ok(FoundEngine {
@@ -228,7 +231,10 @@ fn http_server<'a>(
 ) -> Option<EnginePod<'a>> {
     let mut server = *pod;
     if pod.is_follower() {
-        server = leaders.of(pod).map_err(|reason| notes.push(reason)).ok()?;
+        server = leaders
+            .find_leader(pod)
+            .map_err(|error| notes.push(error.to_string()))
+            .ok()?;
         notes.push(format!(
             "requests reach these ranks through {}",
             server.pod.name
@@ -251,7 +257,7 @@ fn describe(
     notes: &mut Vec<String>,
 ) -> Result<RawWorker, Verdict> {
     let keys = &pod.config.labels;
-    let facts = context.facts_of(server).cloned().unwrap_or_default();
+    let facts = context.engine_facts(server).cloned().unwrap_or_default();
     let label = |key: &str| pod.label(key).or_else(|| server.label(key));
     let base_names = server
         .flags()
@@ -284,8 +290,8 @@ fn describe(
             keys.engine
         ),
     })?;
-    let by_platform = roles::of_platforms(label, server, &context.stages);
-    let by_flags = roles::of_flags(server, &context.stages).map(Role::name);
+    let by_platform = roles::from_platform_labels(label, server, &context.stages);
+    let by_flags = roles::from_flags(server, &context.stages).map(Role::name);
     let role_label = label(&keys.role)
         .or(by_platform)
         .or(facts.role.as_deref())

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvindex_core::WorkerId;
 use kvindex_core::command::GapPolicy;
 
-use super::definition::{FoundEngine, PodContext, Recency, engine_of};
+use super::definition::{FoundEngine, PodContext, Recency, define_engine};
 use super::engine_pod::EnginePod;
 use super::facts::KnownFacts;
 use super::leaders::Leaders;
@@ -50,9 +50,11 @@ pub fn evaluate(
     let found = || engine_pods.iter().flatten().copied();
     let context = PodContext {
         leaders: Leaders::new(found()),
-        stages: Stages::new(&Vec::from_iter(
-            found().filter(|found| !found.pod.is_terminating()),
-        )),
+        stages: Stages::new(
+            &found()
+                .filter(|found| !found.pod.is_terminating())
+                .collect::<Vec<_>>(),
+        ),
         proxies: Proxies::new(objects.pods.iter().map(AsRef::as_ref), config),
         facts,
         gap_policy,
@@ -65,7 +67,7 @@ pub fn evaluate(
         let mut report = selected_by(pod, by_pod.get(pod.uid.as_str()), config);
         let found = engine_pod
             .clone()
-            .and_then(|engine_pod| engine_of(&engine_pod, &context, &mut report));
+            .and_then(|engine_pod| define_engine(&engine_pod, &context, &mut report));
         if report.is_selected() {
             report.verdict = match &found {
                 Ok(engine) => Verdict::Engine {
@@ -197,7 +199,7 @@ fn selected_by(
     services: Option<&BTreeSet<&ObjectName>>,
     config: &DiscoveryConfig,
 ) -> PodReport {
-    let mut report = PodReport::of(pod);
+    let mut report = PodReport::for_pod(pod);
     report.services = services
         .into_iter()
         .flatten()
@@ -266,7 +268,7 @@ fn resolve_endpoint_conflicts(evaluated: &mut [EvaluatedPod]) {
     let mut owners: BTreeMap<String, (usize, Recency)> = BTreeMap::new();
     for (number, pod) in evaluated.iter().enumerate() {
         let Some(engine) = &pod.engine else { continue };
-        for endpoint in claims_of(engine) {
+        for endpoint in claimed_endpoints(engine) {
             match owners.get(endpoint) {
                 Some((_, recency)) if *recency >= engine.recency => {}
                 _ => drop(owners.insert(endpoint.clone(), (number, engine.recency.clone()))),
@@ -277,7 +279,7 @@ fn resolve_endpoint_conflicts(evaluated: &mut [EvaluatedPod]) {
         let Some(engine) = evaluated.get(number).and_then(|pod| pod.engine.as_ref()) else {
             continue;
         };
-        let lost = claims_of(engine).into_iter().find_map(|endpoint| {
+        let lost = claimed_endpoints(engine).into_iter().find_map(|endpoint| {
             let (owner, _) = owners.get(endpoint).filter(|(owner, _)| *owner != number)?;
             Some((endpoint.clone(), *owner))
         });
@@ -297,7 +299,7 @@ fn resolve_endpoint_conflicts(evaluated: &mut [EvaluatedPod]) {
 }
 
 /// Returns the event endpoints of an engine, or its own address if it has none.
-fn claims_of(engine: &FoundEngine) -> Vec<&String> {
+fn claimed_endpoints(engine: &FoundEngine) -> Vec<&String> {
     let worker = &engine.definition;
     if worker.lacks_events() && !engine.is_follower {
         return worker.spec.address.iter().collect();

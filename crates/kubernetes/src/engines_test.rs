@@ -216,7 +216,7 @@ fn readiness_of_a_pod_changes_its_worker_and_keeps_its_blocks() {
     };
     assert!(!worker(true).pod_unready);
     assert!(worker(false).pod_unready);
-    assert!(worker(true).keeps_blocks_of(&worker(false)));
+    assert!(worker(true).keeps_blocks_under(&worker(false)));
 }
 
 #[test]
@@ -394,9 +394,9 @@ fn first_rank_of_the_flags_outranks_the_numbers_in_metrics() {
     let mut pod = pod("p", "10.0.0.1");
     pod.containers[0].flags = EngineFlags::parse(arguments, Variables::default(), None);
     let id = only(&found(vec![pod.clone()])).spec.id.to_string();
-    for told in [[0, 1], [2, 3]] {
+    for reported in [[0, 1], [2, 3]] {
         let answer = EngineFacts {
-            ranks: Some(told.into()),
+            ranks: Some(reported.into()),
             ..EngineFacts::default()
         };
         let facts = [(id.clone(), answer)].into();
@@ -406,7 +406,7 @@ fn first_rank_of_the_flags_outranks_the_numbers_in_metrics() {
             &settings(),
             GapPolicy::Purge,
         );
-        assert_eq!(found.pods[0].ranks, [2, 3], "{told:?}");
+        assert_eq!(found.pods[0].ranks, [2, 3], "{reported:?}");
     }
 }
 
@@ -671,10 +671,10 @@ fn registered_worker_stands_in_for_the_answer_of_its_engine() {
             })
             .into(),
     };
-    let told = with([(id.clone(), answer.clone())].into());
-    assert_eq!(EngineFacts::of_worker(only(&told)), Some(answer));
+    let reported = with([(id.clone(), answer.clone())].into());
+    assert_eq!(EngineFacts::from_worker(only(&reported)), Some(answer));
     assert_eq!(
-        EngineFacts::of_worker(&engine("p", "prefill").1.definition),
+        EngineFacts::from_worker(&engine("p", "prefill").1.definition),
         None,
         "it was never asked"
     );
@@ -698,10 +698,10 @@ fn pod_whose_engine_tells_an_old_sglang_is_refused() {
         version: Some("0.5.5".into()),
         ..EngineFacts::default()
     };
-    let told = with([(id, answer)].into());
-    assert!(told.engines.is_empty());
-    let Verdict::Refused { reason } = &told.pods[0].verdict else {
-        panic!("{:?}", told.pods[0].verdict);
+    let reported = with([(id, answer)].into());
+    assert!(reported.engines.is_empty());
+    let Verdict::Refused { reason } = &reported.pods[0].verdict else {
+        panic!("{:?}", reported.pods[0].verdict);
     };
     assert!(
         reason.starts_with("engine_version: SGLang 0.5.5 is not supported"),

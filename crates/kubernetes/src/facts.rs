@@ -52,7 +52,7 @@ pub struct EngineFacts {
 
 impl EngineFacts {
     /// Extracts the facts from the `description` reported by `engine`.
-    pub fn of_description(description: &EngineDescription, engine: &EngineAddress) -> Self {
+    pub fn from_description(description: &EngineDescription, engine: &EngineAddress) -> Self {
         let port = |socket: &Option<EventSocket>| {
             socket
                 .as_ref()
@@ -84,7 +84,7 @@ impl EngineFacts {
 
     /// Reconstructs the facts from which a discovered worker was defined. Returns `None` for a vLLM
     /// or SGLang worker without a version, because only the engine's report provides one.
-    pub fn of_worker(worker: &WorkerDefinition) -> Option<Self> {
+    pub fn from_worker(worker: &WorkerDefinition) -> Option<Self> {
         let spec = &worker.spec;
         if spec.engine_version.is_none() && spec.engine != EngineKind::Other {
             return None;

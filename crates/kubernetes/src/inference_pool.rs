@@ -57,7 +57,7 @@ struct PoolSpec {
 }
 
 impl PoolSpec {
-    fn of(spec: &Value) -> Option<Self> {
+    fn from_json(spec: &Value) -> Option<Self> {
         let labels = spec["selector"]["matchLabels"]
             .as_object()
             .filter(|labels| !labels.is_empty())?;
@@ -130,7 +130,7 @@ impl InferencePool {
                     Ok(_) => {
                         let objectives = stores.iter().flat_map(reflector::Store::state);
                         let of_pool =
-                            objectives.filter_map(|objective| priority_of(&objective, pool));
+                            objectives.filter_map(|objective| objective_priority(&objective, pool));
                         update(of_pool.collect());
                     }
                     // `InferenceObjective` is not installed in this API group.
@@ -164,7 +164,7 @@ impl InferencePool {
             loop {
                 tokio::select! {
                     Some(ready) = pods.next() => update(ready),
-                    Some(object) = pools.next() => match object.map(|object| PoolSpec::of(&object?.data["spec"])) {
+                    Some(object) = pools.next() => match object.map(|object| PoolSpec::from_json(&object?.data["spec"])) {
                         Err(error) => tracing::warn!(pool, %error, "cannot watch the InferencePool; retrying"),
                         Ok(None) => {
                             tracing::warn!(pool, "the InferencePool is missing or invalid; refusing all requests");
@@ -187,7 +187,7 @@ impl InferencePool {
 }
 
 /// Returns the name and the priority of an objective, if it belongs to `pool` and has one.
-fn priority_of(objective: &DynamicObject, pool: &str) -> Option<(String, i32)> {
+fn objective_priority(objective: &DynamicObject, pool: &str) -> Option<(String, i32)> {
     let spec = &objective.data["spec"];
     if spec["poolRef"]["name"] != pool {
         return None;
@@ -238,7 +238,7 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
         .find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
     let label = |name: &str| pod.labels().get(name).cloned();
     let role = ROLE_LABELS.into_iter().find_map(label);
-    let role = role.map(|word| Role::of_label(Some(&word)));
+    let role = role.map(|word| Role::from_label(Some(&word)));
     if role == Some(Role::Encode) {
         return None;
     }

@@ -5,17 +5,22 @@ use kvindex_core::EngineKind;
 /// The role label of llm-d and KServe.
 pub(crate) const LLM_D_LABEL: &str = "llm-d.ai/role";
 
+/// The value of an engine label that names no known engine.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct UnknownEngine(String);
+
 /// Returns the engine for a label value; an empty one means vLLM.
 ///
 /// # Errors
 /// Returns the label's value if the engine is not supported.
-pub(crate) fn engine_of_label(label: &str) -> Result<EngineKind, String> {
+pub(crate) fn engine_of_label(label: &str) -> Result<EngineKind, UnknownEngine> {
     let text = label.trim();
     match text.to_ascii_lowercase().as_str() {
         "" => Ok(EngineKind::default()),
         // The Ascend plugin sends the same events as vLLM.
         "vllm-ascend" => Ok(EngineKind::Vllm),
-        name => name.parse().map_err(|_| text.to_owned()),
+        name => name.parse().map_err(|_| UnknownEngine(text.to_owned())),
     }
 }
 
@@ -46,6 +51,9 @@ mod tests {
             (engine_of_label(""), engine_of_label("SGLang")),
             (Ok(EngineKind::Vllm), Ok(EngineKind::Sglang))
         );
-        assert_eq!(engine_of_label("mindie"), Err("mindie".into()));
+        assert_eq!(
+            engine_of_label("mindie"),
+            Err(UnknownEngine("mindie".into()))
+        );
     }
 }

@@ -10,6 +10,19 @@ use std::net::IpAddr;
 use super::engine_pod::EnginePod;
 use super::shell::UNKNOWN;
 
+/// Why a follower pod has no leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum LeaderError {
+    #[error(
+        "no request can reach the ranks of this follower: its leader was not found; the selector must match the leader too"
+    )]
+    NotFound,
+    #[error(
+        "no request can reach the ranks of this follower: {0} pods may be its leader; give it the leader's IP or host name"
+    )]
+    Ambiguous(usize),
+}
+
 /// Labels that are equal within a group of a LeaderWorkerSet.
 const GROUP_LABELS: [&str; 2] = [
     "leaderworkerset.sigs.k8s.io/name",
@@ -50,7 +63,10 @@ impl<'a> Leaders<'a> {
     }
 
     /// Returns the follower's leader, or a message that explains why none was found.
-    pub(super) fn of(&self, follower: &EnginePod<'a>) -> Result<EnginePod<'a>, String> {
+    pub(super) fn find_leader(
+        &self,
+        follower: &EnginePod<'a>,
+    ) -> Result<EnginePod<'a>, LeaderError> {
         let namespace = follower.pod.name.namespace.as_str();
         let mut found = follower_signs(follower)
             .into_iter()
@@ -66,19 +82,11 @@ impl<'a> Leaders<'a> {
                 pods.retain(is_of_same_rollout);
             }
         }
-        let cause = match matching.as_deref() {
-            Some([leader]) => return Ok(*leader),
-            Some(several) => {
-                format!(
-                    "{} pods may be its leader; give it the leader's IP or host name",
-                    several.len()
-                )
-            }
-            None => "its leader was not found; the selector must match the leader too".into(),
-        };
-        Err(format!(
-            "no request can reach the ranks of this follower: {cause}"
-        ))
+        match matching.as_deref() {
+            Some([leader]) => Ok(*leader),
+            Some(several) => Err(LeaderError::Ambiguous(several.len())),
+            None => Err(LeaderError::NotFound),
+        }
     }
 }
 

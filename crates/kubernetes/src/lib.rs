@@ -41,13 +41,15 @@ mod view;
 
 pub use api::{KubeClient, KubeWatches, connect, watch};
 pub use condition::{Condition, Conditions, DiscoveryFailure};
-pub use config::{DiscoveryConfig, DiscoveryTimers, LabelKeys, PortRef, PortSettings};
+pub use config::{
+    DiscoveryConfig, DiscoveryTimers, InvalidSetting, LabelKeys, PortRef, PortSettings,
+};
 pub use definition::FoundEngine;
 pub use dp_ranks::DpRanks;
 pub use engines::{Evaluation, evaluate};
 pub use facts::{EngineFacts, KnownFacts};
 pub use inference_pool::{InferencePool, PoolPod};
-pub use mooncake::mooncake_masters;
+pub use mooncake::{MasterNotFound, mooncake_masters};
 pub use nearest::NearTerm;
 pub use objects::KubeObjects;
 pub use plan::{KnownWorker, ReconcilePlan, SettingsState, plan};

@@ -13,6 +13,11 @@ const MASTER_LABEL: &str = "openfuyao.com/kvmanager=mooncake";
 /// The name of the master's HTTP port.
 const PORT_NAME: &str = "http";
 
+/// No pod is a Mooncake master, or the pods cannot be listed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct MasterNotFound(String);
+
 /// Returns the HTTP addresses of the masters in discovery's namespace. A pod that names no port has
 /// `default_port`.
 ///
@@ -21,10 +26,10 @@ const PORT_NAME: &str = "http";
 pub fn mooncake_masters(
     config: &DiscoveryConfig,
     default_port: u16,
-) -> BoxFuture<'_, Result<Vec<HostPort>, String>> {
+) -> BoxFuture<'_, Result<Vec<HostPort>, MasterNotFound>> {
     Box::pin(async move {
         let unlisted = |failure: crate::DiscoveryFailure| {
-            format!("pods cannot be listed: {}", failure.message)
+            MasterNotFound(format!("pods cannot be listed: {}", failure.message))
         };
         let connection = api::connect(config).await.map_err(unlisted)?;
         let pods = api::pods_with_label(&connection, config, MASTER_LABEL).await;
@@ -36,12 +41,12 @@ pub fn mooncake_masters(
                 port: named.map_or(default_port, |port| port.number),
             })
         };
-        let masters = Vec::from_iter(pods.map_err(unlisted)?.iter().filter_map(address));
+        let masters: Vec<_> = pods.map_err(unlisted)?.iter().filter_map(address).collect();
         if masters.is_empty() {
             let namespace = connection.namespace();
-            return Err(format!(
+            return Err(MasterNotFound(format!(
                 "no running pod in namespace {namespace} has the label {MASTER_LABEL}"
-            ));
+            )));
         }
         Ok(masters)
     })

@@ -103,11 +103,11 @@ pub fn plan(
 
 /// Returns whether registering `found` would leave the worker as it is.
 fn is_registered_as(found: &WorkerDefinition, registered: &WorkerDefinition) -> bool {
-    if registered.transfer.told.is_none() {
+    if registered.transfer.reported.is_none() {
         return found == registered;
     }
     let mut found = found.clone();
-    found.keep_told_transfer(registered);
+    found.keep_reported_transfer(registered);
     found == *registered
 }
 

@@ -183,6 +183,6 @@ fn untried_settings_remove_only_ended_pods() {
 fn account_of_the_engine_is_no_reason_to_register_again() {
     let there = found(vec![pod("a", "10.0.0.1")]);
     let mut known = discovered(&there);
-    known[0].definition.transfer.told = Some(Box::default());
+    known[0].definition.transfer.reported = Some(Box::default());
     assert!(plan(&there, &known, CURRENT, Tried).is_empty());
 }

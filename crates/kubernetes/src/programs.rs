@@ -22,11 +22,11 @@ impl OtherProgram {
         let commands = shell::commands(arguments, &mut variables);
         commands
             .iter()
-            .find_map(|command| Self::of_command(&command.words))
+            .find_map(|command| Self::from_command(&command.words))
     }
 
-    fn of_command(words: &[String]) -> Option<Self> {
-        let program = program_of(words)?;
+    fn from_command(words: &[String]) -> Option<Self> {
+        let program = program_name(words)?;
         let has = |prefix: &str| words.iter().any(|word| word.starts_with(prefix));
         let is_named = |names: &[&str]| names.iter().any(|name| program.contains(name));
         let joins_ray = program == "ray" && has("start") && !has("--head");
@@ -46,7 +46,7 @@ impl OtherProgram {
 
 /// Returns the file name of a command's program, or of the script or module that an interpreter
 /// runs.
-fn program_of(words: &[String]) -> Option<&str> {
+fn program_name(words: &[String]) -> Option<&str> {
     let operands = words.iter().take_while(|word| !word.starts_with("--"));
     let mut names = operands
         .filter(|word| !word.starts_with('-'))

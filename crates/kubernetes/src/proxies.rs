@@ -24,7 +24,7 @@ struct GroupKey<'a> {
 }
 
 impl<'a> GroupKey<'a> {
-    fn of(pod: &'a Pod, config: &DiscoveryConfig) -> Self {
+    fn for_pod(pod: &'a Pod, config: &DiscoveryConfig) -> Self {
         Self {
             namespace: &pod.name.namespace,
             model: pod.label(&config.labels.model),
@@ -41,22 +41,25 @@ impl<'a> Proxies<'a> {
     /// Keeps the oldest ready proxy of each group. A newer one may still be starting, because a
     /// proxy has no readiness probe.
     pub(super) fn new(pods: impl Iterator<Item = &'a Pod>, config: &DiscoveryConfig) -> Self {
-        let mut ready =
-            Vec::from_iter(pods.filter(|pod| is_proxy(pod) && pod.ready && !pod.is_terminating()));
+        let mut ready: Vec<_> = pods
+            .filter(|pod| is_proxy(pod) && pod.ready && !pod.is_terminating())
+            .collect();
         ready.sort_by_key(|pod| (pod.created, &pod.uid));
         let mut by_group = BTreeMap::new();
         for pod in ready {
             if let Some(ip) = usable_ip(pod, config) {
-                let address = format!("{}:{}", host(ip), port_of(pod));
-                by_group.entry(GroupKey::of(pod, config)).or_insert(address);
+                let address = format!("{}:{}", host(ip), proxy_port(pod));
+                by_group
+                    .entry(GroupKey::for_pod(pod, config))
+                    .or_insert(address);
             }
         }
         Self(by_group)
     }
 
     /// Returns the address of the proxy of an engine's group.
-    pub(super) fn of(&self, pod: &'a Pod, config: &DiscoveryConfig) -> Option<&String> {
-        self.0.get(&GroupKey::of(pod, config))
+    pub(super) fn address_for(&self, pod: &'a Pod, config: &DiscoveryConfig) -> Option<&String> {
+        self.0.get(&GroupKey::for_pod(pod, config))
     }
 }
 
@@ -76,7 +79,7 @@ fn is_proxy(pod: &Pod) -> bool {
     pod.label(ROLE_LABEL) == Some(PROXY_ROLE)
 }
 
-fn port_of(pod: &Pod) -> u16 {
+fn proxy_port(pod: &Pod) -> u16 {
     let ports = || pod.containers.iter().flat_map(|container| &container.ports);
     let port = ports()
         .find(|port| port.name == PORT_NAME)

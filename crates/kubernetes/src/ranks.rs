@@ -25,18 +25,18 @@ pub(super) struct PodRanks {
 
 /// Returns the ranks of a pod, or the reason why it has none. `facts` holds the settings that the
 /// pod's own engine reported.
-pub(super) fn ranks_of(pod: &EnginePod<'_>, facts: &EngineFacts) -> Result<PodRanks, Verdict> {
+pub(super) fn pod_ranks(pod: &EnginePod<'_>, facts: &EngineFacts) -> Result<PodRanks, Verdict> {
     let layout = pod.layout().cloned().unwrap_or_default();
     if layout.local == Some(0) && layout.is_follower {
         return Err(Verdict::Part {
             reason: "the pod runs a shard of another pod's rank".into(),
         });
     }
-    let told_first = facts
+    let reported_first = facts
         .ranks
         .as_ref()
         .and_then(|ranks| ranks.first().copied());
-    let known_first = layout.first.or(told_first);
+    let known_first = layout.first.or(reported_first);
     let first = known_first.unwrap_or(0);
     let count = local_count(pod, &layout, facts)?;
     let end = first.saturating_add(count).max(layout.total.unwrap_or(0));
@@ -50,13 +50,13 @@ pub(super) fn ranks_of(pod: &EnginePod<'_>, facts: &EngineFacts) -> Result<PodRa
     let flags_know_better =
         layout.first.is_some() && !layout.reaches_all || layout.routing == RankRouting::PortPerRank;
     let all = match (&facts.ranks, layout.total) {
-        (Some(told), _) if !flags_know_better => told.clone(),
+        (Some(reported), _) if !flags_know_better => reported.clone(),
         (_, Some(total)) if layout.reaches_all => (0..total).collect(),
         _ => (first..first + count).collect(),
     };
     Ok(PodRanks {
         all,
-        streams: streams_of(pod, facts, first, count as usize),
+        streams: event_ports(pod, facts, first, count as usize),
         is_first_known: known_first.is_some(),
     })
 }
@@ -70,26 +70,29 @@ fn local_count(
     if let Some(local) = layout.local {
         return Ok(local);
     }
-    let told = match facts.publishers.len() {
+    let reported = match facts.publishers.len() {
         0 => facts.ranks.as_ref().map(Vec::len),
         publishers => Some(publishers),
     };
     // Take the smaller count, because either may include the ranks of other pods: InferNex's label
     // does, and so does a leader's report.
-    let bounds = [labelled_count(pod)?, told.map(|ranks| ranks as u32)];
+    let bounds = [labelled_count(pod)?, reported.map(|ranks| ranks as u32)];
     let count = bounds.into_iter().flatten().min().or(layout.total);
     Ok(count.unwrap_or(1).max(1))
 }
 
 /// Returns the event ports of `count` ranks. Uses the ports that the engine reported, unless the
 /// declared port contradicts them.
-fn streams_of(
+fn event_ports(
     pod: &EnginePod<'_>,
     facts: &EngineFacts,
     first: u32,
     count: usize,
 ) -> Result<Vec<RankPorts>, String> {
-    let fits = |told: &RankPorts| pod.declared_port.is_none_or(|port| is_port_of(port, told));
+    let fits = |reported: &RankPorts| {
+        pod.declared_port
+            .is_none_or(|port| matches_declared_port(port, reported))
+    };
     let mut streams = if facts.publishers.first().is_some_and(fits) {
         facts.publishers.clone()
     } else {
@@ -105,7 +108,7 @@ fn streams_of(
 }
 
 /// Returns whether a declared port is that of rank 0, or that of the pod's first rank.
-fn is_port_of(declared: u16, first: &RankPorts) -> bool {
+fn matches_declared_port(declared: u16, first: &RankPorts) -> bool {
     [first.publish, first.publish.wrapping_sub(first.rank)].contains(&declared.into())
 }
 
@@ -123,7 +126,7 @@ fn first_rank(pod: &EnginePod<'_>, rank: u32) -> Result<RankPorts, String> {
     let events = match pod.flags() {
         Some(flags) => flags.events.clone(),
         None => Err(format!(
-            "the engine tells no event port, and no port is named {} (discovery.port)",
+            "the engine reports no event port, and no port is named {} (discovery.port)",
             pod.config.ports.publish
         )),
     };

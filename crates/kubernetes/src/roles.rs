@@ -18,16 +18,16 @@ const FREE_LABELS: [&str; 3] = [
 /// Returns the value of a serving platform's role label. llm-d also uses `decode` for engines that
 /// run both stages, so that value is accepted only if a prefill pod exists for the model of
 /// `server`.
-pub(super) fn of_platforms<'a>(
+pub(super) fn from_platform_labels<'a>(
     label: impl Fn(&str) -> Option<&'a str>,
     server: &EnginePod<'_>,
     stages: &Stages<'_>,
 ) -> Option<&'a str> {
     let counts = |value: &&str| {
-        Role::of_label(Some(value)) != Role::Decode || stages.llm_d_prefills.has_one_for(server)
+        Role::from_label(Some(value)) != Role::Decode || stages.llm_d_prefills.has_one_for(server)
     };
     let is_one_stage =
-        |value: &&str| matches!(Role::of_label(Some(value)), Role::Prefill | Role::Decode);
+        |value: &&str| matches!(Role::from_label(Some(value)), Role::Prefill | Role::Decode);
     let mut free = FREE_LABELS.into_iter().filter_map(&label);
     let llm_d = label(LLM_D_LABEL).filter(counts);
     llm_d.or_else(|| free.find(is_one_stage))
@@ -35,7 +35,7 @@ pub(super) fn of_platforms<'a>(
 
 /// Derives the role from a pod's command line. A vLLM connector may also be a producer or consumer
 /// for a store, so its role is accepted only if another pod has the opposite role.
-pub(super) fn of_flags(pod: &EnginePod<'_>, stages: &Stages<'_>) -> Option<Role> {
+pub(super) fn from_flags(pod: &EnginePod<'_>, stages: &Stages<'_>) -> Option<Role> {
     let flags = pod.flags()?;
     let is_paired = stages.producers.has_one_for(pod) && stages.consumers.has_one_for(pod);
     flags.stage.filter(|_| flags.is_sglang || is_paired)
@@ -58,7 +58,7 @@ impl<'a> Stages<'a> {
         };
         Self {
             llm_d_prefills: PodModels::new(pods, |pod| {
-                Role::of_label(pod.label(LLM_D_LABEL)) == Role::Prefill
+                Role::from_label(pod.label(LLM_D_LABEL)) == Role::Prefill
             }),
             producers: with_stage(Role::Prefill),
             consumers: with_stage(Role::Decode),

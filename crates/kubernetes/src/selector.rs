@@ -127,7 +127,7 @@ fn term(text: &str) -> Result<Term, SelectorError> {
     }
     if let Some((head, values)) = text.strip_suffix(')').and_then(|rest| rest.split_once('(')) {
         let mut words = head.split_whitespace();
-        let values = one_of(text, values)?;
+        let values = parse_value_set(text, values)?;
         return match (words.next(), words.next(), words.next()) {
             (Some(key), Some("in"), None) => term_with_key(text, key, LabelCondition::In(values)),
             (Some(key), Some("notin"), None) => {
@@ -153,7 +153,7 @@ fn term(text: &str) -> Result<Term, SelectorError> {
     term_with_key(text, text, LabelCondition::Exists)
 }
 
-fn one_of(text: &str, values: &str) -> Result<BTreeSet<String>, SelectorError> {
+fn parse_value_set(text: &str, values: &str) -> Result<BTreeSet<String>, SelectorError> {
     values
         .split(',')
         .map(|value| checked_value(text, value.trim()))

@@ -97,7 +97,7 @@ impl EngineStates {
 }
 
 fn decodes(engine: &FoundEngine) -> bool {
-    Role::of_label(engine.definition.spec.role.as_deref()) == Role::Decode
+    Role::from_label(engine.definition.spec.role.as_deref()) == Role::Decode
 }
 
 fn state_with_events(engine: &FoundEngine) -> EngineState {

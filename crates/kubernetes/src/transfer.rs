@@ -57,7 +57,7 @@ pub(super) fn state_labels(
     // Set a follower's peer host explicitly. Its ranks listen in its own pod, but its address and
     // reported settings come from its leader.
     if pod.is_follower() && (worker.peer_port > 0 || has_peer_tier(pod)) {
-        let own = settings_of(pod).and_then(|settings| settings.peer_host.clone());
+        let own = flag_settings(pod).and_then(|settings| settings.peer_host.clone());
         let host = own.or_else(|| pod.ip().map(|ip| ip.to_string()));
         worker.peer_host = host.unwrap_or_default();
     }
@@ -65,11 +65,11 @@ pub(super) fn state_labels(
 
 /// Returns the transfer settings from the command line of `server`; `None` if its engine takes no
 /// part in transfers.
-pub(super) fn of_command_line(
+pub(super) fn from_command_line(
     server: &EnginePod<'_>,
     worker: &WorkerDefinition,
 ) -> Option<Box<TransferSettings>> {
-    let settings = settings_of(server)?;
+    let settings = flag_settings(server)?;
     let has_part = !settings.connectors.is_empty()
         || !settings.lists_all_connectors
         || worker.is_part_of_pair()
@@ -77,10 +77,10 @@ pub(super) fn of_command_line(
     has_part.then(|| Box::new(settings.clone()))
 }
 
-fn settings_of<'a>(pod: &EnginePod<'a>) -> Option<&'a TransferSettings> {
+fn flag_settings<'a>(pod: &EnginePod<'a>) -> Option<&'a TransferSettings> {
     pod.flags()?.transfer.as_deref()
 }
 
 fn has_peer_tier(pod: &EnginePod<'_>) -> bool {
-    settings_of(pod).is_some_and(|settings| settings.peer_port.is_some())
+    flag_settings(pod).is_some_and(|settings| settings.peer_port.is_some())
 }

@@ -84,7 +84,7 @@ pub enum Verdict {
 }
 
 impl PodReport {
-    pub(super) fn of(pod: &Pod) -> Self {
+    pub(super) fn for_pod(pod: &Pod) -> Self {
         Self {
             pod: pod.name.to_string(),
             verdict: Verdict::NotSelected { failed: Vec::new() },

@@ -273,7 +273,7 @@ pub enum AddressScope {
 impl AddressScope {
     /// Returns the scope of an IP address.
     #[must_use]
-    pub fn of(ip: IpAddr) -> Self {
+    pub fn from_ip(ip: IpAddr) -> Self {
         let ip = ip.to_canonical();
         let link_local = match ip {
             IpAddr::V4(ip) => ip.is_link_local() || ip.is_broadcast(),

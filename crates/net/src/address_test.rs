@@ -119,7 +119,7 @@ fn only_reachable_addresses_are_advertisable() {
         ("ff02::1", AddressScope::Multicast),
     ];
     for (ip, reach) in table {
-        assert_eq!(AddressScope::of(ip.parse().unwrap()), reach, "{ip}");
+        assert_eq!(AddressScope::from_ip(ip.parse().unwrap()), reach, "{ip}");
         assert_eq!(
             reach.why_not_advertisable(AddressScope::Routable).is_none(),
             reach == AddressScope::Routable,

@@ -5,6 +5,11 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use super::address::{AddressScope, HostPort};
 
+/// No address was found at which other machines can reach this process.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct AdvertiseError(String);
+
 /// IP version of the announced address.
 #[derive(
     Debug,
@@ -61,7 +66,7 @@ const ROUTE_PROBE_TARGETS: [SocketAddr; 2] = [
 ///
 /// # Errors
 /// Returns an error if the machine has no such address of the family. The text lists its addresses.
-pub fn own_address(bound: IpAddr, family: IpFamily) -> Result<IpAddr, String> {
+pub fn own_address(bound: IpAddr, family: IpFamily) -> Result<IpAddr, AdvertiseError> {
     let routed: Vec<IpAddr> = ROUTE_PROBE_TARGETS
         .into_iter()
         .filter_map(source_address_for)
@@ -83,21 +88,24 @@ pub fn advertised_address(
     advertised: Option<&str>,
     bound: SocketAddr,
     family: IpFamily,
-) -> Result<HostPort, String> {
+) -> Result<HostPort, AdvertiseError> {
     if let Some(text) = advertised {
-        return HostPort::parse_or(text, bound.port()).map_err(|error| format!("{text:?} {error}"));
+        return HostPort::parse_or(text, bound.port())
+            .map_err(|error| AdvertiseError(format!("{text:?} {error}")));
     }
     let bound = HostPort::from(bound);
     let Some(ip) = bound.host.ip() else {
         return Ok(bound);
     };
-    let scope = AddressScope::of(ip);
+    let scope = AddressScope::from_ip(ip);
     if scope == AddressScope::Unspecified {
         return Ok(SocketAddr::new(own_address(ip, family)?, bound.port).into());
     }
     match scope.why_not_advertisable(scope) {
         None => Ok(bound),
-        Some(reason) => Err(format!("the listen address {bound} {reason}")),
+        Some(reason) => Err(AdvertiseError(format!(
+            "the listen address {bound} {reason}"
+        ))),
     }
 }
 
@@ -119,10 +127,10 @@ fn choose(
     interfaces: &[IpAddr],
     bound: IpAddr,
     family: IpFamily,
-) -> Result<IpAddr, String> {
+) -> Result<IpAddr, AdvertiseError> {
     let served = |ip: &IpAddr| bound.is_ipv6() || ip.is_ipv4();
     let reachable = |ip: &&IpAddr| {
-        AddressScope::of(**ip) == AddressScope::Routable && family.contains(ip) && served(ip)
+        AddressScope::from_ip(**ip) == AddressScope::Routable && family.contains(ip) && served(ip)
     };
     let first = |all: &[IpAddr]| {
         let mut usable = all.iter().filter(reachable);
@@ -142,14 +150,14 @@ fn choose(
             ),
         };
         let addresses: Vec<String> = interfaces.iter().map(ToString::to_string).collect();
-        format!(
+        AdvertiseError(format!(
             "{wanted} (found: {})",
             if addresses.is_empty() {
                 "none".to_owned()
             } else {
                 addresses.join(", ")
             }
-        )
+        ))
     })
 }
 
@@ -158,7 +166,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn of(text: &str) -> Vec<IpAddr> {
+    fn parse_ips(text: &str) -> Vec<IpAddr> {
         text.split_whitespace()
             .map(|ip| ip.parse().unwrap())
             .collect()
@@ -221,7 +229,12 @@ mod tests {
             ),
         ];
         for (routed, interfaces, bound, family, chosen) in table {
-            let found = choose(&of(routed), &of(interfaces), bound.parse().unwrap(), family);
+            let found = choose(
+                &parse_ips(routed),
+                &parse_ips(interfaces),
+                bound.parse().unwrap(),
+                family,
+            );
             assert_eq!(
                 found,
                 Ok(chosen.parse().unwrap()),
@@ -233,7 +246,9 @@ mod tests {
     #[test]
     fn missing_address_error_states_the_reason() {
         let none = |interfaces: &str, bound: &str, family| {
-            choose(&[], &of(interfaces), bound.parse().unwrap(), family).unwrap_err()
+            choose(&[], &parse_ips(interfaces), bound.parse().unwrap(), family)
+                .unwrap_err()
+                .to_string()
         };
         let error = none("127.0.0.1 fe80::1", "::", IpFamily::Any);
         assert_eq!(
@@ -271,7 +286,7 @@ mod tests {
             advertised(None, "127.0.0.1:9591").unwrap(),
             "127.0.0.1:9591"
         );
-        let refused = advertised(None, "[fe80::1]:9591").unwrap_err();
+        let refused = advertised(None, "[fe80::1]:9591").unwrap_err().to_string();
         assert!(
             refused.contains("the listen address [fe80::1]:9591 is link-local"),
             "{refused}"
@@ -279,6 +294,7 @@ mod tests {
         assert!(
             advertised(Some(""), "10.0.0.7:1")
                 .unwrap_err()
+                .to_string()
                 .contains("is empty")
         );
         // Skip the check if this machine has no routable IPv4 address.

@@ -15,6 +15,11 @@ use super::address::{Host, HostPort};
 /// Prefix of an address of this machine that kvindex binds.
 const BIND: &str = "bind+";
 
+/// An [`Endpoint`] is malformed, or unusable for its purpose. The message quotes it.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidEndpoint(String);
+
 /// A checked endpoint of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Endpoint {
@@ -40,10 +45,12 @@ pub enum Endpoint {
 
 impl Endpoint {
     /// Parses the endpoint of a publisher. The error describes what is wrong.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, InvalidEndpoint> {
         if let Some(rest) = text.strip_prefix("ipc://") {
             return if rest.is_empty() {
-                Err(format!("{text:?} has no path after the scheme"))
+                Err(InvalidEndpoint(format!(
+                    "{text:?} has no path after the scheme"
+                )))
             } else {
                 Ok(Self::Local(text.into()))
             };
@@ -56,16 +63,16 @@ impl Endpoint {
             .strip_prefix("tcp://")
             .and_then(|rest| rest.rsplit_once(':'))
         else {
-            return Err(format!(
+            return Err(InvalidEndpoint(format!(
                 "{text:?} must look like tcp://host:port, bind+tcp://address:port or ipc://path"
-            ));
+            )));
         };
         let port = match port.parse::<u16>() {
             Ok(port) if port > 0 => port,
             _ => {
-                return Err(format!(
+                return Err(InvalidEndpoint(format!(
                     "{text:?}: the port must be a number from 1 to 65535"
-                ));
+                )));
             }
         };
         check_host(text, host)?;
@@ -73,20 +80,20 @@ impl Endpoint {
         match (is_unspecified(&host), has_bind_prefix) {
             (true, _) => Ok(Self::Bind { host, port }),
             (false, false) => Ok(Self::Tcp { host, port }),
-            (false, true) if address_of(&host).is_some() => Ok(Self::Bind { host, port }),
-            (false, true) => Err(format!(
+            (false, true) if parse_ip(&host).is_some() => Ok(Self::Bind { host, port }),
+            (false, true) => Err(InvalidEndpoint(format!(
                 "{text:?}: {host:?} is not an address to bind; use an IP address of this machine, or *"
-            )),
+            ))),
         }
     }
 
     /// Parses the endpoint of a replay socket, which engines always bind.
-    pub fn parse_replay(text: &str) -> Result<Self, String> {
+    pub fn parse_replay(text: &str) -> Result<Self, InvalidEndpoint> {
         match Self::parse(text)? {
-            Self::Bind { .. } => Err(format!(
+            Self::Bind { .. } => Err(InvalidEndpoint(format!(
                 "{text:?}: the engine always binds its replay socket, even if it connects to kvindex to publish; \
                  name the engine's host"
-            )),
+            ))),
             endpoint => Ok(endpoint),
         }
     }
@@ -109,7 +116,7 @@ impl Endpoint {
     }
 
     /// Returns the host that kvindex connects to; `None` for a port or a path of its own machine.
-    pub fn host_of(text: &str) -> Option<Host> {
+    pub fn remote_host(text: &str) -> Option<Host> {
         match Self::parse(text) {
             Ok(Self::Tcp { host, .. }) => Host::parse(&host).ok(),
             _ => None,
@@ -122,7 +129,7 @@ impl Endpoint {
             return None;
         };
         Some(SocketAddr::new(
-            address_of(&host).unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+            parse_ip(&host).unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
             port,
         ))
     }
@@ -146,11 +153,13 @@ impl Endpoint {
     /// # Errors
     /// Returns an error if the port would be above 65535, or if the endpoint has no port and `rank`
     /// is not 0.
-    pub fn for_rank(&self, rank: u32) -> Result<Self, String> {
+    pub fn for_rank(&self, rank: u32) -> Result<Self, InvalidEndpoint> {
         let port_of = |port: u16| {
             let number = u32::from(port) + rank;
             u16::try_from(number).map_err(|_| {
-                format!("{self}: rank {rank} would need port {number}, the limit is 65535")
+                InvalidEndpoint(format!(
+                    "{self}: rank {rank} would need port {number}, the limit is 65535"
+                ))
             })
         };
         match self {
@@ -163,9 +172,9 @@ impl Endpoint {
                 port: port_of(*port)?,
             }),
             Self::Local(_) if rank == 0 => Ok(self.clone()),
-            Self::Local(_) => Err(format!(
+            Self::Local(_) => Err(InvalidEndpoint(format!(
                 "{self}: an ipc endpoint has only one rank; list the ranks in streams"
-            )),
+            ))),
         }
     }
 
@@ -187,14 +196,16 @@ impl fmt::Display for Endpoint {
     }
 }
 
-fn check_host(text: &str, host: &str) -> Result<(), String> {
+fn check_host(text: &str, host: &str) -> Result<(), InvalidEndpoint> {
     if host.is_empty() {
-        return Err(format!(
+        return Err(InvalidEndpoint(format!(
             "{text:?} has no host; write * to let the engine connect to kvindex"
-        ));
+        )));
     }
     if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
-        return Err(format!("{text:?}: put an IPv6 address in brackets"));
+        return Err(InvalidEndpoint(format!(
+            "{text:?}: put an IPv6 address in brackets"
+        )));
     }
     // Reject `*` inside a name. It would be treated as part of the name, and the lookup would be
     // retried forever.
@@ -203,12 +214,12 @@ fn check_host(text: &str, host: &str) -> Result<(), String> {
             .chars()
             .any(|c| c.is_whitespace() || c.is_control() || matches!(c, '/' | '*'))
     {
-        return Err(format!("{text:?}: {host:?} is not a host"));
+        return Err(InvalidEndpoint(format!("{text:?}: {host:?} is not a host")));
     }
     Ok(())
 }
 
-fn address_of(host: &str) -> Option<IpAddr> {
+fn parse_ip(host: &str) -> Option<IpAddr> {
     let bare = host
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'))
@@ -217,7 +228,7 @@ fn address_of(host: &str) -> Option<IpAddr> {
 }
 
 fn is_unspecified(host: &str) -> bool {
-    host == "*" || address_of(host).is_some_and(|address| address.is_unspecified())
+    host == "*" || parse_ip(host).is_some_and(|address| address.is_unspecified())
 }
 
 #[cfg(test)]

@@ -43,6 +43,7 @@ fn wildcard_endpoints_are_bound() {
         assert!(
             Endpoint::parse_replay(text)
                 .unwrap_err()
+                .to_string()
                 .contains("always binds its replay socket")
         );
     }
@@ -63,6 +64,7 @@ fn bind_prefix_binds_one_address() {
         assert!(
             Endpoint::parse_replay(text)
                 .unwrap_err()
+                .to_string()
                 .contains("name the engine's host")
         );
     }
@@ -91,8 +93,8 @@ fn invalid_endpoint_errors_state_the_reason() {
         ("inproc://kv", "must look like"),
     ] {
         for error in [
-            Endpoint::parse(text).unwrap_err(),
-            Endpoint::parse_replay(text).unwrap_err(),
+            Endpoint::parse(text).unwrap_err().to_string(),
+            Endpoint::parse_replay(text).unwrap_err().to_string(),
         ] {
             assert!(error.contains(why), "{text}: {error}");
         }
@@ -101,7 +103,7 @@ fn invalid_endpoint_errors_state_the_reason() {
 
 #[test]
 fn each_rank_uses_the_next_port() {
-    let texts = |text: &str, ranks| -> Result<Vec<String>, String> {
+    let texts = |text: &str, ranks| -> Result<Vec<String>, InvalidEndpoint> {
         let first = Endpoint::parse(text).unwrap();
         (0..ranks)
             .map(|rank| first.for_rank(rank).map(|endpoint| endpoint.to_string()))
@@ -120,7 +122,12 @@ fn each_rank_uses_the_next_port() {
         bound,
         ["bind+tcp://127.0.0.1:5557", "bind+tcp://127.0.0.1:5558"]
     );
-    assert!(texts("tcp://h:65534", 3).unwrap_err().contains("65536"));
+    assert!(
+        texts("tcp://h:65534", 3)
+            .unwrap_err()
+            .to_string()
+            .contains("65536")
+    );
     assert!(texts("ipc:///kv", 2).is_err());
 }
 

@@ -31,9 +31,9 @@ mod tasks;
 pub mod trace;
 
 pub use address::{AddressError, AddressScope, Host, HostPort, canonical};
-pub use advertise::{IpFamily, advertised_address, own_address};
+pub use advertise::{AdvertiseError, IpFamily, advertised_address, own_address};
 pub use dial::{DialError, dial, resolve};
-pub use endpoints::Endpoint;
+pub use endpoints::{Endpoint, InvalidEndpoint};
 pub use file_watcher::FileWatcher;
 #[cfg(feature = "http")]
 pub use http::*;
@@ -44,4 +44,4 @@ pub use path::{CallOutcome, PathHealth, PathState};
 pub use port::ReservedPort;
 pub use prometheus::{MetricSample, metric_samples, metric_value};
 pub use remote::{Http2Settings, Remote};
-pub use tasks::{TaskFailure, Tasks, catch_panic, panic_message};
+pub use tasks::{CaughtPanic, TaskFailure, Tasks, catch_panic, panic_message};

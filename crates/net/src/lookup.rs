@@ -126,7 +126,7 @@ impl Resolver {
             Some(pending) => pending,
             None => {
                 let mut permits = Vec::new();
-                for limit in self.limits_of(name, owner) {
+                for limit in self.limits_for(name, owner) {
                     permits.push(limit.acquire_owned().await.map_err(io::Error::other)?);
                 }
                 self.start(name, permits)?
@@ -141,7 +141,7 @@ impl Resolver {
 
     /// Returns the semaphores that a lookup of `name` for `owner` must acquire, most restrictive
     /// first.
-    fn limits_of(&self, name: &str, owner: &NameOwner) -> Vec<Arc<Semaphore>> {
+    fn limits_for(&self, name: &str, owner: &NameOwner) -> Vec<Arc<Semaphore>> {
         let known = self.speeds.lock().get(name).copied();
         let speed = known.unwrap_or(NameSpeed::Unknown);
         let NameOwner::Tenant(tenant) = owner else {

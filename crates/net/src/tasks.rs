@@ -9,6 +9,11 @@ use std::sync::Arc;
 use tokio::sync::{SetOnce, watch};
 use tokio::task::JoinSet;
 
+/// A panic that [`catch_panic`] caught. Displays as the panic message.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct CaughtPanic(String);
+
 /// A background task panicked, or ended before a stop was requested.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the task {task:?} {cause}")]
@@ -143,8 +148,9 @@ impl Drop for ExitGuard {
 ///
 /// # Errors
 /// Returns the message of the panic. The caller must then discard what `work` was changing.
-pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|panic| panic_message(&*panic).to_owned())
+pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, CaughtPanic> {
+    catch_unwind(AssertUnwindSafe(work))
+        .map_err(|panic| CaughtPanic(panic_message(&*panic).to_owned()))
 }
 
 /// Returns the text of a caught panic, or `no message` if its payload is not a string.

@@ -37,7 +37,7 @@ impl Transport {
 
 /// Returns the span of a call; disabled if traces are not exported.
 #[must_use]
-pub fn span_of(method: &'static str, transport: Transport, headers: &HeaderMap) -> Span {
+pub fn call_span(method: &'static str, transport: Transport, headers: &HeaderMap) -> Span {
     let span = tracing::info_span!(
         target: CALL_TARGET,
         "call",
@@ -57,7 +57,7 @@ pub fn span_of(method: &'static str, transport: Transport, headers: &HeaderMap) 
 /// Returns the headers that make another server's span a child of `span`; empty if traces are not
 /// exported.
 #[must_use]
-pub fn headers_of(span: &Span) -> HeaderMap {
+pub fn propagation_headers(span: &Span) -> HeaderMap {
     if span.is_disabled() {
         return HeaderMap::new();
     }

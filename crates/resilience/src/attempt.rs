@@ -29,7 +29,7 @@ impl Failure {
     /// Returns the failure that an engine's HTTP status shows; `None` for a success, and for an
     /// error that the request has caused. 501 only says that engines lack a feature.
     #[must_use]
-    pub fn of_status(status: u16) -> Option<Self> {
+    pub fn from_status(status: u16) -> Option<Self> {
         match status {
             404 | 429 | 503 => Some(Self::Refused),
             500 | 502.. => Some(Self::Error),

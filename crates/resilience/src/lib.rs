@@ -3,14 +3,13 @@
 //! The crate is pure: it has no clock, no I/O and no locks. `now` is always the time since a fixed
 //! start.
 //!
-//! - [`Admission`] decides which requests are accepted. See
+//! - [`LoadShedder`] decides which requests are accepted. See
 //!   `docs/decisions/0056-refuse-on-arrival.md`.
 //! - [`Breakers`] decides where a request is retried, when it leaves an engine, and when an engine
 //!   is ejected and returns. See `docs/decisions/0062-evidence-against-an-engine.md`.
 
 #![forbid(unsafe_code)]
 
-mod admission;
 mod attempt;
 mod breaker;
 mod breakers;
@@ -18,10 +17,10 @@ mod condition;
 mod errors;
 mod history;
 mod ids;
+mod load_shedding;
 mod rules;
 mod silence;
 
-pub use admission::{Admission, Charge, Overloaded};
 pub use attempt::{
     Attempt, AttemptWork, Blame, Failure, MetricsView, OpenAttempt, Outcome, ResponseForm,
 };
@@ -29,5 +28,6 @@ pub use breakers::{Action, Breakers, RetryTargets};
 pub use condition::{Condition, EjectionReason, Presence, Probe};
 pub use history::History;
 pub use ids::{EngineKey, GroupId};
+pub use load_shedding::{Charge, LoadShedder, Overloaded};
 pub use rules::{PROBE_TIMEOUT, Rules, TICK};
 pub use silence::{Hang, Observation, Verdict};

@@ -97,7 +97,7 @@ impl Curve {
         min_top: f64,
         value: impl Fn(&v1::TrafficFigures) -> Option<f64>,
     ) -> Self {
-        let values = Vec::from_iter(series.steps.iter().map(value));
+        let values: Vec<_> = series.steps.iter().map(value).collect();
         let top = values.iter().flatten().copied().fold(min_top, f64::max);
         Self { values, top }
     }

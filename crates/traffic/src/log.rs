@@ -25,7 +25,7 @@ pub struct TokenSums {
 
 impl TokenSums {
     /// Returns the token usage of a request, if it is complete and plausible.
-    fn of_usage(request: &v1::RequestReport) -> Option<Self> {
+    fn from_usage(request: &v1::RequestReport) -> Option<Self> {
         let prompt = prompt_tokens(request)?;
         let cached = request.cached_tokens?;
         (cached <= prompt && prompt <= MAX_PROMPT_TOKENS).then_some(Self { prompt, cached })
@@ -105,7 +105,7 @@ impl RequestCounts {
         if let Some(time_ms) = ttft_ms(request) {
             self.ttft.add(time_ms);
         }
-        if let Some(usage) = TokenSums::of_usage(request) {
+        if let Some(usage) = TokenSums::from_usage(request) {
             self.with_usage += 1;
             self.usage.merge(usage);
         } else if request.cached_tokens.is_none()

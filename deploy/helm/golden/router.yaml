@@ -186,7 +186,7 @@ spec:
         kvindex/restart-when-changed: f1902d651b05e0b5e2ba0253858b4128aa10719f980ac700144832ad401d5a90
     spec:
       serviceAccountName: kvindex
-      # Only the discovery of a node inside uses the API server.
+      # Only the discovery of an embedded node uses the API server.
       automountServiceAccountToken: true
       terminationGracePeriodSeconds: 610
       enableServiceLinks: false

@@ -370,7 +370,7 @@ spec:
         app.kubernetes.io/name: kvindex-router
     spec:
       serviceAccountName: kvindex
-      # Only the discovery of a node inside uses the API server.
+      # Only the discovery of an embedded node uses the API server.
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 610
       enableServiceLinks: false

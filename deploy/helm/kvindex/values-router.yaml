@@ -1,4 +1,4 @@
-# One router with its node inside, in front of the pods that the selector matches.
+# One router with its embedded node, in front of the pods that the selector matches.
 router:
   enabled: true
 config:

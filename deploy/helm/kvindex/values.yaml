@@ -17,7 +17,7 @@ commonLabels: {}
 # The router, an OpenAI-compatible endpoint in front of the engines: see README.md.
 router:
   enabled: false
-  # A single router has its node inside, and the chart creates no other pod. Several routers share the nodes below.
+  # A single router has its embedded node, and the chart creates no other pod. Several routers share the nodes below.
   replicaCount: 1
   service:
     type: ClusterIP
@@ -33,7 +33,7 @@ router:
   clientCertSecretName: ""
   pulls: true
   extraArgs: []             # flags of `kvindex router`
-  # With a node inside, the index may take about 0.7 GiB of this limit (docs/sizing.md).
+  # With an embedded node, the index may take about 0.7 GiB of this limit (docs/sizing.md).
   resources:
     requests: {cpu: 250m, memory: 512Mi}
     limits: {memory: 2Gi}

@@ -16,7 +16,7 @@ pub(super) struct BenchedEngines {
 }
 
 impl BenchedEngines {
-    pub(super) fn of(workers: &[v1::Worker]) -> anyhow::Result<Self> {
+    pub(super) fn from_workers(workers: &[v1::Worker]) -> anyhow::Result<Self> {
         let first = workers.first().context("no engine is listed")?;
         let mut addresses = Vec::new();
         for worker in workers {

@@ -136,7 +136,7 @@ impl BenchArgs {
 
     fn router_arguments(&self) -> Vec<OsString> {
         let engines = self.engines.iter().map(engine_address::for_worker);
-        let mut arguments = Vec::from_iter(engines.map(OsString::from));
+        let mut arguments: Vec<_> = engines.map(OsString::from).into_iter().collect();
         if let Some(path) = &self.engine_key_file {
             arguments.extend(["--engine-key-file".into(), path.into()]);
         }
@@ -151,7 +151,7 @@ impl BenchArgs {
         trace: Option<RequestTrace>,
         format: Output,
     ) -> anyhow::Result<RoutingComparison> {
-        let engines = BenchedEngines::of(&router.described_workers().await?)?;
+        let engines = BenchedEngines::from_workers(&router.described_workers().await?)?;
         let model = self.model.as_ref().unwrap_or(&engines.model);
         say(format, &engines.description())?;
         let client = ChatClient::new(model.clone(), router.key.headers().clone());
@@ -180,11 +180,18 @@ impl BenchArgs {
         let time = self.duration / count;
         let load = match trace {
             Some(trace) => trace.load(time, engines.size, speed).context("--trace")?,
-            None => {
-                ComparedLoad::of_conversations(self.conversation_kind(), time, engines.size, speed)?
-            }
+            None => ComparedLoad::from_conversations(
+                self.conversation_kind(),
+                time,
+                engines.size,
+                speed,
+            )?,
         };
-        let names = Vec::from_iter(contestants.iter().map(Contestant::name)).join(", ");
+        let names = contestants
+            .iter()
+            .map(Contestant::name)
+            .collect::<Vec<_>>()
+            .join(", ");
         let seconds = (load.duration() * count)
             .as_secs()
             .max(1)

@@ -168,7 +168,7 @@ fn plan_and_apply(
 ) -> anyhow::Result<ExitCode> {
     with_client(server, async |client| {
         let view = ClusterView::fetch(&client, server).await?;
-        let plan = Plan::new(change, &view).map_err(anyhow::Error::msg)?;
+        let plan = Plan::new(change, &view)?;
         if confirmation.dry_run {
             match format {
                 Output::Json => output::json_line(&plan)?,

@@ -1,6 +1,7 @@
 //! Predicts the effect of a change on each shard: how many voters remain, and whether enough of
 //! them respond. The node makes the actual decision.
 
+use anyhow::anyhow;
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -47,7 +48,7 @@ pub(super) struct ShardPlan {
 
 impl Plan {
     /// Plans a change. Returns an error if it is not possible.
-    pub(super) fn new(change: Change, view: &ClusterView) -> Result<Self, String> {
+    pub(super) fn new(change: Change, view: &ClusterView) -> anyhow::Result<Self> {
         match change {
             Change::Remove { node } => Self::removal(node, view),
             Change::Promote { node } => Self::promotion(node, view),
@@ -56,7 +57,7 @@ impl Plan {
         }
     }
 
-    fn removal(node: u64, view: &ClusterView) -> Result<Self, String> {
+    fn removal(node: u64, view: &ClusterView) -> anyhow::Result<Self> {
         // Accept an unlisted id, because the command may be a retry. Only the node can distinguish
         // a removed id from one that never existed.
         let address = node_address(node, view).unwrap_or("not listed");
@@ -74,7 +75,7 @@ impl Plan {
         Ok(plan)
     }
 
-    fn promotion(node: u64, view: &ClusterView) -> Result<Self, String> {
+    fn promotion(node: u64, view: &ClusterView) -> anyhow::Result<Self> {
         let address = node_address(node, view)?;
         let mut after = voters(view);
         let note = if after.insert(node) {
@@ -88,7 +89,7 @@ impl Plan {
         Ok(plan)
     }
 
-    fn demotion(node: u64, view: &ClusterView) -> Result<Self, String> {
+    fn demotion(node: u64, view: &ClusterView) -> anyhow::Result<Self> {
         let address = node_address(node, view)?;
         let mut after = voters(view);
         let was_voter = after.remove(&node);
@@ -102,9 +103,9 @@ impl Plan {
         Ok(plan)
     }
 
-    fn transfer(shard: u32, to: u64, view: &ClusterView) -> Result<Self, String> {
+    fn transfer(shard: u32, to: u64, view: &ClusterView) -> anyhow::Result<Self> {
         let state = view.shards.get(&shard).ok_or_else(|| {
-            format!(
+            anyhow!(
                 "there is no shard {shard}: the cluster has {}, numbered from 0",
                 view.queried.shards.len()
             )
@@ -115,7 +116,7 @@ impl Plan {
             .iter()
             .find(|member| member.node_id == to && member.voter);
         let target = target.ok_or_else(|| {
-            format!("node {to} is not a voter of shard {shard}; promote it first")
+            anyhow!("node {to} is not a voter of shard {shard}; promote it first")
         })?;
         let after = state
             .members
@@ -154,9 +155,11 @@ impl Plan {
         what: String,
         after: &BTreeSet<u64>,
         view: &ClusterView,
-    ) -> Result<Self, String> {
+    ) -> anyhow::Result<Self> {
         if after.is_empty() {
-            return Err("this is the last voter: promote another node first".into());
+            return Err(anyhow!(
+                "this is the last voter: promote another node first"
+            ));
         }
         let shards: Vec<ShardPlan> = (view.shards.values())
             .map(|state| {
@@ -265,7 +268,7 @@ fn voters(view: &ClusterView) -> BTreeSet<u64> {
 }
 
 /// Returns the address of a node, or an error if the cluster has no such node.
-fn node_address(node: u64, view: &ClusterView) -> Result<&str, String> {
+fn node_address(node: u64, view: &ClusterView) -> anyhow::Result<&str> {
     let entry = view.node(node).map(|entry| entry.address.as_str());
     entry.ok_or_else(|| {
         let ids: Vec<String> = view
@@ -274,7 +277,7 @@ fn node_address(node: u64, view: &ClusterView) -> Result<&str, String> {
             .iter()
             .map(|entry| entry.node_id.to_string())
             .collect();
-        format!(
+        anyhow!(
             "node {node} is not in the cluster; its nodes are {}",
             ids.join(", ")
         )
@@ -366,7 +369,7 @@ mod tests {
 
     #[test]
     fn impossible_changes_are_rejected_in_advance() {
-        let refused = |change, view: &ClusterView| Plan::new(change, view).unwrap_err();
+        let refused = |change, view: &ClusterView| Plan::new(change, view).unwrap_err().to_string();
         let alone = view(1, 1, &[1]);
         let two = view(2, 1, &[1, 2]);
         assert!(refused(Change::Remove { node: 1 }, &alone).contains("last voter"));

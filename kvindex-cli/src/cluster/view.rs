@@ -40,7 +40,7 @@ impl ClusterView {
         let config = connect::config(server)?.admin_timeout(PEER_TIMEOUT);
         let status_of = |node: v1::ClusterNode| {
             let at = node.address.clone();
-            status_of(node, with_server(config.clone(), at))
+            fetch_status(node, with_server(config.clone(), at))
         };
         let statuses = others
             .map(status_of)
@@ -93,7 +93,7 @@ impl ClusterView {
 }
 
 /// Returns the status reported by another node, or `None` if it is unreachable.
-async fn status_of(
+async fn fetch_status(
     node: v1::ClusterNode,
     config: ClientConfig,
 ) -> Option<v1::ClusterStatusResponse> {

@@ -69,7 +69,7 @@ pub(crate) fn run(args: &DoctorArgs, output: Output) -> anyhow::Result<ExitCode>
     } else {
         Detail::Problems
     };
-    let width = OutputStyle::of_stdout().width;
+    let width = OutputStyle::for_stdout().width;
     match output {
         Output::Json => output::json_line(&findings)?,
         Output::Table => output::line(&report::text(&findings, detail, width))?,

@@ -21,7 +21,7 @@ struct PeerEngine<'a> {
 }
 
 impl<'a> PeerEngine<'a> {
-    fn of(worker: &'a v1::Worker) -> Option<Self> {
+    fn from_worker(worker: &'a v1::Worker) -> Option<Self> {
         let transfer = worker.transfer.as_ref()?;
         let has_peer_tier = !transfer.pull_key.is_empty() || transfer.no_pulls.is_some();
         has_peer_tier.then_some(Self {
@@ -33,11 +33,13 @@ impl<'a> PeerEngine<'a> {
 
 /// Returns the pull findings for each model, followed by the problems with connecting engines to
 /// their peers.
-pub(super) fn of_fleet(workers: &[v1::Worker], schedules: &[v1::ModelSchedule]) -> Vec<Finding> {
+pub(super) fn check_fleet(workers: &[v1::Worker], schedules: &[v1::ModelSchedule]) -> Vec<Finding> {
     let problems = schedules.iter().flat_map(|model| &model.pull_problems);
-    let problems = Vec::from_iter(problems.cloned());
-    let unconnected =
-        BTreeSet::from_iter(problems.iter().map(|problem| problem.worker_id.as_str()));
+    let problems: Vec<_> = problems.cloned().into_iter().collect();
+    let unconnected: BTreeSet<_> = problems
+        .iter()
+        .map(|problem| problem.worker_id.as_str())
+        .collect();
     let mut models: BTreeMap<(&str, &str), Vec<&v1::Worker>> = BTreeMap::new();
     for worker in workers {
         let key = (worker.tenant.as_str(), worker.model.as_str());
@@ -45,19 +47,19 @@ pub(super) fn of_fleet(workers: &[v1::Worker], schedules: &[v1::ModelSchedule]) 
     }
     let mut findings = Vec::new();
     for ((tenant, model), workers) in models {
-        let subject = crate::hits::name_of(tenant, model);
+        let subject = crate::hits::model_label(tenant, model);
         let mut schedules = schedules.iter();
         let schedule = schedules.find(|other| other.tenant == tenant && other.model == model);
         let pulls = schedule.and_then(|model| model.pulls).unwrap_or_default();
-        findings.extend(of_model(&subject, &workers, &unconnected, pulls));
+        findings.extend(check_model(&subject, &workers, &unconnected, pulls));
     }
-    findings.extend(of_connections(&problems));
+    findings.extend(check_connections(&problems));
     findings
 }
 
 /// Returns the finding for engines that are configured for pulls. Only the engines' counters can
 /// confirm that pulls work.
-fn of_pulling_engines(subject: &str, engines: &str, pulls: v1::ModelPulls) -> Finding {
+fn check_pulling_engines(subject: &str, engines: &str, pulls: v1::ModelPulls) -> Finding {
     let tried = pulls.done + pulls.slow + pulls.failed + pulls.unknown;
     if pulls.proven {
         Finding::ok(
@@ -80,7 +82,7 @@ fn of_pulling_engines(subject: &str, engines: &str, pulls: v1::ModelPulls) -> Fi
 
 /// Returns the findings about engines that the node cannot connect to their peers, one for each
 /// cause.
-fn of_connections(problems: &[v1::PullProblem]) -> Vec<Finding> {
+fn check_connections(problems: &[v1::PullProblem]) -> Vec<Finding> {
     let mut affected: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
     for problem in problems {
         let cause = (problem.message.as_str(), problem.remedy.as_str());
@@ -94,7 +96,7 @@ fn of_connections(problems: &[v1::PullProblem]) -> Vec<Finding> {
     findings
 }
 
-fn of_model(
+fn check_model(
     subject: &str,
     workers: &[&v1::Worker],
     unconnected: &BTreeSet<&str>,
@@ -102,7 +104,7 @@ fn of_model(
 ) -> Vec<Finding> {
     let peers: Vec<PeerEngine<'_>> = workers
         .iter()
-        .filter_map(|worker| PeerEngine::of(worker))
+        .filter_map(|worker| PeerEngine::from_worker(worker))
         .collect();
     if peers.is_empty() {
         // Most fleets have no peer tier, so this is not a warning.
@@ -134,7 +136,7 @@ fn of_model(
     let pulling: usize = sizes.filter(|size| *size > 1).sum();
     if pulling > 0 {
         let engines = format!("{pulling} of {} engines", workers.len());
-        findings.push(of_pulling_engines(subject, &engines, pulls));
+        findings.push(check_pulling_engines(subject, &engines, pulls));
     } else if let [only] = peers.as_slice()
         && excluded.is_empty()
     {
@@ -256,7 +258,7 @@ mod tests {
             (vec![schedule(0, false)], CheckStatus::Skipped),
             (vec![schedule(1, false)], CheckStatus::Warning),
         ] {
-            let findings = of_fleet(&workers, &schedules);
+            let findings = check_fleet(&workers, &schedules);
             assert_eq!(findings[0].verdict, verdict);
             let text = format!("{findings:?}");
             assert!(
@@ -294,7 +296,7 @@ mod tests {
             ),
         ];
         for (workers, expected) in cases {
-            let findings = of_fleet(&workers, &[schedule(0, true)]);
+            let findings = check_fleet(&workers, &[schedule(0, true)]);
             assert_eq!(findings.len(), expected.len(), "{findings:?}");
             for (finding, (verdict, text)) in findings.iter().zip(expected) {
                 assert_eq!(finding.verdict, verdict, "{finding:?}");
@@ -313,8 +315,11 @@ mod tests {
             remedy: "remedy".into(),
         }];
         let texts = |workers: &[v1::Worker]| {
-            let findings = of_fleet(workers, &schedules).into_iter();
-            Vec::from_iter(findings.map(|finding| finding.what))
+            let findings = check_fleet(workers, &schedules).into_iter();
+            findings
+                .map(|finding| finding.what)
+                .into_iter()
+                .collect::<Vec<_>>()
         };
         let verdict = "model m: pulls are on for 2 of 3 engines";
         assert_eq!(texts(&workers), [verdict, "worker a: cause"]);

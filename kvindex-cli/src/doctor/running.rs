@@ -96,7 +96,7 @@ async fn schedulers(client: &Client, workers: &[v1::Worker], findings: &mut Vec<
         .schedule_status(v1::ScheduleStatusRequest::default())
         .await;
     let models = status.as_ref().map_or(&[][..], |status| &status.models);
-    findings.extend(pulls::of_fleet(workers, models));
+    findings.extend(pulls::check_fleet(workers, models));
     findings.extend(models.iter().filter_map(admission));
     let ranks = models.iter().flat_map(|model| &model.engines);
     findings.extend(ranks.filter_map(super::serving::stalled_rank));
@@ -107,7 +107,7 @@ async fn schedulers(client: &Client, workers: &[v1::Worker], findings: &mut Vec<
 
 fn admission(model: &v1::ModelSchedule) -> Option<Finding> {
     let state = model.admission?;
-    let subject = crate::hits::name_of(&model.tenant, &model.model);
+    let subject = crate::hits::model_label(&model.tenant, &model.model);
     let what = format!(
         "{subject}: admission {}",
         crate::admission::describe(&state)
@@ -115,7 +115,7 @@ fn admission(model: &v1::ModelSchedule) -> Option<Finding> {
     if state.ranks_without_capacity == 0 {
         return Some(Finding::ok(ADMISSION_CHECK, what));
     }
-    let next = "only vLLM and SGLang tell it; check that the node can read their /metrics and /server_info";
+    let next = "only vLLM and SGLang report it; check that the node can read their /metrics and /server_info";
     Some(Finding::warning(ADMISSION_CHECK, what, next))
 }
 
@@ -319,7 +319,7 @@ fn engine_commands(workers: &[v1::Worker]) -> Vec<Finding> {
         }
     }
     let finding = |(engine, count): (v1::EngineKind, usize)| {
-        let kind = engine_flags::kind_of(engine);
+        let kind = engine_flags::engine_kind(engine);
         let what = format!(
             "flags are missing at {count} of the {} engines",
             kind.name()

@@ -202,7 +202,7 @@ fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<
     let counts = obstacles
         .iter()
         .map(|(obstacle, count)| format!("{count} {}", obstacle.description()));
-    let counts = Vec::from_iter(counts).join(", ");
+    let counts = counts.into_iter().collect::<Vec<_>>().join(", ");
     if served_models.is_empty() {
         return vec![match obstacles.keys().next() {
             Some(first) => {
@@ -248,7 +248,7 @@ fn obstacle(worker: &v1::Worker, status: EngineStatus) -> Option<Obstacle> {
         Some(Obstacle::Asleep)
     } else if is_unreachable(worker, status) {
         Some(Obstacle::Unreachable)
-    } else if !Role::of_label(worker.role.as_deref()).responds() {
+    } else if !Role::from_label(worker.role.as_deref()).responds() {
         Some(Obstacle::OnlyPrefills)
     } else {
         None
@@ -347,11 +347,10 @@ mod tests {
             ("asleep", EngineStatus::Asleep),
         ];
         let statuses = Statuses::from(statuses.map(with_status));
-        Vec::from_iter(
-            findings(workers, 0, &statuses)
-                .iter()
-                .map(|found| found.verdict),
-        )
+        findings(workers, 0, &statuses)
+            .iter()
+            .map(|found| found.verdict)
+            .collect::<Vec<_>>()
     }
 
     #[test]

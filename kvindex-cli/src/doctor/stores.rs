@@ -30,16 +30,16 @@ pub(super) fn check(listed: &v1::ListWorkersResponse) -> Vec<Finding> {
     }
     let stores = by_store.into_iter();
     stores
-        .filter_map(|((_, _, name), engines)| of_store(name, &engines))
+        .filter_map(|((_, _, name), engines)| check_store(name, &engines))
         .collect()
 }
 
 /// Checks the engines of one model that use the store `name`, which is empty for an unnamed store.
-fn of_store(name: &str, engines: &[(&str, &v1::WorkerTransfer)]) -> Option<Finding> {
+fn check_store(name: &str, engines: &[(&str, &v1::WorkerTransfer)]) -> Option<Finding> {
     let [(first_id, first), others @ ..] = engines else {
         return None;
     };
-    let all = named(&Vec::from_iter(engines.iter().map(|(id, _)| *id)));
+    let all = named(&engines.iter().map(|(id, _)| *id).collect::<Vec<_>>());
     if name.is_empty() {
         if others.is_empty() {
             return None;
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn engines_that_may_share_a_store_are_told_to_name_it() {
+    fn unnamed_shared_store_causes_a_warning() {
         assert!(findings(&[("", "auto")]).is_empty());
         let unnamed = format!("{:?}", findings(&[("", "auto"), ("", "auto")]));
         assert!(unnamed.contains("--shared-store NAME"), "{unnamed}");

@@ -2,6 +2,7 @@
 //! same parts, in the same order, as for `kvindex hits`. A changed part is then narrowed down to
 //! the first text that differs.
 
+use anyhow::anyhow;
 use kvindex_core::EngineKind;
 use kvindex_engines::fields::CACHE_MARKER;
 use kvindex_engines::{Api, Edit, PartChange, PartKind, PromptRequest, RequestBody, RequestPart};
@@ -59,23 +60,20 @@ struct Difference<'a> {
 
 impl ComparedRequest {
     /// Parses a request. If `api` is `None`, the API is inferred from the request's fields.
-    pub(super) fn read(json: &str, api: Option<Api>) -> Result<Self, String> {
+    pub(super) fn read(json: &str, api: Option<Api>) -> anyhow::Result<Self> {
         // Normalize the JSON, because the two files may differ in whitespace and escapes.
-        let json = Json::parse(json).map_err(|error| format!("is not valid JSON: {error}"))?;
-        let body =
-            RequestBody::parse(&json.to_string().into()).map_err(|error| error.to_string())?;
+        let json = Json::parse(json).map_err(|error| anyhow!("is not valid JSON: {error}"))?;
+        let body = RequestBody::parse(&json.to_string().into())?;
         let api = api
-            .or_else(|| Api::of_body(&body))
-            .ok_or("has no prompt; expected messages, prompt, input or text")?;
-        let parts_for = |kind| match PromptRequest::read(api, &body, kind) {
-            Ok(request) => Ok(request.outline.parts),
-            Err(error) => Err(error.to_string()),
-        };
+            .or_else(|| Api::from_body(&body))
+            .ok_or_else(|| anyhow!("has no prompt; expected messages, prompt, input or text"))?;
+        let parts_for =
+            |kind| PromptRequest::read(api, &body, kind).map(|request| request.outline.parts);
         let parts = parts_for(EngineKind::Vllm)?;
         let parts_with_billing =
             parts_for(EngineKind::Sglang).unwrap_or_else(|_| Arc::clone(&parts));
         if parts.is_empty() {
-            return Err("has no tools and messages, or too many to compare".into());
+            return Err(anyhow!("has no tools and messages, or too many to compare"));
         }
         Ok(Self {
             body,
@@ -98,7 +96,7 @@ pub(super) fn between(previous: &ComparedRequest, now: &ComparedRequest) -> Vec<
         let new = now.value(change.next);
         FieldChange::new(change, old.as_ref(), new.as_ref())
     };
-    let mut described = Vec::from_iter(changes.iter().map(describe));
+    let mut described: Vec<_> = changes.iter().map(describe).collect();
     for change in kvindex_engines::changes(&previous.parts_with_billing, &now.parts_with_billing) {
         if changes.iter().all(|known| known.path != change.path) {
             described.push(FieldChange {
@@ -137,8 +135,8 @@ impl FieldChange {
                 _ => Edit::Changed,
             };
         }
-        let previous = difference.previous.map(text_of);
-        let now = difference.now.map(text_of);
+        let previous = difference.previous.map(value_text);
+        let now = difference.now.map(value_text);
         let equal = match (&previous, &now) {
             (Some(previous), Some(now)) => common_prefix(previous, now),
             _ => 0,
@@ -232,7 +230,10 @@ fn in_fields<'a>(
 }
 
 fn without_marker(fields: &[(String, Json)]) -> Vec<&(String, Json)> {
-    Vec::from_iter(fields.iter().filter(|(name, _)| name != CACHE_MARKER))
+    fields
+        .iter()
+        .filter(|(name, _)| name != CACHE_MARKER)
+        .collect::<Vec<_>>()
 }
 
 /// Compares two values without their cache markers.
@@ -253,7 +254,7 @@ fn is_equal(old: &Json, new: &Json) -> bool {
 }
 
 /// Returns the text of a string, and the JSON of other values.
-fn text_of(value: &Json) -> String {
+fn value_text(value: &Json) -> String {
     match value {
         Json::Text(text) => text.clone(),
         _ => value.to_string(),
@@ -264,7 +265,7 @@ fn text_of(value: &Json) -> String {
 /// tool's top level.
 fn tool_name(tool: &Json) -> Option<String> {
     let definition = tool.field("function").unwrap_or(tool);
-    definition.field("name").map(text_of)
+    definition.field("name").map(value_text)
 }
 
 #[cfg(test)]
@@ -278,13 +279,13 @@ mod tests {
         let lines = between(&previous, &now)
             .into_iter()
             .flat_map(|change| change.lines());
-        Vec::from_iter(lines).join("\n")
+        lines.into_iter().collect::<Vec<_>>().join("\n")
     }
 
     /// Returns a chat request with one tool for each character of `tools`.
     fn chat(tools: &str) -> String {
         let tool = |name: char| format!(r#"{{"function": {{"name": "{name}"}}}}"#);
-        let tools = Vec::from_iter(tools.chars().map(tool)).join(",");
+        let tools = tools.chars().map(tool).collect::<Vec<_>>().join(",");
         format!(r#"{{"tools": [{tools}], "messages": [{{"role": "user", "content": "u"}}]}}"#)
     }
 

@@ -119,7 +119,7 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
                 .is_some_and(|why| why.reason() != v1::NoMatchReason::UnknownAdapter) => {}
         Output::Table if args.table => output::line(&tables::explanations(&response))?,
         Output::Table => {
-            output::coloured(&tree::draw(&response, &OutputStyle::of_stdout()))?;
+            output::coloured(&tree::draw(&response, &OutputStyle::for_stdout()))?;
         }
     }
     if let (Output::Table, Some(block)) = (format, &block) {
@@ -190,7 +190,7 @@ fn missing_block_text(block: &Excerpt, response: &v1::ExplainResponse) -> String
 }
 
 fn text_width() -> usize {
-    OutputStyle::of_stdout().width.min(MAX_TEXT_WIDTH)
+    OutputStyle::for_stdout().width.min(MAX_TEXT_WIDTH)
 }
 
 async fn summarize(

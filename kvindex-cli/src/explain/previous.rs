@@ -130,7 +130,7 @@ fn first_other_item(old: &[v1::PromptItem], new: &[v1::PromptItem]) -> Option<us
 
 impl Comparison {
     fn text(&self, width: usize) -> String {
-        let mut paragraphs = Vec::from_iter(self.changes.iter().map(FieldChange::lines));
+        let mut paragraphs: Vec<_> = self.changes.iter().map(FieldChange::lines).collect();
         if paragraphs.is_empty() {
             let text =
                 "No field has changed: the request repeats the previous one, or appends messages.";
@@ -143,7 +143,11 @@ impl Comparison {
             let text = format!("Counting the lost tokens needs a node and an engine: {problem}.");
             paragraphs.push(wrapped(&printable::name(&text), width));
         }
-        Vec::from_iter(paragraphs.iter().map(|lines| lines.join("\n"))).join("\n\n")
+        paragraphs
+            .iter()
+            .map(|lines| lines.join("\n"))
+            .collect::<Vec<_>>()
+            .join("\n\n")
     }
 }
 

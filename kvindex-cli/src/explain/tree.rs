@@ -48,10 +48,10 @@ type Branch<'a> = Vec<&'a v1::WorkerExplanation>;
 /// Groups workers that differ only in name and address. The longest match comes first.
 fn branches(workers: &[v1::WorkerExplanation]) -> Vec<Branch<'_>> {
     let mut sorted: Vec<&v1::WorkerExplanation> = workers.iter().collect();
-    sorted.sort_by_key(|worker| std::cmp::Reverse(tokens_of(worker)));
+    sorted.sort_by_key(|worker| std::cmp::Reverse(match_length(worker)));
     let mut branches: Vec<Branch<'_>> = Vec::new();
     for worker in sorted {
-        let depth = tokens_of(worker);
+        let depth = match_length(worker);
         // Workers are sorted by depth, so only the last branches can have the same depth.
         let same = branches
             .iter_mut()
@@ -59,7 +59,7 @@ fn branches(workers: &[v1::WorkerExplanation]) -> Vec<Branch<'_>> {
             .take_while(|branch| {
                 branch
                     .first()
-                    .is_some_and(|first| tokens_of(first) == depth)
+                    .is_some_and(|first| match_length(first) == depth)
             })
             .find(|branch| {
                 branch
@@ -110,7 +110,7 @@ fn same_branch(one: &v1::WorkerExplanation, other: &v1::WorkerExplanation) -> bo
         && trust_key(mine) == trust_key(theirs)
 }
 
-fn tokens_of(worker: &v1::WorkerExplanation) -> u64 {
+fn match_length(worker: &v1::WorkerExplanation) -> u64 {
     worker
         .matched
         .as_ref()

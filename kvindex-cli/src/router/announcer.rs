@@ -35,8 +35,8 @@ struct EngineSetup {
 }
 
 impl EngineSetup {
-    fn of(worker: &v1::Worker) -> Self {
-        let kind = engine_flags::kind_of(worker.engine());
+    fn from_worker(worker: &v1::Worker) -> Self {
+        let kind = engine_flags::engine_kind(worker.engine());
         let mut missing_flags = BTreeSet::new();
         let mut other_problems = Vec::new();
         for problem in &worker.problems {
@@ -121,7 +121,7 @@ impl Announcer {
         let mut groups: BTreeMap<EngineSetup, Vec<&str>> = BTreeMap::new();
         for worker in workers.iter().filter(|worker| worker.described) {
             let id = &worker.worker_id;
-            let setup = EngineSetup::of(worker);
+            let setup = EngineSetup::from_worker(worker);
             if self.announced.get(id) != Some(&setup) {
                 self.announced.insert(id.clone(), setup.clone());
                 groups.entry(setup).or_default().push(id);
@@ -162,7 +162,7 @@ impl Announcer {
         if setup.missing_flags.is_empty() {
             return Vec::new();
         }
-        let kind = engine_flags::kind_of(setup.engine);
+        let kind = engine_flags::engine_kind(setup.engine);
         // Reverse the order, because the most beneficial flag sorts last.
         let missing = setup.missing_flags.iter().rev().copied();
         let is_explained = |flag| self.explained.contains(&(setup.engine, flag));
@@ -180,11 +180,11 @@ impl Announcer {
         // Also list the flags that the engine does not report. It must restart anyway, and this
         // avoids a second restart for a forgotten flag.
         for flag in EngineFlag::ALL {
-            if flag.is_never_told(kind) {
+            if flag.is_never_reported(kind) {
                 let label = label(flag, kind);
                 let gain = flag.gain();
                 lines.push(format!(
-                    "  {label}, if it is not set; the engine does not tell\n    {gain}"
+                    "  {label}, if it is not set; the engine does not report this\n    {gain}"
                 ));
             }
         }
@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn every_missing_flag_is_explained_with_its_gain_and_the_command() {
         for engine in [v1::EngineKind::Vllm, v1::EngineKind::Sglang] {
-            let kind = engine_flags::kind_of(engine);
+            let kind = engine_flags::engine_kind(engine);
             for flag in EngineFlag::ALL {
                 let name = flag.name(kind);
                 if name.is_empty() {

@@ -106,7 +106,7 @@ impl InnerNodeArgs {
         }
         // Subtract the router's budget, because the index's default cap is derived from the
         // available memory.
-        let mut memory = MemoryLimit::of_this_process();
+        let mut memory = MemoryLimit::for_current_process();
         memory.bytes = memory.bytes.saturating_sub(gateway.memory_budget as u64);
         ConfigSource {
             file: self.config.clone(),
@@ -144,7 +144,7 @@ impl InnerNode {
         if has_default_connections {
             // The default limit is sized for a node that serves many routers, so lower it without a
             // warning.
-            let connections = DescriptorBudget::of(&config).public_connections;
+            let connections = DescriptorBudget::from_config(&config).public_connections;
             config.net.max_connections = connections;
             source.flags.set(CONNECTIONS_KEY, connections.to_string());
         }

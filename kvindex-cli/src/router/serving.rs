@@ -139,7 +139,7 @@ impl RouterServeArgs {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         if self.node.wants_node() && self.server_source == ServerSource::Flag {
             return Err(failure::usage(
-                "--server names a node, but engines, --config and --node-listen are for a node inside the router; leave \
+                "--server names a node, but engines, --config and --node-listen are for an embedded node; leave \
                  out --server, or give the engines to that node with `kvindex register`",
             ));
         }
@@ -323,7 +323,7 @@ async fn both(
     node: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
     let (routed, indexed) = tokio::join!(router, node);
-    indexed.context("the node inside the router has failed")?;
+    indexed.context("the embedded node has failed")?;
     routed
 }
 

@@ -77,7 +77,7 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     let source = ConfigSource {
         file: args.config.clone(),
         flags: args.settings.clone(),
-        memory: MemoryLimit::of_this_process(),
+        memory: MemoryLimit::for_current_process(),
     };
     let loaded = source.load_at_start()?;
     if args.print_config {

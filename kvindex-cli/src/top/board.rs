@@ -223,7 +223,7 @@ impl Dashboard {
             hot: hot_rows(now),
             schedule: schedule_rows(now),
             queues: queue_totals(now),
-            pulls: PullTotals::of(&now.schedule),
+            pulls: PullTotals::from_models(&now.schedule),
             notes,
             warning,
         }
@@ -231,7 +231,7 @@ impl Dashboard {
 }
 
 fn missing_nodes_note(traffic: &v1::TrafficResponse) -> Option<String> {
-    let nodes = Vec::from_iter(traffic.missing_nodes.iter().map(u64::to_string));
+    let nodes: Vec<_> = traffic.missing_nodes.iter().map(u64::to_string).collect();
     let note = || {
         format!(
             "the figures lack the requests of silent nodes: {}",

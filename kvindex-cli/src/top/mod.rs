@@ -103,7 +103,7 @@ async fn print_samples(
             Output::Table => output::line(&draw::as_text(
                 &board,
                 view,
-                OutputStyle::of_stdout().width,
+                OutputStyle::for_stdout().width,
             )?)?,
         }
         if args.once {

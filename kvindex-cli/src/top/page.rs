@@ -60,7 +60,7 @@ impl MetricsPage {
             };
             let earlier = before
                 .call_buckets
-                .get(&self.key_of(bound)?)
+                .get(&self.find_bucket_key(bound)?)
                 .copied()
                 .unwrap_or(0.0);
             // A lower count means that the node restarted.
@@ -75,7 +75,7 @@ impl MetricsPage {
         })
     }
 
-    fn key_of(&self, bound: f64) -> Option<String> {
+    fn find_bucket_key(&self, bound: f64) -> Option<String> {
         let is = |key: &&String| {
             if bound.is_infinite() {
                 key.as_str() == "+Inf"

@@ -24,8 +24,11 @@ pub(super) struct PullTotals {
 
 impl PullTotals {
     /// Sums the pulls of all models. Returns `None` if no model has engines with a peer tier.
-    pub(super) fn of(models: &[v1::ModelSchedule]) -> Option<Self> {
-        let all = Vec::from_iter(models.iter().filter_map(|model| model.pulls.as_ref()));
+    pub(super) fn from_models(models: &[v1::ModelSchedule]) -> Option<Self> {
+        let all: Vec<_> = models
+            .iter()
+            .filter_map(|model| model.pulls.as_ref())
+            .collect();
         if all.is_empty() {
             return None;
         }

@@ -215,7 +215,7 @@ fn print_registration(response: &v1::RegisterResponse, format: Output) -> anyhow
         return output::json_line(response);
     }
     let note = if response.without_events {
-        ", without KV events; `kvindex doctor` tells whether it can have them"
+        ", without KV events; `kvindex doctor` shows whether it can have them"
     } else {
         ""
     };

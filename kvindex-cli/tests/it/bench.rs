@@ -79,7 +79,7 @@ fn all_routings_get_equal_lengths_and_none_finds_the_texts_of_another() {
 #[test]
 fn kvindex_hits_more_than_round_robin() {
     let routings = Engines::start().bench(&["--duration", "2s"]);
-    let names = Vec::from_iter(routings.iter().map(|routing| &routing["name"]));
+    let names: Vec<_> = routings.iter().map(|routing| &routing["name"]).collect();
     assert_eq!(names, ["round robin", "kvindex"]);
     assert!(
         tokens(&routings[1], "cached") > tokens(&routings[0], "cached"),
@@ -94,7 +94,7 @@ fn trace_is_replayed_with_its_shared_prefixes() {
     let line = |number: u64| {
         json!({"timestamp": number, "input_length": 600, "output_length": 2, "hash_ids": [0, number]}).to_string()
     };
-    std::fs::write(&path, Vec::from_iter((1..=20).map(line)).join("\n")).unwrap();
+    std::fs::write(&path, (1..=20).map(line).collect::<Vec<_>>().join("\n")).unwrap();
     for routing in Engines::start().bench(&["--trace", &path, "--duration", "2h"]) {
         assert_eq!(routing["requests"], 20);
         assert!(tokens(&routing, "cached") >= 10 * 512, "{routing}");

@@ -230,7 +230,11 @@ async fn check_findings(faults: &[(&str, &str, &str)]) {
             "{fault}"
         );
         assert_eq!(
-            Vec::from_iter(hits.findings.iter().map(|found| &*found.cause)).join(" "),
+            hits.findings
+                .iter()
+                .map(|found| &*found.cause)
+                .collect::<Vec<_>>()
+                .join(" "),
             cause,
             "{fault}"
         );

@@ -67,7 +67,7 @@ fn every_command_that_needs_a_node_exits_with_3_and_the_same_hint() {
     let server = nowhere();
     for (command, flags) in cases {
         assert!(untested.remove(command), "{command} has no --server");
-        let words = Vec::from_iter(command.split(' '));
+        let words: Vec<_> = command.split(' ').collect();
         let Finished { code, out, err } =
             run(&[&words[..], flags, &["--server", &server]].concat());
         let text = unwrapped(&(out + &err));

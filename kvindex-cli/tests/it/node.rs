@@ -31,7 +31,7 @@ pub(crate) fn nowhere() -> String {
 
 /// Returns a text with single spaces, so that a search does not depend on where its lines break.
 pub(crate) fn unwrapped(text: &str) -> String {
-    Vec::from_iter(text.split_whitespace()).join(" ")
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// An empty folder for a test, removed on drop.

@@ -1,4 +1,4 @@
-//! `kvindex router HOST:PORT...`, which has its node inside, and `register` with several engines.
+//! `kvindex router HOST:PORT...`, which has its embedded node, and `register` with several engines.
 
 use kvindex_testkit::certificates::Authority;
 use kvindex_testkit::engine::{Json, ScriptedEngine, StatusCode};

@@ -160,7 +160,7 @@ async fn retries_are_bounded_when_all_nodes_refuse() {
         nodes.push(guarded(&folder, "queries_per_s = 1\nburst = 1\n").await);
     }
     let urls = nodes.iter().map(TestNode::url);
-    let config = patient(ClientConfig::of(urls))
+    let config = patient(ClientConfig::from_servers(urls))
         .token("abc")
         .hedge(Hedge::Off);
     let client = Client::connect(config).unwrap();

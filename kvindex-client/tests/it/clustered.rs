@@ -23,9 +23,11 @@ pub(crate) async fn cluster_with_worker() -> TestCluster {
 }
 
 fn config(nodes: &[&TestNode]) -> ClientConfig {
-    patient(ClientConfig::of(nodes.iter().map(|node| node.url())))
-        .probe_interval(Duration::from_millis(50))
-        .hedge(Hedge::Off)
+    patient(ClientConfig::from_servers(
+        nodes.iter().map(|node| node.url()),
+    ))
+    .probe_interval(Duration::from_millis(50))
+    .hedge(Hedge::Off)
 }
 
 #[tokio::test(flavor = "multi_thread")]

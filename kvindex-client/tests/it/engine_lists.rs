@@ -153,8 +153,9 @@ async fn choice_stays_in_the_selection_while_workers_come_and_go() {
             }
         }
         let kept = rng.usize(..names.len());
-        let excluded =
-            Vec::from_iter((0..names.len()).filter(|position| *position != kept && rng.bool()));
+        let excluded: Vec<_> = (0..names.len())
+            .filter(|position| *position != kept && rng.bool())
+            .collect();
         let request = v1::ScheduleRequest {
             policy: policies[rng.usize(..policies.len())].into(),
             previous: Some(v1::PreviousTurn {
@@ -187,7 +188,7 @@ async fn choice_stays_in_the_selection_while_workers_come_and_go() {
 async fn names_are_sent_again_only_to_a_node_that_does_not_know_them() {
     let list = list_of(&["a", "b"]);
     // The first node gets the names at once. The second one first gets the id, as after a
-    // fail-over.
+    // failover.
     for extra_calls in [0, 1] {
         let (node, client) = node::start().await;
         store(&client, "a", 4).await;
@@ -211,8 +212,9 @@ async fn list_follows_a_name_that_becomes_a_worker_and_its_further_ranks() {
         let response = schedule(&client, request("llama", 64), &list.all()).await;
         let chosen = response.prompt_engine().cloned();
         let all = chosen.into_iter().chain(response.fallbacks);
-        let mut names =
-            Vec::from_iter(all.map(|engine| format!("{}/{}", engine.worker_id, engine.dp_rank)));
+        let mut names: Vec<_> = all
+            .map(|engine| format!("{}/{}", engine.worker_id, engine.dp_rank))
+            .collect();
         names.sort();
         names
     };

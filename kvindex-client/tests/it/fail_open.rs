@@ -188,7 +188,7 @@ async fn malformed_addresses_are_rejected_by_connect() {
 /// Regression test: a client without any address was created, and all its calls failed.
 #[tokio::test]
 async fn empty_server_list_is_rejected_by_connect() {
-    let error = Client::connect(ClientConfig::of(Vec::<String>::new())).unwrap_err();
+    let error = Client::connect(ClientConfig::from_servers(Vec::<String>::new())).unwrap_err();
     assert_eq!(error, ConnectError::NoServer);
     assert!(error.to_string().starts_with("servers is empty"), "{error}");
 }

@@ -291,7 +291,7 @@ async fn backlog_shrinks_as_the_index_receives_blocks() {
 #[tokio::test(flavor = "multi_thread")]
 async fn next_node_learns_the_open_requests() {
     let mut cluster = crate::clustered::cluster_with_worker().await;
-    let config = ClientConfig::of((0..3).map(|slot| cluster.node_ref(slot).url()));
+    let config = ClientConfig::from_servers((0..3).map(|slot| cluster.node_ref(slot).url()));
     let client = Client::connect(patient(config)).unwrap();
     let prompt = PromptTokens::new("llama", &tokens(64));
     let mut open = Vec::new();

@@ -34,7 +34,7 @@ pub(crate) async fn nodes(count: usize) -> (Vec<TestNode>, Vec<Link>) {
 
 /// Returns a configuration whose timeouts only expire after a fault.
 pub(crate) fn config(links: &[Link]) -> ClientConfig {
-    patient(ClientConfig::of(links.iter().map(Link::url)))
+    patient(ClientConfig::from_servers(links.iter().map(Link::url)))
         .probe_interval(Duration::from_millis(100))
         .hedge(Hedge::Off)
 }

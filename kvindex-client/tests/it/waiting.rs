@@ -125,8 +125,8 @@ async fn request_that_a_node_has_lost_waits_at_the_next() {
         links.push(Link::to(node.address()));
         nodes.push((node, direct));
     }
-    let config =
-        patient(ClientConfig::of(links.iter().map(Link::url))).hedge(kvindex_client::Hedge::Off);
+    let config = patient(ClientConfig::from_servers(links.iter().map(Link::url)))
+        .hedge(kvindex_client::Hedge::Off);
     let client = Client::connect(config).unwrap();
     let call = spawn_schedule(&client, 2);
     let lost = wait::until("the request waits at a node", async || {

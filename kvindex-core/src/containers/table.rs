@@ -132,7 +132,7 @@ impl Part {
 
     /// Returns the two buckets for a hash.
     #[inline]
-    fn buckets_of(&self, hash: u64) -> [usize; 2] {
+    fn bucket_pair(&self, hash: u64) -> [usize; 2] {
         let first = (((hash >> 40) * self.buckets as u64) >> 24) as usize;
         [first, self.other_bucket(first, tag(hash))]
     }
@@ -159,7 +159,7 @@ impl Part {
     /// last such slot.
     #[inline(always)]
     fn candidates(&self, hash: u64) -> impl Iterator<Item = (usize, bool)> {
-        let buckets = self.buckets_of(hash);
+        let buckets = self.bucket_pair(hash);
         // One mask for both buckets avoids a branch. Even bits belong to the first bucket, odd bits
         // to the second.
         let mut mask =
@@ -182,7 +182,7 @@ impl Part {
     /// Returns a free slot in the buckets of a hash.
     #[inline(always)]
     fn vacancy(&self, hash: u64) -> Option<usize> {
-        let buckets = self.buckets_of(hash);
+        let buckets = self.bucket_pair(hash);
         // Buckets fill from their first slot, so the first free slot of both is usually in the
         // emptier one.
         let free = self.match_tag(buckets[0], EMPTY) >> 1 | self.match_tag(buckets[1], EMPTY);
@@ -205,7 +205,7 @@ impl Part {
     fn add(&mut self, hash: u64, number: u64) -> bool {
         let slot = self
             .vacancy(hash)
-            .or_else(|| self.free_slot(self.buckets_of(hash)));
+            .or_else(|| self.free_slot(self.bucket_pair(hash)));
         slot.map(|slot| self.put(slot, tag(hash), number)).is_some()
     }
 
@@ -265,7 +265,7 @@ impl NumberTable {
 
     /// Returns the index of the part that the bits of `hash` select. Uses one bit fewer if that
     /// part does not exist yet.
-    fn part_of(&self, hash: u64) -> usize {
+    fn part_index(&self, hash: u64) -> usize {
         let part = (hash >> 8) as usize & self.mask;
         std::hint::select_unpredictable(part < self.parts.len(), part, part & (self.mask >> 1))
     }
@@ -278,7 +278,7 @@ impl NumberTable {
         key_of: impl Fn(u64) -> K,
     ) -> Option<u64> {
         let hash = self.hasher.hash_one(key);
-        let part = self.parts.get(self.part_of(hash))?;
+        let part = self.parts.get(self.part_index(hash))?;
         part.find(hash, |number| key_of(number) == key)
     }
 
@@ -294,7 +294,7 @@ impl NumberTable {
             self.split(&key_of);
         }
         let hash = self.hasher.hash_one(key);
-        let at = self.part_of(hash);
+        let at = self.part_index(hash);
         let part = &mut self.parts[at];
         if part.find(hash, |number| key_of(number) == key).is_some() {
             return false;
@@ -309,7 +309,7 @@ impl NumberTable {
     /// Adds a number, and enlarges its part if necessary.
     #[inline(never)]
     fn add_growing<K: Copy + Hash>(&mut self, hash: u64, number: u64, key_of: &impl Fn(u64) -> K) {
-        let at = self.part_of(hash);
+        let at = self.part_index(hash);
         while !self.change_part(at, |part| part.add(hash, number)) {
             self.rebuild(at, self.parts[at].low.len(), key_of);
         }
@@ -341,7 +341,7 @@ impl NumberTable {
             }
             for (key, number) in keys.iter().zip(numbers) {
                 let hash = self.hasher.hash_one(key);
-                let at = self.part_of(hash);
+                let at = self.part_index(hash);
                 if !self.parts[at].try_add(hash, *number) {
                     self.add_growing(hash, *number, key_of);
                 }
@@ -394,9 +394,9 @@ impl NumberTable {
 
     /// Returns the part and the slot of a number that is in the table.
     #[inline]
-    fn slot_of<K: Hash>(&self, key: K, number: u64) -> Option<(usize, usize)> {
+    fn find_slot<K: Hash>(&self, key: K, number: u64) -> Option<(usize, usize)> {
         let hash = self.hasher.hash_one(key);
-        let at = self.part_of(hash);
+        let at = self.part_index(hash);
         let part = self.parts.get(at)?;
         // The number is in the table, so the last candidate needs no comparison. That saves a cache
         // miss.
@@ -415,7 +415,7 @@ impl NumberTable {
         number: u64,
         key_of: impl Fn(u64) -> K,
     ) {
-        let Some((at, slot)) = self.slot_of(key, number) else {
+        let Some((at, slot)) = self.find_slot(key, number) else {
             return;
         };
         self.parts[at].tags[slot] = EMPTY;
@@ -435,7 +435,7 @@ impl NumberTable {
 
     /// Replaces a number, which must be in the table with this key.
     pub(crate) fn renumber<K: Copy + Hash>(&mut self, key: K, from: u64, to: u64) {
-        if let Some((at, slot)) = self.slot_of(key, from) {
+        if let Some((at, slot)) = self.find_slot(key, from) {
             self.change_part(at, |part| part.put(slot, part.tags[slot], to));
         }
     }
@@ -446,8 +446,8 @@ impl NumberTable {
         if self.len > 0 && keys.len() > 1 {
             let tags = keys.map(|key| {
                 let hash = self.hasher.hash_one(key);
-                let part = &self.parts[self.part_of(hash)];
-                let [first, second] = part.buckets_of(hash);
+                let part = &self.parts[self.part_index(hash)];
+                let [first, second] = part.bucket_pair(hash);
                 part.tags[first * part.width] ^ part.tags[second * part.width]
             });
             std::hint::black_box(tags.fold(0, |all, tag| all ^ tag));
@@ -466,7 +466,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     /// Returns keys that differ only in their high bits or only in their low bits.
-    fn key_of(number: u64) -> u64 {
+    fn test_key(number: u64) -> u64 {
         if number.is_multiple_of(2) {
             number << 20
         } else {
@@ -486,19 +486,19 @@ mod tests {
                 .wrapping_add(1_442_695_040_888_963_407);
             // Grow the table first, then shrink it.
             let number = (x >> 33) % if step < 200_000 { 20_000 } else { 50 } * 3_000_017;
-            let key = key_of(number);
-            assert_eq!(table.find(key, key_of), model.get(&key).copied());
+            let key = test_key(number);
+            assert_eq!(table.find(key, test_key), model.get(&key).copied());
             if model.remove(&key).is_some() {
-                table.remove(key, number, key_of);
+                table.remove(key, number, test_key);
             } else {
-                assert!(table.insert(key, number, key_of));
-                assert!(!table.insert(key, number, key_of));
+                assert!(table.insert(key, number, test_key));
+                assert!(!table.insert(key, number, test_key));
                 model.insert(key, number);
             }
             assert_eq!(table.len(), model.len());
         }
         for (key, number) in model {
-            table.remove(key, number, key_of);
+            table.remove(key, number, test_key);
         }
         assert_eq!((table.len(), table.heap_bytes()), (0, 0));
     }
@@ -558,7 +558,7 @@ mod tests {
         kvindex_testkit::print_seed();
         let mut table = NumberTable::default();
         for number in 0..300_000 {
-            table.insert(key_of(number), number, key_of);
+            table.insert(test_key(number), number, test_key);
             let len = table.len();
             let bytes = table.heap_bytes();
             assert!(

@@ -29,7 +29,7 @@ impl FromIterator<u64> for RunningSum {
 /// Hashes two words. Uses only two multiplications, because it runs for every stored and removed
 /// block.
 #[inline]
-pub(crate) fn of_pair(first: u64, second: u64) -> u64 {
+pub(crate) fn hash_pair(first: u64, second: u64) -> u64 {
     let fold = |a: u64, b: u64| {
         let product = u128::from(a) * u128::from(b);
         product as u64 ^ (product >> 64) as u64
@@ -44,11 +44,11 @@ pub(crate) fn of_pair(first: u64, second: u64) -> u64 {
 }
 
 /// Returns a hash of a list of words.
-pub(crate) fn of_words(words: impl IntoIterator<Item = u64>) -> u64 {
-    words.into_iter().fold(0, of_pair)
+pub(crate) fn hash_words(words: impl IntoIterator<Item = u64>) -> u64 {
+    words.into_iter().fold(0, hash_pair)
 }
 
 /// Returns a hash of a value's msgpack encoding.
-pub(crate) fn of_record(record: &impl Serialize) -> u64 {
+pub(crate) fn hash_record(record: &impl Serialize) -> u64 {
     xxh3_64(&rmp_serde::to_vec(record).unwrap_or_default())
 }

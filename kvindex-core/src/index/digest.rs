@@ -12,26 +12,26 @@ use super::workers::stream::{Owner, Stream};
 use crate::ids::WorkerId;
 
 /// Returns the sum of the digests of the workers that `keep` selects. O(their owners).
-pub(crate) fn of_workers(index: &Index, keep: impl Fn(&WorkerId) -> bool) -> u64 {
+pub(crate) fn hash_workers(index: &Index, keep: impl Fn(&WorkerId) -> bool) -> u64 {
     let kept = index.workers.iter().filter(|worker| keep(&worker.spec.id));
-    kept.map(|worker| of_worker(index, worker))
+    kept.map(|worker| hash_worker(index, worker))
         .collect::<RunningSum>()
         .0
 }
 
-fn of_worker(index: &Index, worker: &Worker) -> u64 {
+fn hash_worker(index: &Index, worker: &Worker) -> u64 {
     let streams = index
         .workers
-        .streams_of(worker)
-        .map(|stream| of_stream(index, stream));
-    checksum::of_words(
+        .streams_for(worker)
+        .map(|stream| hash_stream(index, stream));
+    checksum::hash_words(
         [worker.spec_digest, worker.registration.0]
             .into_iter()
             .chain(streams),
     )
 }
 
-fn of_stream(index: &Index, stream: &Stream) -> u64 {
+fn hash_stream(index: &Index, stream: &Stream) -> u64 {
     let Stream {
         id,
         stamp,
@@ -50,7 +50,7 @@ fn of_stream(index: &Index, stream: &Stream) -> u64 {
         stamp.coverage,
         stamp.payload_digest,
     );
-    let state = checksum::of_record(&(
+    let state = checksum::hash_record(&(
         position,
         other_tiers,
         silent_clear,
@@ -59,15 +59,15 @@ fn of_stream(index: &Index, stream: &Stream) -> u64 {
         panics,
         groups,
     ));
-    let owners = stream.owners.iter().map(|owner| of_owner(index, owner));
-    checksum::of_words(
+    let owners = stream.owners.iter().map(|owner| hash_owner(index, owner));
+    checksum::hash_words(
         [state, stream.report_mode.digest()]
             .into_iter()
             .chain(owners),
     )
 }
 
-fn of_owner(
+fn hash_owner(
     index: &Index,
     Owner {
         number,
@@ -81,18 +81,18 @@ fn of_owner(
 ) -> u64 {
     let blocks = index.blocks.owner(*number);
     let shape = (tier, group, chunk, block_size, by_tokens);
-    checksum::of_record(&(shape, blocks.len(), blocks.digest()))
+    checksum::hash_record(&(shape, blocks.len(), blocks.digest()))
 }
 
 /// Returns a digest of the division into runs, and of each run's age and ancestors. O(runs).
-pub(crate) fn of_layout(index: &Index) -> u64 {
+pub(crate) fn hash_layout(index: &Index) -> u64 {
     let tree = index.blocks.tree();
     let namespaces = index.blocks.namespaces();
     let runs = tree.runs().map(|(number, run)| {
         let namespace = &namespaces[run.namespace()];
         let blocks = run.blocks();
         let order = (tree.age(number), tree.ancestors(number).0);
-        checksum::of_record(&(
+        checksum::hash_record(&(
             namespace,
             blocks.first(),
             blocks.last(),

@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::ids::{DpRank, Group, StreamId, Tier, WorkerId};
+use crate::invariant::BrokenInvariant;
 use crate::limits::IndexLimits;
 use crate::namespace::Namespace;
 use crate::tree::owner_set::{OwnerNumber, StreamNumber};
@@ -119,7 +120,7 @@ impl Index {
         self.blocks.open(
             owner_number,
             *worker_serial,
-            HashDomain::of(&spec.tenant, &spec.model),
+            HashDomain::new(&spec.tenant, &spec.model),
         );
         Some(owner_number)
     }
@@ -134,7 +135,7 @@ impl Index {
     }
 
     /// Returns the number of (block, owner) entries of a stream.
-    pub(crate) fn entries_of(&self, stream: &Stream) -> usize {
+    pub(crate) fn stream_entry_count(&self, stream: &Stream) -> usize {
         stream
             .owners
             .iter()
@@ -145,9 +146,14 @@ impl Index {
     /// Returns a worker with its streams, or `None` if it is not registered.
     pub(crate) fn worker_streams(&self, id: &WorkerId) -> Option<WorkerStreams> {
         let worker = self.workers.get(id)?;
-        let streams = self.workers.streams_of(worker);
-        let streams =
-            streams.map(|stream| (stream.id.dp_rank, stream.stamp, self.entries_of(stream)));
+        let streams = self.workers.streams_for(worker);
+        let streams = streams.map(|stream| {
+            (
+                stream.id.dp_rank,
+                stream.stamp,
+                self.stream_entry_count(stream),
+            )
+        });
         Some(WorkerStreams {
             worker: Arc::clone(&worker.spec),
             streams: streams.collect(),
@@ -176,7 +182,7 @@ impl Index {
         for stream in workers
             .get(id)
             .into_iter()
-            .flat_map(|worker| workers.streams_of(worker))
+            .flat_map(|worker| workers.streams_for(worker))
         {
             for owner in &stream.owners {
                 let hashes = &blocks.owner(owner.number).hashes;
@@ -205,16 +211,16 @@ impl Index {
 
     /// Checks that the tree, the owners, the masks and the counters agree. Call it between two
     /// commands. O(index).
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), BrokenInvariant> {
         self.blocks.check()?;
         self.workers.check()?;
         let entries: usize = self
             .workers
             .streams()
-            .map(|stream| self.entries_of(stream))
+            .map(|stream| self.stream_entry_count(stream))
             .sum();
         (entries == self.blocks.entry_count())
             .then_some(())
-            .ok_or_else(|| "an owner has no stream".to_owned())
+            .ok_or_else(|| BrokenInvariant("an owner has no stream".to_owned()))
     }
 }

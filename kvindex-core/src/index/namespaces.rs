@@ -15,6 +15,7 @@ use crate::containers::Map;
 use crate::containers::seeds::MapState;
 use crate::hash::HashScheme;
 use crate::heap::{allocated, btree_bytes, is_oversized, vec_bytes};
+use crate::invariant::BrokenInvariant;
 use crate::limits::{MAX_HASHINGS_PER_WORKER, MAX_NAMESPACES_PER_WORKER};
 use crate::namespace::Namespace;
 use crate::tree::run::NamespaceId;
@@ -33,7 +34,7 @@ pub(crate) struct NamespaceKey<'a> {
 }
 
 impl<'a> NamespaceKey<'a> {
-    pub(crate) fn of(namespace: &'a Namespace) -> Self {
+    pub(crate) fn from_namespace(namespace: &'a Namespace) -> Self {
         Self {
             tenant: &namespace.tenant,
             model: &namespace.model,
@@ -142,18 +143,18 @@ impl Namespaces {
             hasher,
             ..
         } = self;
-        let digest = checksum::of_record(&namespace);
+        let digest = checksum::hash_record(&namespace);
         entries[id.0 as usize] = Some(NamespaceEntry {
             namespace,
             digest,
             workers: 0,
         });
         let hash = hasher.hash_one(key);
-        match by_key.find_mut(hash, |ids| key_of(entries, ids) == key) {
+        match by_key.find_mut(hash, |ids| common_key(entries, ids) == key) {
             Some(ids) => ids.insert(at, id),
             None => {
                 _ = by_key.insert_unique(hash, smallvec![id], |ids| {
-                    hasher.hash_one(key_of(entries, ids))
+                    hasher.hash_one(common_key(entries, ids))
                 });
             }
         }
@@ -203,7 +204,7 @@ impl Namespaces {
             hasher,
             ..
         } = self;
-        let hash = hasher.hash_one(key_of(entries, &[id]));
+        let hash = hasher.hash_one(common_key(entries, &[id]));
         if let Ok(mut ids) = by_key.find_entry(hash, |ids| ids.contains(&id)) {
             ids.get_mut().retain(|other| *other != id);
             if ids.get().is_empty() {
@@ -220,7 +221,7 @@ impl Namespaces {
         }
         if is_oversized(by_key.len(), by_key.capacity()) {
             by_key.shrink_to(by_key.len() * 2, |ids| {
-                hasher.hash_one(key_of(entries, ids))
+                hasher.hash_one(common_key(entries, ids))
             });
         }
     }
@@ -228,7 +229,7 @@ impl Namespaces {
     /// Returns all namespaces of one tenant, model and adapter.
     pub(crate) fn with_key(&self, key: NamespaceKey<'_>) -> &[NamespaceId] {
         let ids = self.by_key.find(self.hasher.hash_one(key), |ids| {
-            key_of(&self.entries, ids) == key
+            common_key(&self.entries, ids) == key
         });
         ids.map_or(&[], SmallVec::as_slice)
     }
@@ -269,7 +270,7 @@ impl Namespaces {
     pub(crate) fn check(
         &self,
         uses: impl Iterator<Item = (WorkerSerial, NamespaceId)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), BrokenInvariant> {
         let mut owners = Map::default();
         let mut per_worker = Map::default();
         let mut workers = Map::default();
@@ -284,9 +285,9 @@ impl Namespaces {
             .filter_map(|(id, _)| Some((id, self.entry(id)?.workers as usize)));
         let agree =
             owners == self.owners && per_worker == self.per_worker && workers == counted.collect();
-        agree
-            .then_some(())
-            .ok_or_else(|| "a namespace is unused, or its users are counted wrongly".to_owned())
+        agree.then_some(()).ok_or_else(|| {
+            BrokenInvariant("a namespace is unused, or its users are counted wrongly".to_owned())
+        })
     }
 }
 
@@ -329,8 +330,8 @@ pub(crate) fn decrement<K: Copy + Eq + std::hash::Hash>(
     true
 }
 
-fn key_of<'a>(entries: &'a [Option<NamespaceEntry>], ids: &[NamespaceId]) -> NamespaceKey<'a> {
-    NamespaceKey::of(
+fn common_key<'a>(entries: &'a [Option<NamespaceEntry>], ids: &[NamespaceId]) -> NamespaceKey<'a> {
+    NamespaceKey::from_namespace(
         &entries[ids[0].0 as usize]
             .as_ref()
             .unwrap_or_else(|| freed(ids[0]))

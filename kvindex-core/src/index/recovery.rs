@@ -31,8 +31,8 @@ pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) ->
         index
             .workers
             .register((*worker.spec).clone(), worker.registration);
-        for stream in damaged.workers.streams_of(worker) {
-            StreamRecord::of(stream, Vec::new()).restore(&mut index, &worker.spec.id);
+        for stream in damaged.workers.streams_for(worker) {
+            StreamRecord::from_stream(stream, Vec::new()).restore(&mut index, &worker.spec.id);
         }
     }
     if let Some(FailedCommand { command, version }) = failed {

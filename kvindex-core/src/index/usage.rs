@@ -77,7 +77,7 @@ pub(crate) fn bytes(index: &Index) -> usize {
 }
 
 /// Returns the entry count and the memory in bytes of each tenant in a shard.
-pub(crate) fn of_tenants(index: &Index) -> BTreeMap<&str, (usize, usize)> {
+pub(crate) fn tenant_totals(index: &Index) -> BTreeMap<&str, (usize, usize)> {
     let Index {
         workers, blocks, ..
     } = index;
@@ -91,15 +91,18 @@ pub(crate) fn of_tenants(index: &Index) -> BTreeMap<&str, (usize, usize)> {
     for (tenant, model) in domains {
         tenants.entry(tenant).or_default().1 += blocks
             .engine_hashes()
-            .domain_bytes(HashDomain::of(tenant, model));
+            .domain_bytes(HashDomain::new(tenant, model));
     }
     for worker in workers.iter() {
         let (entries, bytes) = tenants.entry(&worker.spec.tenant).or_default();
         *bytes += worker.heap_bytes();
-        for stream in workers.streams_of(worker) {
+        for stream in workers.streams_for(worker) {
             *bytes += size_of_val(stream) + stream.heap_bytes();
         }
-        for owner in workers.streams_of(worker).flat_map(|stream| &stream.owners) {
+        for owner in workers
+            .streams_for(worker)
+            .flat_map(|stream| &stream.owners)
+        {
             *entries += blocks.owner(owner.number).len();
             *bytes += blocks.owner_bytes(owner.number);
         }

@@ -16,7 +16,7 @@ pub use crate::replication::envelope::{
 };
 pub use crate::replication::lags::ShardLags;
 pub use crate::replication::open_files::max_storage_files;
-pub use crate::replication::placement::shard_of;
+pub use crate::replication::placement::worker_shard;
 pub use crate::replication::recovery::StoppedReplica;
 pub use crate::replication::replica_internals::ReplicaInternals;
 pub use crate::replication::snapshot::{

@@ -94,7 +94,7 @@ impl VllmProfile {
         let mut difference = None;
         let mut ambiguous = false;
         for (i, (tokens, announced)) in blocks {
-            let keys = self.keys_of(event, i)?;
+            let keys = self.block_keys(event, i)?;
             ambiguous |= self.algorithm.pickles() && has_repeated_item(&keys);
             let lookahead = event
                 .lookahead
@@ -158,7 +158,7 @@ impl VllmProfile {
     }
 
     /// Returns the extra keys in the hash of block `i`; `None` if the event does not show them.
-    fn keys_of<'a>(&self, event: &'a BlockStored, i: usize) -> Option<Vec<Key<'a>>> {
+    fn block_keys<'a>(&self, event: &'a BlockStored, i: usize) -> Option<Vec<Key<'a>>> {
         let lora = event.lora_name.is_some() || event.lora_id.is_some();
         let shown = event
             .extra_keys

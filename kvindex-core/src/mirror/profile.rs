@@ -53,7 +53,7 @@ impl HashProfile {
             return vllm_profile(algorithm, hash_seed, none_hash, release);
         }
         let Ok(format) = algorithm.parse::<SglangFormat>() else {
-            let known = Vec::from_iter(Self::algorithms()).join(", ");
+            let known = Self::algorithms().collect::<Vec<_>>().join(", ");
             return Err(MirrorError {
                 field: "algorithm",
                 message: format!("is {algorithm:?}, must be one of {known}"),
@@ -99,7 +99,7 @@ fn vllm_profile(
     Ok(HashProfile::Vllm(VllmProfile {
         algorithm,
         none_hash,
-        keys: release.map_or(KeyForm::Tagged, KeyForm::of_release),
+        keys: release.map_or(KeyForm::Tagged, KeyForm::for_release),
         lookahead: 0,
         repeated_items: RepeatedItems::default(),
     }))

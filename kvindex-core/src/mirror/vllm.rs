@@ -93,7 +93,7 @@ pub enum KeyForm {
 impl KeyForm {
     /// Returns the format that a release uses.
     #[must_use]
-    pub fn of_release(release: Release) -> Self {
+    pub fn for_release(release: Release) -> Self {
         match (release.major, release.minor) {
             (0, 0..=11) => Self::LoraId,
             (0, 12..=18) => Self::LoraName,

@@ -187,7 +187,7 @@ impl Lengths {
     /// Returns each stream with its matched tokens, in no particular order. Leaves out streams with
     /// fewer than [`min_blocks`](crate::Query::min_blocks). O(streams).
     pub fn iter(&self) -> impl Iterator<Item = (&StreamId, usize)> {
-        self.of_tier(LAST_TIER, self.min_blocks)
+        self.iter_tier(LAST_TIER, self.min_blocks)
     }
 
     /// Returns each stream with the tokens that it can serve from `tier` and the faster tiers, in
@@ -195,7 +195,7 @@ impl Lengths {
     /// [`min_blocks`](crate::Query::min_blocks). O(streams).
     pub fn up_to(&self, tier: &Tier) -> impl Iterator<Item = (&StreamId, usize)> + use<'_> {
         let tier_number = STANDARD_TIERS.iter().position(|known| known == tier);
-        self.of_tier(
+        self.iter_tier(
             tier_number.map_or(LAST_TIER, |tier_number| FIRST_TIER << tier_number),
             0,
         )
@@ -218,7 +218,7 @@ impl Lengths {
         )
     }
 
-    fn of_tier(
+    fn iter_tier(
         &self,
         tier_mask: u64,
         min_blocks: usize,

@@ -79,7 +79,7 @@ impl Survivor {
             return survivor.continued_in_store(length);
         }
         let query = hashed.query;
-        let id = index.workers.id_of(stream_number);
+        let id = index.workers.stream_id(stream_number);
         let stream = index.workers.stream(stream_number);
         let of_placeholder = || {
             &index
@@ -101,7 +101,7 @@ impl Survivor {
         let Some(stream) = stream else {
             return survivor;
         };
-        let masks = model.word_of(stream_number);
+        let masks = model.word_containing(stream_number);
         let has_chunks = masks.whole_chunks & stream_number.word().bits != 0;
         let scheme = match length.found_by {
             FoundBy::Search(_) if length.blocks == 0 => None,
@@ -185,8 +185,12 @@ impl Survivor {
         searches: &mut [Search],
         stream: &Stream,
     ) {
-        let is_guessed =
-            |owner: &Owner| matches!(stream.chunk_of(owner), Chunk::AllListed(_) | Chunk::Unclear);
+        let is_guessed = |owner: &Owner| {
+            matches!(
+                stream.owner_chunk(owner),
+                Chunk::AllListed(_) | Chunk::Unclear
+            )
+        };
         if stream.spec.offload_chunk.is_some() || !stream.owners.iter().any(is_guessed) {
             return;
         }

@@ -1,7 +1,7 @@
 //! Searches other namespaces for a prompt's blocks: those of other LoRA adapters, and the prompt's
 //! own without its salt and images. `explain` reports the difference.
 
-use super::hashed::{HashedQuery, namespaces_of};
+use super::hashed::{HashedQuery, query_namespaces};
 use super::prompt::{BlockHashing, Prompt, Query};
 use crate::index::Index;
 use crate::index::workers::stream::Stream;
@@ -38,7 +38,7 @@ pub(super) fn other_namespaces<'r>(index: &'r Index, query: &Query<'_>) -> Vec<O
     let others = own
         .chain(adapters.into_iter().map(|lora| (lora, false)))
         .flat_map(|(lora, without_extras)| {
-            namespaces_of(
+            query_namespaces(
                 index,
                 &Query {
                     lora,

@@ -58,7 +58,7 @@ pub(super) enum Chunking {
 
 impl Chunking {
     /// Returns how a tier's chunks affect a group; `None` if each block counts by itself.
-    pub(super) fn of(
+    pub(super) fn for_group(
         chunk: Chunk,
         group: &LayoutGroup,
         hash_block_size: u32,
@@ -154,7 +154,8 @@ impl GroupReader<'_> {
         let mut chunked = SmallVec::<[(Chunking, u64); 2]>::new();
         for owners in &self.group.owners {
             let lanes = owners.lanes() & self.selected;
-            let chunking = Chunking::of(owners.chunk, self.group, self.hash_block_size, self.guess);
+            let chunking =
+                Chunking::for_group(owners.chunk, self.group, self.hash_block_size, self.guess);
             if lanes != 0
                 && let Some(chunking) = chunking
             {
@@ -203,7 +204,8 @@ impl GroupReader<'_> {
             };
             let mut holding = 0;
             for (owners, position) in owners.iter().zip(&mut *positions) {
-                holding |= owners.lanes_of(segment_owners.bits_near(owners.word.index, position));
+                holding |=
+                    owners.lanes_for_bits(segment_owners.bits_near(owners.word.index, position));
             }
             holding & lanes
         })
@@ -215,7 +217,7 @@ impl GroupReader<'_> {
         for owners in &self.group.owners {
             for owner in owners.in_lanes(lanes).owners() {
                 if blocks.holds(owner, hash) {
-                    holding |= owners.lanes_of(owner.word().bits);
+                    holding |= owners.lanes_for_bits(owner.word().bits);
                 }
             }
         }

@@ -70,7 +70,7 @@ impl<'q> HashedQuery<'q> {
     /// Selects the hashing (block size and hash scheme) of each namespace in the shard that may
     /// hold the prompt.
     pub(crate) fn select(&mut self, index: &Index) -> Result<(), QueryError> {
-        for (_, hashing) in namespaces_of(index, self.query) {
+        for (_, hashing) in query_namespaces(index, self.query) {
             self.add_own(hashing);
             if self.prompts.len() > MAX_HASHINGS_PER_QUERY {
                 return Err(QueryError::TooManyHashings);
@@ -178,7 +178,7 @@ impl<'q> HashedQuery<'q> {
 }
 
 /// Returns the namespaces that may hold a query's prompt; none for engine hashes.
-pub(super) fn namespaces_of<'a>(
+pub(super) fn query_namespaces<'a>(
     index: &'a Index,
     query: &Query<'_>,
 ) -> impl Iterator<Item = (NamespaceId, BlockHashing)> + use<'a> {

@@ -120,7 +120,7 @@ impl Matcher<'_> {
             }
             // Groups that need the same blocks are tested together, on the blocks that all of them
             // hold.
-            let need = Need::of(&alike[0].shape, self.scale);
+            let need = Need::from_shape(&alike[0].shape, self.scale);
             let mut held_by_all = None;
             for group in alike {
                 let usable = self.reader(group, step, limit).usable_blocks();
@@ -151,7 +151,7 @@ impl Matcher<'_> {
         let lacks = |group: &&LayoutGroup| {
             let usable = self.reader(group, step, next).usable_blocks();
             let held = add_group(None, usable, self.word.lanes);
-            let need = Need::of(&group.shape, self.scale);
+            let need = Need::from_shape(&group.shape, self.scale);
             need.served_lengths(&held).at(next) == 0
         };
         let lacking = self.word.groups.iter().filter(lacks);
@@ -270,7 +270,7 @@ struct Lacking {
 }
 
 impl Need {
-    fn of(shape: &GroupShape, scale: PromptScale) -> Self {
+    fn from_shape(shape: &GroupShape, scale: PromptScale) -> Self {
         let hash_block_size = scale.hash_block_size;
         let every_block = Self {
             block_size: shape.hashes_per_block(hash_block_size),

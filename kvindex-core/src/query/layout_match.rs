@@ -49,7 +49,7 @@ impl SelectedWord<'_> {
     pub(super) fn alone(stream: &Stream, filter: &Filter<'_>) -> Self {
         let counted = counted_lanes(stream, Lanes::OneStream, filter.tier);
         Self {
-            word: Cow::Owned(LayoutWord::of(stream, Lanes::OneStream)),
+            word: Cow::Owned(LayoutWord::from_stream(stream, Lanes::OneStream)),
             streams: u64::MAX,
             tiers: counted.fold(0, |lanes, (lane, _)| lanes | lane),
         }
@@ -97,7 +97,7 @@ impl SelectedWord<'_> {
                 longest_block = longest_block.max(group.shape.block_size.div_ceil(block_size));
             }
             for owners in &group.owners {
-                match Chunking::of(owners.chunk, group, hash_block_size, guess) {
+                match Chunking::for_group(owners.chunk, group, hash_block_size, guess) {
                     None => {}
                     // A hole makes the chunk unusable for this group, so the rest of the chunk does
                     // not matter.
@@ -150,7 +150,7 @@ fn counted_lanes<'a>(
     only: Option<&'a str>,
 ) -> impl Iterator<Item = (u64, &'a [Owner])> {
     lanes
-        .of_tiers(stream)
+        .tier_lanes(stream)
         .filter(move |(_, owners)| only.is_none_or(|name| owners[0].tier.name() == name))
 }
 
@@ -161,7 +161,7 @@ struct SearchedPath<'a> {
 }
 
 impl<'a> SearchedPath<'a> {
-    fn of(index: &'a Index, search: &'a Search) -> Self {
+    fn from_search(index: &'a Index, search: &'a Search) -> Self {
         Self {
             hashing: search.hashing,
             segments: index.blocks.tree().segments(&search.path).collect(),
@@ -214,7 +214,7 @@ impl<'a> PromptPaths<'a> {
         let searches: &'a [Search] = searches;
         let mut paths: SmallVec<[SearchedPath<'a>; 1]> = searches
             .iter()
-            .map(|search| SearchedPath::of(index, search))
+            .map(|search| SearchedPath::from_search(index, search))
             .collect();
         paths.sort_by_key(|path| path.hashing.scheme);
         Self {
@@ -383,8 +383,8 @@ pub(super) fn first_lacking(
     matched: usize,
 ) -> Option<GroupShape> {
     let hash_block_size = search.hashing.block_size;
-    let word = LayoutWord::of(stream, Lanes::OneStream);
-    let path = SearchedPath::of(index, search);
+    let word = LayoutWord::from_stream(stream, Lanes::OneStream);
+    let path = SearchedPath::from_search(index, search);
     let paths = [path.scaled(hash_block_size)];
     let scale = PromptScale {
         hash_block_size,

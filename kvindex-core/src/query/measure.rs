@@ -199,7 +199,7 @@ impl Measured {
         for word in selected(model, &query.filter) {
             let mut left =
                 unmeasurable(index, model, query, &word) | needs_chunks.bits(word.streams.index);
-            for layout in model.layouts().of_word(word.streams.index) {
+            for layout in model.layouts().in_word(word.streams.index) {
                 let streams = layout.streams.bits & left;
                 left &= !streams;
                 if streams != 0 {
@@ -251,7 +251,7 @@ fn lengths_of_stream(found: &LayoutMatch, stream: &Stream, add: &mut impl FnMut(
     for (tier_number, tier) in (0..).zip(&STANDARD_TIERS) {
         let is_last = tier_number == TIERS_PER_STREAM - 1;
         let slowest = Lanes::OneStream
-            .of_tiers(stream)
+            .tier_lanes(stream)
             .take_while(|(_, owners)| is_last || owners[0].tier <= *tier)
             .last();
         let up_to_tier = slowest.map_or(0, |(lane, _)| found.hits.length(lane));

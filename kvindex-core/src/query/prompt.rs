@@ -517,7 +517,7 @@ pub fn local_hashes<'a>(
             scheme,
             tokens,
         };
-        hasher.local(&block.to_vec(), &inputs.of_block(start, end))
+        hasher.local(&block.to_vec(), &inputs.block_keys(start, end))
     })
 }
 
@@ -586,7 +586,7 @@ struct ExtraKeyInputs<'a> {
 impl ExtraKeyInputs<'_> {
     /// Returns the extra keys of the block with the tokens `start..end`, in the order in which vLLM
     /// publishes them.
-    fn of_block(&self, start: usize, end: usize) -> Vec<ExtraKey> {
+    fn block_keys(&self, start: usize, end: usize) -> Vec<ExtraKey> {
         let from = start as u64;
         let key = |item: &PromptItem<'_>| match self.scheme.items {
             ItemForm::WithOffset => ExtraKey::Item {

@@ -1,6 +1,6 @@
 //! The search for a prompt in one namespace of one shard.
 
-use super::hashed::{HashedQuery, namespaces_of};
+use super::hashed::{HashedQuery, query_namespaces};
 use super::prompt::{BlockHashing, Prompt};
 use crate::hash::HashScheme;
 use crate::index::Index;
@@ -34,7 +34,7 @@ impl Searches {
         self.spare
             .extend(self.all.drain(..).map(|search| search.path));
         let query = hashed.query;
-        for (namespace, hashing) in namespaces_of(index, query) {
+        for (namespace, hashing) in query_namespaces(index, query) {
             if matches!(query.prompt, Prompt::Tokens { .. }) {
                 // Does nothing unless the namespace was created after the prompt was hashed.
                 hashed.add_own(hashing);
@@ -59,7 +59,7 @@ impl Searches {
             );
             if let Prompt::EngineHashes(hashes) = query.prompt {
                 index.blocks.engine_hashes().follow(
-                    HashDomain::of(query.tenant, query.model),
+                    HashDomain::new(query.tenant, query.model),
                     hashes,
                     path,
                 );

@@ -118,7 +118,8 @@ pub(super) fn best_streams(
                     .zip(std::iter::repeat(*length))
             };
             best.extend(tied.iter().filter(counts).flat_map(streams));
-            best[start..].sort_unstable_by_key(|(stream_number, _)| workers.id_of(*stream_number));
+            best[start..]
+                .sort_unstable_by_key(|(stream_number, _)| workers.stream_id(*stream_number));
             best.truncate(start + wanted);
         } else {
             let with_length = |stream_number: &StreamNumber| {

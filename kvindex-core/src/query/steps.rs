@@ -84,7 +84,7 @@ impl Scratch {
             &mut self.best,
         );
         let better = self.best.partition_point(|(stream_number, length)| {
-            let id = index.workers.id_of(*stream_number);
+            let id = index.workers.stream_id(*stream_number);
             to_beat.is_none_or(|to_beat| {
                 (Reverse(length.tokens as usize), &id.worker, id.dp_rank) < to_beat
             })

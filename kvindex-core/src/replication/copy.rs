@@ -86,7 +86,7 @@ impl Copier {
         pause
             .replace_state(snapshot)
             .await
-            .map_err(CopyError::Failed)
+            .map_err(|error| CopyError::Failed(error.to_string()))
     }
 
     /// Resolves once this node leads the shard, or the shard has stopped.

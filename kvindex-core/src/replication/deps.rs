@@ -61,7 +61,7 @@ impl ReplicaDeps {
     ) -> Result<Self, StartError> {
         // The log is opened first, because its lock also protects the snapshots.
         let log = SegmentBackend::open(&directory.join("log"))
-            .map_err(|error| StartError::of_log(&error))?;
+            .map_err(|error| StartError::from_log_error(&error))?;
         let folder = directory.join("snapshots");
         let snapshots = FileSnapshotStore::open(&folder).map_err(|error| {
             StartError::Other(format!("{} cannot be used: {error}", folder.display()))

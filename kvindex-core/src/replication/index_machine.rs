@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::command::ShardCommand;
 use super::entry::Entry;
 use super::ids::ShardId;
-use super::machine::{LogPosition, Piece, StateMachine};
+use super::machine::{LogPosition, MachineError, Piece, StateMachine};
 use crate::command::Command;
 use crate::ids::{StreamId, WorkerId};
 use crate::index::outcome::Outcome;
@@ -36,7 +36,7 @@ impl IndexMachine {
 
     fn apply_command(&self, shard: ShardId, command: &Command, version: Version) -> MachineAnswer {
         let worker = command.worker();
-        let own_shard = ShardId(self.index.internal().shard_of(worker));
+        let own_shard = ShardId(self.index.internal().worker_shard(worker));
         if own_shard != shard {
             return Err(format!(
                 "worker {worker} belongs to {own_shard} of the index, not to {shard}; propose the command there"
@@ -55,16 +55,16 @@ impl IndexMachine {
         Ok(outcome)
     }
 
-    fn workers_of(&self, shard: ShardId) -> Vec<WorkerId> {
+    fn shard_workers(&self, shard: ShardId) -> Vec<WorkerId> {
         let all = self.index.workers().into_iter();
         all.map(|known| known.worker.id.clone())
-            .filter(|worker| self.index.internal().shard_of(worker) == shard.0)
+            .filter(|worker| self.index.internal().worker_shard(worker) == shard.0)
             .collect()
     }
 }
 
 impl StateMachine for IndexMachine {
-    fn apply(&self, shard: ShardId, _: LogPosition, entry: Entry) -> Result<Bytes, String> {
+    fn apply(&self, shard: ShardId, _: LogPosition, entry: Entry) -> Result<Bytes, MachineError> {
         // Report a proposer's mistake in the answer. Returning an error would permanently stop the
         // shard on every node.
         let mut total = Outcome::default();
@@ -91,17 +91,17 @@ impl StateMachine for IndexMachine {
     fn export(&self, shard: ShardId, _: Option<&StreamId>, _: usize) -> Piece {
         Piece {
             last: None,
-            bytes: self.index.export(&self.workers_of(shard)).into(),
+            bytes: self.index.export(&self.shard_workers(shard)).into(),
         }
     }
 
-    fn import(&self, shard: ShardId, _: &StreamRange, piece: &Bytes) -> Result<(), String> {
+    fn import(&self, shard: ShardId, _: &StreamRange, piece: &Bytes) -> Result<(), MachineError> {
         let imported = self
             .index
             .import(piece)
             .map_err(|error| error.to_string())?;
-        let imported = BTreeSet::from_iter(imported);
-        for worker in self.workers_of(shard) {
+        let imported: BTreeSet<_> = imported.into_iter().collect();
+        for worker in self.shard_workers(shard) {
             if !imported.contains(&worker) {
                 self.apply_command(shard, &Command::Unregister { worker }, Version::NEWEST)?;
             }
@@ -109,7 +109,13 @@ impl StateMachine for IndexMachine {
         Ok(())
     }
 
-    fn replay(&self, _: ShardId, _: LogPosition, _: Entry, _: &StreamId) -> Result<(), String> {
+    fn replay(
+        &self,
+        _: ShardId,
+        _: LogPosition,
+        _: Entry,
+        _: &StreamId,
+    ) -> Result<(), MachineError> {
         Err(
             "the snapshot has several pieces, so another kind of state machine has written it"
                 .into(),
@@ -144,7 +150,7 @@ mod tests {
             let answer = machine.apply(ShardId(shard), LogPosition::default(), entry);
             rmp_serde::from_slice::<MachineAnswer>(&answer.unwrap()).unwrap()
         };
-        let own = index.internal().shard_of(register(0).worker());
+        let own = index.internal().worker_shard(register(0).worker());
 
         let reason = apply(1 - own, vec![register(0).into()]).unwrap_err();
         assert!(reason.contains("belongs to"), "{reason}");

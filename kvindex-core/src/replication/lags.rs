@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::agreement::{Agreement, Standing};
-use super::placement::shard_of;
+use super::placement::worker_shard;
 use super::progress::{LagTracker, ShardLag};
 use super::raft::Raft;
 use crate::ids::WorkerId;
@@ -33,8 +33,8 @@ impl ShardLags {
 
     /// Returns the lag in the shard of a worker; `None` if there are no shards.
     #[must_use]
-    pub fn of_worker(&self, worker: &WorkerId) -> Option<ShardLag> {
-        self.reader_of(worker).map(LagReader::read)
+    pub fn for_worker(&self, worker: &WorkerId) -> Option<ShardLag> {
+        self.find_reader(worker).map(LagReader::read)
     }
 
     /// Returns true if no shard is known to differ from its other replicas.
@@ -46,14 +46,14 @@ impl ShardLags {
     /// Returns true unless the shard of a worker is known to differ from its other replicas.
     #[must_use]
     pub fn agrees_on(&self, worker: &WorkerId) -> bool {
-        self.reader_of(worker).is_none_or(LagReader::agrees)
+        self.find_reader(worker).is_none_or(LagReader::agrees)
     }
 
-    fn reader_of(&self, worker: &WorkerId) -> Option<&LagReader> {
+    fn find_reader(&self, worker: &WorkerId) -> Option<&LagReader> {
         let shards = u16::try_from(self.0.len())
             .ok()
             .filter(|shards| *shards > 0)?;
-        self.0.get(usize::from(shard_of(worker, shards).0))
+        self.0.get(usize::from(worker_shard(worker, shards).0))
     }
 }
 

@@ -10,6 +10,9 @@ use super::version::{Version, Versions};
 use crate::ids::StreamId;
 use crate::sharded::StreamRange;
 
+/// An error of a [`StateMachine`]. Each implementation has its own error types.
+pub type MachineError = Box<dyn std::error::Error + Send + Sync>;
+
 /// Position of an entry in a shard's log. The positions applied in a shard only increase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct LogPosition {
@@ -47,7 +50,7 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
     /// # Errors
     /// Returns an error if the entry cannot be decoded or applied. The shard then stops on this
     /// node, because skipping the entry would make its state differ from that of the other nodes.
-    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String>;
+    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, MachineError>;
 
     /// Returns the version in which new entries are written. All members must support it.
     fn version(&self) -> Version {
@@ -75,7 +78,12 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns the reason if the piece cannot be used.
-    fn import(&self, shard: ShardId, streams: &StreamRange, piece: &Bytes) -> Result<(), String>;
+    fn import(
+        &self,
+        shard: ShardId,
+        streams: &StreamRange,
+        piece: &Bytes,
+    ) -> Result<(), MachineError>;
 
     /// Applies a part of an entry that was applied between two pieces: the commands for streams up
     /// to `last`, and for the workers of these streams as a whole.
@@ -88,7 +96,7 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
         at: LogPosition,
         entry: Entry,
         last: &StreamId,
-    ) -> Result<(), String>;
+    ) -> Result<(), MachineError>;
 
     /// Called after the whole snapshot is imported. `at` is the position of its last entry.
     fn imported(&self, shard: ShardId, at: LogPosition);

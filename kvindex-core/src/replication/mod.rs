@@ -19,7 +19,7 @@
 //! # Concepts
 //!
 //! A *shard* is one Raft group, with its own log and its own leader. Each worker [belongs
-//! to](Replica::shard_of) one shard, so the events of a stream have one order. Every node runs all
+//! to](Replica::worker_shard) one shard, so the events of a stream have one order. Every node runs all
 //! shards, and so holds the whole index. Its answer can be stale; call [`ReplicatedIndex::barrier`]
 //! first if it must include all acknowledged changes.
 //!
@@ -88,7 +88,7 @@ pub use command::ShardCommand;
 pub use deps::ReplicaDeps;
 pub use entry::{CodecError, Entry};
 pub use ids::{NodeAddress, NodeId, ShardId};
-pub use machine::{LogPosition, Piece, StateMachine};
+pub use machine::{LogPosition, MachineError, Piece, StateMachine};
 pub use progress::ShardLag;
 pub use replica::{NodeIdentity, Replica, StartError};
 pub use replicated_index::{ReplicatedIndex, ReplicatedIndexConfig, WriteError};

@@ -9,14 +9,14 @@ use crate::sharded::placement;
 ///
 /// ```
 /// use kvindex_core::WorkerId;
-/// use kvindex_core::internal::replication::shard_of;
+/// use kvindex_core::internal::replication::worker_shard;
 /// use kvindex_core::replication::ShardId;
 /// let worker = WorkerId::new("vllm-0")?;
-/// assert_eq!(shard_of(&worker, 1), ShardId(0));
-/// assert_eq!(shard_of(&worker, 8), shard_of(&worker, 8));
+/// assert_eq!(worker_shard(&worker, 1), ShardId(0));
+/// assert_eq!(worker_shard(&worker, 8), worker_shard(&worker, 8));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[must_use]
-pub fn shard_of(worker: &WorkerId, shards: u16) -> ShardId {
-    ShardId(placement::shard_of(worker, shards))
+pub fn worker_shard(worker: &WorkerId, shards: u16) -> ShardId {
+    ShardId(placement::worker_shard(worker, shards))
 }

@@ -59,12 +59,16 @@ impl StoppedReplica {
             let log = logs
                 .shard_log(id)
                 .await
-                .map_err(|error| StartError::of_log(&error))?;
+                .map_err(|error| StartError::from_log_error(&error))?;
             let state = open_state(id, &snapshots, &machine).await?;
             let shard = StoppedShard::read(id, log, state).await;
             // Prefer the log store's own failure, because the read error does not indicate whether
             // the log is damaged.
-            let cause = |error| logs.failure().as_ref().map_or(error, StartError::of_log);
+            let cause = |error| {
+                logs.failure()
+                    .as_ref()
+                    .map_or(error, StartError::from_log_error)
+            };
             shards.push(shard.map_err(cause)?);
         }
         Ok(Self {
@@ -117,7 +121,7 @@ impl StoppedReplica {
                 .await?;
         }
         let closed = self.logs.close().await;
-        closed.map_err(|error| StartError::of_log(&error))
+        closed.map_err(|error| StartError::from_log_error(&error))
     }
 }
 

@@ -21,7 +21,7 @@ use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::ShardLags;
 use super::log_store::{LogError, LogStore};
 use super::machine::{LogPosition, StateMachine};
-use super::placement::shard_of;
+use super::placement::worker_shard;
 use super::settings::RaftSettings;
 use super::shard::{ProposeError, ReadError, ReadLevel, Shard, ShardDeps};
 use super::status::ShardStatus;
@@ -56,7 +56,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    pub(crate) fn of_log(error: &LogError) -> Self {
+    pub(crate) fn from_log_error(error: &LogError) -> Self {
         if error.is_damage() {
             Self::Damaged(error.to_string())
         } else {
@@ -143,7 +143,7 @@ impl Replica {
                     log: logs
                         .shard_log(shard)
                         .await
-                        .map_err(|error| StartError::of_log(&error))?,
+                        .map_err(|error| StartError::from_log_error(&error))?,
                     snapshots: Arc::clone(&snapshots),
                     build_lock: Arc::clone(&build_lock),
                     machine: Arc::clone(&machine),
@@ -155,7 +155,7 @@ impl Replica {
             for deps in all_deps {
                 starting.spawn(async move { (deps.shard, Shard::start(deps).await) });
             }
-            let results = BTreeMap::from_iter(starting.join_all().await);
+            let results: BTreeMap<_, _> = starting.join_all().await.into_iter().collect();
             let mut first_error = None;
             for result in results.into_values() {
                 match result {
@@ -173,7 +173,7 @@ impl Replica {
             // whether the log is damaged.
             Err(logs
                 .failure()
-                .map_or(error, |failure| StartError::of_log(&failure)))
+                .map_or(error, |failure| StartError::from_log_error(&failure)))
         })
     }
 
@@ -185,8 +185,8 @@ impl Replica {
 
     /// Returns the shard that a worker belongs to.
     #[must_use]
-    pub fn shard_of(&self, worker: &WorkerId) -> ShardId {
-        shard_of(worker, self.identity.shards)
+    pub fn worker_shard(&self, worker: &WorkerId) -> ShardId {
+        worker_shard(worker, self.identity.shards)
     }
 
     pub(super) fn shard(&self, shard: ShardId) -> Result<&Arc<Shard>, ProposeError> {
@@ -212,7 +212,7 @@ impl Replica {
             shard
                 .initialize(voters.clone())
                 .await
-                .map_err(StartError::Other)?;
+                .map_err(|error| StartError::Other(error.to_string()))?;
         }
         Ok(())
     }
@@ -241,7 +241,7 @@ impl Replica {
     ///
     /// The call takes one round trip to a majority of the voters, and one flush of their logs. So
     /// put many commands into one entry. They must all belong to `shard`, see
-    /// [`shard_of`](Self::shard_of).
+    /// [`worker_shard`](Self::worker_shard).
     ///
     /// # Errors
     /// Returns [`ProposeError::NotLeader`] if the entry must go to another node, and
@@ -473,7 +473,10 @@ impl Replica {
             });
         }
         let result = self.shard(shard)?.transfer_leadership(to).await;
-        result.map_err(|reason| ProposeError::Refused { shard, reason })
+        result.map_err(|error| ProposeError::Refused {
+            shard,
+            reason: error.to_string(),
+        })
     }
 
     /// Starts a snapshot of a shard, without waiting for it.
@@ -484,7 +487,10 @@ impl Replica {
     /// Returns an error if the shard does not exist or has stopped.
     pub async fn snapshot(&self, shard: ShardId) -> Result<(), ProposeError> {
         let taken = self.shard(shard)?.snapshot().await;
-        taken.map_err(|reason| ProposeError::Refused { shard, reason })
+        taken.map_err(|error| ProposeError::Refused {
+            shard,
+            reason: error.to_string(),
+        })
     }
 
     /// Takes a snapshot whenever a shard's log has grown by [`RaftSettings::snapshot_after`] bytes

@@ -220,7 +220,7 @@ impl ReplicatedIndex {
     /// See [`WriteError`] and [`KvIndex::register`]. The call can be repeated.
     pub async fn register(&self, worker: WorkerSpec) -> Result<(), WriteError<RegisterError>> {
         let deadline = Instant::now() + self.timeout;
-        let shard = self.replica.shard_of(&worker.id);
+        let shard = self.replica.worker_shard(&worker.id);
         self.catch_up(shard, deadline).await?;
         let is_new = self.with_shard(shard, |state| state.needs_registration(&worker));
         if is_new.map_err(WriteError::Index)? {
@@ -241,7 +241,7 @@ impl ReplicatedIndex {
     /// See [`WriteError`] and [`KvIndex::unregister`].
     pub async fn unregister(&self, worker: &WorkerId) -> Result<(), WriteError<ApplyError>> {
         let deadline = Instant::now() + self.timeout;
-        self.catch_up(self.replica.shard_of(worker), deadline)
+        self.catch_up(self.replica.worker_shard(worker), deadline)
             .await?;
         let worker = worker.clone();
         if self.index.worker(&worker).is_none() {
@@ -273,7 +273,7 @@ impl ReplicatedIndex {
         batch: &EventBatch,
     ) -> Result<Outcome, WriteError<ApplyError>> {
         let deadline = Instant::now() + self.timeout;
-        let shard = self.replica.shard_of(&stream.worker);
+        let shard = self.replica.worker_shard(&stream.worker);
         self.catch_up(shard, deadline).await?;
         let command = self.batch_command(shard, stream, seq, batch);
         let command = command.map_err(WriteError::Index)?;
@@ -354,7 +354,7 @@ impl ReplicatedIndex {
         command: &Command,
         deadline: Instant,
     ) -> Result<Outcome, WriteError<E>> {
-        let shard = self.replica.shard_of(command.worker());
+        let shard = self.replica.worker_shard(command.worker());
         loop {
             let time_left = deadline.saturating_duration_since(Instant::now());
             let timeout = self.attempt_timeout.min(time_left);
@@ -395,7 +395,7 @@ impl ReplicatedIndex {
 
     /// Appends a command to the log, if this node leads its shard.
     async fn propose(&self, command: &Command, timeout: Duration) -> Result<Outcome, AttemptError> {
-        let shard = self.replica.shard_of(command.worker());
+        let shard = self.replica.worker_shard(command.worker());
         let entry = self.replica.encode(&[command.clone().into()]);
         let entry = entry.map_err(|error| AttemptError::Permanent(error.to_string()))?;
         let answer = match self.replica.propose_as_leader(shard, entry, timeout).await {

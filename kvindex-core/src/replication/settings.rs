@@ -6,6 +6,11 @@ use std::time::Duration;
 
 use super::ids::ShardId;
 
+/// openraft rejects the heartbeat interval or the election timeouts.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct InvalidTimeouts(String);
+
 /// Timing and size settings, the same for all shards of a node.
 ///
 /// The defaults suit nodes in one data centre. Give each node its own [seed](Self::with_seed).
@@ -120,7 +125,7 @@ impl RaftSettings {
         self
     }
 
-    pub(crate) fn raft_config(&self, shard: ShardId) -> Result<Config, String> {
+    pub(crate) fn raft_config(&self, shard: ShardId) -> Result<Config, InvalidTimeouts> {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let config = Config {
             cluster_name: shard.to_string(),
@@ -141,9 +146,9 @@ impl RaftSettings {
             enable_leader_restore: Some(false),
             ..Config::default()
         };
-        config
-            .validate()
-            .map_err(|error| format!("invalid heartbeat or election timeout: {error}"))
+        config.validate().map_err(|error| {
+            InvalidTimeouts(format!("invalid heartbeat or election timeout: {error}"))
+        })
     }
 
     /// Returns how long heartbeats to a follower are suppressed after it acknowledges an append.
@@ -166,7 +171,7 @@ impl RaftSettings {
 
     /// Returns a different seed for each shard, so that shards do not all hold elections at the
     /// same time.
-    pub(crate) fn seed_of(&self, shard: ShardId) -> u64 {
+    pub(crate) fn shard_seed(&self, shard: ShardId) -> u64 {
         self.seed.rotate_left(u32::from(shard.0) % 63) ^ (u64::from(shard.0) << 48)
     }
 }

@@ -46,6 +46,11 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);
 /// leader could store a larger entry, but could not send it to any follower.
 const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES + (64 << 10);
 
+/// A shard's Raft instance rejected a command, or has stopped.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct RaftCallError(String);
+
 /// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
@@ -196,9 +201,14 @@ impl Shard {
             Arc::clone(&standing),
             Arc::clone(&snapshots),
         );
-        let config = Arc::new(settings.raft_config(shard).map_err(StartError::Other)?);
+        let config = Arc::new(
+            settings
+                .raft_config(shard)
+                .map_err(|error| StartError::Other(error.to_string()))?,
+        );
         let raft = openraft::Raft::new(node, config, network.clone(), log.clone(), state);
-        let raft = DeterministicRng::<openraft::TokioRuntime>::scope(settings.seed_of(shard), raft);
+        let raft =
+            DeterministicRng::<openraft::TokioRuntime>::scope(settings.shard_seed(shard), raft);
         let raft = raft
             .await
             .map_err(|error| StartError::Other(format!("{shard}: {error}")))?;
@@ -233,11 +243,11 @@ impl Shard {
     pub(crate) fn initialize(
         &self,
         voters: BTreeMap<NodeId, NodeAddress>,
-    ) -> BoxFuture<'_, Result<(), String>> {
+    ) -> BoxFuture<'_, Result<(), RaftCallError>> {
         Box::pin(async move {
             match self.raft.initialize(voters).await {
                 Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-                Err(error) => Err(format!("{}: {error}", self.id)),
+                Err(error) => Err(RaftCallError(format!("{}: {error}", self.id))),
             }
         })
     }
@@ -318,7 +328,7 @@ impl Shard {
             Ok(at) => at,
             Err(Response::NotLeader(Some(leader))) => {
                 let address = self
-                    .address_of(leader)
+                    .member_address(leader)
                     .ok_or("the leader's address is unknown")?;
                 let request = Request::ReadPosition {
                     lease: level == ReadLevel::Lease,
@@ -366,7 +376,7 @@ impl Shard {
         forward.leader_id.filter(|leader| *leader != self.node)
     }
 
-    fn address_of(&self, node: NodeId) -> Option<NodeAddress> {
+    fn member_address(&self, node: NodeId) -> Option<NodeAddress> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         metrics
@@ -448,7 +458,7 @@ impl Shard {
     /// Replaces the state of this replica by that of another member.
     pub(crate) fn copy_from(&self, source: NodeId) -> BoxFuture<'_, Result<(), CopyError>> {
         Box::pin(async move {
-            let address = self.address_of(source).ok_or_else(|| {
+            let address = self.member_address(source).ok_or_else(|| {
                 CopyError::Failed(format!("{source} is not a member of the shard"))
             })?;
             let link = self.network.link_to(source, &address);
@@ -534,24 +544,27 @@ impl Shard {
     }
 
     /// Starts a transfer of leadership to another voter, which takes over once its log is complete.
-    pub(crate) fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), String>> {
+    pub(crate) fn transfer_leadership(
+        &self,
+        to: NodeId,
+    ) -> BoxFuture<'_, Result<(), RaftCallError>> {
         Box::pin(async move {
             self.raft
                 .trigger()
                 .transfer_leader(to)
                 .await
-                .map_err(|error| error.to_string())
+                .map_err(|error| RaftCallError(error.to_string()))
         })
     }
 
     /// Starts a snapshot. The log before it is purged afterwards.
-    pub(crate) fn snapshot(&self) -> BoxFuture<'_, Result<(), String>> {
+    pub(crate) fn snapshot(&self) -> BoxFuture<'_, Result<(), RaftCallError>> {
         Box::pin(async move {
             self.raft
                 .trigger()
                 .snapshot()
                 .await
-                .map_err(|error| error.to_string())
+                .map_err(|error| RaftCallError(error.to_string()))
         })
     }
 

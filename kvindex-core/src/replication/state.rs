@@ -79,7 +79,7 @@ impl ShardState {
                     .map_err(|error| self.apply_error(at, &error.to_string()))?;
                 let answer = self.machine.apply(self.shard, position(at), entry);
                 applied.record_entry(at, bytes);
-                Answer(answer.map_err(|reason| self.apply_error(at, &reason))?)
+                Answer(answer.map_err(|error| self.apply_error(at, &error.to_string()))?)
             }
             EntryPayload::Membership(membership) => {
                 applied.meta.last_membership = StoredMembership::new(Some(at), membership);

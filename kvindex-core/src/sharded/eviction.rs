@@ -191,7 +191,7 @@ impl IndexInternals<'_> {
         let mut by_shard = Vec::new();
         let mut usage = self.usage_and(|index| by_shard.push(eviction::holdings(index, &filter)));
         for tenant in &mut usage.tenants {
-            let entries = total_entries(&holdings_of(&by_shard, &tenant.tenant));
+            let entries = total_entries(&tenant_holdings(&by_shard, &tenant.tenant));
             tenant.bytes =
                 (tenant.bytes as u128 * entries as u128 / tenant.entries.max(1) as u128) as usize;
             tenant.entries = entries;
@@ -202,7 +202,7 @@ impl IndexInternals<'_> {
 }
 
 /// Returns a tenant's holding in each shard.
-fn holdings_of(by_shard: &[TenantHoldings], tenant: &str) -> Vec<TenantHolding> {
+fn tenant_holdings(by_shard: &[TenantHoldings], tenant: &str) -> Vec<TenantHolding> {
     by_shard
         .iter()
         .map(|holdings| holdings.get(tenant).copied().unwrap_or_default())
@@ -221,7 +221,7 @@ fn kept_by_shard(
 ) -> Vec<BTreeMap<String, usize>> {
     let mut limits = vec![BTreeMap::new(); by_shard.len()];
     for (tenant, evicted) in budget {
-        let holdings = holdings_of(by_shard, tenant);
+        let holdings = tenant_holdings(by_shard, tenant);
         for (shard, kept) in kept_after(&holdings, *evicted).into_iter().enumerate() {
             if kept < holdings[shard].entries {
                 limits[shard].insert(tenant.clone(), kept);
@@ -240,10 +240,13 @@ fn kept_after(holdings: &[TenantHolding], mut evicted: usize) -> Vec<usize> {
     ];
     let mut kept = vec![0; holdings.len()];
     for entries_of in in_order {
-        let part = Vec::from_iter(holdings.iter().map(|holding| TenantHolding {
-            entries: entries_of(holding),
-            ..*holding
-        }));
+        let part: Vec<_> = holdings
+            .iter()
+            .map(|holding| TenantHolding {
+                entries: entries_of(holding),
+                ..*holding
+            })
+            .collect();
         let held = total_entries(&part);
         let lost = held.min(evicted);
         evicted -= lost;

@@ -13,6 +13,7 @@ use crate::index::outcome::{ChangeEvent, Outcome};
 use crate::index::snapshot::{Snapshot, SnapshotError};
 use crate::index::usage::{self, TenantUsage, Usage};
 use crate::index::{HeldBlock, Index, digest};
+use crate::invariant::BrokenInvariant;
 use crate::namespace::Namespace;
 use crate::query::{Filter, Lengths, PromptKeys, Query, QueryError, StreamNumbering, steps};
 
@@ -26,8 +27,8 @@ pub struct IndexInternals<'a> {
 impl<'a> IndexInternals<'a> {
     /// Returns the number of a worker's shard. O(shards).
     #[must_use]
-    pub fn shard_of(self, worker: &WorkerId) -> u16 {
-        placement::shard_of(worker, self.index.shard_count())
+    pub fn worker_shard(self, worker: &WorkerId) -> u16 {
+        placement::worker_shard(worker, self.index.shard_count())
     }
 
     /// Returns a shard's writer, blocking until any other writer is dropped. Use it to apply many
@@ -156,12 +157,12 @@ impl<'a> IndexInternals<'a> {
         self.index
             .workers()
             .into_iter()
-            .flat_map(move |known| self.held_blocks_of(&known.worker.id))
+            .flat_map(move |known| self.worker_blocks(&known.worker.id))
     }
 
     /// Returns the blocks of one worker, like [`held_blocks`](Self::held_blocks).
     #[must_use]
-    pub fn held_blocks_of(self, worker: &WorkerId) -> Vec<HeldBlock> {
+    pub fn worker_blocks(self, worker: &WorkerId) -> Vec<HeldBlock> {
         self.index
             .shard(worker)
             .between_commands(|index| index.held_blocks(worker))
@@ -183,7 +184,7 @@ impl<'a> IndexInternals<'a> {
             shard.between_commands(|index| {
                 read(index);
                 bytes += usage::bytes(index);
-                for (tenant, (entries, bytes)) in usage::of_tenants(index) {
+                for (tenant, (entries, bytes)) in usage::tenant_totals(index) {
                     let sum = tenants.entry(tenant.to_owned()).or_default();
                     *sum = (sum.0 + entries, sum.1 + bytes);
                 }
@@ -219,16 +220,16 @@ impl<'a> IndexInternals<'a> {
     #[must_use]
     pub fn shard_digest(self, shard: u16) -> u64 {
         self.index.shards[usize::from(shard)]
-            .between_commands(|index| digest::of_workers(index, |_| true))
+            .between_commands(|index| digest::hash_workers(index, |_| true))
     }
 
     /// Returns the [`digest`](Self::digest) of some workers. It does not depend on any other
     /// worker.
     #[must_use]
-    pub fn digest_of(self, keep: impl Fn(&WorkerId) -> bool) -> u64 {
+    pub fn filtered_digest(self, keep: impl Fn(&WorkerId) -> bool) -> u64 {
         let shards = self.index.shards.iter();
         shards
-            .map(|shard| shard.between_commands(|index| digest::of_workers(index, &keep)))
+            .map(|shard| shard.between_commands(|index| digest::hash_workers(index, &keep)))
             .collect::<RunningSum>()
             .0
     }
@@ -241,7 +242,7 @@ impl<'a> IndexInternals<'a> {
         self.index
             .shards
             .iter()
-            .map(|shard| shard.between_commands(digest::of_layout))
+            .map(|shard| shard.between_commands(digest::hash_layout))
             .collect::<RunningSum>()
             .0
     }
@@ -251,7 +252,7 @@ impl<'a> IndexInternals<'a> {
     /// # Errors
     /// Returns an error that describes the first inconsistency. Also fails if a sequence hash is
     /// stored twice, which is a bug unless the test forced a hash collision.
-    pub fn check_invariants(self) -> Result<(), String> {
+    pub fn check_invariants(self) -> Result<(), BrokenInvariant> {
         self.check_structure()?;
         let check_unique = |index: &Index| index.blocks.tree().check_unique();
         self.index
@@ -261,7 +262,7 @@ impl<'a> IndexInternals<'a> {
     }
 
     /// Checks the invariants that hold even after hash collisions.
-    pub(crate) fn check_structure(self) -> Result<(), String> {
+    pub(crate) fn check_structure(self) -> Result<(), BrokenInvariant> {
         self.index
             .shards
             .iter()
@@ -278,7 +279,7 @@ impl<'a> IndexInternals<'a> {
     /// wrong checksum.
     pub fn prepare_import(self, bytes: &[u8]) -> Result<(), SnapshotError> {
         for snapshot in &Snapshot::decode_all(bytes)? {
-            for shard in self.index.shards_of(snapshot) {
+            for shard in self.index.snapshot_shards(snapshot) {
                 self.writer(shard).prepare_import(snapshot);
             }
         }

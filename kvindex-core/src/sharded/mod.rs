@@ -148,7 +148,7 @@ impl KvIndex {
     }
 
     fn shard(&self, worker: &WorkerId) -> &IndexShard {
-        &self.shards[usize::from(self.internal().shard_of(worker))]
+        &self.shards[usize::from(self.internal().worker_shard(worker))]
     }
 
     /// Returns the longest prefix of the prompt that each stream of the query's tenant and model
@@ -458,7 +458,7 @@ impl KvIndex {
         index
             .internal()
             .check_structure()
-            .map_err(SnapshotError::Invalid)?;
+            .map_err(|broken| SnapshotError::Invalid(broken.0))?;
         Ok(index)
     }
 
@@ -489,7 +489,7 @@ impl KvIndex {
         let mut by_shard: BTreeMap<u16, BTreeSet<&WorkerId>> = BTreeMap::new();
         for worker in workers {
             by_shard
-                .entry(self.internal().shard_of(worker))
+                .entry(self.internal().worker_shard(worker))
                 .or_default()
                 .insert(worker);
         }
@@ -538,7 +538,7 @@ impl KvIndex {
     pub fn import(&self, bytes: &[u8]) -> Result<Vec<WorkerId>, SnapshotError> {
         let snapshots = Snapshot::read_all(bytes)?;
         for snapshot in &snapshots {
-            for shard in self.shards_of(snapshot) {
+            for shard in self.snapshot_shards(snapshot) {
                 self.internal()
                     .writer(shard)
                     .import(snapshot, &StreamRange::default())?;
@@ -551,10 +551,10 @@ impl KvIndex {
             .collect())
     }
 
-    fn shards_of(&self, snapshot: &Snapshot) -> BTreeSet<u16> {
+    fn snapshot_shards(&self, snapshot: &Snapshot) -> BTreeSet<u16> {
         snapshot
             .worker_ids()
-            .map(|id| self.internal().shard_of(id))
+            .map(|id| self.internal().worker_shard(id))
             .collect()
     }
 }

@@ -12,7 +12,7 @@ const SEED: u64 = 0x6b76_696e_6465_7831;
 
 /// Returns the shard of `worker` among `shards`: the one with the highest hash of (worker, shard).
 /// O(shards).
-pub(crate) fn shard_of(worker: &WorkerId, shards: u16) -> u16 {
+pub(crate) fn worker_shard(worker: &WorkerId, shards: u16) -> u16 {
     if shards <= 1 {
         return 0;
     }
@@ -31,7 +31,7 @@ mod tests {
         let mut counts = [0u32; 8];
         for n in 0..8000 {
             let worker = WorkerId::new(format!("vllm-{n}")).unwrap();
-            counts[usize::from(shard_of(&worker, 8))] += 1;
+            counts[usize::from(worker_shard(&worker, 8))] += 1;
         }
         assert!(
             counts.iter().all(|count| (850..1150).contains(count)),
@@ -39,7 +39,7 @@ mod tests {
         );
         // Golden values: stored data depend on this assignment.
         let golden: Vec<u16> = (0..8)
-            .map(|n| shard_of(&WorkerId::new(format!("vllm-{n}")).unwrap(), 8))
+            .map(|n| worker_shard(&WorkerId::new(format!("vllm-{n}")).unwrap(), 8))
             .collect();
         assert_eq!(golden, GOLDEN);
     }

@@ -11,7 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::pieces::LostBlocks;
-use super::placement::shard_of;
+use super::placement::worker_shard;
 use crate::command::Command;
 use crate::event::StreamHasher;
 use crate::hash::SequenceHash;
@@ -133,7 +133,7 @@ impl ShardWriter<'_> {
         mut on_change: Option<&mut dyn FnMut(ChangeEvent<'_>)>,
     ) -> Outcome {
         if let Command::Register(spec, _) = command {
-            let shard = shard_of(&spec.id, self.shard.count);
+            let shard = worker_shard(&spec.id, self.shard.count);
             assert!(
                 shard == self.shard.number,
                 "worker {} needs the writer of shard {shard}",
@@ -191,12 +191,12 @@ impl ShardWriter<'_> {
 
     /// Returns the number of (block, owner) entries of a stream of this shard.
     #[must_use]
-    pub fn entries_of(&self, id: &StreamId) -> usize {
+    pub fn stream_entry_count(&self, id: &StreamId) -> usize {
         self.read(|index| {
             index
                 .workers
                 .find_stream(id)
-                .map_or(0, |stream| index.entries_of(stream))
+                .map_or(0, |stream| index.stream_entry_count(stream))
         })
     }
 
@@ -316,7 +316,7 @@ impl ShardWriter<'_> {
     ) -> Result<(), SnapshotError> {
         self.track_first_blocks(snapshot);
         let shard = self.shard;
-        let is_own = |worker: &WorkerId| shard_of(worker, shard.count) == shard.number;
+        let is_own = |worker: &WorkerId| worker_shard(worker, shard.count) == shard.number;
         let imported = self.run_import(Import::new(snapshot, range, is_own));
         if self.prepared.first_blocks.is_empty() {
             self.track(None);

@@ -56,7 +56,7 @@ impl Ancestors {
 pub(super) struct AncestorTable(ChunkedVec<Ancestors>);
 
 impl AncestorTable {
-    pub(super) fn of(&self, run: u32) -> Ancestors {
+    pub(super) fn get(&self, run: u32) -> Ancestors {
         self.0.get(run).copied().unwrap_or_default()
     }
 

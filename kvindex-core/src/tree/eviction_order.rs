@@ -51,7 +51,7 @@ pub(crate) fn eviction_order(
             next.filter(|next| listed[next.run as usize] < next.len)
         {
             let start = std::mem::replace(&mut listed[run as usize], len);
-            order.push(RunRange::of(run, start..len));
+            order.push(RunRange::new(run, start..len));
             next = parents[run as usize];
         }
         order[path_start..].reverse();

@@ -35,6 +35,7 @@ use crate::containers::slab::Slab;
 use crate::containers::table::NumberTable;
 use crate::hash::SequenceHash;
 use crate::heap::{btree_bytes, difference};
+use crate::invariant::BrokenInvariant;
 use crate::limits::MAX_RUN_BLOCKS;
 use crate::visits;
 use ages::Ages;
@@ -83,7 +84,7 @@ pub(crate) struct RunChange {
 }
 
 /// Returns the key of a run in the table of first blocks.
-fn head_of(runs: &ChunkedVec<Run>, run: u64) -> (NamespaceId, SequenceHash) {
+fn head_key(runs: &ChunkedVec<Run>, run: u64) -> (NamespaceId, SequenceHash) {
     let run = &runs[run as u32];
     (run.namespace, run.blocks[0])
 }
@@ -148,7 +149,7 @@ impl PrefixTree {
         let number = *self.runs_of.get(owner.0)?.last()?;
         let held: Vec<_> = self.run(number).held_by(owner).collect();
         let changes = held.into_iter().rev().map(|offsets| {
-            let range = RunRange::of(number, offsets);
+            let range = RunRange::new(number, offsets);
             on_removed(self.blocks(range));
             self.remove(range, owner)
         });
@@ -208,7 +209,7 @@ impl PrefixTree {
         blocks: &[SequenceHash],
     ) {
         let below = |parent: Position| {
-            let above = self.ancestors.of(parent.run).0[1];
+            let above = self.ancestors.get(parent.run).0[1];
             Ancestors([self.hash_at(parent), self.run(parent.run).blocks[0], above])
         };
         let ancestors = parent.map(below).unwrap_or_default();
@@ -229,7 +230,7 @@ impl PrefixTree {
         let is_new = self
             .heads
             .insert((namespace, blocks[0]), u64::from(number), |run| {
-                head_of(&self.runs, run)
+                head_key(&self.runs, run)
             });
         assert!(is_new, "two runs start with the same block");
     }
@@ -263,7 +264,7 @@ impl PrefixTree {
         );
         let head = (run.namespace, run.blocks[0]);
         self.heads
-            .remove(head, u64::from(number), |run| head_of(&self.runs, run));
+            .remove(head, u64::from(number), |run| head_key(&self.runs, run));
         if self.ids.release(number) {
             self.runs.take_chunk(number);
             self.ages.free_chunk(number);
@@ -335,7 +336,7 @@ impl PrefixTree {
     pub(crate) fn head(&self, namespace: NamespaceId, first: SequenceHash) -> Option<Position> {
         let run = self
             .heads
-            .find((namespace, first), |run| head_of(&self.runs, run))?;
+            .find((namespace, first), |run| head_key(&self.runs, run))?;
         Some(Position {
             run: run as u32,
             offset: 0,
@@ -380,7 +381,7 @@ impl PrefixTree {
     }
 
     /// Returns the numbers of the runs in which an owner holds blocks.
-    pub(crate) fn runs_of(&self, owner: OwnerNumber) -> impl Iterator<Item = u32> + '_ {
+    pub(crate) fn owner_runs(&self, owner: OwnerNumber) -> impl Iterator<Item = u32> + '_ {
         self.runs_of.get(owner.0).into_iter().flatten().copied()
     }
 
@@ -415,7 +416,7 @@ impl PrefixTree {
             return (range, false);
         };
         let (end, is_held) = run.owners.uniform_until(offsets.start, offsets.end, owner);
-        (RunRange::of(number, offsets.start..end), is_held)
+        (RunRange::new(number, offsets.start..end), is_held)
     }
 
     /// Returns an exclusive upper bound on run numbers.
@@ -490,7 +491,7 @@ impl PrefixTree {
     }
 
     pub(crate) fn ancestors(&self, run: u32) -> Ancestors {
-        self.ancestors.of(run)
+        self.ancestors.get(run)
     }
 
     pub(crate) fn set_ancestors(&mut self, run: u32, ancestors: Ancestors) {
@@ -507,7 +508,7 @@ impl PrefixTree {
     /// Returns the number of a namespace's runs and their memory use in bytes, including their
     /// share of the common tables.
     pub(crate) fn namespace_size(&self, namespace: NamespaceId) -> (usize, usize) {
-        let Size { runs, bytes, .. } = self.sizes.of(namespace);
+        let Size { runs, bytes, .. } = self.sizes.get(namespace);
         let in_heads = self.heads.heap_bytes() / self.heads.len().max(1);
         (
             runs,
@@ -539,21 +540,24 @@ impl PrefixTree {
 
     /// Checks that no block has two positions, which can happen only after a hash collision.
     /// O(tree).
-    pub(crate) fn check_unique(&self) -> Result<(), String> {
+    pub(crate) fn check_unique(&self) -> Result<(), BrokenInvariant> {
         let blocks = self
             .runs()
             .flat_map(|(_, run)| run.blocks.iter().map(|block| (run.namespace, *block)));
         let mut blocks: Vec<(NamespaceId, SequenceHash)> = blocks.collect();
         blocks.sort_unstable();
         match blocks.windows(2).find(|pair| pair[0] == pair[1]) {
-            Some(pair) => Err(format!("duplicate block {} in {:?}", pair[0].1, pair[0].0)),
+            Some(pair) => Err(BrokenInvariant(format!(
+                "duplicate block {} in {:?}",
+                pair[0].1, pair[0].0
+            ))),
             None => Ok(()),
         }
     }
 
     /// Checks that runs, tables and counters agree. Returns the number of (block, owner) pairs.
     /// O(tree).
-    pub(crate) fn check(&self) -> Result<usize, String> {
+    pub(crate) fn check(&self) -> Result<usize, BrokenInvariant> {
         let size = |run: &Run| Size {
             runs: 1,
             blocks: run.blocks.len(),
@@ -570,14 +574,18 @@ impl PrefixTree {
                     offset: 0,
                 })
             {
-                return Err(format!("run {number} is not found by its first block"));
+                return Err(BrokenInvariant(format!(
+                    "run {number} is not found by its first block"
+                )));
             }
             if run
                 .segments()
                 .last()
                 .is_none_or(|last| last.owners.is_empty())
             {
-                return Err(format!("run {number} ends in blocks without owners"));
+                return Err(BrokenInvariant(format!(
+                    "run {number} ends in blocks without owners"
+                )));
             }
             for owner in run
                 .segments()
@@ -590,10 +598,12 @@ impl PrefixTree {
             }
         }
         if !runs_of.iter().eq(self.runs_of.iter()) {
-            return Err("an owner has a wrong set of runs".to_owned());
+            return Err(BrokenInvariant(
+                "an owner has a wrong set of runs".to_owned(),
+            ));
         }
         if self.runs().count() != self.heads.len() {
-            return Err("heads without runs".to_owned());
+            return Err(BrokenInvariant("heads without runs".to_owned()));
         }
         Ok(self.runs().map(|(_, run)| run.owners.entry_count()).sum())
     }

@@ -101,7 +101,7 @@ impl Clone for OwnerSet {
 }
 
 impl OwnerSet {
-    pub(crate) fn of(word: Word) -> Self {
+    pub(crate) fn from_word(word: Word) -> Self {
         Self(SmallVec::from_buf([word]))
     }
 
@@ -167,7 +167,7 @@ impl OwnerSet {
     }
 
     /// Returns true if this set consists of `other` and `owner`, and `owner` is not in `other`.
-    pub(crate) fn is_union_of(&self, other: &Self, owner: OwnerNumber) -> bool {
+    pub(crate) fn is_disjoint_union(&self, other: &Self, owner: OwnerNumber) -> bool {
         let added = owner.word();
         let without = self.0.iter().filter_map(|word| {
             let bits = if word.index == added.index {
@@ -254,7 +254,10 @@ mod tests {
             if x >> 31 == 0 || (x >> 8).is_multiple_of(4) {
                 let was_member = model.remove(&owner);
                 assert_eq!(
-                    (set.remove(owner.word()), before.is_union_of(&set, owner)),
+                    (
+                        set.remove(owner.word()),
+                        before.is_disjoint_union(&set, owner)
+                    ),
                     (was_member, was_member)
                 );
             } else {

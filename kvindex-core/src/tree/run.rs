@@ -53,7 +53,7 @@ impl Position {
 }
 
 impl RunRange {
-    pub(crate) fn of(run: u32, offsets: Range<u32>) -> Self {
+    pub(crate) fn new(run: u32, offsets: Range<u32>) -> Self {
         Self {
             start: Position {
                 run,

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use super::owner_set::{OwnerNumber, OwnerSet};
 use crate::heap::{difference, vec_bytes};
+use crate::invariant::BrokenInvariant;
 
 /// Consecutive blocks of a run with one set of owners.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -194,7 +195,7 @@ impl RunOwners {
 
     fn grow(&mut self, end: u32, owner: Option<OwnerNumber>) {
         let owners = owner
-            .map(|owner| OwnerSet::of(owner.word()))
+            .map(|owner| OwnerSet::from_word(owner.word()))
             .unwrap_or_default();
         match self.segments.as_mut_slice().last_mut() {
             Some(last) if last.owners == owners => last.end = end,
@@ -229,7 +230,7 @@ impl RunOwners {
             return false;
         }
         let moves = match after.first() {
-            Some(next) => segment.owners.is_union_of(&next.owners, owner),
+            Some(next) => segment.owners.is_disjoint_union(&next.owners, owner),
             // If no other owner holds the end of the run, shorten the last segment, as `trim`
             // would.
             None => segment.owners.words() == [owner.word()],
@@ -319,7 +320,7 @@ impl RunOwners {
 
     /// Checks that segments ascend, neighbours have different owners, and the last segment ends at
     /// `len`.
-    pub(super) fn check(&self, len: usize) -> Result<(), String> {
+    pub(super) fn check(&self, len: usize) -> Result<(), BrokenInvariant> {
         let ascending = self
             .segments()
             .windows(2)
@@ -328,7 +329,7 @@ impl RunOwners {
             self.len() as usize == len && self.segments().first().is_none_or(|s| s.end > 0);
         (ascending && covered)
             .then_some(())
-            .ok_or_else(|| format!("bad segments for {len}: {self:?}"))
+            .ok_or_else(|| BrokenInvariant(format!("bad segments for {len}: {self:?}")))
     }
 }
 

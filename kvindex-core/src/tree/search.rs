@@ -20,7 +20,7 @@ impl BlockSearch {
         let wanted: Set<_> = blocks.collect();
         let mut bits = vec![0; (wanted.len() * 16).next_power_of_two().max(64) / 64];
         for hash in &wanted {
-            let (word, bit) = bit_of(*hash, bits.len());
+            let (word, bit) = word_and_bit(*hash, bits.len());
             bits[word] |= bit;
         }
         Self {
@@ -31,7 +31,7 @@ impl BlockSearch {
     }
 
     pub(crate) fn wants(&self, hash: SequenceHash) -> bool {
-        let (word, bit) = bit_of(hash, self.bits.len());
+        let (word, bit) = word_and_bit(hash, self.bits.len());
         self.bits[word] & bit != 0 && self.wanted.contains(&hash)
     }
 
@@ -51,7 +51,7 @@ impl BlockSearch {
 }
 
 /// Returns the word and the bit of a hash in a bit set of `words` words, a power of two.
-fn bit_of(hash: SequenceHash, words: usize) -> (usize, u64) {
+fn word_and_bit(hash: SequenceHash, words: usize) -> (usize, u64) {
     let at = hash.0 as usize & (words * 64 - 1);
     (at / 64, 1 << (at % 64))
 }

@@ -3,6 +3,7 @@
 
 use super::run::NamespaceId;
 use crate::heap::{is_oversized, vec_bytes};
+use crate::invariant::BrokenInvariant;
 
 /// Size of one namespace's runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -57,7 +58,7 @@ impl Sizes {
         }
     }
 
-    pub(super) fn of(&self, namespace: NamespaceId) -> Size {
+    pub(super) fn get(&self, namespace: NamespaceId) -> Size {
         self.by_namespace
             .get(namespace.0 as usize)
             .copied()
@@ -85,7 +86,7 @@ impl Sizes {
     pub(super) fn check(
         &self,
         walked: impl Iterator<Item = (NamespaceId, Size)>,
-    ) -> Result<(), String> {
+    ) -> Result<(), BrokenInvariant> {
         let mut found = Self::default();
         for (
             namespace,
@@ -101,13 +102,13 @@ impl Sizes {
         let namespaces = self.by_namespace.len().max(found.by_namespace.len()) as u32;
         match (0..namespaces)
             .map(NamespaceId)
-            .find(|namespace| self.of(*namespace) != found.of(*namespace))
+            .find(|namespace| self.get(*namespace) != found.get(*namespace))
         {
-            Some(namespace) => Err(format!(
+            Some(namespace) => Err(BrokenInvariant(format!(
                 "{namespace:?} is counted as {:?}, its runs are {:?}",
-                self.of(namespace),
-                found.of(namespace)
-            )),
+                self.get(namespace),
+                found.get(namespace)
+            ))),
             None => Ok(()),
         }
     }

@@ -172,7 +172,10 @@ impl<'a> NaiveWorld<'a> {
 
     /// Compares everything visible of the index with the model.
     fn compare(&self) -> Result<(), String> {
-        self.index.internal().check_invariants()?;
+        self.index
+            .internal()
+            .check_invariants()
+            .map_err(|error| error.to_string())?;
         if let Some(original) = &self.original {
             original
                 .internal()
@@ -214,7 +217,10 @@ impl<'a> NaiveWorld<'a> {
     }
 
     fn compare_sharded(&self, view: &View<'_>) -> Result<(), String> {
-        self.sharded.internal().check_invariants()?;
+        self.sharded
+            .internal()
+            .check_invariants()
+            .map_err(|error| error.to_string())?;
         hold(
             self.sharded.internal().digest() == self.index.internal().digest(),
             || "the digest differs".into(),
@@ -242,7 +248,10 @@ impl<'a> NaiveWorld<'a> {
             self.apply(&Command::Unregister {
                 worker: spec.id.clone(),
             })?;
-            self.index.internal().check_invariants()?;
+            self.index
+                .internal()
+                .check_invariants()
+                .map_err(|error| error.to_string())?;
         }
         let left = self.index.stats();
         let all = [

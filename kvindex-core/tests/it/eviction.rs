@@ -75,7 +75,10 @@ fn tenants_with_most_blocks_are_evicted_first() {
     fill(&mut rig, "c", 1000);
     let index = &rig.index;
     evict_to_common_level(index, 600);
-    assert_eq!(Vec::from_iter(held(index).into_values()), [10, 100, 400]);
+    assert_eq!(
+        held(index).into_values().collect::<Vec<_>>(),
+        [10, 100, 400]
+    );
     evict_to_common_level(index, 300);
     evict_to_common_level(index, 100);
     assert_eq!(held(index)["a"], 10, "tenant a is below its share");
@@ -372,8 +375,8 @@ fn shards_below_their_share_have_no_limit() {
     kvindex_testkit::print_seed();
     let rig = sharded_fleet(&[20_000, 100, 100, 100, 100, 100, 100, 100, 100]);
     let limits = rig.index.internal().shard_limits(rig.index.bytes() / 3 * 2);
-    let of_huge_worker = rig.index.internal().shard_of(&stream("w0").worker);
-    assert_eq!(Vec::from_iter(limits.into_keys()), [of_huge_worker]);
+    let of_huge_worker = rig.index.internal().worker_shard(&stream("w0").worker);
+    assert_eq!(limits.into_keys().collect::<Vec<_>>(), [of_huge_worker]);
 }
 
 /// A node that lags behind computes its limits from blocks that are gone by now.
@@ -392,7 +395,7 @@ fn old_limit_evicts_nothing_from_an_index_that_has_shrunk() {
     );
     for known in index.workers() {
         let worker = known.worker.id.clone();
-        if index.internal().shard_of(&worker) != shard {
+        if index.internal().worker_shard(&worker) != shard {
             index.feed(&Command::Unregister { worker });
         }
     }

@@ -113,7 +113,10 @@ impl World {
             return Ok(());
         };
         let outcome = self.apply(&command);
-        self.index.internal().check_invariants()?;
+        self.index
+            .internal()
+            .check_invariants()
+            .map_err(|error| error.to_string())?;
         if let Some(twin) = &mut self.twin {
             let same = twin.apply(&command);
             twin.internal()
@@ -180,7 +183,10 @@ impl World {
                 worker: stream(worker).worker,
             });
         }
-        self.index.internal().check_invariants()?;
+        self.index
+            .internal()
+            .check_invariants()
+            .map_err(|error| error.to_string())?;
         let left = self.index.stats();
         let nothing = (left.entries, left.blocks, left.runs, left.orphans) == (0, 0, 0, 0);
         hold(nothing, &format!("not empty without workers: {left:?}"))

@@ -468,7 +468,9 @@ impl LayoutWorld {
         let shown = String::from_utf8_lossy(path);
         let units =
             |query: &Query<'_>| host_tokens(&self.rig.index, query, &self.worker) / BLOCK as usize;
-        let names = Vec::from_iter((1..=path.len()).map(|end| engine_hash("a", &path[..end])));
+        let names: Vec<_> = (1..=path.len())
+            .map(|end| engine_hash("a", &path[..end]))
+            .collect();
         let by_name =
             units(&Query::new(MODEL, Prompt::EngineHashes(&names)).with_block_size(Some(BLOCK)));
         let by_tokens = units(&Query::tokens(MODEL, &tokens(path)));

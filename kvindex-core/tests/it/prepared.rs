@@ -130,6 +130,6 @@ fn writer_of_another_shard_refuses_a_worker() {
     let worker = spec("a");
     index
         .internal()
-        .writer(1 - index.internal().shard_of(&worker.id))
+        .writer(1 - index.internal().worker_shard(&worker.id))
         .apply(&Command::register(worker), Version::NEWEST, None);
 }

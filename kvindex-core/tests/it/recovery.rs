@@ -41,8 +41,8 @@ fn check_command(index: &KvIndex, command: &Command) -> usize {
             "the point of the panic matters in {command:?}"
         );
         assert_eq!(
-            found.internal().digest_of(|other| other != worker),
-            expected.internal().digest_of(|other| other != worker)
+            found.internal().filtered_digest(|other| other != worker),
+            expected.internal().filtered_digest(|other| other != worker)
         );
         assert_eq!(found.worker(worker), expected.worker(worker));
         assert_eq!(

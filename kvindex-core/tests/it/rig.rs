@@ -298,7 +298,10 @@ fn check_stamped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
             it.stream,
         )
     });
-    assert_eq!(Vec::from_iter(found), Vec::from_iter(expected));
+    assert_eq!(
+        found.into_iter().collect::<Vec<_>>(),
+        expected.into_iter().collect::<Vec<_>>()
+    );
 }
 
 /// Checks that the hashes of a prompt give the lengths of its unfiltered query, and that their
@@ -340,7 +343,7 @@ fn check_grouped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
             expected.entry(id.clone()).or_default()[position] = tokens;
         }
     }
-    assert_eq!(grouped, Vec::from_iter(expected));
+    assert_eq!(grouped, expected.into_iter().collect::<Vec<_>>());
 }
 
 /// Returns the tokens of a prompt that a worker holds on its host tier alone, as a node reads them

@@ -81,7 +81,7 @@ impl Logs {
     fn digest_of(&self, index: &KvIndex, shard: usize) -> u64 {
         index
             .internal()
-            .digest_of(|worker| self.workers[shard].contains(worker))
+            .filtered_digest(|worker| self.workers[shard].contains(worker))
     }
 }
 
@@ -120,7 +120,11 @@ impl<'a> Replica<'a> {
             let behind = (0..lengths.len()).filter(|shard| self.applied[*shard] < lengths[*shard]);
             let behind: Vec<usize> = behind.collect();
             if behind.is_empty() {
-                return self.index.internal().check_invariants();
+                return self
+                    .index
+                    .internal()
+                    .check_invariants()
+                    .map_err(|error| error.to_string());
             }
             self.advance(dice.pick(&behind))?;
         }
@@ -161,7 +165,10 @@ impl<'a> Replica<'a> {
             hold(imported.iter().eq(known), || {
                 format!("imported {imported:?}")
             })?;
-            self.index.internal().check_invariants()?;
+            self.index
+                .internal()
+                .check_invariants()
+                .map_err(|error| error.to_string())?;
             for gone in piece.iter().filter(|worker| !imported.contains(worker)) {
                 self.index.feed(&Command::Unregister {
                     worker: gone.clone(),

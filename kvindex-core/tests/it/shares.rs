@@ -47,7 +47,7 @@ fn other() -> Rig {
 }
 
 fn digest_of(index: &KvIndex, worker: &str) -> u64 {
-    index.internal().digest_of(|id| id.as_str() == worker)
+    index.internal().filtered_digest(|id| id.as_str() == worker)
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn forged_exports_keep_the_invariants() {
             checked
                 .as_ref()
                 .err()
-                .is_none_or(|error| error.contains("duplicate block")),
+                .is_none_or(|error| error.to_string().contains("duplicate block")),
             "{checked:?}"
         );
         let theirs = workers

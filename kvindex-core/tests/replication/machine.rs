@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kvindex_core::replication::{
-    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, StreamRange,
+    Entry, LogPosition, MachineError, Piece, ShardCommand, ShardId, StateMachine, StreamRange,
 };
 use kvindex_core::{Command, KvIndex, StreamId};
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ pub(crate) struct Counting {
 }
 
 impl StateMachine for Counting {
-    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String> {
+    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, MachineError> {
         let before = self.applied.lock().insert(shard, at.index);
         assert!(
             before.is_none_or(|before| before < at.index),
@@ -47,14 +47,20 @@ impl StateMachine for Counting {
         }
     }
 
-    fn import(&self, shard: ShardId, _: &StreamRange, piece: &Bytes) -> Result<(), String> {
+    fn import(&self, shard: ShardId, _: &StreamRange, piece: &Bytes) -> Result<(), MachineError> {
         self.words
             .lock()
             .insert(shard, rmp_serde::from_slice(piece).unwrap());
         Ok(())
     }
 
-    fn replay(&self, _: ShardId, _: LogPosition, _: Entry, _: &StreamId) -> Result<(), String> {
+    fn replay(
+        &self,
+        _: ShardId,
+        _: LogPosition,
+        _: Entry,
+        _: &StreamId,
+    ) -> Result<(), MachineError> {
         Err("a snapshot of one piece has no entries".into())
     }
 

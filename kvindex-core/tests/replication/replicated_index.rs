@@ -276,7 +276,7 @@ async fn restart_restores_the_index_from_snapshots_and_log() {
         let applied = node.apply_batch(&stream, BatchSeq(0), &store(1)).await;
         assert_eq!(applied.unwrap().stored, 1);
         if number == 12 {
-            let shard = node.replica().shard_of(&stream.worker);
+            let shard = node.replica().worker_shard(&stream.worker);
             node.replica().snapshot(shard).await.unwrap();
             wait::until("the snapshot is stored", async || {
                 node.replica().shard_status(shard)?.snapshot

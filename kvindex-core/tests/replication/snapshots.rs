@@ -7,8 +7,8 @@ use kvindex_core::internal::replication::{
     FileSnapshotStore, MemorySnapshotStore, ReplicaParts, SnapshotFile, SnapshotStore,
 };
 use kvindex_core::replication::{
-    ClusterId, Entry, LogPosition, NodeId, NodeIdentity, Piece, RaftSettings, ReadLevel, Replica,
-    ShardCommand, ShardId, StateMachine, StreamRange,
+    ClusterId, Entry, LogPosition, MachineError, NodeId, NodeIdentity, Piece, RaftSettings,
+    ReadLevel, Replica, ShardCommand, ShardId, StateMachine, StreamRange,
 };
 use kvindex_core::{Command, DpRank, StreamId, WorkerId};
 use kvindex_testkit::wait::TIMEOUT;
@@ -61,7 +61,7 @@ impl StateMachine for Recording {
         _: ShardId,
         at: LogPosition,
         Entry { commands, .. }: Entry,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, MachineError> {
         self.record(at, &commands, &StreamRange::default());
         Ok(Bytes::new())
     }
@@ -79,7 +79,7 @@ impl StateMachine for Recording {
         self.prepared.lock().push(piece.clone());
     }
 
-    fn import(&self, _: ShardId, _: &StreamRange, piece: &Bytes) -> Result<(), String> {
+    fn import(&self, _: ShardId, _: &StreamRange, piece: &Bytes) -> Result<(), MachineError> {
         assert_eq!(self.prepared.lock().remove(0), piece);
         let stream: Option<(StreamId, Vec<u64>)> = rmp_serde::from_slice(piece).unwrap();
         self.histories.lock().extend(stream);
@@ -92,7 +92,7 @@ impl StateMachine for Recording {
         at: LogPosition,
         Entry { commands, .. }: Entry,
         last: &StreamId,
-    ) -> Result<(), String> {
+    ) -> Result<(), MachineError> {
         *self.replayed.lock() += 1;
         self.record(
             at,

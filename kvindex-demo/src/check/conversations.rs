@@ -73,7 +73,7 @@ async fn talk(url: &str, model: &str, client: u32) {
             let messages = (0..=2 * turn).map(|position| message(conversation, position));
             let chat = json!({
                 "model": model,
-                "messages": Vec::from_iter(messages),
+                "messages": messages.into_iter().collect::<Vec<_>>(),
                 "stream": true,
                 "stream_options": {"include_usage": true},
                 "max_tokens": ANSWER_TOKENS,
@@ -98,11 +98,10 @@ fn message(conversation: u32, position: u32) -> Value {
     } else {
         MESSAGE_TOKENS
     };
-    let text = String::from_iter(
-        format!("{conversation}.{position} ")
-            .chars()
-            .cycle()
-            .take(tokens),
-    );
+    let text: String = format!("{conversation}.{position} ")
+        .chars()
+        .cycle()
+        .take(tokens)
+        .collect();
     json!({"role": role, "content": text})
 }

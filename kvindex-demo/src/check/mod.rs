@@ -97,9 +97,9 @@ impl RecordingCheck {
             commands,
         } = self;
         let checked = play::play_and_check(case, setup)?;
-        let verdict = verdict::Verdict::of(
+        let verdict = verdict::Verdict::from_tally(
             &checked.tally,
-            kvindex_emulator::recording::Baseline::of(&case.header().case),
+            kvindex_emulator::recording::Baseline::for_case(&case.header().case),
         );
         *commands = match after {
             AfterCheck::Stop => None,

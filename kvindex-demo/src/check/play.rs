@@ -60,7 +60,7 @@ pub(super) fn play_and_check(
         check(&recording.header, setup, &checkpoint, &mut checked).context(label)?;
     }
     bar.finish_and_clear();
-    if checked.tally.of(QueryMode::Tokens).answers == 0 {
+    if checked.tally.get(QueryMode::Tokens).answers == 0 {
         bail!("the recording has no queries to check");
     }
     Ok(checked)

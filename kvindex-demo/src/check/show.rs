@@ -173,7 +173,7 @@ pub(super) fn as_json(
 ) -> Value {
     let header = case.header();
     let compared = |c: &Comparison| {
-        let doubts = Vec::from_iter(c.node.doubts.iter().map(|doubt| doubt.name()));
+        let doubts: Vec<_> = c.node.doubts.iter().map(|doubt| doubt.name()).collect();
         json!({"asked_by": c.mode.key(), "checkpoint": c.checkpoint, "query": c.query, "worker": c.worker,
                "engine_tokens": c.engine, "node_tokens": c.node.tokens, "doubts": doubts})
     };
@@ -196,9 +196,9 @@ pub(super) fn as_json(
         "version": header.version.to_string(),
         "engines": header.engines.len(),
         "checkpoints": checked.checkpoints,
-        QueryMode::Tokens.key(): count(&checked.tally.of(QueryMode::Tokens)),
-        QueryMode::Hashes.key(): count(&checked.tally.of(QueryMode::Hashes)),
-        QueryMode::Host.key(): count(&checked.tally.of(QueryMode::Host)),
+        QueryMode::Tokens.key(): count(&checked.tally.get(QueryMode::Tokens)),
+        QueryMode::Hashes.key(): count(&checked.tally.get(QueryMode::Hashes)),
+        QueryMode::Host.key(): count(&checked.tally.get(QueryMode::Host)),
         "answers": verdict.answers,
         "equal": verdict.equal(),
         "undecidable": verdict.undecidable,

@@ -113,7 +113,7 @@ impl Tally {
     }
 
     /// Returns the counts for one query mode.
-    pub fn of(&self, mode: QueryMode) -> Count {
+    pub fn get(&self, mode: QueryMode) -> Count {
         self.counts.get(&mode).cloned().unwrap_or_default()
     }
 }
@@ -160,7 +160,7 @@ mod tests {
             wrong: 2,
         };
         assert_eq!(
-            (tally.of(QueryMode::Hashes), tally.of(QueryMode::Tokens)),
+            (tally.get(QueryMode::Hashes), tally.get(QueryMode::Tokens)),
             (count, Count::default())
         );
         let wrong: Vec<_> = tally

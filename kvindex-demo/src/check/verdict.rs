@@ -37,10 +37,10 @@ fn allowed(mode: QueryMode, baseline: Option<Baseline>) -> Option<u64> {
 impl Verdict {
     /// Judges the counts. Without a baseline, only differences that are not flagged count as
     /// failures.
-    pub fn of(tally: &Tally, baseline: Option<Baseline>) -> Self {
+    pub fn from_tally(tally: &Tally, baseline: Option<Baseline>) -> Self {
         let mut verdict = Self::default();
         for &mode in QueryMode::VARIANTS {
-            verdict.judge(mode, &tally.of(mode), allowed(mode, baseline));
+            verdict.judge(mode, &tally.get(mode), allowed(mode, baseline));
         }
         verdict
     }
@@ -173,7 +173,7 @@ mod tests {
     fn equal_answers_pass_with_or_without_a_bar() {
         let tally = tally(QueryMode::Tokens, &[(16, 16, false), (0, 0, true)]);
         for baseline in [None, bar(0, 0), bar(2, 0)] {
-            let verdict = Verdict::of(&tally, baseline);
+            let verdict = Verdict::from_tally(&tally, baseline);
             assert!(verdict.is_good());
             assert_eq!(verdict.summary(), "2 of 2 equal");
             assert!(
@@ -190,7 +190,7 @@ mod tests {
             &[(16, 32, true), (32, 16, true), (0, 0, false)],
         );
         for baseline in [None, bar(2, 0)] {
-            let within = Verdict::of(&tally, baseline);
+            let within = Verdict::from_tally(&tally, baseline);
             assert!(within.is_good());
             assert_eq!(within.summary(), "1 of 3 equal, 2 flagged as uncertain");
             assert!(
@@ -198,7 +198,7 @@ mod tests {
                 "{within:?}"
             );
         }
-        let beyond = Verdict::of(&tally, bar(1, 9));
+        let beyond = Verdict::from_tally(&tally, bar(1, 9));
         assert!(!beyond.is_good());
         let summary = "1 of 3 equal, 2 flagged as uncertain, 1 more than in the reference model";
         assert_eq!(beyond.summary(), summary);
@@ -207,7 +207,7 @@ mod tests {
     #[test]
     fn unflagged_difference_is_always_wrong() {
         let tally = tally(QueryMode::Hashes, &[(16, 32, true), (32, 16, false)]);
-        let verdict = Verdict::of(&tally, bar(2, 0));
+        let verdict = Verdict::from_tally(&tally, bar(2, 0));
         assert!(!verdict.is_good());
         assert_eq!(
             verdict.summary(),
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn host_tier_has_its_own_bar() {
         let tally = tally(QueryMode::Host, &[(16, 32, true)]);
-        assert!(Verdict::of(&tally, bar(0, 1)).is_good());
-        assert!(!Verdict::of(&tally, bar(1, 0)).is_good());
+        assert!(Verdict::from_tally(&tally, bar(0, 1)).is_good());
+        assert!(!Verdict::from_tally(&tally, bar(1, 0)).is_good());
     }
 }

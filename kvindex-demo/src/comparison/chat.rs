@@ -185,7 +185,7 @@ impl AnswerStream {
     fn read(&mut self, piece: &[u8], elapsed: Duration) -> anyhow::Result<()> {
         self.unread.extend_from_slice(piece);
         while let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
-            let line = Vec::from_iter(self.unread.drain(..=end));
+            let line: Vec<_> = self.unread.drain(..=end).collect();
             if let Some(data) = line.strip_prefix(b"data:") {
                 self.read_event(data.trim_ascii(), elapsed)?;
             }
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     /// Parses `pieces` as if they arrived one second apart.
-    fn answer_of(pieces: &[&str]) -> anyhow::Result<TimedAnswer> {
+    fn parse_answer(pieces: &[&str]) -> anyhow::Result<TimedAnswer> {
         let mut stream = AnswerStream::default();
         for (piece, second) in pieces.iter().zip(0..) {
             stream.read(piece.as_bytes(), Duration::from_secs(second))?;
@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn first_token_is_the_first_text() {
-        let answer = answer_of(&[
+        let answer = parse_answer(&[
             ": keep-alive\n\n",
             "data: {\"choices\": [{\"delta\": {\"role\": \"assistant\", \"content\": \"\"}}]}\r\n\r\n",
             &TOKEN[..20],
@@ -268,7 +268,7 @@ mod tests {
         let error = "data: {\"error\": {\"code\": 429}}\n\n";
         let done = "data: [DONE]\n\n";
         for pieces in [&[TOKEN][..], &[TOKEN, error, done], &[done], &["{}"]] {
-            assert!(answer_of(pieces).is_err(), "{pieces:?}");
+            assert!(parse_answer(pieces).is_err(), "{pieces:?}");
         }
     }
 }

@@ -165,11 +165,11 @@ impl ConversationShape {
     fn fits(self, fleet: FleetSize) -> bool {
         let context = self.last_prompt() + self.answer;
         let open_tokens = f64::from(self.clients) * f64::from(context);
-        let room = |tokens: u64| CACHE_SHARE * f64::from(fleet.ranks) * tokens as f64;
+        let usable_capacity = |tokens: u64| CACHE_SHARE * f64::from(fleet.ranks) * tokens as f64;
         context <= fleet.longest_request()
             && fleet
                 .cache_tokens
-                .is_none_or(|tokens| open_tokens <= room(tokens))
+                .is_none_or(|tokens| open_tokens <= usable_capacity(tokens))
     }
 
     fn round(self, conversations: u32, random: &mut fastrand::Rng) -> Vec<Script> {
@@ -224,7 +224,7 @@ impl ComparedLoad {
     ///
     /// # Errors
     /// Returns an error if even the shortest conversation is too long for the engines.
-    pub fn of_conversations(
+    pub fn from_conversations(
         kind: ConversationKind,
         time: Duration,
         fleet: FleetSize,
@@ -286,7 +286,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn tokens_of(chat: &PlannedChat) -> u32 {
+    fn count_tokens(chat: &PlannedChat) -> u32 {
         let passages = chat.messages.iter().flat_map(|message| &message.passages);
         passages.map(|passage| passage.tokens).sum()
     }
@@ -310,13 +310,13 @@ mod tests {
                 turns: random.u32(1..=8),
                 shared: 0.5 * random.f64(),
             };
-            let load = ComparedLoad::of_conversations(kind, time, fleet, speed).unwrap();
+            let load = ComparedLoad::from_conversations(kind, time, fleet, speed).unwrap();
             let chats = || load.rounds.iter().flatten().flatten();
             let longest = chats()
-                .map(|chat| tokens_of(chat) + chat.answer_tokens)
+                .map(|chat| count_tokens(chat) + chat.answer_tokens)
                 .max();
             assert!(longest <= Some(fleet.longest_request()), "seed {seed}");
-            let is_shortest = chats().map(tokens_of).min() == Some(MIN_PROMPT_TOKENS);
+            let is_shortest = chats().map(count_tokens).min() == Some(MIN_PROMPT_TOKENS);
             let share = load.duration.div_duration_f64(time);
             assert!(
                 share > 0.6 && (share < 1.4 || is_shortest),

@@ -169,7 +169,7 @@ impl RoutingComparison {
         let finished = self.contestants.iter().map(|one| one.rounds.len()).min()?;
         let results = self.contestants.iter();
         let results = results.map(|one| (one.name.as_str(), &one.rounds[..finished]));
-        (finished > 0).then(|| ComparisonReport::new(&Vec::from_iter(results)))
+        (finished > 0).then(|| ComparisonReport::new(&results.into_iter().collect::<Vec<_>>()))
     }
 
     async fn play(
@@ -244,7 +244,7 @@ mod tests {
             tokens_per_word: 1.0,
         };
         let time = Duration::from_secs(2);
-        let load = ComparedLoad::of_conversations(ConversationKind::DEFAULT, time, size, speed);
+        let load = ComparedLoad::from_conversations(ConversationKind::DEFAULT, time, size, speed);
         let contestants = vec![Contestant::round_robin(client.clone(), &engines)];
         let mut comparison = RoutingComparison::new(client, engines, contestants, load.unwrap());
         let error = comparison.run().await.unwrap_err();

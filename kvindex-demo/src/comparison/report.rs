@@ -59,13 +59,17 @@ struct Ratio {
     low: f64,
     high: f64,
     /// Whether the interval contains 1, so that the difference is not significant.
-    is_level: bool,
+    is_within_noise: bool,
 }
 
 impl Ratio {
     /// Computes the ratio from per-round values; `None` for fewer than two rounds.
-    fn of(own: &[f64], other: &[f64]) -> Option<Self> {
-        let logs = Vec::from_iter(own.iter().zip(other).map(|(own, other)| (own / other).ln()));
+    fn from_rounds(own: &[f64], other: &[f64]) -> Option<Self> {
+        let logs: Vec<_> = own
+            .iter()
+            .zip(other)
+            .map(|(own, other)| (own / other).ln())
+            .collect();
         let factor = T_FACTORS.get(logs.len().checked_sub(2)?)?;
         let centre = mean(&logs)?;
         let count = logs.len() as f64;
@@ -75,7 +79,7 @@ impl Ratio {
             ratio: centre.exp(),
             low: (centre - margin).exp(),
             high: (centre + margin).exp(),
-            is_level: centre.abs() <= margin,
+            is_within_noise: centre.abs() <= margin,
         })
     }
 
@@ -84,8 +88,8 @@ impl Ratio {
         let Self {
             ratio, low, high, ..
         } = self;
-        let verdict = if self.is_level {
-            "level: the difference is within the spread"
+        let verdict = if self.is_within_noise {
+            "no significant difference"
         } else if ratio < 1.0 {
             "lower"
         } else {
@@ -131,7 +135,7 @@ impl RoutingFigures {
     fn new(name: &str, rounds: &[RoundResult]) -> Self {
         let answers = || rounds.iter().flat_map(|round| &round.answers);
         let errors = || answers().filter_map(|answer| answer.as_ref().err());
-        let mut ttfts = Vec::from_iter(rounds.iter().flat_map(RoundResult::ttfts_ms));
+        let mut ttfts: Vec<_> = rounds.iter().flat_map(RoundResult::ttfts_ms).collect();
         ttfts.sort_by(f64::total_cmp);
         let totals = prompt_totals(rounds).filter(|totals| totals.prompt > 0);
         let duration: Duration = rounds.iter().map(|round| round.duration).sum();
@@ -166,7 +170,7 @@ impl RoutingFigures {
         }
         Some(RoutingRatios {
             against: other.name.clone(),
-            ttft: Ratio::of(&self.round_means(), &other.round_means())?,
+            ttft: Ratio::from_rounds(&self.round_means(), &other.round_means())?,
         })
     }
 
@@ -188,7 +192,7 @@ impl ComparisonReport {
     /// Creates a report from each contestant's name and round results.
     pub(super) fn new(results: &[(&str, &[RoundResult])]) -> Self {
         let figures = |(name, rounds): &(&str, &[RoundResult])| RoutingFigures::new(name, rounds);
-        let routings = Vec::from_iter(results.iter().map(figures));
+        let routings: Vec<_> = results.iter().map(figures).collect();
         let own = routings.iter().find(|routing| routing.name == KVINDEX);
         let others = routings.iter().filter(|routing| routing.name != KVINDEX);
         Self {
@@ -274,7 +278,7 @@ impl ComparisonReport {
             |routing: &RoutingFigures| routing.hit_rate.is_none() && routing.failed == 0;
         if self.routings.iter().any(lacks_hit_rate) {
             notes.push(
-                "The engines tell their hits neither in responses nor in their metrics.".into(),
+                "The engines report their hits neither in responses nor in their metrics.".into(),
             );
         }
         if self.rounds == 1 && !self.has_failures() {
@@ -344,9 +348,13 @@ kvindex ÷ round robin, with the 95 % interval over 4 rounds:
     fn equal_contestants_are_called_different_in_about_one_run_of_twenty() {
         let mut random = fastrand::Rng::with_seed(1);
         for count in 2..=ROUNDS {
-            let mut noisy = || Vec::from_iter((0..count).map(|_| 1.0 + 0.5 * random.f64()));
-            let ratios = (0..2000).map(|_| Ratio::of(&noisy(), &noisy()).unwrap());
-            let different = ratios.filter(|ratio| !ratio.is_level).count();
+            let mut noisy = || {
+                (0..count)
+                    .map(|_| 1.0 + 0.5 * random.f64())
+                    .collect::<Vec<_>>()
+            };
+            let ratios = (0..2000).map(|_| Ratio::from_rounds(&noisy(), &noisy()).unwrap());
+            let different = ratios.filter(|ratio| !ratio.is_within_noise).count();
             assert!(
                 (60..160).contains(&different),
                 "{count} rounds: {different}"

@@ -48,7 +48,7 @@ impl SimulatedComparison {
             cache_tokens: Some(cache_tokens as u64),
             max_model_len: Some(cache_tokens as u32),
         };
-        let load = ComparedLoad::of_conversations(ConversationKind::DEFAULT, TIME, fleet, SPEED)?;
+        let load = ComparedLoad::from_conversations(ConversationKind::DEFAULT, TIME, fleet, SPEED)?;
         Ok(Self { options, load })
     }
 
@@ -71,7 +71,7 @@ impl SimulatedComparison {
             let client = ChatClient::new(self.options.model.clone(), HeaderMap::new());
             let mut testbed = Testbed::start(&ENGINES.map(EngineSpec::new), self.options).await?;
 
-            let parse = |address: &str| EngineAddress::parse(address).map_err(anyhow::Error::msg);
+            let parse = |address: &str| EngineAddress::parse(address).map_err(anyhow::Error::new);
             let mut engines = Vec::new();
             for (_, engine) in &testbed.engines {
                 engines.push(parse(&engine.address())?);

@@ -23,7 +23,7 @@ impl TextWriter {
     pub(super) fn messages(self, messages: &[Message]) -> Value {
         let written = messages.iter().map(|message| {
             let passages = message.passages.iter().map(|passage| self.text(*passage));
-            json!({"role": message.role, "content": Vec::from_iter(passages).join(" ")})
+            json!({"role": message.role, "content": passages.into_iter().collect::<Vec<_>>().join(" ")})
         });
         written.collect()
     }
@@ -45,7 +45,10 @@ impl TextWriter {
         let seed = xxhash_rust::xxh3::xxh3_64_with_seed(&passage.id.to_le_bytes(), self.salt);
         let mut random = fastrand::Rng::with_seed(seed);
         let count = Self::words(passage.tokens, self.tokens_per_word);
-        Vec::from_iter((0..count).map(|_| WORDS[random.usize(..WORDS.len())])).join(" ")
+        (0..count)
+            .map(|_| WORDS[random.usize(..WORDS.len())])
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 }
 

@@ -162,7 +162,7 @@ mod tests {
             };
             let messages = writer.messages(&load.rounds[round][0][0].messages);
             let text = messages[0]["content"].as_str().unwrap();
-            Vec::from_iter(text.split(' ').map(str::to_owned))
+            text.split(' ').map(str::to_owned).collect::<Vec<_>>()
         };
         assert_eq!(words(1, 0).len(), 800);
         assert_eq!(words(1, 0)[..512], words(1, 3)[..512]);

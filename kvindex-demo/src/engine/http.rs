@@ -70,7 +70,7 @@ fn bad_request(message: &str) -> Response {
 
 /// Returns one token per byte. Chat messages are joined with role markers, like a chat template
 /// does.
-fn tokens_of(request: &Value) -> Option<Vec<u32>> {
+fn encode_prompt(request: &Value) -> Option<Vec<u32>> {
     let of_text = |text: &str| {
         text.bytes()
             .map(|byte| u32::from(byte) + BYTE_TOKEN_OFFSET)
@@ -106,18 +106,21 @@ async fn metrics(State(engine): State<Arc<EngineState>>) -> Response {
     }
     let waiting = engine.ranks.iter().map(Rank::waiting).sum();
     let cache_tokens = options.blocks * options.block_size * engine.ranks.len();
-    engine.counts.page(waiting, cache_tokens).into_response()
+    engine
+        .counts
+        .render_metrics(waiting, cache_tokens)
+        .into_response()
 }
 
 async fn tokenize(Json(request): Json<Value>) -> Response {
-    let Some(tokens) = tokens_of(&request) else {
+    let Some(tokens) = encode_prompt(&request) else {
         return bad_request("prompt or messages is required");
     };
     Json(json!({"count": tokens.len(), "max_model_len": 1_048_576, "tokens": tokens}))
         .into_response()
 }
 
-/// Reverses [`tokens_of`]. A token that stands for no byte becomes a question mark.
+/// Reverses [`encode_prompt`]. A token that stands for no byte becomes a question mark.
 async fn detokenize(Json(request): Json<Value>) -> Response {
     let Some(tokens) = request.get("tokens").and_then(Value::as_array) else {
         return bad_request("tokens is required");
@@ -126,7 +129,10 @@ async fn detokenize(Json(request): Json<Value>) -> Response {
         let byte = token.as_u64()?.checked_sub(u64::from(BYTE_TOKEN_OFFSET))?;
         u8::try_from(byte).ok()
     };
-    let bytes = Vec::from_iter(tokens.iter().map(|token| byte_of(token).unwrap_or(b'?')));
+    let bytes: Vec<_> = tokens
+        .iter()
+        .map(|token| byte_of(token).unwrap_or(b'?'))
+        .collect();
     Json(json!({"prompt": String::from_utf8_lossy(&bytes)})).into_response()
 }
 
@@ -152,7 +158,7 @@ async fn complete(
         )
             .into_response();
     }
-    let Some(tokens) = tokens_of(&request) else {
+    let Some(tokens) = encode_prompt(&request) else {
         return bad_request("prompt or messages is required");
     };
     let transfer = |field: &str| {
@@ -167,7 +173,7 @@ async fn complete(
             .unwrap_or(false)
     };
     let number = engine.requests.fetch_add(1, Ordering::Relaxed);
-    let Some(rank) = engine.rank_of(&headers, number) else {
+    let Some(rank) = engine.select_rank(&headers, number) else {
         return bad_request("x-data-parallel-rank: must be one of this engine's ranks");
     };
     let prompt = tokens.len();
@@ -221,7 +227,7 @@ async fn complete(
 
 impl EngineState {
     /// Returns the rank named by the request, or else the next one in turn, as vLLM does.
-    fn rank_of(&self, headers: &HeaderMap, number: u64) -> Option<&Rank> {
+    fn select_rank(&self, headers: &HeaderMap, number: u64) -> Option<&Rank> {
         let named = match headers.get("x-data-parallel-rank") {
             Some(named) => named.to_str().ok()?.parse().ok()?,
             None => usize::try_from(number).unwrap_or_default() % self.ranks.len(),

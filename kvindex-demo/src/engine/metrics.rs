@@ -40,7 +40,7 @@ impl EngineCounts {
 
     /// Renders the metrics as Prometheus text. `waiting` is the number of open requests that have
     /// not started.
-    pub(super) fn page(&self, waiting: u64, cache_tokens: usize) -> String {
+    pub(super) fn render_metrics(&self, waiting: u64, cache_tokens: usize) -> String {
         let running = self.open_requests.load(Relaxed).saturating_sub(waiting);
         let usage = (self.open_tokens.load(Relaxed) as f64 / cache_tokens as f64).min(1.0);
         let prompt_tokens = self.prompt_tokens.load(Relaxed);

@@ -70,7 +70,10 @@ impl Rank {
     pub(super) async fn compute(&self, job: Job, tokens: Vec<u32>) -> Option<u64> {
         let blocks = tokens.chunks_exact(self.block_size).scan(0, |hash, block| {
             *hash = xxh3_64_with_seed(
-                &Vec::from_iter(block.iter().flat_map(|id| id.to_le_bytes())),
+                &block
+                    .iter()
+                    .flat_map(|id| id.to_le_bytes())
+                    .collect::<Vec<_>>(),
                 *hash,
             );
             Some(*hash)

@@ -222,7 +222,7 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
                 .await
                 .unwrap();
             let decisions = status.models.into_iter().flat_map(|model| model.decisions);
-            wait::satisfies(Vec::from_iter(decisions), |decisions| {
+            wait::satisfies(decisions.into_iter().collect::<Vec<_>>(), |decisions| {
                 decisions.len() >= count
             })
         })

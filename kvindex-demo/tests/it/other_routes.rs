@@ -224,7 +224,7 @@ async fn allowed_web_page_can_read_every_response() {
         rig.request("GET", "/sleep"),
     ] {
         let response = request.header("origin", PAGE).send().await;
-        let allowed = Vec::from_iter(response.headers.get_all(ALLOW_ORIGIN));
+        let allowed: Vec<_> = response.headers.get_all(ALLOW_ORIGIN).into_iter().collect();
         assert_eq!(allowed, ["*"], "{}", response.text());
     }
 }

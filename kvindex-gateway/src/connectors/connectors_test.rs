@@ -187,7 +187,7 @@ fn only_the_prefill_engine_pulls_and_it_keeps_the_fields_of_its_connector() {
         }
         let keys = |request: &Value| {
             let fields = request[TRANSFER].as_object().into_iter().flatten();
-            let mut keys = Vec::from_iter(fields.map(|(key, _)| key.clone()));
+            let mut keys: Vec<_> = fields.map(|(key, _)| key.clone()).collect();
             keys.sort();
             keys
         };

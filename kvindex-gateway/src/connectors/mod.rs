@@ -160,7 +160,7 @@ fn for_pair(plan: &Plan<RouteTarget>, api: Api, body: RequestBody) -> Dispatch {
     let decode = plan.responder();
     let of_prefill = &prefill.engine.transfer.connectors;
     let of_decode = &decode.engine.transfer.connectors;
-    let connector = Connector::of_pair(of_prefill, of_decode);
+    let connector = Connector::for_pair(of_prefill, of_decode);
     if connector == Some(Connector::Sglang) || prefill.engine.model.kind == EngineKind::Sglang {
         return Dispatch::AtOnce(sglang::pair(plan, api, body));
     }

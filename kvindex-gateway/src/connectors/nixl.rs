@@ -31,14 +31,14 @@ pub(super) fn link(bodies: &mut PairBodies) -> Handover {
 /// # Errors
 /// Fails if the response lacks that field. The decode request remains valid.
 pub(crate) fn pass_on(response: &[u8], decode: &mut RequestBody) -> Result<(), MissingLink> {
-    let keys = transfer_of(response).ok_or(MissingLink::NotInResponse)?;
+    let keys = parse_transfer_params(response).ok_or(MissingLink::NotInResponse)?;
     decode.add_transfer(&keys);
     Ok(())
 }
 
 /// Extracts `kv_transfer_params`. Parses only that field, because a response may contain megabytes
 /// of log probabilities.
-fn transfer_of(response: &[u8]) -> Option<Map<String, Value>> {
+fn parse_transfer_params(response: &[u8]) -> Option<Map<String, Value>> {
     let fields: HashMap<String, &RawValue> = serde_json::from_slice(response).ok()?;
     serde_json::from_str(fields.get(TRANSFER)?.get()).ok()
 }

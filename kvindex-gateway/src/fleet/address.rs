@@ -142,7 +142,11 @@ mod tests {
             "a :1",
             "[fe80::1%a?]:1",
         ];
-        let all = Vec::from_iter(invalid.into_iter().chain([&*ip, &*name]).map(str::to_owned));
+        let all: Vec<_> = invalid
+            .into_iter()
+            .chain([&*ip, &*name])
+            .map(str::to_owned)
+            .collect();
         for (form, of_name) in [(AddressForm::HostPort, &name), (AddressForm::IpPort, &ip)] {
             let table = AddressTable::default().updated(all.clone(), form).await;
             assert_eq!(invalid.map(|address| table.get(address)), [None; 8]);

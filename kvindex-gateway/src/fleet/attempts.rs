@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-use super::supervisor::{Supervisor, keys_of};
+use super::supervisor::{Supervisor, breaker_keys};
 use super::{Engine, LoadGuard};
 
 /// The attempts of a request. Dropping this value notifies the breakers that no more follow.
@@ -81,7 +81,7 @@ impl Attempts {
         after: Failure,
         candidates: impl Iterator<Item = &'a Arc<Engine>>,
     ) -> Option<RetryTargets> {
-        let keys = keys_of(candidates);
+        let keys = breaker_keys(candidates);
         self.with_history(|breakers, _, history| breakers.retry_targets(history, after, &keys))
     }
 

@@ -124,7 +124,7 @@ mod tests {
     fn one_kind_of_response_says_nothing_about_another() {
         let forms = [ResponseForm::Whole, ResponseForm::Streamed];
         let of_api = |&api: &Api| forms.map(|form| ResponseKind { api, form });
-        let kinds = Vec::from_iter(Api::VARIANTS.iter().flat_map(of_api));
+        let kinds: Vec<_> = Api::VARIANTS.iter().flat_map(of_api).collect();
         for &reported in &kinds {
             for &kind in &kinds {
                 let cached = after(reported, &[64]).resolve(1, kind, WITHOUT);

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use super::address::AddressTable;
 use super::state::LiveState;
-use super::transfer::{EngineTransfer, peer_of_rank};
+use super::transfer::{EngineTransfer, rank_peer_address};
 
 /// An engine that can serve requests: one HTTP address.
 #[derive(Debug, Clone, PartialEq)]
@@ -110,11 +110,11 @@ impl Engine {
                 kind,
                 served: worker.served.as_ref().map(names),
             },
-            role: Role::of_label(worker.role.as_deref()),
+            role: Role::from_label(worker.role.as_deref()),
             has_defined_role: worker.role.is_some(),
             group: worker.pd_group.as_deref().map(Arc::from),
             proxy: worker.pd_proxy.clone(),
-            transfer: EngineTransfer::of_worker(worker),
+            transfer: EngineTransfer::from_worker(worker),
             ranks: Vec::new(),
             block_size: worker.served.as_ref().map_or(0, |served| served.block_size),
             cache_tokens: cache_tokens.filter(|tokens| *tokens > 0),
@@ -208,7 +208,7 @@ impl Engine {
 }
 
 /// Returns the addresses of a worker: one for each rank, or its own if no rank is known.
-pub(super) fn addresses_of(
+pub(super) fn worker_addresses(
     worker: &v1::Worker,
 ) -> impl Iterator<Item = (&String, Option<&v1::WorkerRank>)> {
     let whole = worker.ranks.is_empty().then_some(None);
@@ -220,14 +220,14 @@ pub(super) fn addresses_of(
 }
 
 /// Returns an engine for each usable address and model of the workers.
-pub(super) fn of_workers<'a>(
+pub(super) fn from_workers<'a>(
     workers: impl Iterator<Item = &'a v1::Worker>,
     table: &AddressTable,
 ) -> Vec<Engine> {
     let mut engines = Vec::new();
     let mut positions = HashMap::new();
     for worker in workers {
-        for (registered, rank) in addresses_of(worker) {
+        for (registered, rank) in worker_addresses(worker) {
             let Some(address) = table.get(registered) else {
                 continue;
             };
@@ -263,15 +263,15 @@ pub(super) fn of_workers<'a>(
                 worker: worker.worker_id.clone(),
                 dp_rank: rank.dp_rank,
                 header: rank.rank_header.unwrap_or(rank.dp_rank),
-                peer: peer_of_rank(worker, rank.dp_rank),
+                peer: rank_peer_address(worker, rank.dp_rank),
             }));
         }
     }
     engines
 }
 
-/// Returns an engine for each port of the pods. `registered` are the engines of [`of_workers`].
-pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
+/// Returns an engine for each port of the pods. `registered` are the engines of [`from_workers`].
+pub(super) fn from_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
     let mut by_address_or_pod: HashMap<&str, Vec<&Engine>> = HashMap::new();
     for engine in registered {
         for key in engine.pod.iter().chain([&engine.address.authority]) {
@@ -280,13 +280,13 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
     }
     let find = |key: &String| by_address_or_pod.get(key.as_str());
     let mut engines = Vec::new();
-    let proxies = proxies_of(pods);
+    let proxies = proxies_by_group(pods);
     for pod in pods.iter().filter(|pod| !pod.is_proxy) {
-        let addresses = Vec::from_iter(
-            pod.ports
-                .iter()
-                .map(|port| SocketAddr::new(pod.ip, *port).to_string()),
-        );
+        let addresses: Vec<_> = pod
+            .ports
+            .iter()
+            .map(|port| SocketAddr::new(pod.ip, *port).to_string())
+            .collect();
         // Look up by pod uid first: if a sidecar serves the pool's ports, the workers have
         // different addresses.
         let of_pod = find(&pod.uid)
@@ -334,8 +334,8 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
 
 /// Returns the address of each group's proxy. If a group has several, all replicas choose the same
 /// one.
-fn proxies_of(pods: &[PoolPod]) -> HashMap<&Option<String>, String> {
-    let mut proxies = Vec::from_iter(pods.iter().filter(|pod| pod.is_proxy));
+fn proxies_by_group(pods: &[PoolPod]) -> HashMap<&Option<String>, String> {
+    let mut proxies: Vec<_> = pods.iter().filter(|pod| pod.is_proxy).collect();
     proxies.sort_by_key(|pod| pod.ip);
     let addresses = proxies.into_iter().filter_map(|pod| {
         let address = SocketAddr::new(pod.ip, *pod.ports.first()?);
@@ -374,16 +374,16 @@ mod tests {
     async fn engines(workers: &[v1::Worker], ports: &[u16]) -> String {
         let addresses = workers
             .iter()
-            .flat_map(addresses_of)
+            .flat_map(worker_addresses)
             .map(|(address, _)| address.clone());
         let table = AddressTable::default()
             .updated(addresses.collect(), AddressForm::HostPort)
             .await;
-        let mut engines = of_workers(workers.iter(), &table);
+        let mut engines = from_workers(workers.iter(), &table);
         if !ports.is_empty() {
             let uid = "a".into();
             let ip = [10, 0, 0, 1].into();
-            engines = of_pods(
+            engines = from_pods(
                 &[PoolPod {
                     uid,
                     ip,
@@ -396,15 +396,14 @@ mod tests {
             );
         }
         let describe = |engine: &Engine| {
-            let ranks = Vec::from_iter(
-                engine
-                    .ranks
-                    .iter()
-                    .map(|rank| format!("{}{}", rank.worker, rank.dp_rank)),
-            );
+            let ranks: Vec<_> = engine
+                .ranks
+                .iter()
+                .map(|rank| format!("{}{}", rank.worker, rank.dp_rank))
+                .collect();
             engine.address.authority.replace("10.0.0.1:", "") + "=" + &ranks.join("+")
         };
-        Vec::from_iter(engines.iter().map(describe)).join(" ")
+        engines.iter().map(describe).collect::<Vec<_>>().join(" ")
     }
 
     #[tokio::test]
@@ -431,7 +430,7 @@ mod tests {
             (vec![worker("a", address, &[])], Role::Decode, "of pod"),
             (vec![], Role::Decode, "of pod"),
         ] {
-            let engines = of_pods(&pods, &of_workers(workers.iter(), &table));
+            let engines = from_pods(&pods, &from_workers(workers.iter(), &table));
             assert_eq!(engines[0].role, role);
             assert_eq!(engines[0].group.as_deref(), Some(group));
         }
@@ -447,7 +446,7 @@ mod tests {
             pod_unready: true,
             ..worker("a", address, &[(0, None)])
         }];
-        let registered = of_workers(workers.iter(), &table);
+        let registered = from_workers(workers.iter(), &table);
         assert!(registered[0].is_withdrawn());
         assert_eq!(registered[0].condition_name(), "unready");
         let pods = [PoolPod {
@@ -458,7 +457,7 @@ mod tests {
             group: None,
             is_proxy: false,
         }];
-        assert!(!of_pods(&pods, &registered)[0].is_withdrawn());
+        assert!(!from_pods(&pods, &registered)[0].is_withdrawn());
     }
 
     #[tokio::test]

@@ -37,7 +37,7 @@ pub(crate) struct LocalReservation {
     pub(crate) ending: Ending,
 }
 
-fn keys_of(engine: &Engine) -> impl Iterator<Item = RankKey> {
+fn rank_keys(engine: &Engine) -> impl Iterator<Item = RankKey> {
     engine.rank_names().map(|rank| RankKey {
         address: engine.address.authority.clone(),
         name: rank.name,
@@ -74,8 +74,8 @@ impl LocalScheduler {
             };
             let numbered = engines
                 .iter()
-                .map(|engine| Vec::from_iter(keys_of(engine).map(&mut id_of)));
-            let numbered = Vec::from_iter(numbered);
+                .map(|engine| rank_keys(engine).map(&mut id_of).collect::<Vec<_>>());
+            let numbered: Vec<_> = numbered.into_iter().collect();
             for gone in former.into_values() {
                 scheduler.remove_engine(now, gone);
             }
@@ -83,9 +83,9 @@ impl LocalScheduler {
         })
     }
 
-    fn ranks_of(&self, engine: &Engine) -> Vec<ScheduledRank> {
+    fn scheduled_ranks(&self, engine: &Engine) -> Vec<ScheduledRank> {
         let ids = self.ids.lock();
-        let ranks = keys_of(engine).filter_map(|key| {
+        let ranks = rank_keys(engine).filter_map(|key| {
             Some(ScheduledRank {
                 dp_rank: key.dp_rank,
                 engine: *ids.get(&key)?,
@@ -105,7 +105,7 @@ impl LocalScheduler {
 
     /// Records the load that an engine has published.
     pub(super) fn record_load(&self, engine: &Engine, load: &ScrapedLoad) {
-        let ranks = self.ranks_of(engine);
+        let ranks = self.scheduled_ranks(engine);
         self.with_scheduler(|scheduler, now| {
             load.for_each_scrape(ranks, |engines, scrape| {
                 scheduler.record_scrape(now, engines, scrape);
@@ -115,7 +115,7 @@ impl LocalScheduler {
 
     /// Sets the capacity of the KV cache of each of an engine's ranks.
     pub(super) fn set_cache_tokens(&self, engine: &Engine) {
-        for rank in self.ranks_of(engine) {
+        for rank in self.scheduled_ranks(engine) {
             self.scheduler
                 .lock()
                 .set_cache_tokens(rank.engine, engine.cache_tokens);
@@ -124,7 +124,7 @@ impl LocalScheduler {
 
     /// Forgets what was learnt about an engine.
     pub(super) fn record_restart(&self, engine: &Engine) {
-        for rank in self.ranks_of(engine) {
+        for rank in self.scheduled_ranks(engine) {
             self.with_scheduler(|scheduler, now| scheduler.record_restart(now, rank.engine));
         }
     }

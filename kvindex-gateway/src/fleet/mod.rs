@@ -169,11 +169,14 @@ impl Fleet {
             let state = self.state.read();
             let workers = further.iter().chain(state.workers.all());
             let addresses = workers
-                .flat_map(engine::addresses_of)
+                .flat_map(engine::worker_addresses)
                 .map(|(address, _)| address.clone());
             (
                 Arc::clone(&state.addresses),
-                Vec::from_iter(addresses.collect::<HashSet<_>>()),
+                addresses
+                    .collect::<HashSet<_>>()
+                    .into_iter()
+                    .collect::<Vec<_>>(),
             )
         };
         known.updated(registered, self.form).await
@@ -288,17 +291,16 @@ impl Fleet {
     /// Before the first event, uses the block size of `engine`.
     pub(crate) fn hashing(&self, model: &str, engine: &Engine) -> Option<BlockHashing> {
         let state = self.state.read();
-        let hashings = Vec::from_iter(
-            state
-                .hashings
-                .iter()
-                .filter(|hashing| hashing.model == model),
-        );
-        let told = Some(engine.block_size)
+        let hashings: Vec<_> = state
+            .hashings
+            .iter()
+            .filter(|hashing| hashing.model == model)
+            .collect();
+        let engine_block_size = Some(engine.block_size)
             .filter(|tokens| *tokens > 0)
             .unwrap_or(DEFAULT_BLOCK_SIZE);
         let shape = |hashing: &&v1::BlockHashing| (hashing.block_size, hashing.lookahead);
-        let first = hashings.first().map_or((told, 0), shape);
+        let first = hashings.first().map_or((engine_block_size, 0), shape);
         let (block_size, lookahead) = first;
         // A prompt without a salt has the same hashes whether or not the scheme includes salts.
         let salt = hashings.iter().all(|hashing| hashing.salt);
@@ -322,9 +324,9 @@ impl Fleet {
 
 impl FleetState {
     fn update_engines(&mut self, scheduler: &LocalScheduler, supervisor: &Supervisor) {
-        let mut engines = engine::of_workers(self.workers.all(), &self.addresses);
+        let mut engines = engine::from_workers(self.workers.all(), &self.addresses);
         if let Some(pods) = &self.pods {
-            engines = engine::of_pods(pods, &engines);
+            engines = engine::from_pods(pods, &engines);
         }
         let mut known: HashMap<_, _> = self
             .snapshot
@@ -338,8 +340,8 @@ impl FleetState {
             engine.state = Arc::clone(&before.state);
             // Keep the known model names if the new list has none: a node that has just started has
             // not asked the engine yet.
-            let was_told_by_node = engine.worker == before.worker && !before.has_own_list;
-            if engine.model.served.is_none() && was_told_by_node {
+            let was_reported_by_node = engine.worker == before.worker && !before.has_own_list;
+            if engine.model.served.is_none() && was_reported_by_node {
                 engine.model.served.clone_from(&before.model.served);
                 engine.cache_tokens = before.cache_tokens;
             }

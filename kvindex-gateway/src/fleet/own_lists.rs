@@ -53,6 +53,6 @@ impl OwnLists {
 fn add_missing(known: &mut Vec<String>, listed: &[String]) {
     let present: HashSet<&String> = known.iter().collect();
     let missing = listed.iter().filter(|name| !present.contains(name));
-    let missing = Vec::from_iter(missing.cloned());
+    let missing: Vec<_> = missing.cloned().collect();
     known.extend(missing);
 }

@@ -103,7 +103,7 @@ fn judge(status: StatusCode, body: &[u8]) -> Probe {
             ResponseEvent::Output { .. } | ResponseEvent::Usage(_) | ResponseEvent::End => {}
         }
     }
-    match error.map(|status| Failure::of_status(status.as_u16())) {
+    match error.map(|status| Failure::from_status(status.as_u16())) {
         None if has_output => Probe::Served,
         // The engine may lack the probe's route.
         _ if status == StatusCode::NOT_FOUND => Probe::Rejected,

@@ -113,7 +113,7 @@ impl FleetSnapshot {
             selections: Cache::new(MAX_SELECTIONS),
         };
         let indexed = engines.iter().map(|engine| engine.model.indexed.clone());
-        let models = BTreeSet::from_iter(indexed.chain([None]));
+        let models: BTreeSet<_> = indexed.chain([None]).collect();
         for (engine, ids) in engines.into_iter().zip(ids) {
             snapshot.add(NumberedEngine { engine, ids });
         }
@@ -150,7 +150,7 @@ impl FleetSnapshot {
             let indexed = rank.engine.model.indexed.as_ref();
             model.is_none() || indexed.is_none() || indexed == model || others.contains(rank.id)
         };
-        let mut ranks = Vec::from_iter(self.ranks.iter().flatten().filter(may_have_model));
+        let mut ranks: Vec<_> = self.ranks.iter().flatten().filter(may_have_model).collect();
         // Sort the ranks, so that all replicas send the same list and a node keeps it only once.
         ranks.sort_by_key(|rank| (rank.name.clone(), rank.dp_rank));
         let listed = ranks.iter().map(|rank| {
@@ -182,15 +182,15 @@ impl FleetSnapshot {
 
     /// Returns the ranks with the given [name](Rank::name).
     pub(crate) fn ranks_named(&self, name: &str) -> impl Iterator<Item = &Rank> + use<'_> {
-        self.ranks_of(self.by_name.get(name))
+        self.ranks_by_id(self.by_name.get(name))
     }
 
     /// Returns the ranks at `host:port`.
     pub(crate) fn ranks_at(&self, address: &str) -> impl Iterator<Item = &Rank> + use<'_> {
-        self.ranks_of(self.by_address.get(address))
+        self.ranks_by_id(self.by_address.get(address))
     }
 
-    fn ranks_of<'a>(&'a self, ids: Option<&'a Vec<EngineId>>) -> impl Iterator<Item = &'a Rank> {
+    fn ranks_by_id<'a>(&'a self, ids: Option<&'a Vec<EngineId>>) -> impl Iterator<Item = &'a Rank> {
         ids.into_iter().flatten().filter_map(|id| self.rank(*id))
     }
 
@@ -243,13 +243,12 @@ impl FleetSnapshot {
             // their load.
             of_model = Arc::new(self.model_engines(selected.model.as_ref(), &ranks));
         }
-        let limits = Vec::from_iter(
-            selected
-                .engines
-                .iter()
-                .filter_map(|numbered| numbered.engine.model.longest_sequence()),
-        );
-        let have_all_told = limits.len() == selected.engines.len();
+        let limits: Vec<_> = selected
+            .engines
+            .iter()
+            .filter_map(|numbered| numbered.engine.model.longest_sequence())
+            .collect();
+        let are_all_limits_known = limits.len() == selected.engines.len();
         let largest = limits.iter().copied().max();
         Selection {
             ranks,
@@ -258,7 +257,7 @@ impl FleetSnapshot {
                 selected.engines.iter().map(|numbered| &*numbered.engine),
             ),
             smallest_limit: limits.iter().copied().min(),
-            largest_limit: if have_all_told { largest } else { None },
+            largest_limit: if are_all_limits_known { largest } else { None },
             engines: selected.engines,
             model: selected.model,
             adapter: selected.adapter,

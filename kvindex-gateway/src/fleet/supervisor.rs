@@ -104,7 +104,7 @@ impl Supervisor {
         if self.state.lock().breakers.are_all_ready() {
             return Vec::new();
         }
-        let keys = keys_of(candidates);
+        let keys = breaker_keys(candidates);
         self.state.lock().breakers.excluded(&keys)
     }
 
@@ -137,15 +137,18 @@ impl Supervisor {
             }
             activities.push((key, activity));
         }
-        let observations = Vec::from_iter(activities.iter().map(|(key, activity)| {
-            let since_start = |time: Instant| time.saturating_duration_since(self.started);
-            Observation {
-                engine: *key,
-                worked_at: activity.worked_at.map(since_start),
-                metrics: activity.metrics,
-                open: &activity.open,
-            }
-        }));
+        let observations: Vec<_> = activities
+            .iter()
+            .map(|(key, activity)| {
+                let since_start = |time: Instant| time.saturating_duration_since(self.started);
+                Observation {
+                    engine: *key,
+                    worked_at: activity.worked_at.map(since_start),
+                    metrics: activity.metrics,
+                    open: &activity.open,
+                }
+            })
+            .collect();
         self.with_breakers(|breakers, now| breakers.tick(now, &observations));
     }
 
@@ -242,8 +245,8 @@ fn may_hide_prefill(engine: &Engine) -> bool {
 
 /// Returns the engines' breaker keys, sorted and deduplicated, because one address may serve
 /// several models.
-pub(super) fn keys_of<'a>(engines: impl Iterator<Item = &'a Arc<Engine>>) -> Vec<EngineKey> {
-    let mut keys = Vec::from_iter(engines.filter_map(|engine| engine.state.key()));
+pub(super) fn breaker_keys<'a>(engines: impl Iterator<Item = &'a Arc<Engine>>) -> Vec<EngineKey> {
+    let mut keys: Vec<_> = engines.filter_map(|engine| engine.state.key()).collect();
     keys.sort_unstable();
     keys.dedup();
     keys

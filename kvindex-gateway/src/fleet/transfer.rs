@@ -18,16 +18,16 @@ pub(crate) struct EngineTransfer {
 }
 
 impl EngineTransfer {
-    pub(super) fn of_worker(worker: &v1::Worker) -> Self {
+    pub(super) fn from_worker(worker: &v1::Worker) -> Self {
         let Some(transfer) = &worker.transfer else {
             return Self::default();
         };
         Self {
-            connectors: transfer.connectors().map(connector_of).collect(),
-            bootstrap_port: port_of(transfer.bootstrap_port),
+            connectors: transfer.connectors().map(connector_from_proto).collect(),
+            bootstrap_port: valid_port(transfer.bootstrap_port),
             engine_ids: transfer.engine_ids.clone().into_iter().collect(),
             pull_key: Some(transfer.pull_key.clone()).filter(|key| !key.is_empty()),
-            peer: peer_of_rank(worker, 0),
+            peer: rank_peer_address(worker, 0),
         }
     }
 
@@ -44,9 +44,9 @@ impl EngineTransfer {
 }
 
 /// Returns the address of a rank's peer tier, if that is known.
-pub(super) fn peer_of_rank(worker: &v1::Worker, dp_rank: u32) -> Option<PeerAddress> {
+pub(super) fn rank_peer_address(worker: &v1::Worker, dp_rank: u32) -> Option<PeerAddress> {
     let transfer = worker.transfer.as_ref()?;
-    let first_port = port_of(transfer.peer_port)?;
+    let first_port = valid_port(transfer.peer_port)?;
     if transfer.peer_host.is_empty() {
         return None;
     }
@@ -56,11 +56,11 @@ pub(super) fn peer_of_rank(worker: &v1::Worker, dp_rank: u32) -> Option<PeerAddr
     })
 }
 
-fn port_of(number: u32) -> Option<u16> {
+fn valid_port(number: u32) -> Option<u16> {
     u16::try_from(number).ok().filter(|port| *port > 0)
 }
 
-fn connector_of(connector: v1::KvConnector) -> Connector {
+fn connector_from_proto(connector: v1::KvConnector) -> Connector {
     match connector {
         v1::KvConnector::Nixl => Connector::Nixl,
         v1::KvConnector::Mooncake => Connector::Mooncake,

@@ -77,7 +77,7 @@ struct MergedCards<'a> {
 
 impl Card {
     /// Reads a card from JSON. Returns `None` if the value has no id.
-    fn of(value: &Value) -> Option<Self> {
+    fn from_json(value: &Value) -> Option<Self> {
         Some(Self {
             id: value["id"].as_str()?.to_owned(),
             max_model_len: value["max_model_len"].as_u64(),
@@ -147,13 +147,17 @@ impl ReplyContent {
             return None;
         }
         let list = parsed.ok()?;
-        let cards = Vec::from_iter(list["data"].as_array()?.iter().filter_map(Card::of));
+        let cards: Vec<_> = list["data"]
+            .as_array()?
+            .iter()
+            .filter_map(Card::from_json)
+            .collect();
         (!cards.is_empty()).then(|| Self::Cards(cards.into()))
     }
 }
 
 impl KnownNames {
-    pub(super) fn of(engines: &[Arc<Engine>]) -> Self {
+    pub(super) fn from_engines(engines: &[Arc<Engine>]) -> Self {
         let mut models = BTreeMap::<String, NamesOfModel>::new();
         for engine in engines {
             let Some(model) = &engine.model.indexed else {

@@ -136,7 +136,7 @@ struct AllowanceWindow {
 impl ModelQuery {
     /// Parses the path of a GET request; returns `None` for other routes. The path may have a
     /// prefix that a gateway removes.
-    pub(crate) fn of_path(path: &str) -> Option<Self> {
+    pub(crate) fn from_path(path: &str) -> Option<Self> {
         let path = path.split_once('?').map_or(path, |(path, _)| path);
         let (_, rest) = path.split_once(MODELS_PATH)?;
         if rest.is_empty() || rest == "/" {
@@ -195,7 +195,7 @@ impl ModelCatalog {
         headers: &HeaderMap,
     ) -> Result<ModelAnswer, Refusal> {
         let public = self.public_reading().await?;
-        let credential = credential_of(headers);
+        let credential = extract_credential(headers);
         if credential.is_empty() || !public.replies.iter().any(EngineReply::is_denial) {
             return public.list.answer(query);
         }
@@ -205,7 +205,7 @@ impl ModelCatalog {
     /// Returns true if some engines require a credential for their lists, and the one in `headers`
     /// yields a list.
     pub(crate) async fn accepts_credential(self: &Arc<Self>, headers: &HeaderMap) -> bool {
-        let credential = credential_of(headers);
+        let credential = extract_credential(headers);
         if credential.is_empty() {
             return false;
         }
@@ -245,8 +245,8 @@ impl ModelCatalog {
         // immediately would start a new fetch.
         let reading = tokio::spawn(async move {
             let engines = catalog.fleet.all();
-            let known = KnownNames::of(&engines);
-            let sample = sample::of(engines);
+            let known = KnownNames::from_engines(&engines);
+            let sample = sample::choose_engines(engines);
             let replies = catalog.ask(&sample, &HeaderMap::new()).await;
             let list = catalog.merge(&known, &replies);
             let reading = Arc::new(PublicReading {
@@ -264,7 +264,9 @@ impl ModelCatalog {
     }
 
     async fn private_list(&self, public: &PublicReading, credential: &HeaderMap) -> Arc<CardList> {
-        let key = self.hasher.hash_one(Vec::from_iter(credential));
+        let key = self
+            .hasher
+            .hash_one(credential.into_iter().collect::<Vec<_>>());
         let new_slot = || Ok::<_, Infallible>(PrivateList::default());
         let Ok(private) = self.private.get_or_insert_with(&key, new_slot);
         let mut slot = private.slot.lock().await;
@@ -409,7 +411,7 @@ impl Allowance {
     }
 }
 
-fn credential_of(headers: &HeaderMap) -> HeaderMap {
+fn extract_credential(headers: &HeaderMap) -> HeaderMap {
     let mut credential = HeaderMap::new();
     for name in CREDENTIAL_HEADERS {
         for value in headers.get_all(name) {
@@ -435,7 +437,7 @@ mod tests {
             ("/v1/modelsets", None),
             ("/version?next=/v1/models", None),
         ] {
-            assert_eq!(ModelQuery::of_path(path), expected, "{path}");
+            assert_eq!(ModelQuery::from_path(path), expected, "{path}");
         }
     }
 

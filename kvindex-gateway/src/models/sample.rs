@@ -23,7 +23,7 @@ struct FurtherEngine {
 
 /// Returns each model's healthy engine with the longest context, followed by some additional
 /// engines. O(engines × their names), plus a sort.
-pub(super) fn of(mut engines: Vec<Arc<Engine>>) -> Vec<Arc<Engine>> {
+pub(super) fn choose_engines(mut engines: Vec<Arc<Engine>>) -> Vec<Arc<Engine>> {
     engines.retain(|engine| engine.state.condition() != Condition::Unreachable);
     engines.sort_by_cached_key(|engine| {
         let is_doubtful = engine.is_withdrawn() || engine.state.condition() != Condition::Ready;

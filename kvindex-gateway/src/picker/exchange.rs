@@ -89,7 +89,7 @@ impl GatewayRequest {
         if !is_plain_get || self.subset.is_some() {
             return None;
         }
-        ModelQuery::of_path(self.header(":path")?)
+        ModelQuery::from_path(self.header(":path")?)
     }
 
     /// Returns the length of the body.

@@ -176,7 +176,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_piece_passes_in_parts_and_only_the_last_one_ends_the_body() {
-        let text = Bytes::from_iter((0..100_000_u32).map(|index| (index % 251) as u8));
+        let text: Bytes = (0..100_000_u32).map(|index| (index % 251) as u8).collect();
         let message = ProcessingRequest {
             request: Some(Incoming::ResponseBody(HttpBody {
                 body: text.clone(),
@@ -188,7 +188,7 @@ mod tests {
         let encoded = [&[0][..], &length, &message.encode_to_vec()].concat();
         // The last two sizes cut just after the text, and within the field that follows it.
         for size in [3, 7, 1000, PART_BYTES, encoded.len() - 2, encoded.len() - 1] {
-            let frames = Vec::from_iter(encoded.chunks(size).map(Bytes::copy_from_slice));
+            let frames: Vec<_> = encoded.chunks(size).map(Bytes::copy_from_slice).collect();
             let frames = futures_util::stream::iter(frames).map(Ok::<_, Infallible>);
             let mut reader = MessageReader::new(Body::from_stream(frames));
             let mut passed = Vec::new();

@@ -17,8 +17,7 @@ use crate::headers::HeaderList;
 use crate::paths;
 use crate::pipeline::{
     CREDENTIAL_HEADERS, ClientRequest, EligibleEngines, FAIRNESS_HEADERS, HeaderAuthor, InFlight,
-    OBJECTIVE_HEADERS, PairCaller, RequestHead, Route, RouteOptions, SESSION_HEADERS,
-    flow_of_request,
+    OBJECTIVE_HEADERS, PairCaller, RequestHead, Route, RouteOptions, SESSION_HEADERS, request_flow,
 };
 use crate::records::ServedBy;
 use crate::records::{REQUEST_ID, RequestEnd, RequestRecord};
@@ -120,7 +119,7 @@ impl Picker {
             .map(|engine| engine.address.authority.as_str());
         let addresses = proxy
             .clone()
-            .unwrap_or_else(|| Vec::from_iter(engines).join(","));
+            .unwrap_or_else(|| engines.into_iter().collect::<Vec<_>>().join(","));
         let HeadedRequest { mut headers, body } = for_gateway(&route.plan, request.api.ok(), body);
         let id = record.id();
         if sent.header(REQUEST_ID) != Some(id.as_str()) {
@@ -279,8 +278,8 @@ fn trace_headers(record: &RequestRecord) -> HeaderList {
 }
 
 /// Returns the flow of a request.
-pub(super) fn flow_of(request: &GatewayRequest) -> FlowId {
-    flow_of_request(&headers_to_read(request), HeaderAuthor::Gateway)
+pub(super) fn gateway_flow_id(request: &GatewayRequest) -> FlowId {
+    request_flow(&headers_to_read(request), HeaderAuthor::Gateway)
 }
 
 /// Returns the headers that the pipeline reads.

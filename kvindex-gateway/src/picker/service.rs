@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use super::Picker;
 use super::exchange::{Exchange, ExchangeEvent, MAX_PIECE};
 use super::messages::{self, MAX_STRUCTURE_BYTES, MessageReader};
-use super::pick::{OpenPick, flow_of, headers_to_read};
+use super::pick::{OpenPick, gateway_flow_id, headers_to_read};
 use super::wire::ProcessingRequest;
 use super::wire::processing_request::Request as GatewayMessage;
 use crate::budget::{Lease, Wait};
@@ -190,7 +190,7 @@ impl GatewayStream {
 
     /// Applies load shedding to the complete request, before any work is spent on it.
     fn accept(&self) -> Result<(), Refusal> {
-        let flow = flow_of(&self.exchange.request);
+        let flow = gateway_flow_id(&self.exchange.request);
         let bytes = self.exchange.memory_bytes() + self.input.memory_bytes();
         if self.lease.accept(flow, bytes).is_err() {
             return Err(self.lease.refusal(flow, self.exchange.request.body_bytes()));

@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::queueing::flow_of_credential;
+use super::queueing::credential_flow;
 
 /// Headers that carry a credential.
 pub(crate) const CREDENTIAL_HEADERS: [&str; 3] = ["authorization", "x-api-key", "api-key"];
@@ -61,7 +61,8 @@ impl Callers {
 
     /// Returns the caller of a request. `credentials` are its [`CREDENTIAL_HEADERS`].
     pub(crate) fn identify(&self, credentials: &HeaderMap, request: &RequestBody) -> Caller {
-        let values = CREDENTIAL_HEADERS.map(|name| Vec::from_iter(credentials.get_all(name)));
+        let values = CREDENTIAL_HEADERS
+            .map(|name| credentials.get_all(name).into_iter().collect::<Vec<_>>());
         let credential = self.hasher.hash_one((&values, request.raw("model")));
         let mut scope = Sha256::new();
         let fields = ["model", "cache_salt"]
@@ -79,7 +80,7 @@ impl Callers {
         }
         Caller {
             credential,
-            key: flow_of_credential(credentials),
+            key: credential_flow(credentials),
             scope: scope
                 .finalize()
                 .first_chunk()
@@ -104,7 +105,7 @@ impl Callers {
     /// Returns true if the engines check credentials, and none has accepted the key in these
     /// headers for a prompt.
     pub(crate) fn lacks_accepted_key(&self, headers: &HeaderMap) -> bool {
-        let key = flow_of_credential(headers);
+        let key = credential_flow(headers);
         self.are_checked.load(Ordering::Relaxed) && self.keys.get(&key) != Some(KeyState::Accepted)
     }
 

@@ -57,7 +57,7 @@ impl EligibleEngines {
         let selection = snapshot
             .select(request.model.as_deref())
             .map_err(|unknown| fleet.refusal_while_loading().unwrap_or(unknown.into()))?;
-        Self::of_selection(request, snapshot, &selection, &fleet.supervisor, retry)
+        Self::from_selection(request, snapshot, &selection, &fleet.supervisor, retry)
     }
 
     /// Like [`find`](Self::find) for a first attempt, within the subset that a gateway allows.
@@ -77,10 +77,10 @@ impl EligibleEngines {
         let selection = snapshot
             .select_among(request.model.as_deref(), is_allowed)
             .map_err(|unknown| fleet.refusal_while_loading().unwrap_or(unknown.into()))?;
-        Self::of_selection(request, snapshot, &selection, &fleet.supervisor, None)
+        Self::from_selection(request, snapshot, &selection, &fleet.supervisor, None)
     }
 
-    fn of_selection(
+    fn from_selection(
         request: &ClientRequest,
         fleet: Arc<FleetSnapshot>,
         selection: &Arc<Selection>,
@@ -150,8 +150,8 @@ impl EligibleEngines {
                 "all engines for this request are drained or asleep, or their pods are not ready";
             return Err(Refusal::no_endpoints(message));
         }
-        let left_out = ranks_of(left_out);
-        let needing_prefill = ranks_of(needing_prefill);
+        let left_out = collect_ranks(left_out);
+        let needing_prefill = collect_ranks(needing_prefill);
         self.ranks = self.ranks.difference(&left_out);
         self.apply_breakers();
         if self.ranks.is_empty() {
@@ -194,7 +194,7 @@ impl EligibleEngines {
     }
 
     fn ranks_with_keys(&self, sorted_keys: &[EngineKey]) -> EngineSet {
-        ranks_of(self.numbered().filter(|numbered| {
+        collect_ranks(self.numbered().filter(|numbered| {
             let key = numbered.engine.state.key();
             key.is_some_and(|key| sorted_keys.binary_search(&key).is_ok())
         }))
@@ -222,7 +222,7 @@ impl EligibleEngines {
                 let limit = engine.model.longest_sequence();
                 limit.is_none_or(|limit| tokens <= u64::from(limit))
             };
-            let mut accepting = Vec::from_iter(self.selection.engines.iter().map(Arc::as_ref));
+            let mut accepting: Vec<_> = self.selection.engines.iter().map(Arc::as_ref).collect();
             accepting.retain(|numbered| {
                 self.suitable.contains(numbered.ids[0]) && may_accept(&numbered.engine)
             });
@@ -232,7 +232,7 @@ impl EligibleEngines {
             {
                 // Apply the breakers again to the engines that accept this length, so that
                 // ejections cannot exclude all of them.
-                self.ranks = ranks_of(accepting);
+                self.ranks = collect_ranks(accepting);
                 self = self.without_unusable(request)?;
             }
         }
@@ -296,19 +296,19 @@ impl EligibleEngines {
         };
         let limit_of = |numbered: &NumberedEngine| numbered.engine.model.longest_sequence();
         let fitting =
-            ranks_of(of_role().filter(|numbered| {
+            collect_ranks(of_role().filter(|numbered| {
                 limit_of(numbered).is_some_and(|limit| tokens <= u64::from(limit))
             }));
         if !fitting.is_empty() {
             return fitting;
         }
         let largest = of_role().filter_map(limit_of).max();
-        ranks_of(of_role().filter(|numbered| [None, largest].contains(&limit_of(numbered))))
+        collect_ranks(of_role().filter(|numbered| [None, largest].contains(&limit_of(numbered))))
     }
 
     /// Keeps the preferred engines, or all if there is none.
     fn prefer(&mut self, is_preferred: impl Fn(&Engine) -> bool) {
-        let preferred = ranks_of(
+        let preferred = collect_ranks(
             self.numbered()
                 .filter(|numbered| is_preferred(&numbered.engine)),
         );
@@ -374,7 +374,7 @@ impl EligibleEngines {
     }
 }
 
-fn ranks_of<'a>(engines: impl IntoIterator<Item = &'a NumberedEngine>) -> EngineSet {
+fn collect_ranks<'a>(engines: impl IntoIterator<Item = &'a NumberedEngine>) -> EngineSet {
     let ids = engines.into_iter().flat_map(|numbered| &numbered.ids);
     ids.copied().collect()
 }

@@ -26,7 +26,7 @@ impl PromptLength {
 
     /// Derives an upper bound from the size of a JSON body, since a token takes at least one byte.
     /// The size of a form is ignored, because it contains audio or images.
-    pub(super) fn of_body(request: &ClientRequest) -> Self {
+    pub(super) fn from_body(request: &ClientRequest) -> Self {
         if request.body.is_none() {
             return Self::default();
         }
@@ -38,7 +38,7 @@ impl PromptLength {
     /// allowing for batches and truncation.
     pub(super) fn at_engines(mut self, request: &ClientRequest, engines: &EligibleEngines) -> Self {
         if request.demand.prompts > 1 {
-            self.most = self.most.max(Self::of_body(request).most);
+            self.most = self.most.max(Self::from_body(request).most);
         }
         match request.demand.truncation_at(engines.kind()) {
             Truncation::Never => self,

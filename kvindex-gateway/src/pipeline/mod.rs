@@ -47,7 +47,7 @@ pub(crate) use prompt::PreparedPrompt;
 use queueing::Objectives;
 pub use queueing::QueueOptions;
 pub(crate) use queueing::{
-    FAIRNESS_HEADERS, HeaderAuthor, MAX_SILENCE, OBJECTIVE_HEADERS, flow_of_request,
+    FAIRNESS_HEADERS, HeaderAuthor, MAX_SILENCE, OBJECTIVE_HEADERS, request_flow,
 };
 use rendering::Rendering;
 pub(crate) use request::{ClientRequest, RequestHead};

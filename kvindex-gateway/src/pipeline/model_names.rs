@@ -32,16 +32,16 @@ use crate::fleet::{Condition, Engine, Fleet};
 
 /// Burst limit for refreshes of the model lists, for example while an operator loads several
 /// adapters.
-const READING_BURST: u32 = 3;
+const REFRESH_BURST: u32 = 3;
 /// Minimum average interval between refreshes. In a large fleet, the interval per engine applies
 /// instead, which allows 100 calls a second.
-const READING_INTERVAL: Duration = Duration::from_secs(1);
-const READING_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(10);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(10);
 /// Minimum timeout of a refresh. A busy engine responds within it, and a hung engine cannot delay a
 /// request beyond it.
-const MIN_READING_TIME: Duration = Duration::from_secs(1);
+const MIN_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum concurrent calls in one refresh, which bounds its connections.
-const CALLS_PER_READING: usize = 64;
+const CALLS_PER_REFRESH: usize = 64;
 /// Maximum number of cached findings. Only names that an engine accepted are cached.
 const MAX_FINDINGS: usize = 4096;
 /// Time after which a negative finding is checked again: the engines may have restarted with other
@@ -65,9 +65,9 @@ const CONTROL_NAME: &str = "kvindex-no-such-adapter";
 #[derive(Debug)]
 pub(super) struct ModelNames {
     fleet: Arc<Fleet>,
-    reading_time: Duration,
+    refresh_timeout: Duration,
     /// Locked while the model lists are refreshed, so that concurrent requests share one refresh.
-    readings: Mutex<ReadingLog>,
+    refreshes: Mutex<RefreshLog>,
     findings: Cache<String, Finding>,
     checks: Arc<Semaphore>,
 }
@@ -87,15 +87,15 @@ enum Finding {
 }
 
 #[derive(Debug)]
-struct ReadingLog {
+struct RefreshLog {
     /// Rate limiter state: the time at which the full burst is available again.
     paid_at: Instant,
-    last: Option<Arc<ListReading>>,
+    last: Option<Arc<ListRefresh>>,
 }
 
 /// One refresh of all engines' model lists.
 #[derive(Debug)]
-struct ListReading {
+struct ListRefresh {
     began: Instant,
     /// The `host:port` of each engine that responded.
     answered: HashSet<String>,
@@ -108,15 +108,15 @@ pub(super) struct RequestedName {
     name: String,
     listing: NameListing,
     /// A refresh of the model lists that began after the request arrived.
-    reading: Option<Arc<ListReading>>,
+    list_refresh: Option<Arc<ListRefresh>>,
 }
 
-impl ReadingLog {
+impl RefreshLog {
     /// Counts a refresh and returns true, unless it would exceed the rate limit.
     fn admit(&mut self, now: Instant, engines: usize) -> bool {
-        let interval = READING_INTERVAL.max(READING_INTERVAL_PER_ENGINE * engines as u32);
+        let interval = MIN_REFRESH_INTERVAL.max(REFRESH_INTERVAL_PER_ENGINE * engines as u32);
         let paid_at = self.paid_at.max(now) + interval;
-        let is_admitted = paid_at <= now + interval * READING_BURST;
+        let is_admitted = paid_at <= now + interval * REFRESH_BURST;
         if is_admitted {
             self.paid_at = paid_at;
         }
@@ -126,12 +126,12 @@ impl ReadingLog {
 
 impl ModelNames {
     /// Creates an instance without findings. `tokenize_timeout`, the operator's timeout for the
-    /// engines' HTTP servers, also applies to refreshes if it exceeds `MIN_READING_TIME`.
+    /// engines' HTTP servers, also applies to refreshes if it exceeds `MIN_REFRESH_TIMEOUT`.
     pub(super) fn new(fleet: Arc<Fleet>, tokenize_timeout: Duration) -> Arc<Self> {
         Arc::new(Self {
             fleet,
-            reading_time: tokenize_timeout.max(MIN_READING_TIME),
-            readings: Mutex::new(ReadingLog {
+            refresh_timeout: tokenize_timeout.max(MIN_REFRESH_TIMEOUT),
+            refreshes: Mutex::new(RefreshLog {
                 paid_at: Instant::now(),
                 last: None,
             }),
@@ -144,21 +144,21 @@ impl ModelNames {
     /// Returns `None` for a base model, in O(1).
     pub(super) async fn look_up(self: &Arc<Self>, name: &str) -> Option<RequestedName> {
         let mut listing = self.listing(name);
-        let mut reading = None;
+        let mut list_refresh = None;
         if listing == NameListing::Unlisted
             && !matches!(self.finding(name), Some(Finding::AcceptedUnlisted { .. }))
         {
             // Allow twice the timeout: the request may first wait for a refresh that began before
             // it arrived, and then for its own.
-            let fresh = timeout(2 * self.reading_time, self.fresh_reading(name));
-            reading = fresh.await.ok().flatten();
+            let fresh = timeout(2 * self.refresh_timeout, self.refresh_lists(name));
+            list_refresh = fresh.await.ok().flatten();
             listing = self.listing(name);
         }
         (listing != NameListing::Model).then(|| RequestedName {
             names: Arc::clone(self),
             name: name.to_owned(),
             listing,
-            reading,
+            list_refresh,
         })
     }
 
@@ -178,9 +178,9 @@ impl ModelNames {
 
     /// Returns a refresh of the model lists that began after this call; `None` if the name is
     /// listed by now, or the rate limit is reached.
-    async fn fresh_reading(&self, name: &str) -> Option<Arc<ListReading>> {
+    async fn refresh_lists(&self, name: &str) -> Option<Arc<ListRefresh>> {
         let called_at = Instant::now();
-        let mut log = self.readings.lock().await;
+        let mut log = self.refreshes.lock().await;
         if log.last.as_ref().is_some_and(|last| last.began > called_at) {
             return log.last.clone();
         }
@@ -195,9 +195,10 @@ impl ModelNames {
         for engine in engines {
             calls.push(self.read_list(engine));
         }
-        let mut answers = stream::iter(calls).buffer_unordered(CALLS_PER_READING);
+        let mut answers = stream::iter(calls).buffer_unordered(CALLS_PER_REFRESH);
         let mut lists = HashMap::new();
-        while let Ok(Some(answer)) = timeout_at(began + self.reading_time, answers.next()).await {
+        while let Ok(Some(answer)) = timeout_at(began + self.refresh_timeout, answers.next()).await
+        {
             let has_name = answer.as_ref().is_some_and(|(_, served)| {
                 let mut names = served.names.iter().chain(&served.adapters);
                 names.any(|listed| listed == name)
@@ -211,7 +212,7 @@ impl ModelNames {
         }
         let answered = lists.keys().cloned().collect();
         self.fleet.record_lists(lists);
-        log.last = Some(Arc::new(ListReading { began, answered }));
+        log.last = Some(Arc::new(ListRefresh { began, answered }));
         log.last.clone()
     }
 
@@ -263,9 +264,10 @@ impl RequestedName {
         match (self.listing, self.names.finding(&self.name)) {
             (NameListing::Unlisted, None) => {
                 self.record(Finding::AcceptedUnlisted { at });
-                let reading = self.reading.as_ref();
-                let has_lacked_it = reading
-                    .is_some_and(|reading| reading.answered.contains(&engine.address.authority));
+                let list_refresh = self.list_refresh.as_ref();
+                let has_lacked_it = list_refresh.is_some_and(|list_refresh| {
+                    list_refresh.answered.contains(&engine.address.authority)
+                });
                 if has_lacked_it
                     && engine.model.kind == EngineKind::Vllm
                     && let Ok(permit) = Arc::clone(&self.names.checks).try_acquire_owned()
@@ -301,7 +303,7 @@ impl RequestedName {
     fn engine_for_trial(&self) -> Option<Arc<Engine>> {
         let selection = self.names.fleet.snapshot().select(Some(&self.name)).ok()?;
         let numbered = selection.with_loaders.as_ref()?.engines.iter();
-        let mut engines = Vec::from_iter(numbered.map(|numbered| &numbered.engine));
+        let mut engines: Vec<_> = numbered.map(|numbered| &numbered.engine).collect();
         engines.retain(|engine| {
             let model = &engine.model;
             is_usable(engine) && model.served.is_some() && !model.has_adapter(&self.name)
@@ -376,13 +378,13 @@ mod tests {
     fn flood_of_names_causes_a_bounded_number_of_readings() {
         for (engines, expected) in [(4, 60 + 3), (1000, 6 + 3)] {
             let start = Instant::now();
-            let mut log = ReadingLog {
+            let mut log = RefreshLog {
                 paid_at: start,
                 last: None,
             };
             let arrivals = (0..=60_000).map(|ms| start + Duration::from_millis(ms));
-            let readings = arrivals.filter(|now| log.admit(*now, engines)).count();
-            assert_eq!(readings, expected, "{engines} engines");
+            let refreshes = arrivals.filter(|now| log.admit(*now, engines)).count();
+            assert_eq!(refreshes, expected, "{engines} engines");
         }
     }
 }

@@ -184,7 +184,7 @@ impl Pipeline {
         let mut prepared = PreparedPrompt {
             outcome: Coverage::Blind(BlindReason::NewCredential),
             tokens: MAX_OTHER_TOKENS.min(request.body_bytes as u64 / 4),
-            length: PromptLength::of_body(request),
+            length: PromptLength::from_body(request),
             caller: None,
             query: selection.model.clone().map(names),
             hashing: selection.model.as_ref().and_then(|model| {

@@ -104,7 +104,7 @@ impl Objectives {
         }
     }
 
-    fn priority_of(&self, name: &str) -> Option<i32> {
+    fn priority(&self, name: &str) -> Option<i32> {
         let configured = self.configured.get(name).copied();
         configured.or_else(|| self.of_cluster.read().get(name).copied())
     }
@@ -112,9 +112,7 @@ impl Objectives {
     pub(super) fn classify(&self, headers: &HeaderMap, author: HeaderAuthor) -> TrafficClass {
         let objective = first_value(headers, &OBJECTIVE_HEADERS);
         let objective = objective.and_then(|name| std::str::from_utf8(name).ok());
-        let mut priority = objective
-            .and_then(|name| self.priority_of(name))
-            .unwrap_or(0);
+        let mut priority = objective.and_then(|name| self.priority(name)).unwrap_or(0);
         let mut highest = self.highest_priority();
         if author == HeaderAuthor::EndUser {
             priority = priority.min(0);
@@ -122,7 +120,7 @@ impl Objectives {
         }
         TrafficClass {
             priority,
-            flow: flow_of_request(headers, author),
+            flow: request_flow(headers, author),
             is_outranked: priority < highest,
         }
     }
@@ -197,19 +195,19 @@ impl QueueOptions {
 }
 
 /// Derives a request's flow from the fairness id that a gateway set, or else from its API key.
-pub(crate) fn flow_of_request(headers: &HeaderMap, author: HeaderAuthor) -> FlowId {
+pub(crate) fn request_flow(headers: &HeaderMap, author: HeaderAuthor) -> FlowId {
     match (author, first_value(headers, &FAIRNESS_HEADERS)) {
-        (HeaderAuthor::Gateway, Some(id)) => flow_of("fairness id", id),
-        _ => flow_of_credential(headers),
+        (HeaderAuthor::Gateway, Some(id)) => flow_id("fairness id", id),
+        _ => credential_flow(headers),
     }
 }
 
 /// Derives a flow from a request's API key. An extra header or another spelling of `Bearer` does
 /// not create a new flow.
-pub(super) fn flow_of_credential(headers: &HeaderMap) -> FlowId {
+pub(super) fn credential_flow(headers: &HeaderMap) -> FlowId {
     let credential = first_value(headers, &CREDENTIAL_HEADERS).unwrap_or_default();
     let key = credential.rsplit(u8::is_ascii_whitespace).next();
-    flow_of("credential", key.unwrap_or_default())
+    flow_id("credential", key.unwrap_or_default())
 }
 
 /// Returns the first non-empty value among the headers in `names`.
@@ -221,7 +219,7 @@ fn first_value<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a [u8]> {
 }
 
 /// Hashes a name into a flow id that is the same on all replicas. Nodes see only the hash.
-fn flow_of(kind: &str, name: &[u8]) -> FlowId {
+fn flow_id(kind: &str, name: &[u8]) -> FlowId {
     let hash = Sha256::new()
         .chain_update(kind)
         .chain_update(name)

@@ -17,7 +17,7 @@ use super::conversations::Destination;
 use super::conversations::SessionId;
 use super::conversations::named_response;
 use super::model_names::RequestedName;
-use super::queueing::{HeaderAuthor, QueueOptions, TrafficClass, flow_of_credential};
+use super::queueing::{HeaderAuthor, QueueOptions, TrafficClass, credential_flow};
 use super::transfers::{PairCaller, suits_pull};
 use super::waking::wait_until_awake;
 use crate::fleet::Engine;
@@ -135,7 +135,10 @@ impl RequestHead<'_> {
         text: &impl Fn() -> Bytes,
         options: &TransferOptions,
     ) -> Result<ParsedBody, Refusal> {
-        let api_of_path = self.path.filter(|_| self.is_post()).and_then(Api::of_path);
+        let api_of_path = self
+            .path
+            .filter(|_| self.is_post())
+            .and_then(Api::from_path);
         let form_type = self.form_type();
         if api_of_path.is_none() && form_type.is_none() && !self.has_json() {
             return Ok(ParsedBody::default());
@@ -156,7 +159,7 @@ impl RequestHead<'_> {
         let api = if self.path.is_some() {
             api_of_path
         } else {
-            Api::of_body(&body)
+            Api::from_body(&body)
         };
         let demand = Demand::read(api, &body);
         Ok(ParsedBody {
@@ -221,7 +224,7 @@ impl ClientRequest {
         } else {
             ResponseForm::Whole
         };
-        let key = flow_of_credential(head.headers);
+        let key = credential_flow(head.headers);
         let status_rules = if pipeline.callers.is_known(key) {
             StatusRules::KnownKey
         } else {
@@ -250,7 +253,7 @@ impl ClientRequest {
             key,
             status_rules,
             session: SessionId::read(head.headers, body.as_ref()),
-            client: ClientName::of_user_agent(head.header("user-agent").unwrap_or_default()),
+            client: ClientName::from_user_agent(head.header("user-agent").unwrap_or_default()),
             requested_name: None,
             owner: None,
             record: head.record.clone(),
@@ -321,7 +324,7 @@ impl ClientRequest {
         if self.loses_logprobs_in_pair(engine) {
             return false;
         }
-        if self.pair_caller.proxy_of(engine).is_some() {
+        if self.pair_caller.engine_proxy(engine).is_some() {
             // InferNex's proxy has no other routes.
             return matches!(self.api, Ok(Api::Chat | Api::Completions));
         }
@@ -353,7 +356,7 @@ impl ClientRequest {
         let is_merged = self.api == Ok(Api::SglangGenerate)
             && self.response_form == ResponseForm::Whole
             && self.pair_caller != PairCaller::ProxyOrSidecar
-            && self.pair_caller.proxy_of(engine).is_none();
+            && self.pair_caller.engine_proxy(engine).is_none();
         self.demand.scores_prompt && engine.model.kind == EngineKind::Sglang && !is_merged
     }
 }

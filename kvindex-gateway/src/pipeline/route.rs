@@ -441,7 +441,7 @@ impl Routing<'_> {
             v1::BlindReason::NotIndexed => self.prompt.set_blind(BlindReason::NotIndexed),
             v1::BlindReason::Suspect => self.prompt.set_blind(BlindReason::Suspect),
         }
-        let Some(route) = self.route_of(response) else {
+        let Some(route) = self.resolve_route(response) else {
             reservation.cancel();
             if has_changed {
                 return Err(NoRoute::EngineLeft);
@@ -525,7 +525,7 @@ impl Routing<'_> {
     }
 
     /// Returns the rank that a node chose, if it is eligible.
-    fn rank_of(&self, chosen: &v1::ScheduledEngine) -> Option<&Rank> {
+    fn find_rank(&self, chosen: &v1::ScheduledEngine) -> Option<&Rank> {
         let fleet = &self.engines.fleet;
         // Also search by address: the node may learn which worker is at an address before this
         // replica does.
@@ -536,16 +536,19 @@ impl Routing<'_> {
 
     /// Converts a node's response to a route; `None` if the plan is invalid, or includes an
     /// ineligible engine.
-    fn route_of(&self, response: v1::ScheduleResponse) -> Option<Route> {
+    fn resolve_route(&self, response: v1::ScheduleResponse) -> Option<Route> {
         let reason = scheduler_reason(response.reason());
-        let steps = response.plan.into_iter().map(|step| self.step_of(step));
+        let steps = response
+            .plan
+            .into_iter()
+            .map(|step| self.resolve_step(step));
         let plan = Plan::from_steps(steps.collect::<Option<Vec<_>>>()?).ok()?;
-        let id_of = |target: &RouteTarget| Some(self.rank_of(&target.scheduled)?.id);
+        let id_of = |target: &RouteTarget| Some(self.find_rank(&target.scheduled)?.id);
         let local_plan = plan.as_ref().without_pull().filter_map(id_of)?;
         let fallbacks = response
             .fallbacks
             .iter()
-            .filter_map(|next| self.rank_of(next));
+            .filter_map(|next| self.find_rank(next));
         Some(Route {
             plan,
             local_plan,
@@ -557,20 +560,20 @@ impl Routing<'_> {
         })
     }
 
-    fn step_of(&self, step: v1::PlanStep) -> Option<Step<RouteTarget>> {
+    fn resolve_step(&self, step: v1::PlanStep) -> Option<Step<RouteTarget>> {
         let kind = step.kind();
         let scheduled = step.engine?;
         let step_at = match kind {
-            v1::StepKind::Pull => return self.pull_of(scheduled, step.pull?).map(Step::Pull),
+            v1::StepKind::Pull => return self.resolve_pull(scheduled, step.pull?).map(Step::Pull),
             v1::StepKind::Prefill => Step::Prefill,
             v1::StepKind::Decode => Step::Decode,
             v1::StepKind::Serve => Step::Serve,
             v1::StepKind::Unspecified => return None,
         };
-        Some(step_at(self.target(self.rank_of(&scheduled)?, scheduled)))
+        Some(step_at(self.target(self.find_rank(&scheduled)?, scheduled)))
     }
 
-    fn pull_of(
+    fn resolve_pull(
         &self,
         scheduled: v1::ScheduledEngine,
         pull: v1::PullSource,

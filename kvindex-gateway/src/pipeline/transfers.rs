@@ -34,7 +34,7 @@ pub(crate) enum PairCaller {
 
 impl PairCaller {
     /// Returns the `host:port` of the proxy that calls the pairs of this engine.
-    pub(super) fn proxy_of(self, engine: &Engine) -> Option<&str> {
+    pub(super) fn engine_proxy(self, engine: &Engine) -> Option<&str> {
         match self {
             Self::ProxyOrRouter | Self::ProxyOrSidecar => engine.proxy.as_deref(),
             Self::Router => None,
@@ -44,7 +44,7 @@ impl PairCaller {
     /// Returns the `host:port` of the proxy that receives the request instead of the plan's
     /// engines.
     pub(crate) fn proxy(self, plan: &Plan<RouteTarget>) -> Option<&str> {
-        self.proxy_of(&plan.decoder()?.engine)
+        self.engine_proxy(&plan.decoder()?.engine)
     }
 
     /// Returns true if the router or the gateway calls each engine of the plan directly. Otherwise
@@ -60,7 +60,7 @@ impl PairCaller {
         if has_pairs
             && engines
                 .engines()
-                .any(|engine| self.proxy_of(engine).is_some())
+                .any(|engine| self.engine_proxy(engine).is_some())
         {
             return false;
         }

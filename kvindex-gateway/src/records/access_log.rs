@@ -142,14 +142,18 @@ impl RequestRecord {
 
     /// Begins the request's span, within the trace that its headers name.
     pub(crate) fn begin_span(&self, headers: &HeaderMap) {
-        let begin = || trace::span_of("route", Transport::Http, headers);
+        let begin = || trace::call_span("route", Transport::Http, headers);
         self.0.span.get_or_init(begin);
     }
 
     /// Returns the headers that make another server's span a child of the request's; empty if
     /// traces are off.
     pub(crate) fn trace_headers(&self) -> HeaderMap {
-        self.0.span.get().map(trace::headers_of).unwrap_or_default()
+        self.0
+            .span
+            .get()
+            .map(trace::propagation_headers)
+            .unwrap_or_default()
     }
 
     /// Records the request's API and model name.

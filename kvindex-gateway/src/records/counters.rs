@@ -120,7 +120,7 @@ impl GatewayStatus {
         self.ended.metrics.register(&mut registry);
         registry.register(
             "lost_reports",
-            "Requests that no node was told about, and that the nodes' screens therefore lack",
+            "Requests that were reported to no node, and that the nodes' screens therefore lack",
             ConstCounter::new(self.ended.reports.lost_reports()),
         );
         for (name, help, counts) in [

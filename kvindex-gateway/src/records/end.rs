@@ -52,10 +52,10 @@ pub(crate) enum StatusRules {
 impl StatusRules {
     /// Classifies a status; `None` for a success, or for an error that only the request can have
     /// caused.
-    fn failure_of(self, status: StatusCode) -> Option<Failure> {
+    fn classify(self, status: StatusCode) -> Option<Failure> {
         let is_error = status.is_client_error() || status.is_server_error();
         let is_rejection = is_error && self != Self::Pinned;
-        Failure::of_status(status.as_u16()).or(is_rejection.then_some(Failure::Rejected))
+        Failure::from_status(status.as_u16()).or(is_rejection.then_some(Failure::Rejected))
     }
 
     /// Returns the failure for `status` if the router may retry on another engine.
@@ -63,7 +63,7 @@ impl StatusRules {
         if self == Self::UnknownKey && is_about_key(status) {
             return None;
         }
-        self.failure_of(status)
+        self.classify(status)
     }
 }
 
@@ -73,15 +73,15 @@ pub(crate) fn is_about_key(status: StatusCode) -> bool {
 
 impl RequestEnd {
     /// Classifies an engine's error status.
-    pub(crate) fn of_engine_error(status: StatusCode, rules: StatusRules) -> Self {
-        match rules.failure_of(status) {
+    pub(crate) fn from_engine_error(status: StatusCode, rules: StatusRules) -> Self {
+        match rules.classify(status) {
             None => Self::EngineRefused(None),
-            failure => Self::of_failure(failure),
+            failure => Self::from_failure(failure),
         }
     }
 
     /// Classifies a failed attempt.
-    pub(crate) fn of_failure(failure: Option<Failure>) -> Self {
+    pub(crate) fn from_failure(failure: Option<Failure>) -> Self {
         match failure {
             Some(Failure::Rejected) => Self::EngineRefused(failure),
             _ => Self::EngineFailed(failure),

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::RequestEnd;
 use super::access_log::RequestFacts;
-use super::traffic::result_of;
+use super::traffic::request_result;
 
 /// Maximum number of models with their own series, about 50 each. Series remain after their model
 /// is removed.
@@ -93,7 +93,7 @@ impl ResponseMetrics {
             Some(_) => "invalid".to_owned(),
             None => "none".to_owned(),
         };
-        let result = result_of(facts, end).map_or(OTHER_REQUESTS, RequestResult::name);
+        let result = request_result(facts, end).map_or(OTHER_REQUESTS, RequestResult::name);
         let labels = [
             ("model", model),
             ("status", status),

@@ -68,7 +68,7 @@ impl PickRecord {
         }
         let steps = self.plan.steps();
         let texts = steps.map(|step| format!("{} {}", step.name(), step.engine()));
-        Some(Vec::from_iter(texts).join(", "))
+        Some(texts.into_iter().collect::<Vec<_>>().join(", "))
     }
 
     /// Returns the number of tokens that the plan pulls, if it has a pull.

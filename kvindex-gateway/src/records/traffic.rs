@@ -21,7 +21,7 @@ impl ResultReports {
     }
 
     pub(super) fn count(&self, facts: &mut RequestFacts, end: RequestEnd) {
-        if let Some(result) = result_of(facts, end) {
+        if let Some(result) = request_result(facts, end) {
             self.client.report(finished_request(facts, result));
         }
     }
@@ -36,7 +36,7 @@ impl ResultReports {
 ///
 /// A request counts if it runs inference, or was refused before that was known. Requests for model
 /// lists or a favicon would only dilute the statistics.
-pub(super) fn result_of(facts: &RequestFacts, end: RequestEnd) -> Option<RequestResult> {
+pub(super) fn request_result(facts: &RequestFacts, end: RequestEnd) -> Option<RequestResult> {
     let may_compute = match end {
         RequestEnd::Refused(reason) => facts.computes || reason != RefusalReason::OtherRoute,
         _ => facts.computes,

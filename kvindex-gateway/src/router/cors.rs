@@ -54,7 +54,10 @@ impl FromStr for AllowedOrigins {
             "none" => return Ok(Self::Listed(Vec::new())),
             _ => {}
         }
-        let origins = Vec::from_iter(text.split(',').map(|origin| origin.trim().to_owned()));
+        let origins: Vec<_> = text
+            .split(',')
+            .map(|origin| origin.trim().to_owned())
+            .collect();
         let is_origin = |origin: &String| {
             let host = origin.split_once("://").map_or("", |(_, host)| host);
             !host.is_empty() && !host.contains(['/', '*'])
@@ -177,7 +180,7 @@ fn remove_cors_headers(headers: &mut HeaderMap) {
     let names = headers
         .keys()
         .filter(|name| name.as_str().starts_with("access-control-"));
-    let names = Vec::from_iter(names.cloned());
+    let names: Vec<_> = names.cloned().collect();
     for name in names {
         headers.remove(name);
     }

@@ -29,7 +29,7 @@ pub(super) enum ErrorForm {
 }
 
 impl ErrorForm {
-    pub(super) fn of_path(path: &str) -> Self {
+    pub(super) fn from_path(path: &str) -> Self {
         // Match by prefix, because a stored response can be streamed too.
         if path.starts_with(Api::Responses.path()) {
             Self::Responses

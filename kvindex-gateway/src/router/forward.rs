@@ -105,7 +105,7 @@ impl AttemptError {
     }
 
     /// Attributes this error to a proxy, so that no engine is blamed.
-    fn of_proxy(self, is_proxy_unusable: bool) -> Self {
+    fn attribute_to_proxy(self, is_proxy_unusable: bool) -> Self {
         Self {
             failure: None,
             is_proxy_unusable,
@@ -177,12 +177,12 @@ impl Forwarding<'_> {
             // InferNex's proxy refuses an engine that it has not discovered yet, which takes it
             // 10 s by default.
             Ok(response) if response.status() == StatusCode::BAD_REQUEST => {
-                Err(AttemptError::answered(None, response).of_proxy(true))
+                Err(AttemptError::answered(None, response).attribute_to_proxy(true))
             }
             Ok(response) => Ok(response),
             Err(error) => {
                 let is_down = error.failure == Some(Failure::NotSent);
-                Err(error.of_proxy(is_down))
+                Err(error.attribute_to_proxy(is_down))
             }
         }
     }

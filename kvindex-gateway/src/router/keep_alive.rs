@@ -176,14 +176,14 @@ async fn continuation(response: Response, error_form: Option<ErrorForm>) -> Body
         return response.into_body();
     }
     match error_form {
-        Some(form) => Body::from(form.event(&error_of(response).await, 0)),
+        Some(form) => Body::from(form.event(&extract_error(response).await, 0)),
         None => Body::from_stream(stream::once(async { Err::<Bytes, _>(break_off().await) })),
     }
 }
 
 /// Extracts the object that contains `message` from an error response. All engines except SGLang
 /// nest it under `error`.
-async fn error_of(response: Response) -> Value {
+async fn extract_error(response: Response) -> Value {
     let status = response.status();
     let body = to_bytes(response.into_body(), MAX_ERROR_BYTES).await;
     let body: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();

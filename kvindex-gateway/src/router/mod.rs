@@ -36,7 +36,7 @@ use crate::models::{MODELS_PATH, ModelAnswer, ModelCatalog, ModelQuery};
 use crate::paths;
 use crate::pipeline::{
     ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, PairCaller, Pipeline,
-    PreparedPrompt, RequestHead, Route, flow_of_request,
+    PreparedPrompt, RequestHead, Route, request_flow,
 };
 use crate::records::{REQUEST_ID, RequestRecord};
 use crate::refusal::{Refusal, RefusalReason};
@@ -240,7 +240,7 @@ impl Router {
         paths::check_plain(parts.uri.path())?;
         let mut headers = headers_for_engine(&parts.headers);
         let author = self.header_author();
-        let flow = flow_of_request(&headers, author);
+        let flow = request_flow(&headers, author);
         let body = accept_body(body, flow, downstream.lease).await?;
         if paths::is_unprotected(parts.uri.path())
             && self.pipeline.callers.lacks_accepted_key(&headers)
@@ -299,8 +299,8 @@ impl Router {
     /// Returns the model list, or one model card. The memory budget counts the request as accepted
     /// while the engines are queried.
     async fn list_models(&self, head: &Parts, lease: &Lease) -> Result<ModelAnswer, Refusal> {
-        lease.accept(flow_of_request(&head.headers, self.header_author()), 0)?;
-        let query = ModelQuery::of_path(head.uri.path()).unwrap_or(ModelQuery::List);
+        lease.accept(request_flow(&head.headers, self.header_author()), 0)?;
+        let query = ModelQuery::from_path(head.uri.path()).unwrap_or(ModelQuery::List);
         let answer = self.models.answer(&query, &head.headers).await;
         // Make the response evictable if the client does not read it: a model list can be large,
         // and cost no inference.
@@ -330,7 +330,7 @@ async fn forward_request(
     request: Request,
 ) -> Response {
     let record = begin_record(&router, &lease, &request);
-    let error_form = ErrorForm::of_path(request.uri().path());
+    let error_form = ErrorForm::from_path(request.uri().path());
     let keep_alive = KeepAlive::default();
     let early = keep_alive.early_response(error_form);
     let answer_record = record.clone();

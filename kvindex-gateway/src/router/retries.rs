@@ -78,7 +78,9 @@ impl Router {
                 if is_unknown_model && let Some(refusal) = self.fleet().refusal_while_loading() {
                     return Err(refusal);
                 }
-                downstream.record.end(RequestEnd::of_failure(error.failure));
+                downstream
+                    .record
+                    .end(RequestEnd::from_failure(error.failure));
                 return Ok(*error.response);
             };
             if failed.error.failure == Some(Failure::Rejected) {
@@ -350,5 +352,5 @@ fn end_failed_attempt(
     if let Some(status) = error.engine_status {
         flight.on_failed_status(status);
     }
-    flight.end_attempt(RequestEnd::of_failure(error.failure), is_body_kept);
+    flight.end_attempt(RequestEnd::from_failure(error.failure), is_body_kept);
 }

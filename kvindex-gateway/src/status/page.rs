@@ -36,7 +36,7 @@ fn notices(pipeline: &Pipeline) -> String {
     let lost = pipeline.status.ended.reports.lost_reports();
     if lost > 0 {
         html += &format!(
-            "<p class=\"notice warn\">Requests since the start that no node was told about: {lost}. The status page \
+            "<p class=\"notice warn\">Requests since the start that were reported to no node: {lost}. The status page \
              lacks them.</p>"
         );
     }

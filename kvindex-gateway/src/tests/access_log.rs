@@ -27,7 +27,7 @@ fn series(rig: &Rig, name: &str) -> Vec<String> {
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
     let prefix = format!("kvindex_{:?}_{name}", rig.front).to_lowercase();
     let lines = text.lines().filter_map(|line| line.strip_prefix(&prefix));
-    let mut lines = Vec::from_iter(lines.map(str::to_owned));
+    let mut lines: Vec<_> = lines.map(str::to_owned).collect();
     lines.sort();
     lines
 }

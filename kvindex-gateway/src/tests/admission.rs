@@ -76,7 +76,11 @@ async fn request_without_room_gets_429_and_is_not_sent() {
             (429, "1"),
             "{front:?}"
         );
-        assert!(reply.text().contains("no room"), "{}", reply.text());
+        assert!(
+            reply.text().contains("no free capacity"),
+            "{}",
+            reply.text()
+        );
         let sent = rig.engines[0].prompts();
         assert!(sent.iter().all(|request| request.json()["prompt"] != long));
     };

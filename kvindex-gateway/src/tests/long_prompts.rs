@@ -40,13 +40,12 @@ fn document() -> String {
 fn conversation(name: usize, turns: usize) -> Value {
     let message =
         |(role, text)| json!({"role": role, "content": format!("{name} {text} ").repeat(300)});
-    let messages = Vec::from_iter(
-        ["user", "assistant"]
-            .into_iter()
-            .cycle()
-            .zip(0..2 * turns - 1)
-            .map(message),
-    );
+    let messages: Vec<_> = ["user", "assistant"]
+        .into_iter()
+        .cycle()
+        .zip(0..2 * turns - 1)
+        .map(message)
+        .collect();
     json!({"model": "m", "system": "Help.", "messages": messages})
 }
 
@@ -192,7 +191,11 @@ async fn replicas_agree_on_conversations_that_cannot_be_rendered() {
                 );
             }
         }
-        assert_eq!(BTreeSet::from_iter(first_turns).len(), 2, "{front:?}");
+        assert_eq!(
+            first_turns.into_iter().collect::<BTreeSet<_>>().len(),
+            2,
+            "{front:?}"
+        );
     }
 }
 

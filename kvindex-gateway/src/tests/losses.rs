@@ -73,7 +73,11 @@ async fn changed_tool_and_eviction_are_ranked_with_the_engines_counts() {
             .iter()
             .map(|loss| (loss.cause().name(), loss.tokens));
         let expected = [("evicted", 16_032), ("tools_changed", 8016)];
-        assert_eq!(Vec::from_iter(causes), expected, "{front:?}");
+        assert_eq!(
+            causes.into_iter().collect::<Vec<_>>(),
+            expected,
+            "{front:?}"
+        );
         assert_eq!(
             hits.losses[1].sources[0].message,
             "`tools[2]` changed in 1 request of opencode: 8,016 tokens computed again"

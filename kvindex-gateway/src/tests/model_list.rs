@@ -187,11 +187,14 @@ async fn calls_grow_neither_with_the_requests_nor_with_the_fleet() {
     const SAMPLE: usize = 17;
     const REQUESTS: usize = 200;
     let rig = Rig::start(Front::Router, gateway_options()).await;
-    let further = Vec::from_iter((2..ENGINES).map(|_| ScriptedEngine::without_routes()));
+    let further: Vec<_> = (2..ENGINES)
+        .map(|_| ScriptedEngine::without_routes())
+        .collect();
     let own = rig.engines.iter().map(|worker| &worker.engine);
     let engines = own.chain(&further);
-    let counters =
-        Vec::from_iter(engines.map(|engine| guard(engine, "Bearer m", &[card("m", 4096)])));
+    let counters: Vec<_> = engines
+        .map(|engine| guard(engine, "Bearer m", &[card("m", 4096)]))
+        .collect();
     for engine in &further {
         register(&rig, "m", engine.address().to_string()).await;
     }
@@ -213,7 +216,9 @@ async fn calls_grow_neither_with_the_requests_nor_with_the_fleet() {
     let calls = take_calls();
     assert!(calls <= SAMPLE * seconds(), "{calls} calls for one key");
 
-    let keys = Vec::from_iter((0..REQUESTS).map(|number| format!("Bearer {number}")));
+    let keys: Vec<_> = (0..REQUESTS)
+        .map(|number| format!("Bearer {number}"))
+        .collect();
     join_all(keys.iter().map(|key| get(&rig, MODELS_PATH, key))).await;
     let calls = take_calls();
     assert!(

@@ -70,7 +70,7 @@ fn answer(cached: u64) -> Value {
 }
 
 fn request() -> Value {
-    json!({"model": "m", "prompt": Vec::from_iter(0..PROMPT_TOKENS)})
+    json!({"model": "m", "prompt": (0..PROMPT_TOKENS).collect::<Vec<_>>()})
 }
 
 async fn send(rig: &Rig) -> Response {
@@ -316,7 +316,7 @@ async fn assert_only_faulty_half_is_replaced(
     let plan = reply.header("x-kvindex-plan");
     assert!(plan.contains(&only.address().to_string()), "{case}: {plan}");
     let tried = engines.iter().map(|engine| bodies(engine).len());
-    assert_eq!(Vec::from_iter(tried), [1, 1], "{case}");
+    assert_eq!(tried.into_iter().collect::<Vec<_>>(), [1, 1], "{case}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -145,7 +145,7 @@ async fn cache_does_not_steer_a_refused_credential() {
                         .to_owned(),
                 );
             }
-            Vec::from_iter(engines)
+            engines.into_iter().collect::<Vec<_>>()
         };
         let calls = rig.tokenize_calls();
         assert_eq!(

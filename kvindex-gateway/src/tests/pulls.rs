@@ -39,7 +39,7 @@ impl Peers {
         let rig = Rig::without_engines(front, options).await;
         let source = add(&rig, "source", SOURCE_PORT, "v1").await;
         let puller = add(&rig, "puller", 5720, "v1").await;
-        let hashes = Vec::from_iter(1..=u64::from(PROMPT_TOKENS / 16));
+        let hashes: Vec<_> = (1..=u64::from(PROMPT_TOKENS / 16)).collect();
         let stored = Event::stored(&hashes, &prompt());
         source.events().publish(&[stored.clone(), stored.on("CPU")]);
         rig.client.drain("source").await.unwrap();
@@ -130,13 +130,13 @@ fn answer(cached: u32) -> Json<Value> {
 }
 
 fn prompt() -> Vec<u32> {
-    Vec::from_iter(1..=PROMPT_TOKENS)
+    (1..=PROMPT_TOKENS).collect::<Vec<_>>()
 }
 
 /// Returns a request for the prompt and one more token. The field `user` tells it from probes and
 /// the node's requests.
 fn request() -> Value {
-    json!({"model": "llama", "prompt": Vec::from_iter(1..=PROMPT_TOKENS + 1), "user": "client"})
+    json!({"model": "llama", "prompt": (1..=PROMPT_TOKENS + 1).collect::<Vec<_>>(), "user": "client"})
 }
 
 fn bodies(engine: &ScriptedEngine) -> Vec<Value> {
@@ -259,7 +259,7 @@ async fn error_of_a_pull_is_retried_without_it_even_at_the_only_engine() {
         }
     });
     assert_eq!(peers.rig.post(KEY, &request()).await.status, 200);
-    let ports = Vec::from_iter(bodies(&peers.puller).iter().map(source_port));
+    let ports: Vec<_> = bodies(&peers.puller).iter().map(source_port).collect();
     assert_eq!(ports, [Some(u64::from(SOURCE_PORT)), None]);
     peers.wait_for_failed_pull().await;
 }
@@ -278,7 +278,7 @@ async fn waiting_for_a_source_is_no_evidence_against_the_engine() {
         let open = engines
             .iter()
             .flat_map(|engine| engine.state.open_attempts());
-        Vec::from_iter(open.map(|attempt| attempt.work.blame))
+        open.map(|attempt| attempt.work.blame).collect::<Vec<_>>()
     };
     tokio::select! {
         reply = peers.rig.post(KEY, &request) => panic!("{reply:?}"),

@@ -63,7 +63,7 @@ async fn conversations_that_begin_alike_are_spread_and_stay_at_any_replica() {
     for front in FRONTS {
         let mut rig = Rig::start(front, gateway_options()).await;
         let first = take_turns(&rig, 1).await;
-        assert_eq!(BTreeSet::from_iter(&first).len(), 2, "{front:?}");
+        assert_eq!(first.iter().collect::<BTreeSet<_>>().len(), 2, "{front:?}");
         for turn in 2..=3 {
             rig.use_new_front().await;
             assert_eq!(take_turns(&rig, turn).await, first, "{front:?}");
@@ -81,7 +81,7 @@ async fn replicas_agree_on_a_session_without_a_node() {
         let _port = rig.index.take().unwrap().stop().await;
 
         let first = take_turns(&rig, 1).await;
-        assert_eq!(BTreeSet::from_iter(&first).len(), 2, "{front:?}");
+        assert_eq!(first.iter().collect::<BTreeSet<_>>().len(), 2, "{front:?}");
         rig.address = other_address;
         rig.fleet = other_fleet;
         assert_eq!(take_turns(&rig, 2).await, first, "{front:?}");

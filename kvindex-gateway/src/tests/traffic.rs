@@ -63,7 +63,7 @@ async fn every_policy_is_measured_alike() {
             let measured = (figures.hit_rate, figures.ttft_requests, figures.error_rate);
             assert_eq!(measured, (Some(0.75), 6, Some(0.0)), "{front:?} {policy:?}");
             if policy == Policy::RoundRobin {
-                let requests = Vec::from_iter(model.engines.iter().map(|engine| engine.requests));
+                let requests: Vec<_> = model.engines.iter().map(|engine| engine.requests).collect();
                 assert_eq!(requests, [3, 3], "{front:?}");
             }
         }
@@ -123,7 +123,7 @@ async fn replica_page_works_without_a_node_and_has_no_second_hit_rate() {
         tokio::spawn(admin.serve(listener, std::future::pending()));
         let page = wait::until("the page has the lost report", async || {
             let page = http::Request::get(&url).send().await.text();
-            wait::satisfies(page, |page| page.contains("no node was told about: 1."))
+            wait::satisfies(page, |page| page.contains("reported to no node: 1."))
         })
         .await;
         let (_, body) = page.split_once("<main>").unwrap();

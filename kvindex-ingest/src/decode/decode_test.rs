@@ -520,7 +520,7 @@ proptest! {
     #[test]
     fn mutated_real_payloads_never_panic(bytes in mutated()) {
         if let Ok(decoded) = decode(&bytes) {
-            prop_assert!(crate::internal::blocks_of(&decoded.batch) <= bytes.len());
+            prop_assert!(crate::internal::count_changed_blocks(&decoded.batch) <= bytes.len());
         }
     }
 }

@@ -31,7 +31,7 @@ enum EventType {
 }
 
 impl EventType {
-    fn of(name: &str) -> Self {
+    fn from_name(name: &str) -> Self {
         match name {
             "BlockStored" => Self::Stored,
             "BlockRemoved" => Self::Removed,
@@ -42,7 +42,7 @@ impl EventType {
 
     /// Parses an event type of the indexer standard (Mooncake RFC 1527), which Mooncake's store
     /// sends in addition to the engines' own types or instead of them.
-    fn of_standard(word: &str) -> Option<Self> {
+    fn from_standard_name(word: &str) -> Option<Self> {
         match word {
             "stored" => Some(Self::Stored),
             "removed" => Some(Self::Removed),
@@ -128,7 +128,7 @@ fn read_array<'a>(
     let Some(name) = reader.text("type")? else {
         return Err(reader.wrong_kind("type", "text"));
     };
-    let tag = EventType::of(name);
+    let tag = EventType::from_name(name);
     let names: &[&str] = match tag {
         EventType::Stored => &STORED_FIELDS,
         EventType::Removed => &REMOVED_FIELDS,
@@ -167,12 +167,12 @@ fn read_map<'a>(
             name = reader
                 .text("type")?
                 .ok_or_else(|| reader.wrong_kind("type", "text"))?;
-            tag = Some(EventType::of(name));
+            tag = Some(EventType::from_name(name));
         } else if key == "event_type" {
             let word = optional_text(reader, "event_type")?.unwrap_or_default();
             fields.is_standard = true;
             name = if tag.is_none() { word } else { name };
-            tag = tag.or_else(|| EventType::of_standard(word));
+            tag = tag.or_else(|| EventType::from_standard_name(word));
         } else if tag == Some(EventType::Unknown) {
             // Fields of unknown events are not decoded, so that they cannot make the event
             // malformed.

@@ -197,7 +197,7 @@ fn rank(reader: &mut MsgpackReader<'_>) -> Result<Option<DpRank>, DecodeError> {
 
 /// Returns the data-parallel rank of a batch, or `None` if it has none or cannot be read. Skips the
 /// events.
-pub(super) fn rank_of(payload: &[u8]) -> Option<DpRank> {
+pub(super) fn parse_rank(payload: &[u8]) -> Option<DpRank> {
     let mut reader = MsgpackReader::new(payload);
     if reader.array("batch").ok()?? < 3 {
         return None;

@@ -7,7 +7,7 @@ use kvindex_core::ids::Group;
 use kvindex_core::{BlockRemoved, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Tier};
 use serde_json::Value;
 
-use super::{DecodedBatch, decode, rank_of};
+use super::{DecodedBatch, decode, parse_rank};
 
 /// Returns the schemas, each with the releases that share it and their samples.
 pub(super) fn schemas() -> Vec<Value> {
@@ -234,7 +234,7 @@ fn every_release_decodes_to_the_expected_events() {
             let payload = from_hex(vector["hex"].as_str().unwrap());
             let decoded = decode(&payload).unwrap();
             assert_eq!(
-                rank_of(&payload),
+                parse_rank(&payload),
                 decoded.batch.dp_rank,
                 "{}",
                 vector["name"]

@@ -7,7 +7,7 @@ use kvindex_core::ids::NameError;
 use kvindex_core::internal::mirror::HashProfile;
 use kvindex_core::limits::MAX_DP_RANKS;
 use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
-use kvindex_net::Endpoint;
+use kvindex_net::{Endpoint, InvalidEndpoint};
 
 use super::error::FleetError;
 use crate::subscription::Subscription;
@@ -167,7 +167,7 @@ impl Engine {
         let mut endpoint_keys = BTreeSet::new();
         let mut replay_keys = BTreeSet::new();
         for rank in (0..self.ranks).map(DpRank) {
-            let (events, replay) = self.endpoints_of(rank).map_err(invalid)?;
+            let (events, replay) = self.rank_endpoints(rank).map_err(invalid)?;
             endpoint_keys.insert(events.dedup_key());
             let mut subscription = Subscription::new(&worker, events.to_string()).with_rank(rank);
             if let Some(replay) = replay {
@@ -217,12 +217,12 @@ impl Engine {
     }
 
     /// Returns the endpoint and the replay endpoint of a rank.
-    fn endpoints_of(&self, rank: DpRank) -> Result<(Endpoint, Option<Endpoint>), String> {
+    fn rank_endpoints(&self, rank: DpRank) -> Result<(Endpoint, Option<Endpoint>), String> {
         let (sockets, port_offset) = match self.placed_ranks.get(&rank) {
             Some(sockets) => (sockets, 0),
             None => (&self.first_rank, rank.0),
         };
-        let of_rank = |field: &str, parsed: Result<Endpoint, String>| {
+        let for_rank = |field: &str, parsed: Result<Endpoint, InvalidEndpoint>| {
             let endpoint = parsed.map_err(|problem| format!("{field}: {problem}"))?;
             if port_offset > 0 && matches!(endpoint, Endpoint::Local(_)) {
                 return Err(format!(
@@ -233,9 +233,9 @@ impl Engine {
                 .for_rank(port_offset)
                 .map_err(|problem| format!("{field}: {problem}"))
         };
-        let events = of_rank("endpoint", Endpoint::parse(&sockets.events))?;
+        let events = for_rank("endpoint", Endpoint::parse(&sockets.events))?;
         let replay = match &sockets.replay {
-            Some(text) => Some(of_rank("replay endpoint", Endpoint::parse_replay(text))?),
+            Some(text) => Some(for_rank("replay endpoint", Endpoint::parse_replay(text))?),
             None => None,
         };
         Ok((events, replay))
@@ -267,6 +267,6 @@ mod tests {
             (1, "tcp://one:5558", Some("tcp://one:6591")),
             (2, "tcp://two:7000", None),
         ];
-        assert_eq!(Vec::from_iter(sockets), expected);
+        assert_eq!(sockets.into_iter().collect::<Vec<_>>(), expected);
     }
 }

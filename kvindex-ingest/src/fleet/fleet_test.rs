@@ -63,7 +63,7 @@ async fn until_best(fleet: &FleetIndex, tokens: usize, state: TrustState) -> Tru
 async fn until_unready(fleet: &FleetIndex, causes: &[UnreadyCause]) -> NotReady {
     wait::until(format!("the causes are {causes:?}"), async || {
         let error = fleet.wait_until_ready(Duration::ZERO).await.unwrap_err();
-        let seen = Vec::from_iter(error.streams.iter().map(|stream| stream.cause));
+        let seen: Vec<_> = error.streams.iter().map(|stream| stream.cause).collect();
         wait::satisfies(error, |_| seen == causes)
     })
     .await
@@ -141,7 +141,11 @@ async fn engines_that_have_published_nothing_are_ready_with_and_without_a_replay
 
     fleet.wait_until_ready(wait::TIMEOUT).await.unwrap();
     wait::until("both are pending", async || {
-        let reasons = Vec::from_iter(fleet.streams().iter().map(|(_, trust)| trust.reason));
+        let reasons: Vec<_> = fleet
+            .streams()
+            .iter()
+            .map(|(_, trust)| trust.reason)
+            .collect();
         wait::equal(reasons, [Some(TrustReason::NothingAnnounced); 2])
     })
     .await;
@@ -181,7 +185,11 @@ async fn each_rank_has_its_own_match_and_trust() {
         DpRank(1)
     );
     wait::until("only the second rank is live", async || {
-        let states = Vec::from_iter(fleet.streams().iter().map(|(_, trust)| trust.state));
+        let states: Vec<_> = fleet
+            .streams()
+            .iter()
+            .map(|(_, trust)| trust.state)
+            .collect();
         wait::equal(states, [TrustState::Pending, TrustState::Live])
     })
     .await;
@@ -330,8 +338,8 @@ async fn index_returns_below_its_cap_and_the_evicted_stream_says_so() {
     // Each block takes at least its two hashes of 8 bytes, so these exceed the cap.
     let batches = (CAP / 16) as u32 / BLOCKS_PER_BATCH + 1;
     for batch in 0..batches {
-        let tokens = Vec::from_iter(batch * BLOCKS_PER_BATCH..(batch + 1) * BLOCKS_PER_BATCH);
-        let hashes = Vec::from_iter(tokens.iter().map(|token| u64::from(*token) + 1));
+        let tokens: Vec<_> = (batch * BLOCKS_PER_BATCH..(batch + 1) * BLOCKS_PER_BATCH).collect();
+        let hashes: Vec<_> = tokens.iter().map(|token| u64::from(*token) + 1).collect();
         events.publish(&[Event::stored(&hashes, &tokens)]);
     }
 

@@ -316,7 +316,7 @@ impl FleetIndex {
         let mut unready = Vec::new();
         waiting.retain(|subscription| {
             let status = self.members.ingest.status(&subscription.stream);
-            let found = status.and_then(|status| UnreadyStream::of(subscription, &status));
+            let found = status.and_then(|status| UnreadyStream::from_status(subscription, &status));
             let is_unready = found.is_some();
             unready.extend(found);
             is_unready

@@ -56,7 +56,7 @@ pub enum UnreadyCause {
 
 impl UnreadyStream {
     /// Returns why a stream is not ready; `None` if it is.
-    pub(super) fn of(subscription: &Subscription, status: &StreamStatus) -> Option<Self> {
+    pub(super) fn from_status(subscription: &Subscription, status: &StreamStatus) -> Option<Self> {
         let mut endpoint = &subscription.endpoint;
         let cause = if status.halted {
             UnreadyCause::Halted

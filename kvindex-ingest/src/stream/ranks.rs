@@ -5,7 +5,7 @@
 use kvindex_core::DpRank;
 
 use super::StreamTask;
-use crate::decode::rank_of;
+use crate::decode::parse_rank;
 use crate::warnings::Warning;
 
 /// The rank that a stream follows: the first one received, until the stream's own rank is received.
@@ -74,7 +74,7 @@ impl RankFilter {
         {
             return SourceRank::Followed;
         }
-        let Some(named) = rank_of(payload) else {
+        let Some(named) = parse_rank(payload) else {
             return SourceRank::Followed;
         };
         match self.followed {

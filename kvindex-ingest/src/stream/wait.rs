@@ -75,7 +75,7 @@ impl StreamTask {
             if tick_ms > now_ms {
                 // Sleep until an absolute time. Relative timers would be rounded to different
                 // milliseconds for different streams.
-                sleep_until(self.shared.clock.instant_of(tick_ms)).await;
+                sleep_until(self.shared.clock.instant_at(tick_ms)).await;
             }
         }
     }

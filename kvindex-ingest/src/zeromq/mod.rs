@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
-use kvindex_net::{Endpoint, Host};
+use kvindex_net::{Endpoint, Host, InvalidEndpoint};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -152,11 +152,13 @@ fn check_text(field: &'static str, text: &str) -> Result<(), IngestError> {
 fn check_endpoint(
     field: &'static str,
     endpoint: &str,
-    parse: impl Fn(&str) -> Result<Endpoint, String>,
+    parse: impl Fn(&str) -> Result<Endpoint, InvalidEndpoint>,
 ) -> Result<Endpoint, IngestError> {
     check_text(field, endpoint)?;
-    let parsed =
-        parse(endpoint).map_err(|message| IngestError::UnsupportedEndpoint { field, message })?;
+    let parsed = parse(endpoint).map_err(|error| IngestError::UnsupportedEndpoint {
+        field,
+        message: error.to_string(),
+    })?;
     match &parsed {
         Endpoint::Tcp { host, .. } if Host::parse(host).is_err() => {
             Err(bad_endpoint(field, endpoint, zmq::Error::EINVAL))

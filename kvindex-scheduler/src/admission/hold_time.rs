@@ -25,9 +25,9 @@ const FIRST_CLASS_SECONDS: f64 = 0.25;
 /// Upper bound of the last idle time class.
 pub(super) const MAX_HOLD_TIME: Duration = Duration::from_secs(128);
 /// Time constant of the exponentially decaying costs and gains.
-const MEMORY: Duration = Duration::from_secs(180);
+const DECAY_TIME: Duration = Duration::from_secs(180);
 /// Time constant of the moving average (EWMA) of running tokens.
-const RUNNING_MEMORY: Duration = Duration::from_secs(30);
+const RUNNING_DECAY_TIME: Duration = Duration::from_secs(30);
 /// Multiplier for the gain, because a prefill also stalls the requests that arrive while it runs.
 const STALL_WEIGHT: f64 = 2.0;
 /// Fixed cost of holding any requests, per running token and second: part of the cache stays
@@ -61,24 +61,24 @@ impl HoldTime {
     /// Records that a context of `tokens` was idle during the last `elapsed`. `idle_time` is its
     /// total idle time so far.
     pub(super) fn record_idle(&mut self, idle_time: Duration, tokens: u64, elapsed: Duration) {
-        self.classes[class_of(idle_time)].idle_token_seconds +=
+        self.classes[class_index(idle_time)].idle_token_seconds +=
             tokens as f64 * elapsed.as_secs_f64();
     }
 
     /// Records that a context's next turn arrived after `idle_time`. Recomputing the context would
     /// take `prefill_seconds`.
     pub(super) fn record_turn(&mut self, idle_time: Duration, prefill_seconds: f64) {
-        self.classes[class_of(idle_time)].saved_seconds += prefill_seconds;
+        self.classes[class_index(idle_time)].saved_seconds += prefill_seconds;
     }
 
     /// Advances time by `elapsed` and recomputes the best hold time. `engines` is the number of
     /// engines with contexts, and `running_tokens` is their total.
     pub(super) fn update(&mut self, elapsed: Duration, engines: u32, running_tokens: u64) {
         let running_now = running_tokens as f64 / f64::from(engines);
-        let weight = elapsed.div_duration_f64(RUNNING_MEMORY).min(1.0);
+        let weight = elapsed.div_duration_f64(RUNNING_DECAY_TIME).min(1.0);
         self.running_tokens += weight * (running_now - self.running_tokens);
         let stalled_tokens = STALL_WEIGHT * self.running_tokens.max(running_now);
-        let left = (-elapsed.div_duration_f64(MEMORY)).exp();
+        let left = (-elapsed.div_duration_f64(DECAY_TIME)).exp();
         self.running_token_seconds *= left;
         self.running_token_seconds += running_tokens as f64 * elapsed.as_secs_f64();
 
@@ -89,7 +89,7 @@ impl HoldTime {
             balance += class.saved_seconds * stalled_tokens - class.idle_token_seconds;
             if balance > best_balance {
                 best_balance = balance;
-                self.best = end_of(number);
+                self.best = class_upper_bound(number);
             }
             class.saved_seconds *= left;
             class.idle_token_seconds *= left;
@@ -97,11 +97,11 @@ impl HoldTime {
     }
 }
 
-fn end_of(class: usize) -> Duration {
+fn class_upper_bound(class: usize) -> Duration {
     Duration::from_secs_f64(FIRST_CLASS_SECONDS * (class as f64 / 2.0).exp2())
 }
 
-fn class_of(idle_time: Duration) -> usize {
+fn class_index(idle_time: Duration) -> usize {
     let doublings = (idle_time.as_secs_f64() / FIRST_CLASS_SECONDS).log2();
     ((2.0 * doublings + 1.0) as usize).min(CLASSES - 1)
 }

@@ -121,7 +121,7 @@ impl CacheAdmission {
         };
         let mut best = None;
         for engine in engines.rev() {
-            for (position, context) in self.contexts_of(engine).enumerate() {
+            for (position, context) in self.engine_contexts(engine).enumerate() {
                 let Some(likeness) = context.likeness(request) else {
                     continue;
                 };
@@ -151,7 +151,7 @@ impl CacheAdmission {
     /// Returns an engine's free capacity in tokens, after subtracting its active contexts of at
     /// least `priority`. The capacity is unlimited while holding brings no gain. O(contexts of the
     /// engine).
-    pub(crate) fn room(
+    pub(crate) fn free_capacity(
         &self,
         now: Duration,
         ledger: &Ledger,
@@ -193,7 +193,7 @@ impl CacheAdmission {
         self.hold_time.get()
     }
 
-    fn contexts_of(&self, engine: EngineId) -> impl Iterator<Item = &Context> {
+    fn engine_contexts(&self, engine: EngineId) -> impl Iterator<Item = &Context> {
         let contexts = self.engines.get(engine.index());
         contexts.into_iter().flat_map(Contexts::iter)
     }
@@ -217,7 +217,7 @@ impl CacheAdmission {
         let is_overfull = capacity.is_some_and(|capacity| contexts.cached_tokens() > capacity);
         let context = contexts.continue_at(now, previous.position);
         let idle_time = context.idle_time(now).unwrap_or_default();
-        let prefill_seconds = speeds.usual_seconds(Work::of_range(context.own_range()));
+        let prefill_seconds = speeds.usual_seconds(Work::for_range(context.own_range()));
         self.hold_time.record_turn(idle_time, prefill_seconds);
         ContinuedContext {
             engine: previous.engine,
@@ -287,7 +287,7 @@ impl CacheAdmission {
     /// Records that a running conversation is held. It loses its context meanwhile, so this loss
     /// needs no confirmation.
     pub(crate) fn record_held(&mut self, speeds: &Speeds, continued: &ContinuedContext) {
-        let work = Work::of_range(continued.context.own_range());
+        let work = Work::for_range(continued.context.own_range());
         self.pressure.record_loss(speeds.usual_seconds(work));
     }
 
@@ -387,7 +387,7 @@ impl CacheAdmission {
             return;
         }
         let tokens = loss.end - loss.start;
-        let prefill_seconds = speeds.usual_seconds(Work::of_range(loss));
+        let prefill_seconds = speeds.usual_seconds(Work::for_range(loss));
         if turn.cached_tokens.is_none() && self.contexts_mut(turn.engine).counter.is_some() {
             self.pressure.record_suspected_loss(tokens, prefill_seconds);
         } else {

@@ -66,7 +66,8 @@ impl Chooser<'_> {
             };
             let end = sent.min(request.tokens);
             let is_computed = computing_turn.is_none_or(|turn| turn.engine != engine);
-            let has_more = end > answered && is_computed && offer.host_prefixes.of(engine) >= least;
+            let has_more =
+                end > answered && is_computed && offer.host_prefixes.get(engine) >= least;
             has_more.then(|| (engine, expected_length(request, answered, end)))
         })
     }

@@ -30,7 +30,7 @@ use crate::work::{TRANSFER_SHARE, Work};
 pub(crate) use other_policies::OtherPolicies;
 use pulls::{Holders, PricedPull};
 pub(crate) use shortlist::Shortlister;
-use shortlist::{SHORTLIST, sample_of};
+use shortlist::{SHORTLIST, sample_engines};
 pub(crate) use usable::Usable;
 
 /// Maximum number of uncached tokens that a decode engine computes itself. A prefill engine's step
@@ -142,10 +142,10 @@ impl Choice {
         let Situation {
             ledger, estimator, ..
         } = situation;
-        let usable = Usable::of(pending, ledger)?;
+        let usable = Usable::for_request(pending, ledger)?;
         let computing = usable.computing();
-        let means = FleetMeans::of(ledger, &sample_of(&computing));
-        let decode_means = FleetMeans::of(ledger, &sample_of(&usable.decode));
+        let means = FleetMeans::new(ledger, &sample_engines(&computing));
+        let decode_means = FleetMeans::new(ledger, &sample_engines(&usable.decode));
         let mut chooser = Chooser {
             situation,
             pending,
@@ -198,7 +198,7 @@ impl Chooser<'_> {
                 self.usual_work(cached)
             })
         };
-        let mut listed = EngineSet::from_iter(cheapest(computing, SHORTLIST));
+        let mut listed: EngineSet = cheapest(computing, SHORTLIST).into_iter().collect();
         // Price the engine with the best match even if it is busy, so that the choice can report
         // why it lost.
         let groups = offer
@@ -209,7 +209,7 @@ impl Chooser<'_> {
             listed.extend(engines.intersection(computing).first());
         }
         listed.extend(self.shortlisted_pullers(computing).iter());
-        listed.extend(shortlister.last_engines_of(request));
+        listed.extend(shortlister.recent_engines(request));
         for hint in self.hints().into_iter().flatten() {
             let (Hint::Sent(engine, _) | Hint::SentOnly(engine, _) | Hint::Agreed(engine)) = hint;
             if self.situation.ledger.exists(engine) {
@@ -222,7 +222,12 @@ impl Chooser<'_> {
         listed.extend(cheapest(&usable.decode, LISTED_DECODERS));
         let mut without_decoder = listed.intersection(&usable.prefill);
         while let Some(prefill) = without_decoder.first() {
-            let group = EngineSet::from_iter(offer.candidates.group_of(prefill).iter().copied());
+            let group: EngineSet = offer
+                .candidates
+                .group_members(prefill)
+                .iter()
+                .copied()
+                .collect();
             listed.extend(cheapest(
                 &group.intersection(&usable.decode),
                 LISTED_DECODERS,
@@ -248,7 +253,7 @@ impl Chooser<'_> {
         };
         let load = self.situation.ledger.engine(engine);
         let recent_prompts = &load.recent_prompts;
-        let indexed = offer.matches.of(engine);
+        let indexed = offer.matches.get(engine);
         let mut cached = recent_prompts.extend_match(&request.prefix, *arrived, indexed);
         let in_flight = MatchesInFlight {
             from: indexed,
@@ -294,9 +299,9 @@ impl Chooser<'_> {
     fn find_popular_prefix(&mut self, computing: &EngineSet) {
         let Pending { request, offer, .. } = self.pending;
         let groups = offer.matches.groups();
-        let indexed = Vec::from_iter(
-            groups.map(|(cached, group)| (cached.all, group.intersection(computing).len())),
-        );
+        let indexed: Vec<_> = groups
+            .map(|(cached, group)| (cached.all, group.intersection(computing).len()))
+            .collect();
         let holders = |tokens: u32| {
             let in_index = indexed
                 .iter()
@@ -324,10 +329,13 @@ impl Chooser<'_> {
         let decoders = positions
             .clone()
             .filter(|position| self.engines[*position].role == Role::Decode);
-        let mut decoders = Vec::from_iter(decoders.map(|position| self.second_half(position)));
+        let mut decoders: Vec<_> = decoders
+            .map(|position| self.second_half(position))
+            .collect();
         decoders.sort_unstable_by(PricedRoute::compare);
-        let mut routes =
-            Vec::from_iter(positions.filter_map(|position| self.route_from(position, &decoders)));
+        let mut routes: Vec<_> = positions
+            .filter_map(|position| self.route_from(position, &decoders))
+            .collect();
         // A sheddable request is refused only if it would wait long everywhere.
         let is_soon = |route: &PricedRoute| duration(route.cost.wait) <= SHEDDING_WAIT;
         if self.pending.request.precedence.is_sheddable && routes.iter().any(is_soon) {
@@ -406,7 +414,7 @@ impl Chooser<'_> {
         let engine = priced.engine;
         let real_work = estimator.speeds.seconds(
             engine,
-            Work::of_prompt(request.tokens, priced.cached_after_pull()),
+            Work::for_prompt(request.tokens, priced.cached_after_pull()),
         );
         let must_wait = queue
             .backpressure(engine)
@@ -425,7 +433,7 @@ impl Chooser<'_> {
         PricedRoute {
             first: position,
             second: None,
-            cost: costs.of_prompt(engine, job) + costs.of_engine(engine, request.adapter),
+            cost: costs.prompt_cost(engine, job) + costs.engine_cost(engine, request.adapter),
             must_wait,
             last_chosen: self.situation.ledger.engine(engine).last_chosen,
         }
@@ -448,14 +456,14 @@ impl Chooser<'_> {
         let moved = TRANSFER_SHARE * f64::from(request.tokens.saturating_sub(assumed.device));
         let transfer = estimator
             .speeds
-            .usual_seconds(Work::of_tokens(f64::from(SPLIT_TOKENS) + moved));
+            .usual_seconds(Work::from_tokens(f64::from(SPLIT_TOKENS) + moved));
         let costs = &self.decode_costs;
         PricedRoute {
             first: position,
             second: None,
             cost: Cost::fixed(transfer)
                 + self.answer_cost(engine, costs)
-                + costs.of_engine(engine, request.adapter),
+                + costs.engine_cost(engine, request.adapter),
             must_wait: queue.backpressure(engine).delays_answer(wait_rule),
             last_chosen: ledger.engine(engine).last_chosen,
         }
@@ -480,20 +488,20 @@ impl Chooser<'_> {
             prompt_tokens: request.tokens,
             prefix: &request.prefix,
             sequences: request.sequences.into(),
-            answer_tokens: estimator.traffic.answer_of(request),
+            answer_tokens: estimator.traffic.expected_answer_tokens(request),
             queued_ahead: Batch {
                 sequences: planned.sequences as f64,
                 tokens: planned.tokens as f64,
             },
         };
-        costs.of_answer(engine, job)
+        costs.answer_cost(engine, job)
     }
 
     /// Returns the prefill time in seconds on a typical engine, given a match. The popular prefix
     /// counts as cached.
     fn usual_work(&self, cached: Cached) -> f64 {
         let cached = cached.map(|tokens| tokens.max(self.popular_tokens));
-        let work = Work::of_prompt(self.pending.request.tokens, cached);
+        let work = Work::for_prompt(self.pending.request.tokens, cached);
         self.situation.estimator.speeds.usual_seconds(work)
     }
 
@@ -503,7 +511,7 @@ impl Chooser<'_> {
         let request = &self.pending.request;
         match (request.conversation, self.last_turn) {
             (_, Some(turn)) if turn.engine == priced.engine => {
-                Some(self.situation.ledger.context_of(turn))
+                Some(self.situation.ledger.turn_context(turn))
             }
             (Some(_), _) => Some(0.0),
             // Without a conversation key or a match, ignore the contexts. They differ between
@@ -543,7 +551,7 @@ impl Chooser<'_> {
             requests: 1,
             sequences: request.sequences.into(),
             tokens: request.tokens.saturating_sub(cached.all).into(),
-            work: Work::of_prompt(request.tokens, cached),
+            work: Work::for_prompt(request.tokens, cached),
         };
         let lengths = self
             .computing_engines()
@@ -604,7 +612,8 @@ impl Chooser<'_> {
 
     fn reason(&self, chosen: &PricedEngine) -> Reason {
         let request = &self.pending.request;
-        let work_at = |priced: &PricedEngine| Work::of_prompt(request.tokens, priced.cached).tokens;
+        let work_at =
+            |priced: &PricedEngine| Work::for_prompt(request.tokens, priced.cached).tokens;
         match request.policy {
             Policy::Random => Reason::Random,
             Policy::RoundRobin => Reason::RoundRobin,

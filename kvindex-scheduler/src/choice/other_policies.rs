@@ -67,7 +67,7 @@ impl OtherPolicies {
         let responding = usable.responding();
         let can_respond =
             |group: &&Vec<EngineId>| group.iter().any(|engine| responding.contains(*engine));
-        let groups = Vec::from_iter(candidates.groups.iter().filter(can_respond));
+        let groups: Vec<_> = candidates.groups.iter().filter(can_respond).collect();
         let load_of = |group: &[EngineId]| -> f64 {
             let present = group.iter().filter(|engine| ledger.exists(**engine));
             present
@@ -108,7 +108,7 @@ fn lowest_route(
     let Some(responder) = usable.responding().iter().min_by_key(|engine| key(*engine)) else {
         return EngineSet::default();
     };
-    let group = candidates.group_of(responder).iter().copied();
+    let group = candidates.group_members(responder).iter().copied();
     let prefill = group
         .filter(|engine| usable.prefill.contains(*engine))
         .min_by_key(|engine| key(*engine));

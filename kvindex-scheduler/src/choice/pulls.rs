@@ -105,13 +105,13 @@ impl Chooser<'_> {
             .host_prefixes
             .groups()
             .map(|(tokens, engines)| holders_of(tokens, engines));
-        let hinted = self
-            .hinted_host_prefixes()
-            .map(|(engine, tokens)| holders_of(tokens, &EngineSet::from_iter([engine])));
+        let hinted = self.hinted_host_prefixes().map(|(engine, tokens)| {
+            holders_of(tokens, &[engine].into_iter().collect::<EngineSet>())
+        });
         let readable = hinted
             .chain(indexed)
             .filter(|holders| !holders.engines.is_empty());
-        let mut holders = Vec::from_iter(readable.take(CONSIDERED_LENGTHS));
+        let mut holders: Vec<_> = readable.take(CONSIDERED_LENGTHS).collect();
         holders.sort_by_key(|holders| Reverse(holders.tokens));
         holders
     }
@@ -165,10 +165,10 @@ impl Chooser<'_> {
     fn best_pull(&self, priced: &PricedEngine, longest_match: u32) -> Option<PricedPull> {
         let now = self.situation.now;
         let pulls = self.situation.pulls;
-        let reach = pulls.reach_of(now, priced.engine)?;
+        let reach = pulls.reachable_sources(now, priced.engine)?;
         let own_tokens = priced.cached.all;
         let saving_until = |end: u32| {
-            let work = Work::of_range(own_tokens..end.max(own_tokens));
+            let work = Work::for_range(own_tokens..end.max(own_tokens));
             self.situation.estimator.speeds.usual_seconds(work)
         };
         let copy_share = pulls.peers.host_fill(priced.engine).powi(FILL_POWER);

@@ -122,7 +122,7 @@ impl Shortlister {
         if !is_large(ledger) {
             return;
         }
-        let means = FleetMeans::of(ledger, &sample_of(ledger.available()));
+        let means = FleetMeans::new(ledger, &sample_engines(ledger.available()));
         let model = CostModel::new(ledger, estimator, means);
         let usual_answer = AnswerJob {
             prompt_tokens: estimator.traffic.computed_tokens.get() as u32,
@@ -137,10 +137,10 @@ impl Shortlister {
             ..PromptJob::default()
         };
         for engine in std::mem::take(&mut self.stale).iter() {
-            let no_work = model.of_prompt(engine, prompt_of(0.0));
-            let one_second = model.of_prompt(engine, prompt_of(1.0));
+            let no_work = model.prompt_cost(engine, prompt_of(0.0));
+            let one_second = model.prompt_cost(engine, prompt_of(1.0));
             let fixed =
-                no_work + model.of_answer(engine, usual_answer) + model.of_engine(engine, None);
+                no_work + model.answer_cost(engine, usual_answer) + model.engine_cost(engine, None);
             let count = self.rough_costs.len().max(engine.index() + 1);
             self.rough_costs.resize(count, RoughCost::default());
             self.rough_costs[engine.index()] = RoughCost {
@@ -168,18 +168,17 @@ impl Shortlister {
 
     /// Returns the engines that most recently received the prompt's longest prefixes or its
     /// adapter.
-    pub(super) fn last_engines_of(&self, request: &Request) -> Vec<EngineId> {
+    pub(super) fn recent_engines(&self, request: &Request) -> Vec<EngineId> {
         let engine_of = |hash| {
             self.recent_anchors
                 .get(&hash)
                 .or_else(|| self.older_anchors.get(&hash))
         };
-        let mut engines = Vec::from_iter(
-            request
-                .prefix
-                .anchors()
-                .map_while(|anchor| engine_of(anchor.hash).copied()),
-        );
+        let mut engines: Vec<_> = request
+            .prefix
+            .anchors()
+            .map_while(|anchor| engine_of(anchor.hash).copied())
+            .collect();
         engines.dedup();
         let mut engines = engines.split_off(engines.len().saturating_sub(ENGINES_BY_ANCHOR));
         engines.extend(request.adapter.and_then(engine_of));
@@ -223,7 +222,7 @@ fn is_large(ledger: &Ledger) -> bool {
 }
 
 /// Returns all engines of a small set, and an evenly spaced sample of a large one.
-pub(super) fn sample_of(engines: &EngineSet) -> Vec<EngineId> {
+pub(super) fn sample_engines(engines: &EngineSet) -> Vec<EngineId> {
     // Use an odd step, to avoid always sampling the same rank of engines with 2, 4 or 8 ranks.
     let step = match engines.len().div_ceil(SHORTLIST) {
         0 | 1 => 1,

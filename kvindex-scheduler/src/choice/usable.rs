@@ -21,8 +21,8 @@ pub(crate) struct Usable {
 impl Usable {
     /// Returns the usable engines for a request. If admission restricts it to some engines and one
     /// of them is still usable, only those compute the prompt.
-    pub(crate) fn of(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
-        let usable = Self::of_wanted(pending, ledger)?;
+    pub(crate) fn for_request(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
+        let usable = Self::from_wanted(pending, ledger)?;
         let Some(admitted) = &pending.admitted_to else {
             return Ok(usable);
         };
@@ -39,7 +39,7 @@ impl Usable {
 
     /// Returns the usable engines, except those that are stalled or became unwanted while the
     /// request waited. Falls back to those if no others remain.
-    fn of_wanted(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
+    fn from_wanted(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
         let with =
             |engines: &EngineSet| Self::new(&pending.offer, engines, pending.request.always_split);
         let avoided = ledger.stalls.avoided();

@@ -62,7 +62,7 @@ pub(crate) struct FleetMeans {
 }
 
 impl FleetMeans {
-    pub(crate) fn of(ledger: &Ledger, engines: &[EngineId]) -> Self {
+    pub(crate) fn new(ledger: &Ledger, engines: &[EngineId]) -> Self {
         let engines = || engines.iter().map(|id| ledger.engine(*id));
         let mean_of = |value: fn(&EngineAccount) -> f64| mean(engines().map(value)).unwrap_or(0.0);
         let capacities = engines().filter_map(|engine| Some(engine.cache_tokens? as f64));
@@ -157,7 +157,7 @@ impl<'a> CostModel<'a> {
     }
 
     /// Returns the cost of computing a prompt.
-    pub(crate) fn of_prompt(&self, id: EngineId, job: PromptJob) -> Cost {
+    pub(crate) fn prompt_cost(&self, id: EngineId, job: PromptJob) -> Cost {
         let engine = self.ledger.engine(id);
         let speeds = &self.estimator.speeds;
         let backlog = speeds.seconds(id, self.estimator.backlog(engine) + job.queued_ahead);
@@ -193,9 +193,9 @@ impl<'a> CostModel<'a> {
     }
 
     /// Returns the cost of getting a batch slot and generating the answers.
-    pub(crate) fn of_answer(&self, id: EngineId, job: AnswerJob<'_>) -> Cost {
+    pub(crate) fn answer_cost(&self, id: EngineId, job: AnswerJob<'_>) -> Cost {
         let engine = self.ledger.engine(id);
-        let running = Batch::of(engine);
+        let running = Batch::from_engine(engine);
         let own_tokens = f64::from(job.prompt_tokens) + job.sequences * job.answer_tokens / 2.0;
         let batch = Batch {
             sequences: running.sequences + job.sequences,
@@ -227,7 +227,7 @@ impl<'a> CostModel<'a> {
 
     /// Returns the costs that do not depend on the request's size: load balance, adapter loading
     /// and warm-up credit.
-    pub(crate) fn of_engine(&self, id: EngineId, adapter: Option<u64>) -> Cost {
+    pub(crate) fn engine_cost(&self, id: EngineId, adapter: Option<u64>) -> Cost {
         let engine = self.ledger.engine(id);
         let ttft = self.estimator.traffic.ttft.get();
         // An engine that fails at once must not look idle, so each failure counts like the mean

@@ -17,8 +17,8 @@ const TERMS: usize = 3;
 /// distinguish.
 const PRIOR_WEIGHT: f64 = 0.05;
 /// Approximate window sizes in samples, for the fleet's fit and for an engine's factor.
-const FLEET_MEMORY: f64 = 2000.0;
-const ENGINE_MEMORY: f64 = 100.0;
+const FLEET_WINDOW: f64 = 2000.0;
+const ENGINE_WINDOW: f64 = 100.0;
 /// Until the fleet has this many samples, errors are attributed to the prior rather than to an
 /// engine.
 const SETTLED_SAMPLES: u64 = 20;
@@ -26,7 +26,7 @@ const SETTLED_SAMPLES: u64 = 20;
 const NEUTRAL_SAMPLES: f64 = 5.0;
 /// Time constant of the decay of an engine's samples. They must decay, because an engine that looks
 /// slow may receive no new ones.
-const ENGINE_MEMORY_TIME: Duration = Duration::from_secs(1800);
+const ENGINE_DECAY_TIME: Duration = Duration::from_secs(1800);
 /// Samples are clamped to within this factor of the fit, to limit the effect of outliers.
 const MAX_ERROR: f64 = 4.0;
 /// Engine factors within this ratio of 1 are treated as 1, because such small differences are
@@ -136,7 +136,7 @@ impl Fit {
         ];
         let usual = sample.seconds / self.factor(sample.engine);
         let usual = usual.clamp(fitted / MAX_ERROR, fitted * MAX_ERROR);
-        let kept = 1.0 - 1.0 / FLEET_MEMORY;
+        let kept = 1.0 - 1.0 / FLEET_WINDOW;
         for (row, term) in terms.iter().enumerate() {
             for (square, other) in self.squares[row].iter_mut().zip(terms) {
                 *square = kept * *square + term * other / (fitted * usual);
@@ -149,7 +149,7 @@ impl Fit {
             return;
         }
         let error = (sample.seconds / fitted).clamp(1.0 / MAX_ERROR, MAX_ERROR);
-        let kept = 1.0 - sample.engine_weight / ENGINE_MEMORY;
+        let kept = 1.0 - sample.engine_weight / ENGINE_WINDOW;
         let deviation = &mut self.engines[sample.engine.index()];
         deviation.sum = kept * deviation.sum + sample.engine_weight * error.ln();
         deviation.weight = kept * deviation.weight + sample.engine_weight;
@@ -176,7 +176,7 @@ impl Fit {
         if weight == 0.0 {
             return;
         }
-        let kept = (-elapsed.div_duration_f64(ENGINE_MEMORY_TIME)).exp();
+        let kept = (-elapsed.div_duration_f64(ENGINE_DECAY_TIME)).exp();
         for engine in self.engines.iter_mut().filter(|engine| engine.weight > 0.0) {
             engine.sum = kept * (engine.sum - engine.weight * sum / weight);
             engine.weight *= kept;

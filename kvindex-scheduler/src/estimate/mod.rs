@@ -25,7 +25,7 @@ use traffic::Traffic;
 const STEP_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_STEP_SAMPLE: Duration = Duration::from_millis(500);
 /// Time constant of the moving average of the number of requests that await their first token.
-const WAITING_MEMORY: Duration = Duration::from_secs(10);
+const WAITING_DECAY_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct Estimator {
@@ -58,7 +58,7 @@ impl Estimator {
     /// Returns an engine's prefill backlog. Prompts from other clients are assumed to be of average
     /// size.
     pub(crate) fn backlog(&self, engine: &EngineAccount) -> Work {
-        engine.prefills.left + Work::of_tokens(self.other_backlog_tokens(engine))
+        engine.prefills.left + Work::from_tokens(self.other_backlog_tokens(engine))
     }
 
     pub(crate) fn backlog_tokens(&self, engine: &EngineAccount) -> u64 {
@@ -84,7 +84,7 @@ impl Estimator {
     /// Learns from a prompt that an engine has computed.
     pub(crate) fn record_prompt(&mut self, flight: &Flight) {
         let placement = flight.placement;
-        let work = Work::of_prompt(flight.request.tokens, placement.cached_after_pull());
+        let work = Work::for_prompt(flight.request.tokens, placement.cached_after_pull());
         let ttft = self.speeds.overhead() + self.speeds.seconds(placement.first(), work);
         self.traffic.ttft.add_claim(ttft);
         self.traffic.computed_tokens.add_claim(work.tokens.max(1.0));
@@ -113,7 +113,7 @@ impl Estimator {
         *next_sample = output.at + STEP_SAMPLE_INTERVAL;
         self.speeds.record_step(
             id,
-            Batch::of(engine),
+            Batch::from_engine(engine),
             elapsed.as_secs_f64() / f64::from(steps),
         );
     }
@@ -140,7 +140,9 @@ impl Estimator {
             // The caller reported no token count, so estimate it from the elapsed time.
             None => {
                 let id = flight.placement.responder();
-                let step = self.speeds.step_seconds(id, Batch::of(ledger.engine(id)));
+                let step = self
+                    .speeds
+                    .step_seconds(id, Batch::from_engine(ledger.engine(id)));
                 1.0 + now.saturating_sub(flight.prefilled_at?).as_secs_f64() / step
             }
         };
@@ -157,7 +159,7 @@ impl Estimator {
         queued_for: impl Fn(EngineId) -> usize,
     ) {
         self.speeds.update_factors(elapsed);
-        let weight = elapsed.div_duration_f64(WAITING_MEMORY).min(1.0);
+        let weight = elapsed.div_duration_f64(WAITING_DECAY_TIME).min(1.0);
         let mut sum = 0.0;
         for id in ledger.available().iter() {
             let engine = ledger.engine(id);

@@ -37,7 +37,7 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    pub(crate) fn of(engine: &EngineAccount) -> Self {
+    pub(crate) fn from_engine(engine: &EngineAccount) -> Self {
         Self {
             sequences: engine.sequences(),
             tokens: engine.attended_tokens(),

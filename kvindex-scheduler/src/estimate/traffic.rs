@@ -3,7 +3,7 @@
 use crate::request::Request;
 
 /// Approximate window size of a moving average, in requests.
-const MEAN_MEMORY: f64 = 500.0;
+const MEAN_WINDOW: f64 = 500.0;
 /// Samples are capped at this multiple of the mean, to limit the effect of a false report.
 const MAX_OUTLIER: f64 = 100.0;
 
@@ -29,7 +29,7 @@ impl Mean {
     /// Adds a value that a caller has reported.
     pub(super) fn add_claim(&mut self, value: f64) {
         let value = value.min(MAX_OUTLIER * self.value);
-        self.count = (self.count + 1.0).min(MEAN_MEMORY);
+        self.count = (self.count + 1.0).min(MEAN_WINDOW);
         self.value += (value - self.value) / self.count;
     }
 }
@@ -66,7 +66,7 @@ impl Traffic {
     }
 
     /// Returns the expected tokens of each of a request's answers.
-    pub(crate) fn answer_of(&self, request: &Request) -> f64 {
+    pub(crate) fn expected_answer_tokens(&self, request: &Request) -> f64 {
         let limit = request.max_output_tokens.map_or(f64::INFINITY, f64::from);
         self.answer_tokens.get().min(limit)
     }

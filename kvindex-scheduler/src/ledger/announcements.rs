@@ -12,7 +12,7 @@ use std::time::Duration;
 /// between that shows them.
 const MISSES: u32 = 3;
 /// The miss count expires after this long without a miss or an ignored announcement.
-const MEMORY: Duration = Duration::from_secs(10);
+const MISS_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Announcements {
@@ -31,7 +31,7 @@ impl Announcements {
             self.misses = 0;
         }
         self.misses = MISSES.min(self.misses + 1);
-        self.remembered_until = now + MEMORY;
+        self.remembered_until = now + MISS_TTL;
     }
 
     pub(super) fn are_doubted(&self, now: Duration) -> bool {
@@ -43,7 +43,7 @@ impl Announcements {
     pub(super) fn admit(&mut self, now: Duration) -> bool {
         let is_doubted = self.are_doubted(now);
         if is_doubted {
-            self.remembered_until = now + MEMORY;
+            self.remembered_until = now + MISS_TTL;
         }
         !is_doubted
     }

@@ -8,14 +8,14 @@ use crate::request::RequestId;
 
 /// Time constant of the decay of a conversation's weight in its engine's context. Most users and
 /// agents that return do so within a few minutes.
-pub(super) const CONTEXT_MEMORY: Duration = Duration::from_secs(180);
+pub(super) const CONTEXT_DECAY_TIME: Duration = Duration::from_secs(180);
 /// At least this many conversations are remembered, and at most twice as many. They take up to
 /// 11 MiB.
 const TABLE_ENTRIES: usize = 100_000;
 
 /// Returns the share of a context that is left after `elapsed`.
 pub(super) fn context_left(elapsed: Duration) -> f64 {
-    (-elapsed.div_duration_f64(CONTEXT_MEMORY)).exp()
+    (-elapsed.div_duration_f64(CONTEXT_DECAY_TIME)).exp()
 }
 
 /// One request of a conversation, and the engine that it was sent to.

@@ -21,7 +21,7 @@ const COMPARED_REQUESTS: usize = 512;
 const LOADED_ADAPTERS: usize = 4;
 /// How long a scrape stays valid, and how long an engine counts as shared after other clients were
 /// seen.
-const SCRAPE_MEMORY: Duration = Duration::from_secs(10);
+const SCRAPE_TTL: Duration = Duration::from_secs(10);
 /// Share of the running sequences that must be decoding before a queue is attributed to a lack of
 /// batch slots.
 const DECODING_SHARE: f64 = 0.9;
@@ -326,11 +326,11 @@ impl EngineAccount {
         self.measured.kv_usage = scrape.kv_usage;
         self.measured.has_queue = scrape.waiting > 0;
         self.measured.was_ahead_of_estimate = scrape.waiting == 0 && self.prefills.len() > 1;
-        self.measured.valid_until = now + SCRAPE_MEMORY;
+        self.measured.valid_until = now + SCRAPE_TTL;
         // Assume other clients only after two scrapes in a row. A single scrape may show a request
         // that was just aborted, or one that is not announced yet.
         if rank.has_other_clients && self.measured.had_other_clients {
-            self.measured.shared_until = now + SCRAPE_MEMORY;
+            self.measured.shared_until = now + SCRAPE_TTL;
         }
         self.measured.had_other_clients = rank.has_other_clients;
         if !rank.is_mean {

@@ -26,7 +26,7 @@ use crate::reports::Ending;
 use crate::request::{Hint, Request, RequestId};
 use crate::work::Work;
 pub(crate) use conversations::PlacedTurn;
-use conversations::{CONTEXT_MEMORY, LastTurns};
+use conversations::{CONTEXT_DECAY_TIME, LastTurns};
 pub(crate) use engine::EngineAccount;
 use engine::WarmUp;
 pub(crate) use flight::{Flight, Origin, Output};
@@ -95,7 +95,7 @@ impl Ledger {
 
     fn mark_as_new(&mut self, now: Duration, id: EngineId) {
         let warm_up = WarmUp {
-            until: now + CONTEXT_MEMORY,
+            until: now + CONTEXT_DECAY_TIME,
             even_share_before: self.even_share,
             requests: 0.0,
         };
@@ -264,7 +264,7 @@ impl Ledger {
     }
 
     /// Returns a turn's contribution to its engine's context, in tokens.
-    pub(crate) fn context_of(&self, turn: PlacedTurn) -> f64 {
+    pub(crate) fn turn_context(&self, turn: PlacedTurn) -> f64 {
         turn.context(self.aged_at)
     }
 
@@ -275,12 +275,12 @@ impl Ledger {
     /// Subtracts `old` from its engine's context, and adds `new` to its engine's context.
     fn replace_context(&mut self, old: Option<PlacedTurn>, new: Option<PlacedTurn>) {
         if let Some(turn) = old.filter(|turn| self.is_current(*turn)) {
-            let tokens = self.context_of(turn);
+            let tokens = self.turn_context(turn);
             let engine = self.engine_mut(turn.engine);
             engine.context = (engine.context - tokens).max(0.0);
         }
         if let Some(turn) = new.filter(|turn| self.is_current(*turn)) {
-            let tokens = self.context_of(turn);
+            let tokens = self.turn_context(turn);
             self.engine_mut(turn.engine).context += tokens;
         }
     }
@@ -590,11 +590,11 @@ impl Ledger {
     pub(crate) fn age(&mut self, now: Duration, oldest_match: Duration) {
         let elapsed = now.saturating_sub(self.aged_at);
         self.aged_at = now;
-        let mut limits = Vec::from_iter(
-            self.engines
-                .iter()
-                .filter_map(|engine| engine.batch_slots.learnt()),
-        );
+        let mut limits: Vec<_> = self
+            .engines
+            .iter()
+            .filter_map(|engine| engine.batch_slots.learnt())
+            .collect();
         limits.sort_unstable();
         limits.dedup();
         for engine in &mut self.engines {

@@ -116,7 +116,7 @@ impl BusyPeriod {
 
 impl Prefill {
     fn left(&self) -> Work {
-        Work::of_prompt(self.tokens, self.cached_after_pull())
+        Work::for_prompt(self.tokens, self.cached_after_pull())
     }
 
     fn cached_after_pull(&self) -> Cached {
@@ -202,7 +202,7 @@ impl Prefills {
         if end == EndSignal::Estimate || cached.all > cached.device || pull != PullState::None {
             self.discard_sample();
         }
-        let total = Work::of_prompt(request.tokens, placement.cached_after_pull());
+        let total = Work::for_prompt(request.tokens, placement.cached_after_pull());
         self.given = self.given + total;
         self.list.push(Prefill {
             id,
@@ -362,7 +362,7 @@ impl Prefills {
         if first.is_pulling() {
             // Allow for a failed pull, which is not this engine's fault: it waits for the timeout
             // and then computes those tokens too.
-            let whole = Work::of_prompt(first.tokens, first.cached);
+            let whole = Work::for_prompt(first.tokens, first.cached);
             limit += PULL_TIMEOUT + STALL_FACTOR * time_of(whole);
         }
         if first.end == EndSignal::Estimate || now < self.advanced_at + limit {

@@ -61,7 +61,7 @@ enum ClaimSupport {
 }
 
 impl ClaimSupport {
-    fn of(flight: &Flight, now: Duration) -> Self {
+    fn for_flight(flight: &Flight, now: Duration) -> Self {
         let output_at = flight.output.map_or(Duration::ZERO, |output| output.at);
         match flight.confirmed_at {
             Some(at) if now < at.max(output_at) + PROOF_TIME => Self::Proven,
@@ -88,8 +88,12 @@ impl Ledger {
         scrape: EngineScrape,
         connecting: u32,
     ) {
-        let known = EngineSet::from_iter(ranks.iter().copied().filter(|rank| self.exists(*rank)));
-        let ranks = Vec::from_iter(known.iter());
+        let known: EngineSet = ranks
+            .iter()
+            .copied()
+            .filter(|rank| self.exists(*rank))
+            .collect();
+        let ranks: Vec<_> = known.iter().collect();
         if ranks.is_empty() {
             return;
         }
@@ -268,7 +272,7 @@ impl Ledger {
                         engine,
                         tokens: flight.request.tokens,
                         sequences: running.sequences,
-                        evidence: ClaimSupport::of(flight, now),
+                        evidence: ClaimSupport::for_flight(flight, now),
                     });
                 }
             }

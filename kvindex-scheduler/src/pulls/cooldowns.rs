@@ -62,7 +62,7 @@ impl Cooldown {
 
 impl Cooldowns {
     /// Returns an engine's remaining cooldown as a source.
-    pub(crate) fn cooldown_of_source(&self, now: Duration, source: EngineId) -> Option<Duration> {
+    pub(crate) fn source_cooldown(&self, now: Duration, source: EngineId) -> Option<Duration> {
         let until = self.sources.get(&source)?.until;
         (now < until).then(|| until - now)
     }
@@ -88,8 +88,7 @@ impl Cooldowns {
         puller: EngineId,
         mesh: &[EngineId],
     ) -> PullBlame {
-        if self.cooldown_of_source(now, source).is_some() || self.is_puller_in_cooldown(now, puller)
-        {
+        if self.source_cooldown(now, source).is_some() || self.is_puller_in_cooldown(now, puller) {
             return PullBlame::Known;
         }
         let failures = self.pullers.entry(puller).or_default();
@@ -113,9 +112,8 @@ impl Cooldowns {
 
     /// Ends cooldowns early, so that one more can start without exceeding half of the mesh.
     fn make_room(&mut self, now: Duration, mesh: &[EngineId]) {
-        let cooldown_of =
-            |source: &EngineId| Some((self.cooldown_of_source(now, *source)?, *source));
-        let mut in_cooldown = Vec::from_iter(mesh.iter().filter_map(cooldown_of));
+        let cooldown_of = |source: &EngineId| Some((self.source_cooldown(now, *source)?, *source));
+        let mut in_cooldown: Vec<_> = mesh.iter().filter_map(cooldown_of).collect();
         in_cooldown.sort_unstable();
         let excess = (in_cooldown.len() + 1).saturating_sub(mesh.len().div_ceil(2));
         for (_, source) in in_cooldown.into_iter().take(excess) {
@@ -126,7 +124,7 @@ impl Cooldowns {
     /// Records a successful pull. An active cooldown continues, because the pull may predate the
     /// failure.
     pub(super) fn record_success(&mut self, now: Duration, source: EngineId, puller: EngineId) {
-        if self.cooldown_of_source(now, source).is_none() {
+        if self.source_cooldown(now, source).is_none() {
             self.sources.remove(&source);
         }
         if !self.is_puller_in_cooldown(now, puller) {

@@ -11,9 +11,9 @@ use crate::engine_set::{EngineId, EngineSet};
 /// ```
 /// use kvindex_scheduler::{EngineId, HostPrefixes};
 ///
-/// let prefixes = HostPrefixes::from_iter([(EngineId(0), 4000), (EngineId(2), 512)]);
-/// assert_eq!(prefixes.of(EngineId(0)), 4000);
-/// assert_eq!(prefixes.of(EngineId(1)), 0);
+/// let prefixes: HostPrefixes = [(EngineId(0), 4000), (EngineId(2), 512)].into_iter().collect();
+/// assert_eq!(prefixes.get(EngineId(0)), 4000);
+/// assert_eq!(prefixes.get(EngineId(1)), 0);
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostPrefixes {
@@ -37,7 +37,7 @@ impl HostPrefixes {
 
     /// Returns the prefix of one engine, in tokens. O(groups).
     #[must_use]
-    pub fn of(&self, engine: EngineId) -> u32 {
+    pub fn get(&self, engine: EngineId) -> u32 {
         let group = self.groups().find(|(_, engines)| engines.contains(engine));
         group.map_or(0, |(tokens, _)| tokens)
     }
@@ -66,7 +66,7 @@ impl FromIterator<(EngineId, u32)> for HostPrefixes {
     fn from_iter<I: IntoIterator<Item = (EngineId, u32)>>(engines: I) -> Self {
         let mut prefixes = Self::default();
         for (engine, tokens) in engines {
-            prefixes.push(tokens, EngineSet::from_iter([engine]));
+            prefixes.push(tokens, [engine].into_iter().collect());
         }
         prefixes
     }

@@ -56,7 +56,7 @@ impl Pulls {
         holders: &EngineSet,
         matched_at: Duration,
     ) -> EngineSet {
-        if now > matched_at + peers::RESTART_MEMORY {
+        if now > matched_at + peers::RESTART_RETENTION {
             return EngineSet::default();
         }
         let unreadable = self
@@ -69,7 +69,7 @@ impl Pulls {
     }
 
     /// Returns the engines from which `puller` may pull, or `None` if it may not pull.
-    pub(crate) fn reach_of(&self, now: Duration, puller: EngineId) -> Option<&EngineSet> {
+    pub(crate) fn reachable_sources(&self, now: Duration, puller: EngineId) -> Option<&EngineSet> {
         if self.cooldowns.is_puller_in_cooldown(now, puller) {
             return None;
         }
@@ -81,7 +81,7 @@ impl Pulls {
     /// Sources in cooldown are skipped. They may be frozen, and the connecting request would
     /// succeed regardless.
     pub(crate) fn take_connections(&mut self, now: Duration, ledger: &Ledger) -> Vec<Connection> {
-        let in_cooldown = EngineSet::from_iter(self.cooldowns.sources_in_cooldown(now));
+        let in_cooldown: EngineSet = self.cooldowns.sources_in_cooldown(now).collect();
         let healthy = self.peers.sources().difference(&in_cooldown);
         self.peers.begin_round(now, ledger, &healthy)
     }

@@ -177,14 +177,14 @@ impl OpenPulls {
         self.counters.remove(&engine);
     }
 
-    fn keys_of(&self, puller: EngineId) -> impl Iterator<Item = PullKey> {
+    fn puller_keys(&self, puller: EngineId) -> impl Iterator<Item = PullKey> {
         let range = (puller, RequestId(0))..=(puller, RequestId(u64::MAX));
         self.pulls.range(range).map(|(key, _)| *key)
     }
 
     /// Returns the pull of a request in flight. Ignores a pull left by an ended request with the
     /// same id.
-    fn of_request(&mut self, key: PullKey) -> Option<&mut OpenPull> {
+    fn in_flight_mut(&mut self, key: PullKey) -> Option<&mut OpenPull> {
         self.pulls
             .get_mut(&key)
             .filter(|pull| !pull.is_request_over)
@@ -279,7 +279,7 @@ impl Pulls {
         self.links.reserve(transfer);
         self.price.spend_trial();
         let engine = ledger.engine(puller);
-        let rest = Work::of_prompt(flight.request.tokens, flight.placement.cached_after_pull());
+        let rest = Work::for_prompt(flight.request.tokens, flight.placement.cached_after_pull());
         let Request {
             tokens,
             known_tokens,
@@ -299,7 +299,7 @@ impl Pulls {
             own_tokens: cached.all,
             planned_at: now,
             rest,
-            saved: Work::of_prompt(flight.request.tokens, cached) - rest,
+            saved: Work::for_prompt(flight.request.tokens, cached) - rest,
             ahead: observer.estimator.backlog(engine) - rest,
             given_before: engine.prefills.given,
             was_full: engine.occupancy() > 1.0,
@@ -316,7 +316,11 @@ impl Pulls {
     /// Estimates a pull's duration from the time of the first token, and updates the price.
     pub(crate) fn record_first_token(&mut self, observer: Observer<'_>, key: PullKey) {
         let now = observer.now;
-        let Some(pull) = self.open.of_request(key).filter(|pull| pull.end.is_none()) else {
+        let Some(pull) = self
+            .open
+            .in_flight_mut(key)
+            .filter(|pull| pull.end.is_none())
+        else {
             return;
         };
         pull.observe(observer, self.price.seconds(pull.tokens));
@@ -336,7 +340,7 @@ impl Pulls {
 
     /// Records the `cached_tokens` of a response. The counter can still overrule them.
     pub(crate) fn record_claim(&mut self, now: Duration, key: PullKey, cached_tokens: u32) {
-        let Some(pull) = self.open.of_request(key) else {
+        let Some(pull) = self.open.in_flight_mut(key) else {
             return;
         };
         let pulled = cached_tokens.saturating_sub(pull.own_tokens);
@@ -347,7 +351,7 @@ impl Pulls {
     }
 
     pub(crate) fn end_request(&mut self, now: Duration, key: PullKey, ending: Ending) {
-        let Some(pull) = self.open.of_request(key) else {
+        let Some(pull) = self.open.in_flight_mut(key) else {
             return;
         };
         pull.is_request_over = true;
@@ -374,7 +378,10 @@ impl Pulls {
             let growth = value.checked_sub(before.value)?;
             Some(before.unassigned.saturating_add(growth))
         });
-        let mut keys = Vec::from_iter(ranks.iter().flat_map(|rank| self.open.keys_of(*rank)));
+        let mut keys: Vec<_> = ranks
+            .iter()
+            .flat_map(|rank| self.open.puller_keys(*rank))
+            .collect();
         // The counter does not identify which of several pulls failed. Attribute its increase to
         // the fastest pulls first, because a failed one takes longest.
         keys.sort_by_key(|key| {
@@ -402,7 +409,7 @@ impl Pulls {
                 self.close(now, key, Some(counted));
             }
         }
-        let has_open_pulls = |rank: &EngineId| self.open.keys_of(*rank).next().is_some();
+        let has_open_pulls = |rank: &EngineId| self.open.puller_keys(*rank).next().is_some();
         if !ranks.iter().any(has_open_pulls) {
             unassigned = None;
         }
@@ -455,7 +462,7 @@ impl Pulls {
             return;
         };
         let Transfer { source, puller, .. } = pull.transfer;
-        let mesh = self.peers.mesh_of(source);
+        let mesh = self.peers.mesh_members(source);
         // Assign no blame if an engine left or restarted since the pull was planned. That explains
         // the failure, which will not recur.
         let is_involved = |engine| engine == source || engine == puller;

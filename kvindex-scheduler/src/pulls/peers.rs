@@ -37,7 +37,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// simulation.
 const CONTEXT_WEIGHT: f64 = 0.7;
 /// A restart is remembered for this long, so a request with older matches does not pull.
-pub(super) const RESTART_MEMORY: Duration = Duration::from_secs(300);
+pub(super) const RESTART_RETENTION: Duration = Duration::from_secs(300);
 
 /// Declares that an engine can pull from its peers' host tiers, and they from its own.
 ///
@@ -161,7 +161,7 @@ impl Peers {
     }
 
     /// Returns an engine and its peers, or nothing if it has no peer tier.
-    pub(crate) fn mesh_of(&self, engine: EngineId) -> &[EngineId] {
+    pub(crate) fn mesh_members(&self, engine: EngineId) -> &[EngineId] {
         match self.peers.get(&engine) {
             Some(peer) => &self.meshes[&peer.mesh].members,
             None => &[],
@@ -198,7 +198,7 @@ impl Peers {
     }
 
     fn join(&mut self, engine: EngineId, tier: PeerTier) {
-        let smallest = self.meshes_of(&tier.group).min();
+        let smallest = self.meshes_in_group(&tier.group).min();
         let mesh = match smallest {
             Some((_, mesh)) => mesh,
             None => self.add_mesh(&tier.group),
@@ -228,7 +228,7 @@ impl Peers {
         if members.is_empty() {
             return;
         }
-        let mesh = match self.meshes_of(&peer.tier.group).min() {
+        let mesh = match self.meshes_in_group(&peer.tier.group).min() {
             Some((size, mesh)) if size + members.len() <= MERGED_MESH => mesh,
             _ => self.add_mesh(&peer.tier.group),
         };
@@ -241,7 +241,7 @@ impl Peers {
         for half in members.chunks(members.len().div_ceil(2)) {
             let mesh = self.add_mesh(&group);
             self.move_to(mesh, half);
-            let kept = EngineSet::from_iter(half.iter().copied());
+            let kept: EngineSet = half.iter().copied().collect();
             self.change_peers(half, |peer| {
                 peer.connected = peer.connected.intersection(&kept);
                 peer.attempt.take_if(|attempt| !kept.contains(attempt.to));
@@ -250,7 +250,7 @@ impl Peers {
     }
 
     /// Returns the size and id of each mesh in a group.
-    fn meshes_of(&self, group: &str) -> impl Iterator<Item = (usize, MeshId)> {
+    fn meshes_in_group(&self, group: &str) -> impl Iterator<Item = (usize, MeshId)> {
         let meshes = self.meshes.iter();
         let of_group = meshes.filter(move |(_, mesh)| *mesh.group == *group);
         of_group.map(|(id, mesh)| (mesh.members.len(), *id))
@@ -289,19 +289,20 @@ impl Peers {
 
     /// Updates how full the host tiers are. O(engines).
     pub(crate) fn age(&mut self, now: Duration, ledger: &Ledger) {
-        self.restarts.retain(|(_, at)| now <= *at + RESTART_MEMORY);
+        self.restarts
+            .retain(|(_, at)| now <= *at + RESTART_RETENTION);
         let fills = self.meshes.values().map(|mesh| {
-            let fill = self.fill_of(mesh, ledger);
+            let fill = self.mesh_fill(mesh, ledger);
             (mesh.members.clone(), fill)
         });
-        for (members, fill) in Vec::from_iter(fills) {
+        for (members, fill) in fills.into_iter().collect::<Vec<_>>() {
             self.change_peers(&members, |peer| peer.host_fill = fill);
         }
     }
 
     /// Returns the mesh's conversation tokens divided by its capacity, over the members whose
     /// capacity is known.
-    fn fill_of(&self, mesh: &Mesh, ledger: &Ledger) -> f64 {
+    fn mesh_fill(&self, mesh: &Mesh, ledger: &Ledger) -> f64 {
         let mut contexts = 0.0;
         let mut capacities = 0.0_f64;
         for member in &mesh.members {
@@ -318,7 +319,7 @@ impl Peers {
 impl Peers {
     /// Forgets an engine's connections, so that they are opened again.
     pub(super) fn disconnect(&mut self, engine: EngineId) {
-        let mesh = self.mesh_of(engine).to_vec();
+        let mesh = self.mesh_members(engine).to_vec();
         self.change_peers(&mesh, |peer| {
             peer.connected.remove(engine);
             peer.attempt.take_if(|attempt| attempt.to == engine);
@@ -353,7 +354,11 @@ impl Peers {
             return begun;
         }
         self.next_round = now + ROUND_INTERVAL;
-        let attempts = Vec::from_iter(self.peers.values().filter_map(|peer| peer.attempt));
+        let attempts: Vec<_> = self
+            .peers
+            .values()
+            .filter_map(|peer| peer.attempt)
+            .collect();
         let mut room = MAX_ATTEMPTS.saturating_sub(attempts.len());
         for attempt in attempts {
             if attempt.deadline <= now {

@@ -34,7 +34,7 @@ const MIN_WEIGHT: f64 = 1.0;
 const MAX_WEIGHT: f64 = 9.0;
 /// Time constant of the decay of the price's weight, so that infrequent samples such as trials
 /// count more.
-const MEMORY: Duration = Duration::from_secs(120);
+const DECAY_TIME: Duration = Duration::from_secs(120);
 /// The share of the requests' own prefill time that trials may lose.
 const TRIAL_SHARE: f64 = 0.02;
 
@@ -115,7 +115,7 @@ impl Price {
         let measured = expected.max(range.least).min(range.most).max(MIN_FIXED);
         let weight = self.sampled_at.map_or(0.0, |sampled_at| {
             let age = now.saturating_sub(sampled_at);
-            MIN_WEIGHT.max(self.weight * (-age.div_duration_f64(MEMORY)).exp())
+            MIN_WEIGHT.max(self.weight * (-age.div_duration_f64(DECAY_TIME)).exp())
         });
         self.weight = MAX_WEIGHT.min(weight + 1.0);
         self.sampled_at = Some(now);

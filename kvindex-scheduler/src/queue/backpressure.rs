@@ -65,14 +65,20 @@ pub(crate) enum WaitRule {
 }
 
 impl Backpressure {
-    pub(crate) fn of(now: Duration, id: EngineId, engine: &EngineAccount, speeds: &Speeds) -> Self {
+    pub(crate) fn for_engine(
+        now: Duration,
+        id: EngineId,
+        engine: &EngineAccount,
+        speeds: &Speeds,
+    ) -> Self {
         // No request waits for an engine that other clients use, because they would take each free
         // batch slot first.
         if engine.is_shared(now) {
             return Self::default();
         }
         let prefills = &engine.prefills;
-        let refill_seconds = speeds.overhead() + speeds.step_seconds(id, Batch::of(engine));
+        let refill_seconds =
+            speeds.overhead() + speeds.step_seconds(id, Batch::from_engine(engine));
         // The first samples may come from short prompts, which reveal the time per step but not the
         // time per token.
         let long_seconds = if speeds.is_settled() {

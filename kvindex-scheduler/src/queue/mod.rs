@@ -8,7 +8,7 @@
 mod backpressure;
 mod destinations;
 mod order;
-mod places;
+mod positions;
 
 use foldhash::HashMap;
 use std::cmp::Reverse;
@@ -24,7 +24,7 @@ use crate::request::{DeadlineAction, Precedence, Request, RequestId};
 pub(crate) use backpressure::{Backpressure, WaitRule};
 pub(crate) use destinations::{Destination, Destinations, PlannedLoad};
 use order::{Order, OrderKey};
-use places::{KeptPlaces, Place};
+use positions::{SavedPosition, SavedPositions};
 
 /// Memory limit for waiting requests: about 7,000 prompts of 100,000 tokens. Further requests do
 /// not wait.
@@ -149,7 +149,7 @@ pub(crate) struct Queue {
     /// same way as tokens.
     held_order: Order,
     held: HeldLoad,
-    kept_places: KeptPlaces,
+    saved_positions: SavedPositions,
     /// When the held requests were last checked against the engines' free capacity.
     held_passed_at: Duration,
     deadlines: BTreeSet<(Duration, RequestId)>,
@@ -274,11 +274,11 @@ impl Queue {
 
     /// Adds a request that waits for admission.
     pub(crate) fn hold(&mut self, pending: Pending, own_tokens: u32) {
-        let kept_place = self.kept_places.take(pending.request.conversation);
+        let saved_position = self.saved_positions.take(pending.request.conversation);
         let held = HeldRequest {
             own_tokens,
-            since: kept_place.map_or(pending.arrived, |place| place.since),
-            claimed_age: kept_place.map_or(pending.claimed_age(), |place| place.claimed_age),
+            since: saved_position.map_or(pending.arrived, |place| place.since),
+            claimed_age: saved_position.map_or(pending.claimed_age(), |place| place.claimed_age),
         };
         let key = order_key(&pending, held.since, held.claimed_age);
         self.held_order
@@ -313,14 +313,14 @@ impl Queue {
     /// Removes a request. If it was held, its queue position is saved for a retry.
     pub(crate) fn remove(&mut self, now: Duration, id: RequestId) -> Option<Pending> {
         if let Some((pending, held)) = self.get_held(id) {
-            let place = Place {
+            let place = SavedPosition {
                 conversation: pending.request.conversation,
                 since: held.since,
                 claimed_age: held.claimed_age,
                 prompt_tokens: pending.request.tokens,
                 id,
             };
-            self.kept_places.keep(now, place);
+            self.saved_positions.keep(now, place);
         }
         self.take_admitted(id)
     }
@@ -368,7 +368,7 @@ impl Queue {
     /// Returns true if a queue position is saved for this conversation and prompt length. O(saved
     /// positions of the conversation).
     pub(crate) fn has_held_before(&self, request: &Request) -> bool {
-        let mut places = self.kept_places.of(request.conversation);
+        let mut places = self.saved_positions.in_conversation(request.conversation);
         request.conversation.is_some() && places.any(|place| place.prompt_tokens == request.tokens)
     }
 
@@ -512,7 +512,7 @@ impl Queue {
     pub(crate) fn age(&mut self, now: Duration) {
         self.order.forget_idle(now);
         self.held_order.forget_idle(now);
-        self.kept_places.forget_expired(now);
+        self.saved_positions.forget_expired(now);
     }
 
     /// Returns when the oldest waiting request was submitted. O(requests).

@@ -51,7 +51,7 @@ impl OrderKey {
 struct LevelKey(Reverse<(i32, i64)>);
 
 impl LevelKey {
-    fn of(precedence: Precedence) -> Self {
+    fn new(precedence: Precedence) -> Self {
         let across_flows = if precedence.crosses_flows {
             precedence.request_priority
         } else {
@@ -135,7 +135,7 @@ impl Level {
     /// Appends requests in dispatch order until `front` holds `count` of them.
     fn extend_front(&self, front: &mut Vec<RequestId>, count: usize) {
         let heads = self.heads.iter().take(count - front.len());
-        let mut next = BinaryHeap::from_iter(heads.copied().map(Reverse));
+        let mut next: BinaryHeap<_> = heads.copied().map(Reverse).collect();
         while front.len() < count
             && let Some(Reverse(position)) = next.pop()
         {
@@ -152,7 +152,7 @@ impl Level {
 
 impl Order {
     fn level(&mut self, precedence: Precedence) -> &mut Level {
-        self.levels.entry(LevelKey::of(precedence)).or_default()
+        self.levels.entry(LevelKey::new(precedence)).or_default()
     }
 
     pub(super) fn record_arrival(&mut self, now: Duration, precedence: Precedence) {
@@ -179,7 +179,7 @@ impl Order {
         };
         let has_more_urgent_requests =
             |flow: &Flow| now < flow.top_until && flow.top_priority > precedence.request_priority;
-        *key != LevelKey::of(precedence)
+        *key != LevelKey::new(precedence)
             || level.flows.len() > 1
             || level
                 .flows
@@ -210,7 +210,7 @@ impl Order {
 
     /// Corrects a flow's estimated charge to the tokens actually computed.
     pub(super) fn settle(&mut self, precedence: Precedence, charged: u64, computed: u64) {
-        let Some(level) = self.levels.get_mut(&LevelKey::of(precedence)) else {
+        let Some(level) = self.levels.get_mut(&LevelKey::new(precedence)) else {
             return;
         };
         // Skip flows without waiting requests, whose token counts say nothing about fair shares.

@@ -45,7 +45,7 @@ pub(super) const NOT_ADMITTED: Decision = Decision::Refused {
 /// The cache capacity that a request needs, and the context that it continues. Not used for short
 /// requests.
 #[derive(Debug)]
-struct RoomNeed {
+struct CapacityNeed {
     /// The request's tokens that no other conversation shares.
     own_tokens: u32,
     continued: Option<ContinuedContext>,
@@ -75,15 +75,20 @@ impl Scheduler {
             return Ok(self.admit(now, pending, choice, need));
         }
         let priority = request.precedence.priority;
-        let computing = Usable::of(&pending, &self.ledger)?.computing();
+        let computing = Usable::for_request(&pending, &self.ledger)?.computing();
         let home = need.continued.as_ref().and_then(ContinuedContext::home);
-        let mut allowed = EngineSet::from_iter(home)
+        let mut allowed = home
+            .into_iter()
+            .collect::<EngineSet>()
             .intersection(&computing)
             .difference(self.ledger.stalls.discredited());
         if !self.queue.holds_any_from(priority) {
-            let room = |engine| self.admission.room(now, &self.ledger, engine, priority);
-            let has_room = |engine: &EngineId| room(*engine) >= need.own_tokens.into();
-            allowed.extend(computing.iter().filter(has_room));
+            let room = |engine| {
+                self.admission
+                    .free_capacity(now, &self.ledger, engine, priority)
+            };
+            let has_capacity = |engine: &EngineId| room(*engine) >= need.own_tokens.into();
+            allowed.extend(computing.iter().filter(has_capacity));
         }
         if allowed.is_empty() {
             if let Some(continued) = &need.continued {
@@ -104,7 +109,12 @@ impl Scheduler {
 
     /// Computes the capacity that a request needs, and removes the context that it continues.
     /// Returns `None` without side effects if the request is short.
-    fn take_need(&mut self, now: Duration, request: &Request, choice: &Choice) -> Option<RoomNeed> {
+    fn take_need(
+        &mut self,
+        now: Duration,
+        request: &Request,
+        choice: &Choice,
+    ) -> Option<CapacityNeed> {
         let chosen = choice.assignment.plan.first();
         let hinted = match request.hint {
             Some(Hint::Sent(engine, _) | Hint::SentOnly(engine, _)) => Some(engine),
@@ -139,7 +149,7 @@ impl Scheduler {
             self.admission
                 .take_previous(now, &self.ledger, speeds, previous)
         });
-        Some(RoomNeed {
+        Some(CapacityNeed {
             own_tokens,
             continued,
         })
@@ -175,7 +185,7 @@ impl Scheduler {
         now: Duration,
         pending: Pending,
         choice: Choice,
-        need: RoomNeed,
+        need: CapacityNeed,
     ) -> Submission {
         let engine = choice.destination.engine;
         self.admission.begin(
@@ -199,12 +209,12 @@ impl Scheduler {
     /// Smaller contexts would otherwise take all capacity as soon as it is freed.
     pub(super) fn admit_held(&mut self, now: Duration, decisions: &mut Decisions) {
         let mut unclaimed = self.ledger.available().clone();
-        let mut rooms = Rooms::default();
+        let mut free_capacities = FreeCapacities::default();
         for id in self.queue.held_front(FRONT_LENGTH) {
             let Some((pending, held)) = self.queue.get_held(id) else {
                 continue;
             };
-            let Ok(usable) = Usable::of(pending, &self.ledger) else {
+            let Ok(usable) = Usable::for_request(pending, &self.ledger) else {
                 // Keep holding the request if its engines are merely asleep, for example to load
                 // new weights.
                 if Usable::new(&pending.offer, self.ledger.present(), false).is_err() {
@@ -214,10 +224,13 @@ impl Scheduler {
                 continue;
             };
             let engines = usable.computing().intersection(&unclaimed);
-            rooms.update(self, now, pending.request.precedence.priority);
-            let allowed = self.engines_for(now, held, &engines, &rooms);
+            free_capacities.update(self, now, pending.request.precedence.priority);
+            let allowed = self.engines_for(now, held, &engines, &free_capacities);
             if allowed.is_empty() {
-                if let Some(roomiest) = engines.iter().max_by_key(|engine| rooms.at(*engine)) {
+                if let Some(roomiest) = engines
+                    .iter()
+                    .max_by_key(|engine| free_capacities.at(*engine))
+                {
                     unclaimed.remove(roomiest);
                 }
                 continue;
@@ -228,7 +241,7 @@ impl Scheduler {
                 Err(error) => decisions.push((id, Err(error))),
             }
             self.absorb_changes(now);
-            rooms = Rooms::default();
+            free_capacities = FreeCapacities::default();
         }
     }
 
@@ -239,14 +252,15 @@ impl Scheduler {
         now: Duration,
         held: HeldRequest,
         engines: &EngineSet,
-        rooms: &Rooms,
+        free_capacities: &FreeCapacities,
     ) -> EngineSet {
-        let has_room = |engine: &EngineId| rooms.at(*engine) >= held.own_tokens.into();
-        let with_room = EngineSet::from_iter(engines.iter().filter(has_room));
-        if !with_room.is_empty() {
-            return with_room;
+        let has_capacity =
+            |engine: &EngineId| free_capacities.at(*engine) >= held.own_tokens.into();
+        let with_capacity: EngineSet = engines.iter().filter(has_capacity).collect();
+        if !with_capacity.is_empty() {
+            return with_capacity;
         }
-        let work = Work::of_range(0..held.own_tokens);
+        let work = Work::for_range(0..held.own_tokens);
         let prefill_time = duration(self.estimator.speeds.usual_seconds(work));
         let time_slice = MIN_TIME_SLICE.max(PREFILLS_PER_SLICE * prefill_time);
         let is_due = |engine: &EngineId| {
@@ -276,7 +290,7 @@ impl Scheduler {
         let choice = self.choose(now, &pending)?;
         self.admission
             .record_admission(now, choice.destination.engine);
-        let need = RoomNeed {
+        let need = CapacityNeed {
             own_tokens: held.own_tokens,
             continued: None,
         };
@@ -308,13 +322,13 @@ impl Scheduler {
 
 /// Caches each engine's free capacity for one priority during a pass.
 #[derive(Debug, Default)]
-struct Rooms {
+struct FreeCapacities {
     priority: Option<i32>,
     /// Free capacity in tokens, indexed by `EngineId`.
     tokens: Vec<u64>,
 }
 
-impl Rooms {
+impl FreeCapacities {
     fn update(&mut self, scheduler: &Scheduler, now: Duration, priority: i32) {
         if self.priority.replace(priority) == Some(priority) {
             return;
@@ -325,7 +339,7 @@ impl Rooms {
         for engine in ledger.available().iter() {
             self.tokens
                 .resize(self.tokens.len().max(engine.index() + 1), 0);
-            self.tokens[engine.index()] = admission.room(now, ledger, engine, priority);
+            self.tokens[engine.index()] = admission.free_capacity(now, ledger, engine, priority);
         }
     }
 

@@ -21,7 +21,7 @@ impl Scheduler {
     /// them.
     pub(super) fn run_pass(&mut self, now: Duration, pass: &Pass, decisions: &mut Decisions) {
         let mut ahead = Destinations::default();
-        let mut open = Vec::from_iter(pass.opened.iter());
+        let mut open: Vec<_> = pass.opened.iter().collect();
         for id in self.queue.front(FRONT_LENGTH) {
             self.price_again(now, id, &mut ahead, decisions);
             while open

@@ -58,11 +58,11 @@ fn column(scheduler: &Scheduler, request: &Request, engine: EngineId) -> [f64; 7
     let Scheduler {
         ledger, estimator, ..
     } = scheduler;
-    let model = CostModel::new(ledger, estimator, FleetMeans::of(ledger, &ENGINES));
+    let model = CostModel::new(ledger, estimator, FleetMeans::new(ledger, &ENGINES));
     let cached = Cached::on_device(CACHED_TOKENS[engine.index()]);
     let work = estimator
         .speeds
-        .usual_seconds(Work::of_prompt(request.tokens, cached));
+        .usual_seconds(Work::for_prompt(request.tokens, cached));
     let prompt_job = PromptJob {
         usual_work: work,
         own_context: Some(0.0),
@@ -72,12 +72,12 @@ fn column(scheduler: &Scheduler, request: &Request, engine: EngineId) -> [f64; 7
         prompt_tokens: request.tokens,
         prefix: &request.prefix,
         sequences: 1.0,
-        answer_tokens: estimator.traffic.answer_of(request),
+        answer_tokens: estimator.traffic.expected_answer_tokens(request),
         queued_ahead: Batch::default(),
     };
-    let prompt = model.of_prompt(engine, prompt_job);
-    let answer = model.of_answer(engine, answer_job);
-    let balance = model.of_engine(engine, None);
+    let prompt = model.prompt_cost(engine, prompt_job);
+    let answer = model.answer_cost(engine, answer_job);
+    let balance = model.engine_cost(engine, None);
     [
         prompt.wait,
         answer.wait,
@@ -98,10 +98,14 @@ fn documented_example_has_the_schedulers_numbers() {
         ..Request::matched(PROMPT_TOKENS)
     };
     let columns = ENGINES.map(|engine| column(&scheduler, &request, engine));
-    let table = String::from_iter(ROWS.iter().enumerate().map(|(row, name)| {
-        let [a, b, c] = columns.map(|column| column[row]);
-        format!("| {name} | {a:.2} | {b:.2} | {c:.2} |\n")
-    }));
+    let table: String = ROWS
+        .iter()
+        .enumerate()
+        .map(|(row, name)| {
+            let [a, b, c] = columns.map(|column| column[row]);
+            format!("| {name} | {a:.2} | {b:.2} | {c:.2} |\n")
+        })
+        .collect();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/scheduling.md");
     let page = std::fs::read_to_string(path).expect("the page is in the repository");
     assert!(

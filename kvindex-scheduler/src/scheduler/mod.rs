@@ -90,7 +90,7 @@ impl Scheduler {
     /// # let now = Duration::ZERO;
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
-    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
     /// scheduler.remove_engine(now, engine);
     /// assert!(scheduler.submit(now, RequestId(1), Request::matched(1000), offer).is_err());
     /// ```
@@ -115,7 +115,7 @@ impl Scheduler {
     /// let awake = scheduler.add_engine(now);
     /// scheduler.set_available(asleep, false);
     ///
-    /// let offer = Offer::new(Arc::new(Candidates::from_iter([asleep, awake].map(Candidate::new))));
+    /// let offer = Offer::new(Arc::new([asleep, awake].map(Candidate::new).into_iter().collect()));
     /// let _ = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
     /// assert_eq!(scheduler.load(asleep).requests, 0);
     /// assert_eq!(scheduler.load(awake).requests, 1);
@@ -213,7 +213,7 @@ impl Scheduler {
     /// # let now = Duration::ZERO;
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
-    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
     /// let request = Request::matched(1000).with_queue_timeout(DEFAULT_QUEUE_TIMEOUT);
     /// match scheduler.submit(now, RequestId(1), request, offer)? {
     ///     Submission::Decided(Decision::Assigned(assignment)) => println!("carry out {:?}", assignment.plan),
@@ -266,7 +266,7 @@ impl Scheduler {
     /// # let now = Duration::ZERO;
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
-    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
     /// // The engine computes one long prompt at a time, so the second one waits.
     /// let long = Request::matched(50_000).with_queue_timeout(DEFAULT_QUEUE_TIMEOUT);
     /// let first = scheduler.submit(now, RequestId(1), long.clone(), offer.clone())?;
@@ -308,7 +308,7 @@ impl Scheduler {
     /// # let now = Duration::ZERO;
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
-    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
     /// // This request is not streamed, so nothing reports the end of its prefill.
     /// let _ = scheduler.submit(now, RequestId(1), Request::unmatched(1000), offer)?;
     /// assert_eq!(scheduler.load(engine).backlog_tokens, 1000);
@@ -344,7 +344,7 @@ impl Scheduler {
         let changed = self.ledger.take_changed();
         for id in changed.iter() {
             let backpressure =
-                Backpressure::of(now, id, self.ledger.engine(id), &self.estimator.speeds);
+                Backpressure::for_engine(now, id, self.ledger.engine(id), &self.estimator.speeds);
             self.queue.record_change(id, backpressure);
         }
         self.shortlister
@@ -387,7 +387,7 @@ impl Scheduler {
             self.queue.count_overflow();
         }
         if choice.must_wait && fits {
-            let least_work = Work::of_prompt(
+            let least_work = Work::for_prompt(
                 pending.request.tokens,
                 Cached::on_device(choice.longest_match),
             );
@@ -418,7 +418,8 @@ impl Scheduler {
     /// Returns the tokens that an engine will compute for a request: the rest of its prompt, and
     /// its answers.
     fn expected_tokens(&self, request: &Request, choice: &Choice) -> u64 {
-        let answers = f64::from(request.sequences) * self.estimator.traffic.answer_of(request);
+        let answers =
+            f64::from(request.sequences) * self.estimator.traffic.expected_answer_tokens(request);
         choice.destination.load.tokens + answers as u64
     }
 
@@ -564,8 +565,8 @@ impl Scheduler {
     /// # let now = Duration::ZERO;
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
-    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
-    /// let block_hashes = Vec::from_iter(1..=625);
+    /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
+    /// let block_hashes: Vec<_> = (1..=625).collect();
     /// let request = Request::matched(10_000).with_prefix(Prefix::new(&block_hashes, 16, 0));
     /// let _ = scheduler.submit(now, RequestId(1), request, offer)?;
     /// assert!(scheduler.record_cached(now, RequestId(1), engine, 2000));
@@ -600,7 +601,7 @@ impl Scheduler {
     /// # let now = Duration::ZERO;
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
-    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
     /// let _ = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
     /// assert_eq!(scheduler.load(engine).backlog_tokens, 1000);
     /// scheduler.end_prefill(now + Duration::from_millis(80), RequestId(1));
@@ -637,12 +638,12 @@ impl Scheduler {
     /// # let now = Duration::ZERO;
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
-    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
     /// scheduler.set_cache_tokens(engine, Some(10_000));
     /// let _ = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
     /// scheduler.end_prefill(now + Duration::from_millis(80), RequestId(1));
     ///
-    /// // Generated tokens take room in the engine's KV cache.
+    /// // Generated tokens take space in the engine's KV cache.
     /// let before = scheduler.load(engine).occupancy;
     /// scheduler.record_output(now + Duration::from_secs(2), RequestId(1), 200);
     /// assert!(scheduler.load(engine).occupancy > before);
@@ -682,7 +683,7 @@ impl Scheduler {
     /// # let now = Duration::ZERO;
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
-    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// # let offer = Offer::new(Arc::new([Candidate::new(engine)].into_iter().collect()));
     /// let _ = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
     /// scheduler.finish(now + Duration::from_secs(2), RequestId(1), Ending::Served);
     /// assert_eq!(scheduler.load(engine).requests, 0);
@@ -790,7 +791,7 @@ impl Scheduler {
     #[must_use]
     pub fn prefill_time(&self, tokens: u32) -> Duration {
         let speeds = &self.estimator.speeds;
-        let work = Work::of_prompt(tokens, Cached::default());
+        let work = Work::for_prompt(tokens, Cached::default());
         duration(speeds.overhead() + speeds.usual_seconds(work))
     }
 

@@ -27,15 +27,15 @@ impl Scheduler {
     /// for engine in [drained, other] {
     ///     scheduler.set_peer_tier(now, engine, Some(PeerTier::new("equal weights")));
     /// }
-    /// scheduler.set_sources(&EngineSet::from_iter([drained, other]));
+    /// scheduler.set_sources(&[drained, other].into_iter().collect::<EngineSet>());
     /// for connection in scheduler.take_connections(now) {
     ///     // Send a request of one token to `connection.from`, which names `connection.to` as its source.
     ///     scheduler.record_connection(now, connection, ConnectionOutcome::Opened);
     /// }
     ///
     /// // The drained engine is no candidate, but its host tier has 8,000 tokens of the prompt.
-    /// let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(other)])))
-    ///     .with_host_prefixes(HostPrefixes::from_iter([(drained, 8000)]));
+    /// let offer = Offer::new(Arc::new([Candidate::new(other)].into_iter().collect()))
+    ///     .with_host_prefixes([(drained, 8000)].into_iter().collect());
     /// let _ = scheduler.submit(now, RequestId(1), Request::matched(8200), offer)?;
     /// let plan = Plan::serve(other).with_pull(Pull { source: drained, tokens: 8000 });
     /// assert_eq!(scheduler.placement(RequestId(1)), Some(Placement::new(plan)));
@@ -114,9 +114,9 @@ impl Scheduler {
         let peers = &self.pulls.peers;
         let connected = peers.connected_to(engine)?;
         Some(PeerStatus {
-            peers: peers.mesh_of(engine).len() - 1,
+            peers: peers.mesh_members(engine).len() - 1,
             connected: connected.len(),
-            cooldown: self.pulls.cooldowns.cooldown_of_source(now, engine),
+            cooldown: self.pulls.cooldowns.source_cooldown(now, engine),
             host_fill: peers.host_fill(engine),
         })
     }

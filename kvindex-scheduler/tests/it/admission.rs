@@ -240,7 +240,11 @@ fn while_everything_fits_decisions_are_those_without_admission() {
                 agents.run(random.u32(..5));
             }
             agents.run(60);
-            Vec::from_iter(agents.all.into_iter().map(|agent| agent.starts))
+            agents
+                .all
+                .into_iter()
+                .map(|agent| agent.starts)
+                .collect::<Vec<_>>()
         };
         assert_eq!(
             starts(with_admission),

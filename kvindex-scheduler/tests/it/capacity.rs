@@ -142,7 +142,7 @@ fn engine_that_joins_a_busy_fleet_gets_half_an_even_share_at_least() {
 #[test]
 fn engine_that_joins_gets_its_share_although_no_prefix_is_popular() {
     let mut fleet = Fleet::new(&[USUAL; 3]);
-    let documents = Vec::from_iter((0..60).map(|_| fleet.prompt(4000)));
+    let documents: Vec<_> = (0..60).map(|_| fleet.prompt(4000)).collect();
     let mut next_documents = documents.iter().cycle();
     let mut submit = |fleet: &mut Fleet, count| {
         fleet.submit_every(Duration::from_millis(200), count, |fleet| {

@@ -80,7 +80,7 @@ fn timeline_has_the_schedulers_numbers() {
         ];
         format!("| {} |", cells.join(" | "))
     });
-    let table = Vec::from_iter(rows).join("\n");
+    let table = rows.into_iter().collect::<Vec<_>>().join("\n");
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/scheduling.md");
     let page = std::fs::read_to_string(path).expect("the page is in the repository");
     assert!(

@@ -180,7 +180,7 @@ impl Fleet {
 
     /// Submits a job, and returns its number.
     pub(crate) fn submit(&mut self, job: Job) -> usize {
-        self.submit_to(&Vec::from_iter(0..self.engines.len()), job)
+        self.submit_to(&(0..self.engines.len()).collect::<Vec<_>>(), job)
     }
 
     /// Submits a job that only some engines may serve, and returns its number.
@@ -190,7 +190,7 @@ impl Fleet {
                 .cached_tokens(&job.prompt)
                 .min(job.request.known_tokens)
         });
-        let mut offer = cached(&Vec::from_iter(lengths));
+        let mut offer = cached(&lengths.into_iter().collect::<Vec<_>>());
         let others = (0..self.engines.len()).filter(|engine| !engines.contains(engine));
         offer.excluded = others.map(|engine| EngineId(engine as u32)).collect();
         job.submitted = self.rig.now;

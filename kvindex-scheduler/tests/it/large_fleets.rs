@@ -34,7 +34,7 @@ fn for_random_fleets(check: impl Fn(Case)) {
 fn longest_match_is_found_among_many_shorter_ones() {
     for_random_fleets(|mut case| {
         let shorter = (0..case.size as u32).map(|engine| 1000 + engine % 50 * 16);
-        let mut lengths = Vec::from_iter(shorter);
+        let mut lengths: Vec<_> = shorter.into_iter().collect();
         lengths[case.special as usize] = 30_000;
         let engine = case.rig.send(request(1, 31_000), &cached(&lengths));
         assert_eq!(engine, case.special);
@@ -100,11 +100,11 @@ fn only_engine_that_becomes_free_takes_the_waiting_request() {
 #[test]
 fn prefill_engine_with_the_match_gets_a_decode_engine_of_its_group() {
     for_random_fleets(|mut case| {
-        let names = Vec::from_iter((0..case.size / 2).map(|group| group.to_string()));
+        let names: Vec<_> = (0..case.size / 2).map(|group| group.to_string()).collect();
         let pairs = names
             .iter()
             .map(|name| [Role::Prefill, Role::Decode].map(|role| (role, name.as_str(), 0)));
-        let mut members = Vec::from_iter(pairs.flatten());
+        let mut members: Vec<_> = pairs.flatten().collect();
         let prefill = case.special as usize % members.len() / 2 * 2;
         members[prefill].2 = 30_000;
         let assignment = case.rig.assign(request(1, 32_000), &in_groups(&members));

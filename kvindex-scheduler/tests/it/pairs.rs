@@ -122,7 +122,9 @@ fn decode_engines_without_prefill_engines_act_as_aggregate_ones() {
         let mut rig = Rig::new(3);
         rig.serve(request(99, 100_000), &excluding(&offer, &[1, 2]));
         let tokens = |text| 1000 + 700 * (text as u32 % 7);
-        Vec::from_iter((0..30).map(|text| rig.serve(request(text, tokens(text)), &offer)))
+        (0..30)
+            .map(|text| rig.serve(request(text, tokens(text)), &offer))
+            .collect::<Vec<_>>()
     };
     assert_eq!(
         choices(in_groups(&[(Decode, "a", 0); 3])),

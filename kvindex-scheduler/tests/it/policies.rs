@@ -27,14 +27,20 @@ fn round_robin_takes_each_usable_engine_in_turn() {
         lengths[2] = 9000;
         let offer = excluding(&cached(&lengths), &[1]);
         let mut round = || {
-            Vec::from_iter((1..count).map(|_| {
-                let assignment = rig.assign(under(Policy::RoundRobin, 1, 9000), &offer);
-                assert_eq!(assignment.reason, Reason::RoundRobin);
-                assignment.plan.first().engine.0
-            }))
+            (1..count)
+                .map(|_| {
+                    let assignment = rig.assign(under(Policy::RoundRobin, 1, 9000), &offer);
+                    assert_eq!(assignment.reason, Reason::RoundRobin);
+                    assignment.plan.first().engine.0
+                })
+                .collect::<Vec<_>>()
         };
         let first = round();
-        assert_eq!(BTreeSet::from_iter(&first).len(), count - 1, "{first:?}");
+        assert_eq!(
+            first.iter().collect::<BTreeSet<_>>().len(),
+            count - 1,
+            "{first:?}"
+        );
         assert_eq!(round(), first);
     }
 }
@@ -48,7 +54,7 @@ fn round_robin_uses_all_engines_of_all_groups() {
     for text in 0..40 {
         rig.send(under(Policy::RoundRobin, text, 9000), &offer);
     }
-    let requests = Vec::from_iter((0..8).map(|engine| rig.load(engine).requests));
+    let requests: Vec<_> = (0..8).map(|engine| rig.load(engine).requests).collect();
     assert_eq!(requests, [10; 8]);
 }
 

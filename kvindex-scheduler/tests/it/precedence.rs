@@ -62,7 +62,7 @@ fn full_engine() -> Fleet {
 }
 
 fn mean_wait<'a>(jobs: impl Iterator<Item = &'a Job>) -> Duration {
-    let times = Vec::from_iter(jobs.map(Job::time_to_first_token));
+    let times: Vec<_> = jobs.map(Job::time_to_first_token).collect();
     times.iter().sum::<Duration>() / times.len() as u32
 }
 

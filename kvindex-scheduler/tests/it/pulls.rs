@@ -239,10 +239,10 @@ fn prefill_engine_of_a_pair_pulls() {
     let plan = rig
         .assign(request(1, TOKENS), &with_sources(pair, &[2]))
         .plan;
-    let steps = Vec::from_iter(
-        plan.steps()
-            .map(|step| (step.name(), step.engine().engine.0)),
-    );
+    let steps: Vec<_> = plan
+        .steps()
+        .map(|step| (step.name(), step.engine().engine.0))
+        .collect();
     assert_eq!(steps, [("pull", 2), ("prefill", 0), ("decode", 1)]);
 }
 
@@ -320,10 +320,9 @@ fn request_with_an_adapter_never_pulls() {
 fn pulls_queue_on_links() {
     let mut rig = with_fast_links(12);
     let offer = |puller| with_sources(only(puller), &[0, 1]);
-    let sources = Vec::from_iter(
-        (2..12)
-            .map(|puller| source_of(&rig.assign(request(puller.into(), TOKENS), &offer(puller)))),
-    );
+    let sources: Vec<_> = (2..12)
+        .map(|puller| source_of(&rig.assign(request(puller.into(), TOKENS), &offer(puller))))
+        .collect();
     assert_eq!(sources[..4], [Some(0), Some(1), Some(0), Some(1)]);
     assert_eq!(
         sources.last(),

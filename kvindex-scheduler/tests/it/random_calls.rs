@@ -302,7 +302,9 @@ impl Run {
     fn record_scrape(&mut self, engine: EngineId) {
         let mut ranks = vec![engine];
         if self.one_in(4) {
-            ranks = Vec::from_iter((0..self.random.u32(..4)).map(|_| self.any_engine()));
+            ranks = (0..self.random.u32(..4))
+                .map(|_| self.any_engine())
+                .collect::<Vec<_>>();
         }
         let mut scrape = EngineScrape::default()
             .with_running(self.number_below(4))
@@ -492,7 +494,7 @@ impl Run {
         assert_eq!(submitted.request.adapter, None);
         let prefix = submitted
             .host_prefixes
-            .of(source)
+            .get(source)
             .min(submitted.request.tokens);
         assert!(pull.tokens > 0);
         let end = puller.cached.all + pull.tokens;

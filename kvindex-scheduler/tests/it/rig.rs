@@ -209,7 +209,7 @@ pub(crate) fn in_groups(members: &[(Role, &str, u32)]) -> Offer {
             .with_role(member.0)
             .with_group(Arc::<str>::from(member.1))
     });
-    let lengths = Vec::from_iter(members.iter().map(|member| member.2));
+    let lengths: Vec<_> = members.iter().map(|member| member.2).collect();
     Offer::new(Arc::new(candidates.collect())).with_matches(cached(&lengths).matches)
 }
 

@@ -74,15 +74,21 @@ fn groups_of_equal_prompts_in_a_busy_fleet_mostly_stay_together() {
         fleet.run(Duration::from_millis(700));
     }
     fleet.drain();
-    let engines_of = |group: &[Job]| BTreeSet::from_iter(group.iter().map(|job| job.engine)).len();
-    let copies = Vec::from_iter(fleet.jobs.chunks(8).map(engines_of));
+    let engines_of = |group: &[Job]| {
+        group
+            .iter()
+            .map(|job| job.engine)
+            .collect::<BTreeSet<_>>()
+            .len()
+    };
+    let copies: Vec<_> = fleet.jobs.chunks(8).map(engines_of).collect();
     assert!(copies.iter().sum::<usize>() <= GROUPS * 3 / 2, "{copies:?}");
 }
 
 #[test]
 fn documents_that_are_rarely_read_are_not_copied() {
     let mut fleet = Fleet::new(&[USUAL; 4]);
-    let documents = Vec::from_iter((0..40).map(|_| fleet.prompt(10_000)));
+    let documents: Vec<_> = (0..40).map(|_| fleet.prompt(10_000)).collect();
     let mut in_turn = documents.iter().cycle();
     fleet.submit_every(SECOND, 200, |fleet| {
         Job::new(fleet.question(in_turn.next().unwrap(), 100), 50)
@@ -105,7 +111,7 @@ fn conversation_stays_in_a_large_idle_fleet() {
 fn conversations_with_one_system_prompt_spread_over_a_busy_fleet_and_stay() {
     let mut fleet = Fleet::new(&[USUAL; 4]);
     let system = fleet.prompt(12_000);
-    let first_turns = Vec::from_iter((0..16).map(|_| fleet.question(&system, 2000)));
+    let first_turns: Vec<_> = (0..16).map(|_| fleet.question(&system, 2000)).collect();
     for added_tokens in [0, 100] {
         for first_turn in &first_turns {
             fleet.submit(Job::new(first_turn.continued(added_tokens), 300));

@@ -1,6 +1,6 @@
 //! Which requests wait, and what ends their wait.
 
-use kvindex_scheduler::internal::heap_bytes_of;
+use kvindex_scheduler::internal::candidates_heap_bytes;
 use kvindex_scheduler::{
     DeadlineAction, Decision, Ending, EngineId, Policy, QueueLoad, Request, RequestId, Submission,
 };
@@ -290,7 +290,10 @@ fn each_set_of_candidates_counts_once_in_the_queue_whoever_else_has_it() {
         rig.enqueue(request(2, 9000), offer);
         rig.scheduler.queue_load().bytes - before
     });
-    assert_eq!(growth[0], growth[1] + heap_bytes_of(&one.candidates));
+    assert_eq!(
+        growth[0],
+        growth[1] + candidates_heap_bytes(&one.candidates)
+    );
     assert_eq!(growth[2], growth[0]);
     for id in 2..=4 {
         rig.finish(RequestId(id), Ending::Cancelled);

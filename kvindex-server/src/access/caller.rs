@@ -86,7 +86,7 @@ pub(crate) enum Denied {
         token: String,
         tenant: String,
         host: String,
-        reason: &'static str,
+        reason: engines::ForbiddenHost,
     },
     #[error(
         "ids of workers that token {token:?} registers for tenant {tenant:?} must begin with {tenant}/"
@@ -288,7 +288,7 @@ impl Caller {
             return Ok(());
         };
         let listed = self
-            .limits_of(tenant)
+            .tenant_limits(tenant)
             .map(|tenant| tenant.engines.as_slice());
         engines::check_host(listed.unwrap_or_default(), host).map_err(|reason| Denied::Engine {
             token: token.name.clone(),
@@ -325,7 +325,7 @@ impl Caller {
     /// # Errors
     /// Returns an error if they exceed the limit.
     pub(crate) fn charge_tenant(&self, tenant: &str, queries: usize) -> Result<(), RateLimited> {
-        let Some(tenant) = self.limits_of(tenant) else {
+        let Some(tenant) = self.tenant_limits(tenant) else {
             return Ok(());
         };
         let Some(bucket) = &tenant.bucket else {
@@ -354,7 +354,7 @@ impl Caller {
         let of_token = capped(self.token().and_then(|token| token.bucket.as_deref()));
         self.charge(of_token).map_err(RateLimited::with_one_more)?;
         let of_tenant = capped(
-            self.limits_of(tenant)
+            self.tenant_limits(tenant)
                 .and_then(|tenant| tenant.bucket.as_deref()),
         );
         self.charge_tenant(tenant, 1 + of_tenant)
@@ -362,14 +362,14 @@ impl Caller {
 
     /// Returns the maximum number of workers of a tenant; `None` for no limit.
     pub(crate) fn max_workers(&self, tenant: &str) -> Option<usize> {
-        self.limits_of(tenant)?.max_workers
+        self.tenant_limits(tenant)?.max_workers
     }
 
     /// Waits for the lock that serializes registrations of a tenant's workers. Returns `None` if
     /// their number is not limited.
     pub(crate) async fn lock_registration(&self, tenant: &str) -> Option<OwnedMutexGuard<()>> {
         let tenant = self
-            .limits_of(tenant)
+            .tenant_limits(tenant)
             .filter(|tenant| tenant.max_workers.is_some())?;
         Some(Arc::clone(&tenant.registration_lock).lock_owned().await)
     }
@@ -396,7 +396,7 @@ impl Caller {
         Ok(open)
     }
 
-    fn limits_of(&self, tenant: &str) -> Option<&Tenant> {
+    fn tenant_limits(&self, tenant: &str) -> Option<&Tenant> {
         self.token()?.known_tenants.get(tenant).map(Arc::as_ref)
     }
 }

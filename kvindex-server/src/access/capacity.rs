@@ -67,7 +67,7 @@ pub(crate) enum Resource {
 /// An amount of each resource, indexed by `Resource`.
 type Amounts = [usize; Resource::VARIANTS.len()];
 
-fn amounts_of(amount: impl Fn(Resource) -> usize) -> Amounts {
+fn per_resource(amount: impl Fn(Resource) -> usize) -> Amounts {
     std::array::from_fn(|at| amount(Resource::VARIANTS[at]))
 }
 
@@ -154,7 +154,7 @@ impl Capacity {
     /// Creates the capacity that `config` allows. The gauge `in_flight` tracks the number of open
     /// calls.
     pub(crate) fn new(config: &Config, in_flight: Gauge) -> Arc<Self> {
-        let limits = amounts_of(|resource| match resource {
+        let limits = per_resource(|resource| match resource {
             Resource::Calls => config.access.open_calls,
             Resource::Streams => config.limits.streams,
             Resource::TokenizeCalls => MAX_TOKENIZE_CALLS,
@@ -317,7 +317,7 @@ impl CallBudget {
 
 impl Drop for CallBudget {
     fn drop(&mut self) {
-        let amounts = amounts_of(|resource| self.held(resource));
+        let amounts = per_resource(|resource| self.held(resource));
         if amounts != Amounts::default() {
             self.capacity.release(&self.account, amounts);
         }

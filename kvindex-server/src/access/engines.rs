@@ -9,6 +9,11 @@ use kvindex_net::Host;
 /// Entry that stands for any host.
 const WILDCARD: &str = "*";
 
+/// A host pattern is malformed. The message quotes it, and states the accepted forms.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct InvalidHostPattern(String);
+
 /// One entry of a tenant's `engines` list in the access file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HostPattern {
@@ -27,7 +32,7 @@ impl HostPattern {
     ///
     /// # Errors
     /// Returns a message that describes why the entry is invalid.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, InvalidHostPattern> {
         if text == WILDCARD {
             return Ok(Self::All);
         }
@@ -51,9 +56,9 @@ impl HostPattern {
                     Self::Name(name)
                 })
             }
-            _ => Err(format!(
+            _ => Err(InvalidHostPattern(format!(
                 "{text:?} must be an address, a network such as 10.1.0.0/16, a name, *.suffix, or * for any host"
-            )),
+            ))),
         }
     }
 
@@ -72,20 +77,27 @@ impl HostPattern {
     }
 }
 
+/// Why a tenant may not register an engine on a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ForbiddenHost {
+    #[error("is a loopback, link-local or multicast address, which tenants may not register")]
+    Local,
+    #[error("is not among the tenant's engines (`engines` in [[tenants]] of the access file)")]
+    NotListed,
+}
+
 /// Checks whether the entries allow a host.
 ///
 /// # Errors
 /// Returns the reason if the host is not allowed.
-pub(super) fn check_host(engines: &[HostPattern], host: &Host) -> Result<(), &'static str> {
+pub(super) fn check_host(engines: &[HostPattern], host: &Host) -> Result<(), ForbiddenHost> {
     if is_local(host) {
-        return Err(
-            "is a loopback, link-local or multicast address, which tenants may not register",
-        );
+        return Err(ForbiddenHost::Local);
     }
     if engines.iter().any(|entry| entry.matches(host)) {
         return Ok(());
     }
-    Err("is not among the tenant's engines (`engines` in [[tenants]] of the access file)")
+    Err(ForbiddenHost::NotListed)
 }
 
 /// Returns whether a host is, or may resolve to, this machine or an address on its link.
@@ -128,13 +140,17 @@ fn normalize(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-fn parse_network(text: &str, start: &str, bits: &str) -> Result<HostPattern, String> {
-    let invalid = || format!("{text:?} must be a network such as 10.1.0.0/16 or fd00:1::/32");
+fn parse_network(text: &str, start: &str, bits: &str) -> Result<HostPattern, InvalidHostPattern> {
+    let invalid = || {
+        InvalidHostPattern(format!(
+            "{text:?} must be a network such as 10.1.0.0/16 or fd00:1::/32"
+        ))
+    };
     let start: IpAddr = start.parse().map_err(|_| invalid())?;
     if matches!(start, IpAddr::V6(address) if address.to_ipv4_mapped().is_some()) {
-        return Err(format!(
+        return Err(InvalidHostPattern(format!(
             "{text:?} is IPv4 written as IPv6; write it as IPv4, such as 10.1.0.0/16"
-        ));
+        )));
     }
     let bits = bits
         .parse()
@@ -142,9 +158,9 @@ fn parse_network(text: &str, start: &str, bits: &str) -> Result<HostPattern, Str
         .filter(|bits| *bits <= width(start))
         .ok_or_else(invalid)?;
     if prefix_bits(start, bits) != prefix_bits(start, width(start)) {
-        return Err(format!(
+        return Err(InvalidHostPattern(format!(
             "{text:?} has bits set after the first {bits}; write the network's first address"
-        ));
+        )));
     }
     Ok(HostPattern::Network { start, bits })
 }

@@ -426,7 +426,7 @@ fn engines(entries: &[String]) -> Result<Vec<HostPattern>, InvalidField> {
         ));
     }
     let entry = |text: &String| {
-        HostPattern::parse(text).map_err(|reason| InvalidField::new("engines", reason))
+        HostPattern::parse(text).map_err(|error| InvalidField::new("engines", error.to_string()))
     };
     entries.iter().map(entry).collect()
 }

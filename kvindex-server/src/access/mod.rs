@@ -5,10 +5,10 @@
 //! and limits. Without one, every caller may query and schedule, and callers on this machine may
 //! make changes.
 
-mod admission;
 mod caller;
 mod capacity;
 mod claimant;
+mod concurrency;
 mod engines;
 mod file;
 mod metrics;
@@ -24,10 +24,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-pub(crate) use admission::{AdmissionQueue, NotAdmitted, QuerySlot, RETRY_AFTER, WaitLimit, units};
 pub(crate) use caller::{AuthError, Caller, Denied, Right, TenantStreamGuard};
 pub(crate) use capacity::{CallBudget, LONG_WORK, Resource, ShareExceeded};
 pub(crate) use claimant::Claimant;
+pub(crate) use concurrency::{
+    ConcurrencyLimiter, NoSlot, QuerySlot, RETRY_AFTER, WaitLimit, units,
+};
 pub(crate) use file::count_scheduling_tokens;
 pub use file::{AccessError, check_access};
 pub(crate) use metrics::{AccessMetrics, TokenOutcome};
@@ -155,7 +157,7 @@ impl Access {
         let token = token::parse_bearer(header).ok_or(AuthError::NoBearer)?;
         let token = table
             .load()
-            .find(&Digest::of(token))
+            .find(&Digest::from_token(token))
             .ok_or(AuthError::NoSuchToken)?;
         if token.has_expired() {
             return Err(AuthError::Expired);

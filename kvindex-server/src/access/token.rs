@@ -22,7 +22,7 @@ const MAX_TOKEN_BYTES: usize = 512;
 pub(super) struct Digest([u8; 32]);
 
 impl Digest {
-    pub(super) fn of(bytes: &[u8]) -> Self {
+    pub(super) fn from_token(bytes: &[u8]) -> Self {
         Self(Sha256::digest(bytes).into())
     }
 
@@ -98,7 +98,7 @@ impl NewToken {
     /// Returns the token's SHA-256 digest in hex, for the access file.
     #[must_use]
     pub fn sha256(&self) -> String {
-        Digest::of(self.secret.as_bytes()).to_string()
+        Digest::from_token(self.secret.as_bytes()).to_string()
     }
 }
 
@@ -116,11 +116,11 @@ mod tests {
     #[test]
     fn digest_round_trips_through_text() {
         let abc = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-        assert_eq!(Digest::of(b"abc").to_string(), abc);
+        assert_eq!(Digest::from_token(b"abc").to_string(), abc);
         let read = Digest::parse(&abc.to_uppercase()).unwrap();
         assert!(
-            read.constant_time_eq(&Digest::of(b"abc"))
-                && !read.constant_time_eq(&Digest::of(b"abd"))
+            read.constant_time_eq(&Digest::from_token(b"abc"))
+                && !read.constant_time_eq(&Digest::from_token(b"abd"))
         );
         for wrong in [
             "",
@@ -165,7 +165,7 @@ mod tests {
         assert!(
             Digest::parse(&one.sha256())
                 .unwrap()
-                .constant_time_eq(&Digest::of(one.secret().as_bytes()))
+                .constant_time_eq(&Digest::from_token(one.secret().as_bytes()))
         );
         assert!(!format!("{one:?}").contains(one.secret()));
     }

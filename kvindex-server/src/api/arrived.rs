@@ -16,7 +16,7 @@ pub(crate) struct Arrived {
 
 impl Arrived {
     /// Returns the arrival recorded by the middleware, or else the current time.
-    pub(super) fn of<T>(request: &axum::http::Request<T>) -> Self {
+    pub(super) fn for_request<T>(request: &axum::http::Request<T>) -> Self {
         request
             .extensions()
             .get()

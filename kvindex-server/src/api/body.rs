@@ -123,7 +123,7 @@ pub(super) fn parse_parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiE
 }
 
 async fn read_events(api: &Api, request: Request) -> Result<Bytes, ApiError> {
-    let caller = caller_of(&request)?;
+    let caller = request_caller(&request)?;
     let bytes = read(request.into_body(), api.limits.body_bytes, MAX_BODY_KEY).await?;
     caller
         .budget()
@@ -146,8 +146,8 @@ pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     } else {
         MAX_BODY_KEY
     };
-    let caller = caller_of(&request)?;
-    let arrived = Arrived::of(&request);
+    let caller = request_caller(&request)?;
+    let arrived = Arrived::for_request(&request);
     let bytes = read(request.into_body(), call_limit.min(max_body), reason).await?;
     let work = bytes.len() * SLOW_BYTE_WORK;
     let _slot = if work > LONG_WORK {
@@ -159,7 +159,7 @@ pub(crate) async fn read_query_body<T, E: From<ApiError>>(
 }
 
 /// Returns the caller, which the guard adds to every request.
-fn caller_of(request: &Request) -> Result<Caller, ApiError> {
+fn request_caller(request: &Request) -> Result<Caller, ApiError> {
     let caller = request.extensions().get().cloned();
     caller.ok_or_else(|| {
         ApiError::new(
@@ -267,7 +267,7 @@ mod tests {
     use super::*;
     use kvindex_proto::v1::MatchRequest;
 
-    fn field_of(json: &str) -> String {
+    fn invalid_field(json: &str) -> String {
         parse::<MatchRequest>(json.as_bytes())
             .unwrap_err()
             .to_message()
@@ -277,22 +277,22 @@ mod tests {
     #[test]
     fn errors_name_the_field() {
         assert_eq!(
-            field_of(r#"{"prompt":{"model":"m","token_ids":[1,-1]}}"#),
+            invalid_field(r#"{"prompt":{"model":"m","token_ids":[1,-1]}}"#),
             "prompt.token_ids[1]"
         );
         assert_eq!(
-            field_of(r#"{"prompt":{"model":"m","token_ids":[4294967296]}}"#),
+            invalid_field(r#"{"prompt":{"model":"m","token_ids":[4294967296]}}"#),
             "prompt.token_ids[0]"
         );
         assert_eq!(
-            field_of(r#"{"prompt":{"model":"m","tokens":[1]}}"#),
+            invalid_field(r#"{"prompt":{"model":"m","tokens":[1]}}"#),
             "prompt.tokens"
         );
         assert_eq!(
-            field_of(r#"{"prompt":{"token_ids_le":"%%"}}"#),
+            invalid_field(r#"{"prompt":{"token_ids_le":"%%"}}"#),
             "prompt.token_ids_le"
         );
-        assert_eq!(field_of(r#"{"promt":{}}"#), "promt");
+        assert_eq!(invalid_field(r#"{"promt":{}}"#), "promt");
     }
 
     #[test]

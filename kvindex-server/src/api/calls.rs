@@ -160,7 +160,7 @@ impl Api {
             }
             self.node.cost(&query, PreparedQuery::new)?
         };
-        let mut cost = Cost::of(request.prompt.as_ref(), &request.candidates, in_index);
+        let mut cost = Cost::for_query(request.prompt.as_ref(), &request.candidates, in_index);
         if request.pool {
             cost.add_pool_lookup(request.prompt.as_ref());
         }
@@ -243,7 +243,7 @@ impl Api {
         let in_index = self
             .node
             .cost(&validated.query(), PreparedQuery::for_explain)?;
-        let mut cost = Cost::of(request.prompt.as_ref(), &request.candidates, in_index);
+        let mut cost = Cost::for_query(request.prompt.as_ref(), &request.candidates, in_index);
         cost.add_pool_lookup(request.prompt.as_ref());
         self.charge_cost(caller, validated.tenant, cost)?;
         let slot = self.query_slot(caller, 1, cost.work, arrived).await?;
@@ -457,7 +457,7 @@ impl Api {
         definition: &WorkerDefinition,
     ) -> Result<(), ApiError> {
         let spec = &definition.spec;
-        let known = self.node.tenant_of(&spec.id);
+        let known = self.node.worker_tenant(&spec.id);
         if known
             .as_ref()
             .is_some_and(|tenant| !caller.can_access(tenant))
@@ -475,7 +475,7 @@ impl Api {
             .iter()
             .flat_map(|s| [Some(&s.endpoint), s.replay_endpoint.as_ref()]);
         for endpoint in endpoints.flatten().filter(|_| !caller.has_all_tenants()) {
-            match Endpoint::host_of(endpoint) {
+            match Endpoint::remote_host(endpoint) {
                 Some(host) => caller.check_engine_host(&spec.tenant, &host)?,
                 // The endpoint is a local port or path. Binding it would reveal whether it is in
                 // use, or take it from another worker.
@@ -619,7 +619,7 @@ impl Api {
     ) -> Result<bool, ApiError> {
         let is_visible = || {
             self.node
-                .tenant_of(worker)
+                .worker_tenant(worker)
                 .is_some_and(|tenant| caller.can_access(&tenant))
         };
         if caller.has_all_tenants() || is_visible() {

@@ -34,7 +34,7 @@ pub(super) enum FreshnessDetail {
 pub(super) fn parse_consistency(consistency: i32) -> Result<ReadLevel, ApiError> {
     Ok(
         match v1::Consistency::checked(consistency)
-            .map_err(|rule| ApiError::invalid("consistency", rule))?
+            .map_err(|rule| ApiError::invalid("consistency", rule.to_string()))?
         {
             v1::Consistency::Unspecified | v1::Consistency::Local => ReadLevel::Local,
             v1::Consistency::Lease => ReadLevel::Lease,
@@ -60,7 +60,7 @@ impl Api {
 
     /// Waits until this node has applied every acknowledged change of a worker.
     pub(super) async fn catch_up_on(&self, worker: &WorkerId) -> Result<(), ApiError> {
-        let caught_up = self.cluster.barrier_of(worker, BARRIER_TIMEOUT).await;
+        let caught_up = self.cluster.worker_barrier(worker, BARRIER_TIMEOUT).await;
         caught_up.map_err(|error| ApiError::new(ApiErrorKind::Unavailable, error.to_string()))
     }
 

@@ -49,7 +49,7 @@ pub(super) struct Cost {
 
 impl Cost {
     /// Returns the cost of a query. `in_index` is the part that depends on the index.
-    pub(super) fn of(
+    pub(super) fn for_query(
         prompt: Option<&v1::Prompt>,
         candidates: &[String],
 
@@ -106,14 +106,14 @@ impl Api {
         work: usize,
         arrived: Arrived,
     ) -> Result<QuerySlot<'_>, ApiError> {
-        let entered = self.admission.enter(
+        let entered = self.limiter.enter(
             caller.budget().account(),
             units(queries, work),
             arrived.wait_limit(),
         );
         let slot = entered
             .await
-            .map_err(|refused| self.not_admitted(refused))?;
+            .map_err(|refused| self.no_slot_error(refused))?;
         caller.budget().expect_work(work).await;
         Ok(slot)
     }

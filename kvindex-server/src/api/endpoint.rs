@@ -45,7 +45,10 @@ pub(crate) struct RequestContext {
 impl RequestContext {
     /// Reads the caller and arrival time that the middleware stored in a request's extensions.
     /// Fails if the request did not pass the guard.
-    pub(crate) fn of(api: &Arc<Api>, extensions: &Extensions) -> Result<Self, ApiError> {
+    pub(crate) fn from_extensions(
+        api: &Arc<Api>,
+        extensions: &Extensions,
+    ) -> Result<Self, ApiError> {
         let Some((caller, arrived)) = extensions.get().cloned().zip(extensions.get().copied())
         else {
             return Err(ApiError::new(
@@ -65,7 +68,7 @@ impl FromRequestParts<Arc<Api>> for RequestContext {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, ApiError> {
-        Self::of(api, &parts.extensions)
+        Self::from_extensions(api, &parts.extensions)
     }
 }
 
@@ -211,7 +214,7 @@ impl NativeCall {
     ) -> Self {
         let answer_encoded =
             move |api: &Arc<Api>, request: tonic::Request<Bytes>| -> EncodedResponse {
-                let context = RequestContext::of(api, request.extensions());
+                let context = RequestContext::from_extensions(api, request.extensions());
                 Box::pin(async move {
                     // On a decode error, return the same status code and text as tonic's own codec.
                     let message = Q::decode(request.into_inner())
@@ -237,7 +240,7 @@ impl NativeCall {
     ) -> Self {
         let spec = self.spec;
         let handle = move |api, request: Request| async move {
-            let context = RequestContext::of(&api, request.extensions())?;
+            let context = RequestContext::from_extensions(&api, request.extensions())?;
             let message = S::read(&api, spec, request).await?;
             let response = answer(context, message).await?;
             Ok::<_, ApiError>((

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tonic::Code as Grpc;
 use utoipa::ToSchema;
 
-use crate::access::{AuthError, Denied, NotAdmitted, RETRY_AFTER, RateLimited, ShareExceeded};
+use crate::access::{AuthError, Denied, NoSlot, RETRY_AFTER, RateLimited, ShareExceeded};
 use crate::cluster::{PushError, WorkerError};
 use crate::node::{PublishError, RegisterError};
 use kvindex_engines::workers::FieldError;
@@ -282,13 +282,13 @@ impl From<ShareExceeded> for ApiError {
     }
 }
 
-impl From<NotAdmitted> for ApiError {
-    fn from(error: NotAdmitted) -> Self {
+impl From<NoSlot> for ApiError {
+    fn from(error: NoSlot) -> Self {
         match error {
-            NotAdmitted::Overloaded => {
+            NoSlot::Overloaded => {
                 Self::new(ApiErrorKind::Exhausted, error.to_string()).retry_after(Some(RETRY_AFTER))
             }
-            NotAdmitted::DeadlinePassed => Self::new(ApiErrorKind::TimedOut, error.to_string()),
+            NoSlot::DeadlinePassed => Self::new(ApiErrorKind::TimedOut, error.to_string()),
         }
     }
 }

@@ -27,7 +27,7 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn watch(api: Arc<Api>, request: Request) -> Response {
     let mut server = grpc_server(&api);
     let answer = move |request: tonic::Request<v1::WatchRequest>| {
-        let context = RequestContext::of(&api, request.extensions());
+        let context = RequestContext::from_extensions(&api, request.extensions());
         let changes = context.and_then(|context| api.watch(&context.caller, request.into_inner()));
         ready(
             changes

@@ -14,7 +14,7 @@ use super::body_limits::{BodyLimiter, count_response, discard};
 use super::call::{CallKind, Method};
 use super::error::{ApiError, ApiErrorKind};
 use super::long_calls::run_call;
-use crate::access::{AuthError, Caller, NotAdmitted, RateLimited, Resource, TokenOutcome};
+use crate::access::{AuthError, Caller, NoSlot, RateLimited, Resource, TokenOutcome};
 use kvindex_net::{ConnectionInfo, mark_authorized};
 
 /// Adds the caller to the request and passes it on, or refuses the call.
@@ -46,13 +46,13 @@ pub(super) async fn guard<F: Future<Output = Response>>(
             return refusal(method, auth_error.into());
         }
     };
-    let admitted = api.admit(&caller, method, &request, connection);
+    let verdict = api.check_call(&caller, method, &request, connection);
     // A temporary refusal still counts as authorized. A request for the status page does not,
     // because it needs no token.
-    if method.spec.kind != CallKind::Page && !admitted.as_ref().is_err_and(ApiError::is_denied) {
+    if method.spec.kind != CallKind::Page && !verdict.as_ref().is_err_and(ApiError::is_denied) {
         mark_authorized(request.extensions());
     }
-    if let Err(error) = admitted {
+    if let Err(error) = verdict {
         api.record_refused(&caller, &error);
         discard(request.into_body(), api.limits.body_bytes, api.body_timeout);
         return refusal(method, error);
@@ -92,7 +92,7 @@ impl Api {
     }
 
     /// Checks origin, rights, rate limits and overload, and counts the call as open.
-    fn admit(
+    fn check_call(
         &self,
         caller: &Caller,
         method: Method,
@@ -115,10 +115,11 @@ impl Api {
             if method.spec.kind != CallKind::Batch {
                 self.charge(caller, 1)?;
             }
-            let checked = self
-                .admission
-                .check(caller.budget().account(), Arrived::of(request).wait_limit());
-            checked.map_err(|refused| self.not_admitted(refused))?;
+            let checked = self.limiter.check(
+                caller.budget().account(),
+                Arrived::for_request(request).wait_limit(),
+            );
+            checked.map_err(|refused| self.no_slot_error(refused))?;
         }
         self.take(caller, Resource::Calls, 1)
     }
@@ -161,10 +162,10 @@ impl Api {
     }
 
     /// Counts a query that the concurrency limit refused, and returns the error for its caller.
-    pub(super) fn not_admitted(&self, refused: NotAdmitted) -> ApiError {
+    pub(super) fn no_slot_error(&self, refused: NoSlot) -> ApiError {
         self.access.metrics().record_refusal(match refused {
-            NotAdmitted::Overloaded => "overload",
-            NotAdmitted::DeadlinePassed => "deadline",
+            NoSlot::Overloaded => "overload",
+            NoSlot::DeadlinePassed => "deadline",
         });
         refused.into()
     }

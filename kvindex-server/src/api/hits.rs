@@ -126,7 +126,7 @@ fn model_hits(
     }: ModelTimeline,
 ) -> v1::ModelHits {
     let total = timeline.total();
-    let rate = HitRate::of(&total);
+    let rate = HitRate::from_counts(&total);
     let bins = total.shown_bins();
     let bin = |bin: Bin| v1::TokenBin {
         name: v1::TokenFate::from(bin).into(),

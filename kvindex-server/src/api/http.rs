@@ -23,7 +23,7 @@ pub(super) async fn tokenize(
     api: Arc<Api>,
     request: Request,
 ) -> Result<Json<v1::TokenizeResponse>, ApiError> {
-    let context = RequestContext::of(&api, request.extensions())?;
+    let context = RequestContext::from_extensions(&api, request.extensions())?;
     let parse = |bytes: &Bytes| parse_tokenize(bytes, &api.limits);
     let message = read_query_body(&api, request, usize::MAX, parse).await?;
     let response = api.tokenize(&context.caller, &message).await?;
@@ -53,7 +53,7 @@ pub(super) async fn watch(
         .map(str::to_owned)
         .collect();
     let changes = api.watch(
-        &RequestContext::of(&api, request.extensions())?.caller,
+        &RequestContext::from_extensions(&api, request.extensions())?.caller,
         v1::WatchRequest {
             worker_ids,
             model: params.model,
@@ -76,7 +76,7 @@ pub(super) async fn watch(
 }
 
 pub(super) async fn metrics(api: Arc<Api>, request: Request) -> Result<Response, ApiError> {
-    RequestContext::of(&api, request.extensions())?
+    RequestContext::from_extensions(&api, request.extensions())?
         .caller
         .require_global(Right::Metrics, "/metrics")?;
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -239,7 +239,7 @@ pub(super) struct MessageLimits {
 }
 
 impl MessageLimits {
-    pub(super) fn of(
+    pub(super) fn for_call(
         CallSpec {
             kind,
             is_large,
@@ -427,7 +427,7 @@ mod tests {
         let limits = Config::defaults().limits;
         for call in ["match", "match_batch", "explain", "publish"] {
             assert_eq!(
-                MessageLimits::of(named(call).spec, &limits).max_message_bytes,
+                MessageLimits::for_call(named(call).spec, &limits).max_message_bytes,
                 limits.body_bytes,
                 "{call}"
             );
@@ -440,7 +440,7 @@ mod tests {
             "hand_over",
         ] {
             assert_eq!(
-                MessageLimits::of(named(call).spec, &limits).max_message_bytes,
+                MessageLimits::for_call(named(call).spec, &limits).max_message_bytes,
                 1 << 20,
                 "{call}"
             );

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-use crate::access::{Access, AdmissionQueue, Caller};
+use crate::access::{Access, Caller, ConcurrencyLimiter};
 use crate::cluster::Cluster;
 use crate::config::{ApiLimits, Config, DialectsConfig};
 use crate::engines::Engines;
@@ -69,7 +69,7 @@ pub(crate) struct Api {
     render_services: BTreeMap<String, EngineAddress>,
     access: Arc<Access>,
     /// Limits the number of queries running at the same time.
-    admission: AdmissionQueue,
+    limiter: ConcurrencyLimiter,
     /// Lock held while rendering metrics, so that concurrent scrapes use only one thread.
     scrape: tokio::sync::Mutex<()>,
     descriptions: convert::DescriptionCache,
@@ -106,7 +106,7 @@ impl Api {
             access,
             engines,
             render_services: config.render_services.clone(),
-            admission: AdmissionQueue::new(config.access.running_queries),
+            limiter: ConcurrencyLimiter::new(config.access.running_queries),
             scrape: tokio::sync::Mutex::default(),
             descriptions: convert::DescriptionCache::default(),
             body_timeout: config.access.body_timeout,

@@ -27,7 +27,7 @@ pub(super) async fn observe<F: Future<Output = Response>>(
         Transport::Http
     };
     request.extensions_mut().insert(arrived);
-    let span = trace::span_of(method.spec.name, transport, request.headers());
+    let span = trace::call_span(method.spec.name, transport, request.headers());
     let response = next(request).instrument(span.clone()).await;
     let code = match transport {
         Transport::Grpc => grpc_code(&response),

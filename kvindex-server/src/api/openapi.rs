@@ -78,7 +78,7 @@ fn document() -> Value {
 /// Adds a call's name, summary, errors and authentication.
 fn complete(mut operation: Value, call: &NativeCall, schemas: &mut Schemas) -> Value {
     operation["operationId"] = call.spec.name.into();
-    if let Some(comment) = call.rpc.and_then(comment_of) {
+    if let Some(comment) = call.rpc.and_then(method_comment) {
         operation["summary"] = comment.into();
     }
     if call.spec.kind != CallKind::Probe {
@@ -94,7 +94,7 @@ fn complete(mut operation: Value, call: &NativeCall, schemas: &mut Schemas) -> V
 }
 
 /// Returns the comment of the gRPC method with this path.
-fn comment_of(path: &str) -> Option<String> {
+fn method_comment(path: &str) -> Option<String> {
     // Numbers of the fields `FileDescriptorProto.service` and `ServiceDescriptorProto.method`.
     const SERVICE: i32 = 6;
     const METHOD: i32 = 2;
@@ -108,7 +108,13 @@ fn comment_of(path: &str) -> Option<String> {
         let mut locations = file.source_code_info.as_ref()?.location.iter();
         let location =
             locations.find(|it| it.path == [SERVICE, service as i32, METHOD, method as i32])?;
-        Some(Vec::from_iter(location.leading_comments().split_whitespace()).join(" "))
+        Some(
+            location
+                .leading_comments()
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" "),
+        )
     })
 }
 

@@ -76,8 +76,8 @@ impl<'a> ReceivedReport<'a> {
     fn new(report: &'a v1::RequestReport) -> Result<Self, ApiError> {
         let request = report.request.as_ref();
         let request = request.ok_or_else(|| ApiError::invalid("request", "is required"))?;
-        let state =
-            RequestState::checked(report.state).map_err(|rule| ApiError::invalid("state", rule))?;
+        let state = RequestState::checked(report.state)
+            .map_err(|rule| ApiError::invalid("state", rule.to_string()))?;
         if state == RequestState::Unspecified && report.result == RequestResult::Unspecified as i32
         {
             return Err(ApiError::invalid(
@@ -103,7 +103,8 @@ impl<'a> ReceivedReport<'a> {
     /// Checks the fields that only the statistics read.
     fn check_statistics(self) -> Result<(), ApiError> {
         let Self { report, request } = self;
-        RequestResult::checked(report.result).map_err(|rule| ApiError::invalid("result", rule))?;
+        RequestResult::checked(report.result)
+            .map_err(|rule| ApiError::invalid("result", rule.to_string()))?;
         let is_time = |time_ms: f64| time_ms.is_finite() && time_ms >= 0.0;
         if !report.ttft_ms.is_none_or(is_time) {
             return Err(ApiError::invalid(
@@ -199,7 +200,7 @@ impl Api {
         let reports = check_each(&message.reports, ReceivedReport::new)?;
         // Notify the schedulers first, so that an invalid statistics field cannot prevent a
         // reservation from ending.
-        let delivered = self.tell_schedulers(caller, &reports).await?;
+        let delivered = self.notify_schedulers(caller, &reports).await?;
         check_each(reports.iter().copied(), ReceivedReport::check_statistics)?;
         self.count_results(caller, &reports)?;
         self.count_routes(caller, &reports).await;
@@ -208,7 +209,7 @@ impl Api {
 
     /// Delivers the reports about reservations to their models' schedulers. The outer error means
     /// that no report was recorded; the inner one, that some exceeded the rate limit.
-    async fn tell_schedulers(
+    async fn notify_schedulers(
         &self,
         caller: &Caller,
         reports: &[ReceivedReport<'_>],
@@ -232,18 +233,18 @@ impl Api {
         let mut deliveries = Vec::new();
         for ((tenant, model), reports) in by_name {
             let key = self.model_key(caller, tenant, model)?;
-            deliveries.push(self.tell_scheduler(caller, key, reports));
+            deliveries.push(self.notify_scheduler(caller, key, reports));
         }
         Ok(join_all(deliveries).await.into_iter().collect())
     }
 
-    async fn tell_scheduler(
+    async fn notify_scheduler(
         &self,
         caller: &Caller,
         key: ModelKey,
         reports: Vec<Report>,
     ) -> Result<(), ApiError> {
-        if self.schedulers.of(&key).is_none() {
+        if self.schedulers.get_or_create(&key).is_none() {
             return Ok(());
         }
         let claimant = caller.claimant();
@@ -288,7 +289,7 @@ impl Api {
         let traffic = self.node.traffic();
         for (ModelKey { tenant, model }, reports) in by_model {
             let key = if traffic.has_workers(&tenant, &model) {
-                TrafficKey::of_model(&tenant, &model)
+                TrafficKey::for_model(&tenant, &model)
             } else if self.is_known_tenant(caller, &tenant) {
                 TrafficKey {
                     tenant: tenant.clone(),
@@ -356,7 +357,7 @@ impl Api {
     /// Returns whether the caller may report on a worker. False for both unknown workers and those
     /// of other tenants, so that reports about either are ignored in the same way.
     pub(super) fn may_report(&self, caller: &Caller, worker: &WorkerId) -> bool {
-        let tenant = self.node.tenant_of(worker);
+        let tenant = self.node.worker_tenant(worker);
         tenant.is_some_and(|tenant| caller.can_access(&tenant))
     }
 }

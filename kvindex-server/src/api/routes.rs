@@ -63,7 +63,7 @@ impl Routes {
     }
 
     fn new(api: &Arc<Api>, mut http: Router, serves: impl Fn(CallKind) -> bool) -> Self {
-        let calls = Vec::from_iter(CALLS.iter().filter(|call| serves(call.spec.kind)));
+        let calls: Vec<_> = CALLS.iter().filter(|call| serves(call.spec.kind)).collect();
         for &call in &calls {
             let (Some((method, path)), Some((handle, _))) = (call.route, &call.http) else {
                 continue;

@@ -185,7 +185,7 @@ impl Api {
             acknowledged: message.acknowledged,
             left: Vec::new(),
         });
-        let (reply, _) = match self.schedulers.of(&key) {
+        let (reply, _) = match self.schedulers.get_or_create(&key) {
             Some(_) => self.schedulers.call(&key, poll, None).await,
             None => (SchedulerReply::Lost, None),
         };
@@ -240,11 +240,12 @@ impl Api {
             }
         });
         drop(slot);
-        let replies =
-            join_all(Vec::from_iter(keys.iter().map(|key| {
-                self.schedulers.call(key, SchedulerCall::Status, None)
-            })))
-            .await;
+        let replies = join_all(
+            keys.iter()
+                .map(|key| self.schedulers.call(key, SchedulerCall::Status, None))
+                .collect::<Vec<_>>(),
+        )
+        .await;
         let models = replies.into_iter().filter_map(|(reply, node)| {
             let SchedulerReply::Status(status) = reply else {
                 return None;
@@ -280,7 +281,7 @@ impl ScheduleCall<'_> {
         let in_index = query
             .as_ref()
             .map(|query| api.node.cost(query, PreparedQuery::new));
-        let mut cost = Cost::of(
+        let mut cost = Cost::for_query(
             self.message.prompt.as_ref(),
             &[],
             in_index.transpose()?.unwrap_or_default(),
@@ -338,7 +339,7 @@ impl ScheduleCall<'_> {
     }
 
     fn model(&self) -> Result<Arc<ModelScheduler>, ApiError> {
-        self.api.schedulers.of(&self.key).ok_or_else(|| {
+        self.api.schedulers.get_or_create(&self.key).ok_or_else(|| {
             ApiError::for_field(
                 ApiErrorKind::NotFound,
                 "prompt.model",

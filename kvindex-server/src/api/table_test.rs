@@ -34,7 +34,11 @@ fn assert_limited(type_name: &str, shape: &shapes::MessageShape) {
 
 #[test]
 fn every_rpc_has_a_row_with_a_right_and_limits() {
-    let services = Vec::from_iter(PROTOCOL.file.iter().flat_map(|file| &file.service));
+    let services: Vec<_> = PROTOCOL
+        .file
+        .iter()
+        .flat_map(|file| &file.service)
+        .collect();
     assert_eq!(services.len(), 5);
     for service in services {
         for method in &service.method {

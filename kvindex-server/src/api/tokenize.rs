@@ -220,7 +220,11 @@ impl Api {
                 models.insert(worker.spec.model.clone());
             }
         });
-        let known = Vec::from_iter(models.into_iter().take(MAX_LISTED_MODELS)).join(", ");
+        let known = models
+            .into_iter()
+            .take(MAX_LISTED_MODELS)
+            .collect::<Vec<_>>()
+            .join(", ");
         let (kind, message) = match name {
             _ if known.is_empty() => (
                 ApiErrorKind::NotFound,
@@ -430,7 +434,7 @@ fn read_body(request: &v1::TokenizeRequest) -> Result<(EngineApi, RequestBody), 
         Ok(v1::RequestApi::Unspecified) => {
             let fields =
                 "has no prompt; expected messages, prompt, input, text, token_ids or input_ids";
-            EngineApi::of_body(&body).ok_or_else(|| ApiError::invalid("request", fields))?
+            EngineApi::from_body(&body).ok_or_else(|| ApiError::invalid("request", fields))?
         }
         Ok(v1::RequestApi::Chat) => EngineApi::Chat,
         Ok(v1::RequestApi::Completions) => EngineApi::Completions,
@@ -439,7 +443,7 @@ fn read_body(request: &v1::TokenizeRequest) -> Result<(EngineApi, RequestBody), 
         Ok(v1::RequestApi::VllmGenerate) => EngineApi::VllmGenerate,
         Ok(v1::RequestApi::SglangGenerate) => EngineApi::SglangGenerate,
         Err(_) => {
-            let names = Vec::from_iter(EngineApi::VARIANTS.iter().map(|api| api.name()));
+            let names: Vec<_> = EngineApi::VARIANTS.iter().map(|api| api.name()).collect();
             let rule = format!("must be one of {}", names.join(", "));
             return Err(ApiError::invalid("api", rule));
         }

@@ -13,7 +13,7 @@ use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::hits::traffic_of_peers;
-use crate::engines::targets_of;
+use crate::engines::scrape_targets;
 use crate::node::{Node, ScrapeOutcome, TrafficCounts, TrafficKey, TrafficSelection};
 
 impl Api {
@@ -33,7 +33,8 @@ impl Api {
         // Query the peers before acquiring a slot, so that an unresponsive node cannot tie it up.
         let of_peers = traffic_of_peers(&self.cluster, selection.clone()).await;
         let _slot = self.report_slot(caller, arrived).await?;
-        let mut counts = BTreeMap::from_iter(self.node.traffic().counts(&selection));
+        let mut counts: BTreeMap<_, _> =
+            self.node.traffic().counts(&selection).into_iter().collect();
         let mut missing_nodes = Vec::new();
         for answer in of_peers {
             missing_nodes.extend(answer.as_ref().err().map(|node| node.0));
@@ -78,7 +79,7 @@ impl Api {
         let mut engines = BTreeMap::<_, Vec<_>>::new();
         for worker in self.node.registered_workers() {
             let spec = &worker.definition.spec;
-            let key = TrafficKey::of_model(&spec.tenant, &spec.model);
+            let key = TrafficKey::for_model(&spec.tenant, &spec.model);
             if !selection.contains(&key) {
                 continue;
             }
@@ -131,13 +132,13 @@ fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v
         ttft_mean_ms: sums.ttft_mean_ms(),
         ..v1::EngineTraffic::default()
     };
-    for target in BTreeSet::from_iter(targets_of(worker)) {
+    for target in scrape_targets(worker).collect::<BTreeSet<_>>() {
         let Some(scrape) = node.scrapes().get(&target) else {
             continue;
         };
         // Report the worker as asleep or unreachable if any one of its ranks is.
         if matches!(engine.status(), EngineStatus::Unknown | EngineStatus::Up) {
-            engine.set_status(status_of(&scrape.outcome));
+            engine.set_status(engine_status(&scrape.outcome));
         }
         let Some(metrics) = scrape.metrics() else {
             continue;
@@ -154,7 +155,7 @@ fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v
     engine
 }
 
-fn status_of(outcome: &ScrapeOutcome) -> EngineStatus {
+fn engine_status(outcome: &ScrapeOutcome) -> EngineStatus {
     match outcome {
         ScrapeOutcome::Read(metrics) if metrics.is_asleep => EngineStatus::Asleep,
         ScrapeOutcome::Read(_) => EngineStatus::Up,

@@ -264,7 +264,7 @@ fn malformed() -> ApiError {
 
 /// Returns whether a message of the named call is within the limits.
 pub(crate) fn walk(call: &str, message: &[u8], limits: &ApiLimits) -> bool {
-    let mut scanner = WireScanner::new(MessageLimits::of(named(call).spec, limits));
+    let mut scanner = WireScanner::new(MessageLimits::for_call(named(call).spec, limits));
     let length = u32::try_from(message.len())
         .unwrap_or(u32::MAX)
         .to_be_bytes();
@@ -275,7 +275,7 @@ pub(crate) fn walk(call: &str, message: &[u8], limits: &ApiLimits) -> bool {
 /// Wraps a request's body so that its messages are checked against the call's limits before they
 /// are decoded.
 pub(crate) fn with_message_limits(request: Request, call: CallSpec, limits: &ApiLimits) -> Request {
-    request.map(|body| ScannedBody::wrap(body, MessageLimits::of(call, limits)))
+    request.map(|body| ScannedBody::wrap(body, MessageLimits::for_call(call, limits)))
 }
 
 /// A request body whose messages are scanned before the service receives them.

@@ -51,7 +51,7 @@ fn scan_scaled(call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
 }
 
 fn scan_with(limits: &ApiLimits, call: &str, bytes: &[u8], cut: usize) -> Result<(), String> {
-    let mut scanner = WireScanner::new(MessageLimits::of(named(call).spec, limits));
+    let mut scanner = WireScanner::new(MessageLimits::for_call(named(call).spec, limits));
     let mut pieces = bytes.chunks(cut);
     pieces
         .try_for_each(|piece| scanner.read(piece))
@@ -163,7 +163,10 @@ async fn header_of_an_unfinished_message_is_delivered_alone() {
         let frames: Vec<std::io::Result<_>> =
             bytes.chunks(cut).map(|frame| Ok(frame.to_vec())).collect();
         let body = Body::from_stream(tokio_stream::iter(frames));
-        let body = ScannedBody::wrap(body, MessageLimits::of(named("match").spec, &limits()));
+        let body = ScannedBody::wrap(
+            body,
+            MessageLimits::for_call(named("match").spec, &limits()),
+        );
         let pieces: Vec<Bytes> = body.into_data_stream().map(Result::unwrap).collect().await;
         assert_eq!(pieces.iter().map(Bytes::len).collect::<Vec<_>>(), lengths);
         assert_eq!(pieces.concat(), bytes);

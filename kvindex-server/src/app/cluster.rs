@@ -174,7 +174,7 @@ fn create_with_peers(
         options: PeerListener {
             tls,
             metrics,
-            max_connections: DescriptorBudget::of(config).side_connections,
+            max_connections: DescriptorBudget::from_config(config).side_connections,
         },
     };
     Ok((cluster, port))
@@ -223,7 +223,12 @@ fn addresses(
     public: SocketAddr,
     family: IpFamily,
 ) -> Result<NodeAddress, StartError> {
-    let no_address = |key| move |reason| StartError::NoAddress { key, reason };
+    let no_address = |key| {
+        move |error: kvindex_net::AdvertiseError| StartError::NoAddress {
+            key,
+            reason: error.to_string(),
+        }
+    };
     let peer = advertised_address(config.peer_address.as_deref(), local, family)
         .map_err(no_address("cluster.advertise"))?;
     let public = match &config.client_address {

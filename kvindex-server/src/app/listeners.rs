@@ -115,7 +115,7 @@ pub(crate) fn serve(
         routes,
         is_open: calls_may_begin.subscribe(),
     };
-    let budget = DescriptorBudget::of(&config);
+    let budget = DescriptorBudget::from_config(&config);
     if budget.public_connections < config.net.max_connections {
         tracing::warn!(
             open_files = config.limits.open_files,

@@ -235,8 +235,10 @@ impl StreamAssignment {
         let node = &*cluster.node;
         let replica = &*member.replica;
         let mut assignments = self.assignments.lock().await;
-        self.stand_by_fallen_back(&mut assignments, |stream| replica.shard_of(&stream.worker))
-            .await;
+        self.stand_by_fallen_back(&mut assignments, |stream| {
+            replica.worker_shard(&stream.worker)
+        })
+        .await;
         let all_ready = self
             .commit_first_entries(&mut assignments, cluster, member)
             .await;
@@ -248,14 +250,14 @@ impl StreamAssignment {
             to_reread, ready, ..
         } = &mut *assignments;
         to_reread.retain(|stream| {
-            wanted.contains_key(stream) && ready.contains_key(&replica.shard_of(&stream.worker))
+            wanted.contains_key(stream) && ready.contains_key(&replica.worker_shard(&stream.worker))
         });
         self.unsubscribe_unwanted(&mut assignments, &wanted, replica)
             .await;
         for (stream, wanted) in wanted {
             let leader_term = assignments
                 .ready
-                .get(&replica.shard_of(&wanted.worker))
+                .get(&replica.worker_shard(&wanted.worker))
                 .copied();
             self.assign(
                 &mut assignments,
@@ -312,7 +314,8 @@ impl StreamAssignment {
             .retain(|shard, term| led.get(shard) == Some(term));
         // Move outdated streams to standby first, so that the empty entry follows everything that
         // they proposed.
-        for stream in assignments.take_outdated(&led, |stream| replica.shard_of(&stream.worker)) {
+        for stream in assignments.take_outdated(&led, |stream| replica.worker_shard(&stream.worker))
+        {
             self.streams.stand_by(&stream).await;
         }
         let began = Instant::now();
@@ -370,7 +373,7 @@ impl StreamAssignment {
             let has_profile = wanted
                 .get(&stream)
                 .is_some_and(|wanted| has_hash_profile(&wanted.source));
-            if has_profile && ready.contains_key(&replica.shard_of(&stream.worker)) {
+            if has_profile && ready.contains_key(&replica.worker_shard(&stream.worker)) {
                 assignments.to_reread.insert(stream);
             }
         }

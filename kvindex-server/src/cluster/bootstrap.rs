@@ -39,6 +39,11 @@ const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of rounds after which an unchanged reason for waiting is logged again.
 const LOG_EVERY_ROUNDS: u32 = 30;
 
+/// Why this node cannot join or create a cluster yet.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct JoinObstacle(String);
+
 /// Joins or founds a cluster, finishes the bootstrap on the founding node, and then watches this
 /// node's membership.
 pub(super) async fn run(cluster: Arc<Cluster>) {
@@ -46,7 +51,8 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
     while cluster.replica().is_none() {
         if let Err(obstacle) = cluster.join_or_bootstrap().await {
             rounds += 1;
-            if cluster.lifecycle.set_obstacle(&obstacle) || rounds.is_multiple_of(LOG_EVERY_ROUNDS)
+            if cluster.lifecycle.set_obstacle(&obstacle.0)
+                || rounds.is_multiple_of(LOG_EVERY_ROUNDS)
             {
                 tracing::info!(reason = %obstacle, "not a member of a cluster yet");
             }
@@ -79,7 +85,7 @@ pub(super) struct GreetingReplies {
 impl GreetingReplies {
     /// Checks that this node supports the highest cluster version that any member of `cluster`
     /// reports.
-    pub(super) fn check_version_of(&self, cluster: ClusterId) -> Result<(), VersionError> {
+    pub(super) fn check_cluster_version(&self, cluster: ClusterId) -> Result<(), VersionError> {
         let greetings = self.greetings.values().map(|(_, greeting)| greeting);
         let members =
             greetings.filter(|greeting| greeting.member.is_some_and(|(id, _)| id == cluster));
@@ -138,7 +144,7 @@ impl Cluster {
                 Ok(other) => replies
                     .errors
                     .push(format!("{address}: {}", other.into_reason())),
-                Err(reason) => replies.errors.push(reason),
+                Err(error) => replies.errors.push(error.to_string()),
             }
         }
         succession::ignore_former_members(&mut replies, &own);
@@ -147,8 +153,9 @@ impl Cluster {
 
     /// Makes one attempt to join or found a cluster, on a node without data. The error explains why
     /// the node must wait.
-    pub(super) async fn join_or_bootstrap(&self) -> Result<(), String> {
-        let _joining = readiness::begin_join(self).map_err(|reason| reason.to_string())?;
+    pub(super) async fn join_or_bootstrap(&self) -> Result<(), JoinObstacle> {
+        let _joining =
+            readiness::begin_join(self).map_err(|reason| JoinObstacle(reason.to_string()))?;
         let GreetingReplies {
             greetings, errors, ..
         } = self.greet(self.greeting()).await;
@@ -162,9 +169,9 @@ impl Cluster {
         if let Some((first, cluster, shards)) = members.first() {
             if let Some((second, other, _)) = members.iter().find(|(_, other, _)| other != cluster)
             {
-                return Err(format!(
+                return Err(JoinObstacle(format!(
                     "{first} belongs to cluster {cluster} and {second} to {other}: remove one of them from cluster.peers"
-                ));
+                )));
             }
             // Check the shard count before the node is assigned an id.
             self.check_shards(*shards)?;
@@ -173,7 +180,7 @@ impl Cluster {
         self.bootstrap(greetings, &errors).await
     }
 
-    pub(super) async fn join(&self, address: &str) -> Result<(), String> {
+    pub(super) async fn join(&self, address: &str) -> Result<(), JoinObstacle> {
         let request = NodeRequest::Join {
             address: self.settings.address.clone(),
             nonce: self.process_nonce,
@@ -181,17 +188,18 @@ impl Cluster {
         };
         let answer = self
             .call_peer(address, &request, self.settings.change_timeout)
-            .await?;
+            .await
+            .map_err(|error| JoinObstacle(error.0))?;
         let NodeResponse::Joined {
             cluster,
             node,
             shards,
         } = answer
         else {
-            return Err(format!(
+            return Err(JoinObstacle(format!(
                 "{address} did not admit this node: {}",
                 answer.into_reason()
-            ));
+            )));
         };
         self.check_shards(shards)?;
         let identity = NodeIdentity {
@@ -206,45 +214,49 @@ impl Cluster {
         .await
     }
 
-    fn check_shards(&self, shards: u16) -> Result<(), String> {
+    fn check_shards(&self, shards: u16) -> Result<(), JoinObstacle> {
         match self
             .settings
             .shards
             .filter(|configured| *configured != shards)
         {
             None => Ok(()),
-            Some(configured) => Err(format!(
+            Some(configured) => Err(JoinObstacle(format!(
                 "the cluster has {shards} shards, but cluster.shards is {configured}: set it to {shards}, because a \
                  cluster's shard count never changes"
-            )),
+            ))),
         }
     }
 
     /// Stores this node's identity in place of any earlier data, and starts its shards.
-    async fn become_member(&self, record: NodeRecord) -> Result<(), String> {
+    async fn become_member(&self, record: NodeRecord) -> Result<(), JoinObstacle> {
         let _guard = self.join_lock.lock().await;
         if self.replica().is_some() {
             return Ok(());
         }
         self.storage
             .create(&record)
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| JoinObstacle(error.to_string()))?;
         self.start_shards(&record)
             .await
-            .map_err(|error| error.to_string())
+            .map_err(|error| JoinObstacle(error.to_string()))
     }
 
     async fn bootstrap(
         &self,
         replies: BTreeMap<u64, (String, Greeting)>,
         errors: &[String],
-    ) -> Result<(), String> {
+    ) -> Result<(), JoinObstacle> {
         // A node discards its stored data only to join a running cluster, never to found a new one.
-        if let Some(earlier) = self.storage.load().map_err(|error| error.to_string())? {
-            return Err(format!(
+        if let Some(earlier) = self
+            .storage
+            .load()
+            .map_err(|error| JoinObstacle(error.to_string()))?
+        {
+            return Err(JoinObstacle(format!(
                 "no member of cluster {} responds, whose data is in server.data_dir (empty it to create a new cluster)",
                 earlier.identity.cluster
-            ));
+            )));
         }
         let own = self.greeting();
         let mut greetings: Vec<Greeting> = replies
@@ -253,17 +265,17 @@ impl Cluster {
             .collect();
         for other in &greetings {
             if (other.shards, other.size) != (own.shards, own.size) {
-                return Err(format!(
+                return Err(JoinObstacle(format!(
                     "{} is configured for a cluster of {} nodes with {} shards, this node for {} with {}: use the \
                      same cluster.size and cluster.shards on all nodes",
                     other.address, other.size, other.shards, own.size, own.shards
-                ));
+                )));
             }
             if other.versions.oldest != own.versions.oldest {
-                return Err(format!(
+                return Err(JoinObstacle(format!(
                     "{} would create a cluster of version {}, this node one of version {}: use the same release on all nodes",
                     other.address, other.versions.oldest, own.versions.oldest
-                ));
+                )));
             }
         }
         greetings.push(own.clone());
@@ -276,13 +288,16 @@ impl Cluster {
             } else {
                 format!(" ({})", errors.join("; "))
             };
-            return Err(format!("found {} of {size} nodes{errors}", greetings.len()));
+            return Err(JoinObstacle(format!(
+                "found {} of {size} nodes{errors}",
+                greetings.len()
+            )));
         }
         if greetings[0].run != self.process_nonce {
-            return Err(format!(
+            return Err(JoinObstacle(format!(
                 "waiting for {} to create the cluster",
                 greetings[0].address
-            ));
+            )));
         }
         let founder = |(id, greeting): (u64, &Greeting)| {
             let known = KnownNode {
@@ -544,7 +559,7 @@ impl Cluster {
             .await
         {
             Ok(()) => NodeResponse::Founding,
-            Err(reason) => NodeResponse::Refused(reason),
+            Err(obstacle) => NodeResponse::Refused(obstacle.0),
         }
     }
 

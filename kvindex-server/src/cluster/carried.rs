@@ -67,7 +67,7 @@ impl Cluster {
         {
             Ok(NodeResponse::Carried(reply)) => return Ok(reply),
             Ok(other) => other.into_reason(),
-            Err(reason) => reason,
+            Err(error) => error.to_string(),
         };
         Err(CarryError::Unanswered { reason })
     }

@@ -96,7 +96,7 @@ impl Cluster {
     /// See [`ClusterError`].
     pub async fn change(&self, change: WorkerChange) -> Result<ChangeAnswer, ClusterError> {
         let replica = self.replica().ok_or(ClusterError::NotJoined)?;
-        let shard = replica.shard_of(change.worker());
+        let shard = replica.worker_shard(change.worker());
         let answer = self
             .change_shard(shard, HostCommand::Worker(change))
             .await?;
@@ -265,7 +265,9 @@ impl Cluster {
             Ok(other) => Err(ClusterError::UnknownOutcome {
                 reason: other.into_reason(),
             }),
-            Err(reason) => Err(ClusterError::UnknownOutcome { reason }),
+            Err(error) => Err(ClusterError::UnknownOutcome {
+                reason: error.to_string(),
+            }),
         }
     }
 
@@ -332,7 +334,7 @@ impl Cluster {
     ) -> NodeResponse {
         let command = match HostCommand::from_bytes(command) {
             Ok(command) => command,
-            Err(reason) => return NodeResponse::Refused(reason),
+            Err(error) => return NodeResponse::Refused(error.to_string()),
         };
         if replica
             .shard_status(shard)
@@ -366,11 +368,11 @@ impl Cluster {
 
     /// Returns true if a node responds at `address` and has the id `node`.
     pub(crate) async fn responds(&self, node: NodeId, address: &str) -> bool {
-        self.greeting_of(node, address).await.is_some()
+        self.fetch_greeting(node, address).await.is_some()
     }
 
     /// Returns the greeting of the member `node`, if it responds at `address`.
-    pub(super) async fn greeting_of(&self, node: NodeId, address: &str) -> Option<Greeting> {
+    pub(super) async fn fetch_greeting(&self, node: NodeId, address: &str) -> Option<Greeting> {
         let me = self.replica()?.identity();
         if me.node == node {
             return Some(self.greeting());
@@ -427,7 +429,9 @@ impl Cluster {
         {
             Ok(NodeResponse::Done) => Ok(()),
             Ok(other) => Err(refused(other.into_reason())),
-            Err(reason) => Err(ClusterError::UnknownOutcome { reason }),
+            Err(error) => Err(ClusterError::UnknownOutcome {
+                reason: error.to_string(),
+            }),
         }
     }
 }

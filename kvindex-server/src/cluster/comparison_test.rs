@@ -72,7 +72,7 @@ impl Nodes {
         let events = batch(0, &PROMPT[..2]).hash(&all[0].node).unwrap();
         all[0].publish(events).await.unwrap();
         sleep(SECOND).await;
-        let shard = all[0].replica().unwrap().shard_of(&worker());
+        let shard = all[0].replica().unwrap().worker_shard(&worker());
         all.sort_by_key(|cluster| !leads(cluster, shard));
         Self { rig, all, shard }
     }

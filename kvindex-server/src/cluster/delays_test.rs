@@ -354,7 +354,7 @@ async fn ask_to_admit(member: &Cluster, number: u16) -> NodeResponse {
 }
 
 #[tokio::test(start_paused = true)]
-async fn admission_without_a_quorum_is_not_committed_later() {
+async fn join_without_a_quorum_is_not_committed_later() {
     let rig = Arc::<Rig>::default();
     let nodes = [1, 2].map(|number| rig.start(number, 2, SlowDisk::default()));
     sleep(30 * SECOND).await;
@@ -371,7 +371,7 @@ async fn admission_without_a_quorum_is_not_committed_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn admission_does_not_wait_for_a_lost_quorum() {
+async fn join_does_not_wait_for_a_lost_quorum() {
     let rig = Arc::<Rig>::default();
     let [first, _] = [1, 2].map(|number| rig.start(number, 2, SlowDisk::default()));
     sleep(20 * SECOND).await;
@@ -389,13 +389,13 @@ async fn running_node_fails_if_another_is_admitted_at_its_address() {
     let rig = Arc::<Rig>::default();
     let [first, _, third] = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
     sleep(30 * SECOND).await;
-    let admission = DirectoryChange::Admit {
+    let join = DirectoryChange::Admit {
         address: address(3),
         nonce: 99,
         size: 3,
         versions: Versions::OWN,
     };
-    first.change_directory(admission).await.unwrap();
+    first.change_directory(join).await.unwrap();
     let reason = tokio::time::timeout(60 * SECOND, third.until_failed()).await;
     assert!(reason.unwrap().contains("admitted at its address"));
 }
@@ -408,7 +408,7 @@ async fn preferred_node_leads_only_when_its_subscriptions_are_old() {
     let nodes = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
     sleep(30 * SECOND).await;
     let worker = kvindex_core::WorkerId::new("w").unwrap();
-    let shard = nodes[0].replica().unwrap().shard_of(&worker);
+    let shard = nodes[0].replica().unwrap().worker_shard(&worker);
     let leader = || nodes[0].status()[usize::from(shard.0)].leader.unwrap();
     let preferred = leader();
     let other = NodeId(preferred.0 % 3 + 1);

@@ -141,7 +141,8 @@ async fn send_to_leader(
     let address = &leader.ok_or("the shard has no leader")?.address.peer;
     match cluster
         .call_member(address, MemberRequest::Evict(request), TIMEOUT)
-        .await?
+        .await
+        .map_err(|error| error.to_string())?
     {
         NodeResponse::Done => Ok(()),
         other => Err(format!("{address}: {}", other.into_reason())),

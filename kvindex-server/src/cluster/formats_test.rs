@@ -348,7 +348,7 @@ fn node_responses_version_1() {
         NodeResponse::StreamsClaimed(Ok(4)),
         NodeResponse::StreamsClaimed(Err(too_many_streams)),
         NodeResponse::Scrapes(vec![scrape()]),
-        NodeResponse::Traffic(vec![(TrafficKey::of_model("T", "M"), traffic_counts())]),
+        NodeResponse::Traffic(vec![(TrafficKey::for_model("T", "M"), traffic_counts())]),
     ];
     check_messages("node-responses-v1.bin", &responses);
 }

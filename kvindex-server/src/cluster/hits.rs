@@ -69,7 +69,7 @@ pub(crate) async fn fetch_scrapes(
     let error = match reply {
         Ok(NodeResponse::Scrapes(scrapes)) => return scrapes,
         Ok(other) => other.into_reason(),
-        Err(error) => error,
+        Err(error) => error.to_string(),
     };
     tracing::debug!(%node, error, "scrapes of engines not fetched; retrying");
     Vec::new()

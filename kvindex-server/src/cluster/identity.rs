@@ -120,7 +120,7 @@ impl IdentityFile {
         }
     }
 
-    fn of(record: &NodeRecord) -> Self {
+    fn from_record(record: &NodeRecord) -> Self {
         let founders = record.founders.iter();
         Self {
             founders: founders.map(|(id, node)| (id.0, node.clone())).collect(),
@@ -227,7 +227,7 @@ fn checksum(fields: &serde_json::Value) -> String {
 
 /// Writes the identity of a node that has a log. It is durable when this returns.
 pub(crate) fn store(directory: &Path, record: &NodeRecord) -> Result<(), IdentityError> {
-    write(directory, &IdentityFile::of(record))
+    write(directory, &IdentityFile::from_record(record))
 }
 
 /// Like [`store`], for a node that still has to create its log, and then calls [`confirm_log`].
@@ -235,7 +235,7 @@ pub(super) fn store_without_log(
     directory: &Path,
     record: &NodeRecord,
 ) -> Result<(), IdentityError> {
-    let mut stored = IdentityFile::of(record);
+    let mut stored = IdentityFile::from_record(record);
     stored.log = LogPhase::Awaited;
     write(directory, &stored)
 }

@@ -39,7 +39,7 @@ const MIN_ADVANTAGE: Duration = Duration::from_secs(5);
 const MIN_TENURE: Duration = Duration::from_secs(5);
 /// How long a stream that the preferred voter lacks still blocks a balancing transfer after the
 /// leader also stops receiving it. Long enough to cover an engine restart.
-const UNREACHED_MEMORY: Duration = Duration::from_secs(10 * 60);
+const UNREACHED_RETENTION: Duration = Duration::from_secs(10 * 60);
 
 /// How well a node could lead a shard, as reported by that node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +75,7 @@ impl ConnectedStream {
     }
 
     /// Returns true if `other` received a batch long after this connection had fallen silent.
-    fn has_missed_batch_of(&self, other: &Self) -> bool {
+    fn has_missed_batch_seen_by(&self, other: &Self) -> bool {
         other
             .last_batch
             .is_some_and(|(_, age)| age.saturating_add(MAX_DELAY) < self.silence())
@@ -200,7 +200,7 @@ impl Voters {
         let mut received = BTreeSet::new();
         for (stream, own) in &candidacy.streams {
             let mut connections = self.connections_to(stream);
-            if !connections.any(|other| own.has_missed_batch_of(other)) {
+            if !connections.any(|other| own.has_missed_batch_seen_by(other)) {
                 received.insert(stream);
             }
         }
@@ -252,7 +252,7 @@ impl Tenure {
             self.unreached.insert(StreamId::clone(stream), now);
         }
         self.unreached.retain(|stream, received_at| {
-            !settled.contains(stream) && now - *received_at < UNREACHED_MEMORY
+            !settled.contains(stream) && now - *received_at < UNREACHED_RETENTION
         });
     }
 

@@ -227,6 +227,6 @@ fn engine_that_is_down_does_not_move_its_shard_to_a_voter_that_never_reached_it(
     let balance = Some(TransferCause::Balance);
     let after_repair = next(&mut during_restart(), Old, Old, 301 * SECOND);
     assert_eq!(after_repair, balance);
-    let long_after = 60 * SECOND + UNREACHED_MEMORY;
+    let long_after = 60 * SECOND + UNREACHED_RETENTION;
     assert_eq!(next(&mut during_restart(), Down, Down, long_after), balance);
 }

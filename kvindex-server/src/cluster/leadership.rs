@@ -19,7 +19,7 @@ use super::leader_choice::{
     TransferCause, Voters,
 };
 use super::messages::{MemberRequest, NodeResponse};
-use super::missed_streams::StreamWithMissedEventss;
+use super::missed_streams::MissedStreams;
 use crate::node::{MAX_DELAY, is_cut_off};
 
 /// Interval between two surveys of the voters.
@@ -42,7 +42,7 @@ const PAUSE_AFTER_YIELDING: Duration = Duration::from_secs(300);
 pub(super) struct Leadership {
     /// When this node last transferred each shard to a voter with better connections.
     yielded_at: Mutex<BTreeMap<ShardId, Instant>>,
-    missed: StreamWithMissedEventss,
+    missed: MissedStreams,
 }
 
 /// Returns why this node must not lead the shard; `None` if it may. Such a node gives up leadership
@@ -81,7 +81,7 @@ fn streams_by_shard(cluster: &Cluster, replica: &Replica) -> BTreeMap<ShardId, V
             worker: worker.clone(),
             dp_rank: source.dp_rank,
         });
-        let shard = replica.shard_of(worker);
+        let shard = replica.worker_shard(worker);
         streams.entry(shard).or_default().extend(ids);
     });
     streams
@@ -149,10 +149,11 @@ async fn candidacies_at(
     shards: BTreeSet<ShardId>,
     timeout: Duration,
 ) -> Result<BTreeMap<ShardId, Candidacy>, String> {
-    let with_missed = |shard: ShardId| (shard, cluster.leadership.missed.of(shard));
+    let with_missed = |shard: ShardId| (shard, cluster.leadership.missed.get(shard));
     let shards = shards.into_iter().map(with_missed).collect();
     let request = MemberRequest::Candidacies { shards };
-    match cluster.call_member(address, request, timeout).await? {
+    let response = cluster.call_member(address, request, timeout).await;
+    match response.map_err(|error| error.to_string())? {
         NodeResponse::Candidacies(candidacies) => Ok(candidacies),
         other => Err(other.into_reason()),
     }
@@ -162,11 +163,11 @@ async fn candidacies_at(
 fn transferable_shards(replica: &Replica) -> Vec<ShardStatus> {
     let me = replica.identity().node;
     let mut shards = replica.status();
-    shards.retain(|status| status.role == Role::Leader && voters_of(status).any(|node| node != me));
+    shards.retain(|status| status.role == Role::Leader && voter_ids(status).any(|node| node != me));
     shards
 }
 
-fn voters_of(status: &ShardStatus) -> impl Iterator<Item = NodeId> {
+fn voter_ids(status: &ShardStatus) -> impl Iterator<Item = NodeId> {
     let voters = status.members.iter().filter(|(_, member)| member.voter);
     voters.map(|(node, _)| *node)
 }
@@ -200,7 +201,7 @@ async fn survey(
 
     let mut surveyed = Vec::new();
     for status in led {
-        let others = voters_of(&status).filter_map(|node| {
+        let others = voter_ids(&status).filter_map(|node| {
             let candidacy = answers.get_mut(&node)?.remove(&status.shard)?;
             Some(other_voter(&status, node, candidacy))
         });
@@ -238,8 +239,8 @@ fn is_near_end(status: &ShardStatus, entry: Option<u64>) -> bool {
 
 /// Returns the preferred leader: the voters in order of their ids, round-robin over the shards.
 fn preferred_leader(status: &ShardStatus) -> Option<NodeId> {
-    let count = voters_of(status).count().max(1);
-    voters_of(status).nth(usize::from(status.shard.0) % count)
+    let count = voter_ids(status).count().max(1);
+    voter_ids(status).nth(usize::from(status.shard.0) % count)
 }
 
 /// Transfers the shards that this node leads to better leaders, for as long as the node runs.
@@ -257,7 +258,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
             let streams: BTreeSet<StreamId> = voters.missed_by_leader().cloned().collect();
             // Clear the missed streams only if all voters responded, because a silent voter may
             // hold the missed batches.
-            let have_all_answered = voters.others.len() + 1 >= voters_of(status).count();
+            let have_all_answered = voters.others.len() + 1 >= voter_ids(status).count();
             if have_all_answered || !streams.is_empty() {
                 cluster.leadership.missed.set(status.shard, streams);
             }

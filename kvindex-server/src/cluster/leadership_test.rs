@@ -68,7 +68,7 @@ impl ThreeNodes {
         register_worker(&nodes[0]).await;
         sleep(7 * SECOND).await;
         let worker = WorkerId::new("w").unwrap();
-        let shard = nodes[0].replica().unwrap().shard_of(&worker);
+        let shard = nodes[0].replica().unwrap().worker_shard(&worker);
         Self {
             nodes,
             connections,

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use kvindex_core::replication::{NodeId, ReadError, ReadLevel, ShardId, ShardStatus};
 
 use super::directory::{DirectoryAnswer, DirectoryChange, MemberCommand};
-use super::membership::{has_majority, voters_of};
+use super::membership::{has_majority, voter_set};
 use super::messages::{MemberRequest, NodeResponse};
 use super::{Cluster, ClusterError, Directory, NotReady};
 
@@ -33,6 +33,11 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between retries, and between progress checks.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// No node reported a command's progress.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct ProgressError(String);
 
 /// Reason why a [`MemberCommand`] was refused, or is not complete.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -245,7 +250,7 @@ pub(super) fn can_vote(cluster: &Cluster, node: NodeId) -> NodeResponse {
             let shards = cluster.status();
             shards
                 .iter()
-                .any(|status| voters_of(status).contains(&node))
+                .any(|status| voter_set(status).contains(&node))
         }
         Err(_) => false,
     };
@@ -287,7 +292,7 @@ fn judge(
         return live.get(&node).map(drop).ok_or(MemberError::NotLive(node));
     }
     for status in shards {
-        let present = voters_of(status);
+        let present = voter_set(status);
         let mut voters = present.clone();
         voters.retain(|voter| directory.get(*voter).is_some_and(|known| known.voter));
         // An earlier change may be stuck because nodes failed after it began. Removing those nodes
@@ -322,7 +327,7 @@ async fn wait_until_complete(
                 last_answer = Instant::now();
                 missing
             }
-            Err(reason) => reason,
+            Err(error) => error.0,
         };
         if Instant::now() >= deadline || last_answer.elapsed() > 2 * QUORUM_TIMEOUT {
             return Err(MemberError::Pending(missing));
@@ -336,7 +341,7 @@ async fn wait_until_complete(
 pub(super) async fn progress(
     cluster: &Cluster,
     command: MemberCommand,
-) -> Result<CommandProgress, String> {
+) -> Result<CommandProgress, ProgressError> {
     let directory = cluster.directory();
     let mut calls = Vec::new();
     for (node, known) in directory.nodes() {
@@ -351,10 +356,12 @@ pub(super) async fn progress(
         calls.push(call.boxed());
     }
     if calls.is_empty() {
-        return Err("the cluster is still being created".into());
+        return Err(ProgressError("the cluster is still being created".into()));
     }
     let first_answer = select_ok(calls).await;
-    first_answer.map(|(progress, _)| progress)
+    first_answer
+        .map(|(progress, _)| progress)
+        .map_err(ProgressError)
 }
 
 /// Reports whether the shards have applied a command, based on their latest memberships.
@@ -413,6 +420,9 @@ async fn ask(
         MemberRequest::Progress(command) if me == Some(node) => {
             Ok(report_progress(cluster, command).await)
         }
-        request => cluster.call_member(address, request, timeout).await,
+        request => cluster
+            .call_member(address, request, timeout)
+            .await
+            .map_err(|error| error.to_string()),
     }
 }

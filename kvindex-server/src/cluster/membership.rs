@@ -122,7 +122,7 @@ fn follows_directory(status: &ShardStatus, directory: &Directory) -> bool {
 }
 
 /// Returns the voters of a shard. During a change, these are the old and the new ones.
-pub(super) fn voters_of(status: &ShardStatus) -> BTreeSet<NodeId> {
+pub(super) fn voter_set(status: &ShardStatus) -> BTreeSet<NodeId> {
     let voters = status.members.iter().filter(|(_, member)| member.voter);
     voters.map(|(node, _)| *node).collect()
 }
@@ -214,7 +214,7 @@ impl LeaderView<'_> {
     /// Returns the voter set that is closest to the directory's and has a live majority; `None` if
     /// that is the current set.
     fn next_voters(&self) -> Option<BTreeSet<NodeId>> {
-        let present = voters_of(self.status);
+        let present = voter_set(self.status);
         let live = self.live_members();
         if !has_majority(&present, &live) {
             return None;

@@ -80,7 +80,7 @@ fn take_all_steps(status: &mut ShardStatus, directory: &Directory, live: &BTreeS
             }
         }
         assert!(
-            has_majority(&voters_of(status), live),
+            has_majority(&voter_set(status), live),
             "{step:?} with live nodes {live:?}"
         );
     }
@@ -97,7 +97,7 @@ fn no_step_loses_the_live_majority_and_safe_goals_are_reached() {
                 take_all_steps(&mut status, &directory_of(&listed), &live);
 
                 let context = format!("voters {present:?}, live {live:?}, listed {listed:?}");
-                let voters = voters_of(&status);
+                let voters = voter_set(&status);
                 let can_vote = |node: &NodeId| live.contains(node) || present.contains(node);
                 let mut goal: BTreeSet<NodeId> = listed.into_iter().filter(can_vote).collect();
                 goal.insert(LEADER);

@@ -21,6 +21,11 @@ use crate::node::{
     WorkerChange,
 };
 
+/// A log entry does not decode as a command.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct UnreadableCommand(String);
+
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version
 /// must be able to read it, so its format never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,7 +193,8 @@ impl HostCommand {
     ///
     /// # Errors
     /// Returns an error if the bytes are not a command.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
-        rmp_serde::from_slice(bytes).map_err(|error| format!("the command cannot be read: {error}"))
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnreadableCommand> {
+        rmp_serde::from_slice(bytes)
+            .map_err(|error| UnreadableCommand(format!("the command cannot be read: {error}")))
     }
 }

@@ -22,9 +22,9 @@ struct MissedInShard {
 
 /// The missed streams that each shard's leader last reported.
 #[derive(Debug, Default)]
-pub(super) struct StreamWithMissedEventss(Mutex<BTreeMap<ShardId, MissedInShard>>);
+pub(super) struct MissedStreams(Mutex<BTreeMap<ShardId, MissedInShard>>);
 
-impl StreamWithMissedEventss {
+impl MissedStreams {
     /// Replaces the missed streams of a shard.
     pub(super) fn set(&self, shard: ShardId, streams: BTreeSet<StreamId>) {
         let found_at = Instant::now();
@@ -33,7 +33,7 @@ impl StreamWithMissedEventss {
     }
 
     /// Returns the missed streams of a shard.
-    pub(super) fn of(&self, shard: ShardId) -> BTreeSet<StreamId> {
+    pub(super) fn get(&self, shard: ShardId) -> BTreeSet<StreamId> {
         match self.0.lock().get(&shard) {
             Some(missed) if missed.found_at.elapsed() < LIFETIME => missed.streams.clone(),
             _ => BTreeSet::new(),
@@ -62,17 +62,17 @@ mod tests {
             worker: WorkerId::new("w".to_owned()).unwrap(),
             dp_rank: DpRank(0),
         };
-        let missed = StreamWithMissedEventss::default();
+        let missed = MissedStreams::default();
         missed.set(ShardId(0), [stream.clone()].into());
         missed.set(ShardId(1), BTreeSet::new());
         tokio::time::advance(LIFETIME / 2).await;
-        assert_eq!(missed.of(ShardId(0)).len(), 1);
+        assert_eq!(missed.get(ShardId(0)).len(), 1);
         assert_eq!(missed.all().len(), 1);
         missed.set(ShardId(0), BTreeSet::new());
         assert_eq!(missed.all().len(), 0);
         missed.set(ShardId(0), [stream].into());
         tokio::time::advance(LIFETIME).await;
-        assert_eq!(missed.of(ShardId(0)).len(), 0);
+        assert_eq!(missed.get(ShardId(0)).len(), 0);
         assert_eq!(missed.all().len(), 0);
     }
 }

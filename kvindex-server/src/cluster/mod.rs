@@ -284,7 +284,7 @@ impl Cluster {
         if self.settings.is_alone() && self.replica().is_none() {
             self.join_or_bootstrap()
                 .await
-                .map_err(JoinError::NotCreated)?;
+                .map_err(|obstacle| JoinError::NotCreated(obstacle.to_string()))?;
         }
         Ok(())
     }
@@ -469,10 +469,18 @@ impl Cluster {
     ///
     /// # Errors
     /// See [`Cluster::barrier`].
-    pub async fn barrier_of(&self, worker: &WorkerId, timeout: Duration) -> Result<(), ReadError> {
+    pub async fn worker_barrier(
+        &self,
+        worker: &WorkerId,
+        timeout: Duration,
+    ) -> Result<(), ReadError> {
         let replica = self.replica().ok_or_else(not_joined_error)?;
         replica
-            .barrier([replica.shard_of(worker)], ReadLevel::Linearizable, timeout)
+            .barrier(
+                [replica.worker_shard(worker)],
+                ReadLevel::Linearizable,
+                timeout,
+            )
             .await
     }
 
@@ -490,7 +498,7 @@ impl Cluster {
         address: &str,
         request: &NodeRequest,
         timeout: Duration,
-    ) -> Result<NodeResponse, String> {
+    ) -> Result<NodeResponse, requests::PeerCallError> {
         let request = Envelope::AnyNode.encode_request(request);
         requests::send(&*self.transport, address, request, timeout).await
     }
@@ -501,10 +509,12 @@ impl Cluster {
         address: &str,
         request: MemberRequest,
         timeout: Duration,
-    ) -> Result<NodeResponse, String> {
+    ) -> Result<NodeResponse, requests::PeerCallError> {
         let cluster = self
             .replica()
-            .ok_or("this node has not joined a cluster yet")?
+            .ok_or_else(|| {
+                requests::PeerCallError("this node has not joined a cluster yet".into())
+            })?
             .identity()
             .cluster;
         let request = Envelope::Member(cluster).encode_request(&request);

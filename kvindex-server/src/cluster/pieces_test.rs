@@ -274,7 +274,7 @@ fn only_piece() -> Vec<u8> {
 
 fn assert_imports_without_blocks(target: &NodeStateMachine, piece: Vec<u8>) {
     let imported = target.import(SHARD, &StreamRange::default(), &piece.into());
-    assert_eq!(imported, Ok(()));
+    imported.unwrap();
     let node = &target.node;
     let stream = stream("a", 0);
     let registration = node.registered_worker(&stream.worker).unwrap().registration;
@@ -309,8 +309,8 @@ fn undecodable_piece_costs_the_blocks_unless_its_checksum_is_wrong() {
     piece[export_start + BODY_OFFSET] = RESERVED_BYTE;
     let damaged = replica().import(SHARD, &StreamRange::default(), &piece.clone().into());
     assert_eq!(
-        damaged,
-        Err("snapshot is damaged: wrong checksum".to_owned())
+        damaged.unwrap_err().to_string(),
+        "snapshot is damaged: wrong checksum"
     );
 
     let end = piece.len() - size_of::<u64>();

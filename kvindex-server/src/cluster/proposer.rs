@@ -222,7 +222,7 @@ impl Proposer {
     }
 
     async fn commit(&self, stream: &StreamId, commands: Vec<Command>) -> Result<(), Rejected> {
-        let shard = self.replica.shard_of(&stream.worker);
+        let shard = self.replica.worker_shard(&stream.worker);
         let queue = &self.queues[usize::from(shard.0)];
         let (committed, mut result) = oneshot::channel();
         queue.waiting.lock().push_back(Proposal {
@@ -290,7 +290,7 @@ impl CommandSink for Proposer {
         self.replica
             .internal()
             .lags()
-            .of_worker(&stream.worker)
+            .for_worker(&stream.worker)
             .is_some_and(|lag| !is_cut_off(lag))
     }
 }

@@ -14,7 +14,7 @@ use super::{Cluster, JoinError, StorageError};
 
 /// How long a node with damaged data tries to join as a new node. The other nodes may have to elect
 /// leaders first.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two join requests.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
@@ -50,7 +50,7 @@ pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
             address: address.clone(),
         });
     }
-    replies.check_version_of(ours)?;
+    replies.check_cluster_version(ours)?;
     if let Some(reported_by) = replies.removed_by {
         tracing::warn!(%node, reported_by, "removed from cluster; joining as a new node");
         return Ok(());
@@ -103,10 +103,10 @@ async fn replace_damaged_data(
         damage,
         "stored data is damaged; asking the cluster to replace it"
     );
-    let deadline = Instant::now() + ADMISSION_TIMEOUT;
+    let deadline = Instant::now() + REJOIN_TIMEOUT;
     loop {
         let is_last_attempt = Instant::now() >= deadline;
-        match ask_for_admission(cluster, ours).await {
+        match request_new_id(cluster, ours).await {
             Ok(()) => return Ok(()),
             Err(obstacle) if is_last_attempt => {
                 return Err(JoinError::DamagedWithoutCluster { damage, obstacle });
@@ -118,13 +118,16 @@ async fn replace_damaged_data(
 
 /// Requests a new id from a member that has a leader in every shard. On failure, returns the
 /// reason.
-async fn ask_for_admission(cluster: &Cluster, ours: ClusterId) -> Result<(), String> {
+async fn request_new_id(cluster: &Cluster, ours: ClusterId) -> Result<(), String> {
     let replies = cluster.greet(cluster.greeting()).await;
     let running = replies.greetings.values().find(|(_, greeting)| {
         greeting.led && greeting.member.is_some_and(|(theirs, _)| theirs == ours)
     });
     match running {
-        Some((address, _)) => cluster.join(address).await,
+        Some((address, _)) => cluster
+            .join(address)
+            .await
+            .map_err(|error| error.to_string()),
         None => Err("no node in cluster.peers has a leader for every shard".into()),
     }
 }

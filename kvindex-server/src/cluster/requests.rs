@@ -14,18 +14,23 @@ use super::{
     succession,
 };
 
+/// A call to another node got no readable response.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct PeerCallError(pub(super) String);
+
 /// Sends an encoded request. After an error, the other node may or may not have processed it.
 pub(super) async fn send(
     transport: &dyn Transport,
     address: &str,
     request: Bytes,
     timeout: Duration,
-) -> Result<NodeResponse, String> {
+) -> Result<NodeResponse, PeerCallError> {
     let response = transport.call(address, request, timeout).await;
-    match decode_response(&response.map_err(|error| error.to_string())?) {
+    match decode_response(&response.map_err(|error| PeerCallError(error.to_string()))?) {
         Ok(response) => Ok(response),
         Err(ReplyError::Refused(reason)) => Ok(NodeResponse::Refused(reason)),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(PeerCallError(error.to_string())),
     }
 }
 
@@ -40,16 +45,16 @@ pub(super) async fn handle(
     let receiver = cluster.replica().map(|replica| replica.identity());
     let replica = cluster.replica().ok_or(Refusal::NotJoined);
     let response = match request.envelope() {
-        Envelope::AnyNode => of_any_node(cluster, request.body_for(receiver)?).await,
+        Envelope::AnyNode => handle_node_request(cluster, request.body_for(receiver)?).await,
         Envelope::Member(_) => {
-            of_member(cluster, replica?, request.body_for(receiver)?, application).await
+            handle_member_request(cluster, replica?, request.body_for(receiver)?, application).await
         }
         Envelope::Shard { .. } => return Ok(replica?.handle(bytes).await),
     };
     Ok(encode_response(&response))
 }
 
-async fn of_any_node(cluster: &Cluster, request: NodeRequest) -> NodeResponse {
+async fn handle_node_request(cluster: &Cluster, request: NodeRequest) -> NodeResponse {
     match request {
         NodeRequest::Hello(other) => cluster.handle_hello(&other),
         NodeRequest::Found(plan) => cluster.accept_plan(&plan).await,
@@ -61,7 +66,7 @@ async fn of_any_node(cluster: &Cluster, request: NodeRequest) -> NodeResponse {
     }
 }
 
-async fn of_member(
+async fn handle_member_request(
     cluster: &Cluster,
     replica: &Replica,
     request: MemberRequest,

@@ -50,7 +50,7 @@ impl Default for PeerListener {
         Self {
             tls: None,
             metrics: NetMetrics::default(),
-            max_connections: DescriptorBudget::of(&Config::defaults()).side_connections,
+            max_connections: DescriptorBudget::from_config(&Config::defaults()).side_connections,
         }
     }
 }

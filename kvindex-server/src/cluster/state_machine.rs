@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use tokio::sync::watch;
 
 use kvindex_core::internal::ExportedPiece;
-use kvindex_core::internal::replication::{Versions, shard_of};
+use kvindex_core::internal::replication::{Versions, worker_shard};
 use kvindex_core::replication::{
-    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, StreamRange, Version,
+    Entry, LogPosition, MachineError, Piece, ShardCommand, ShardId, StateMachine, StreamRange,
+    Version,
 };
 use kvindex_core::{StreamId, WorkerId};
 
@@ -161,7 +162,7 @@ impl NodeStateMachine {
         let mut ids = Vec::new();
         self.node.for_each_worker(|definition| {
             let id = &definition.spec.id;
-            if range.overlaps(id) && shard_of(id, self.shards) == shard {
+            if range.overlaps(id) && worker_shard(id, self.shards) == shard {
                 ids.push(id.clone());
             }
         });
@@ -170,7 +171,7 @@ impl NodeStateMachine {
 }
 
 /// Returns true if a command of the log can change a stream in the range.
-fn changes_range(command: &ShardCommand, range: &StreamRange) -> Result<bool, String> {
+fn changes_range(command: &ShardCommand, range: &StreamRange) -> Result<bool, MachineError> {
     let bytes = match command {
         ShardCommand::Index(command) => return Ok(range.is_changed_by(command)),
         ShardCommand::Host(bytes) => bytes,
@@ -195,7 +196,7 @@ fn answer_bytes(answer: DirectoryAnswer) -> Bytes {
 }
 
 impl StateMachine for NodeStateMachine {
-    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String> {
+    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, MachineError> {
         let Entry { version, commands } = entry;
         self.follow_version(version)?;
         if commands
@@ -268,7 +269,12 @@ impl StateMachine for NodeStateMachine {
         }
     }
 
-    fn import(&self, shard: ShardId, streams: &StreamRange, piece: &Bytes) -> Result<(), String> {
+    fn import(
+        &self,
+        shard: ShardId,
+        streams: &StreamRange,
+        piece: &Bytes,
+    ) -> Result<(), MachineError> {
         let (first, index) = split_piece(piece).ok_or("the list of workers is missing")?;
         let invalid = |error| format!("invalid list of workers: {error}");
         self.follow_version(
@@ -296,7 +302,7 @@ impl StateMachine for NodeStateMachine {
         at: LogPosition,
         Entry { version, commands }: Entry,
         last: &StreamId,
-    ) -> Result<(), String> {
+    ) -> Result<(), MachineError> {
         let imported = StreamRange {
             after: None,
             last: Some(last.clone()),

@@ -229,7 +229,9 @@ fn snapshot_of_a_newer_version_is_refused_with_the_remedy() {
         .import(SHARD, &StreamRange::default(), &piece)
         .unwrap_err();
     assert!(
-        error.starts_with("this node is too old: its cluster has version 9"),
+        error
+            .to_string()
+            .starts_with("this node is too old: its cluster has version 9"),
         "{error}"
     );
 }

@@ -111,7 +111,7 @@ fn only_the_newest_aside_folder_is_kept() {
     for node in 1..=4 {
         join_as(&storage, node);
     }
-    // A repeated admission has the same id, and moves nothing.
+    // A repeated join has the same id, and moves nothing.
     join_as(&storage, 4);
     let entries = fs::read_dir(folder.path()).unwrap();
     let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name()).collect();

@@ -105,7 +105,7 @@ async fn request_ticket(
                 return granted.map(|ticket| ClaimTicket::Remote { address, ticket });
             }
             other => {
-                let error = other.map_or_else(|error| error, NodeResponse::into_reason);
+                let error = other.map_or_else(|error| error.to_string(), NodeResponse::into_reason);
                 tracing::warn!(worker = %claim.worker, error, "claiming streams at the leader failed; checking their limits locally");
             }
         }
@@ -162,7 +162,10 @@ pub(super) async fn release(cluster: &Cluster, ticket: u64) {
         granted.map(|granted| granted.claim.worker.clone())
     };
     if let Some(worker) = worker
-        && cluster.barrier_of(&worker, BARRIER_TIMEOUT).await.is_ok()
+        && cluster
+            .worker_barrier(&worker, BARRIER_TIMEOUT)
+            .await
+            .is_ok()
     {
         cluster.claims.0.lock().by_ticket.remove(&ticket);
     }

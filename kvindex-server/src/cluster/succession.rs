@@ -55,8 +55,8 @@ pub(super) fn note_request(cluster: &Cluster, envelope: Envelope) {
 
 /// Stops this node if the cluster in `other` replaces the cluster in `own`.
 pub(super) fn stop_if_replaced(cluster: &Cluster, own: &Greeting, other: &Greeting) {
-    if let Some(ours) = cluster_of(own)
-        && let Some(theirs) = cluster_of(other)
+    if let Some(ours) = sender_cluster(own)
+        && let Some(theirs) = sender_cluster(other)
         && theirs.replaces(ours)
     {
         cluster.replaced.get_or_init(|| Replaced {
@@ -71,9 +71,9 @@ pub(super) fn stop_if_replaced(cluster: &Cluster, own: &Greeting, other: &Greeti
 /// another peer.
 pub(super) fn ignore_former_members(replies: &mut GreetingReplies, own: &Greeting) {
     let peers = replies.greetings.values().map(|(_, greeting)| greeting);
-    let clusters: Vec<ClusterId> = peers.chain([own]).filter_map(cluster_of).collect();
+    let clusters: Vec<ClusterId> = peers.chain([own]).filter_map(sender_cluster).collect();
     replies.greetings.retain(|_, (address, greeting)| {
-        let Some(former) = cluster_of(greeting) else {
+        let Some(former) = sender_cluster(greeting) else {
             return true;
         };
         let Some(recovered) = clusters.iter().find(|cluster| cluster.replaces(former)) else {
@@ -84,6 +84,6 @@ pub(super) fn ignore_former_members(replies: &mut GreetingReplies, own: &Greetin
     });
 }
 
-fn cluster_of(greeting: &Greeting) -> Option<ClusterId> {
+fn sender_cluster(greeting: &Greeting) -> Option<ClusterId> {
     greeting.member.map(|(cluster, _)| cluster)
 }

@@ -46,7 +46,7 @@ async fn possible_upgrade(cluster: &Cluster) -> Option<DirectoryChange> {
     let greetings = join_all(
         directory
             .nodes()
-            .map(|(node, known)| cluster.greeting_of(node, &known.address.peer)),
+            .map(|(node, known)| cluster.fetch_greeting(node, &known.address.peer)),
     )
     .await;
     let newest = greetings

@@ -181,13 +181,13 @@ fn field_refusal(path: &Path, message: &str) -> Option<Refusal> {
         _ if message.contains("expected a list") => "not_array",
         _ => "invalid_type",
     };
-    match Vec::from_iter(path)[..] {
+    match path.into_iter().collect::<Vec<_>>()[..] {
         [] => None,
         [Segment::Map { key }, Segment::Seq { index }] => Some(
-            Refusal::of_field(key, reason, format!("value {index} is refused: {message}"))
+            Refusal::for_field(key, reason, format!("value {index} is refused: {message}"))
                 .at(*index),
         ),
-        _ => Some(Refusal::of_field(&path.to_string(), reason, message)),
+        _ => Some(Refusal::for_field(&path.to_string(), reason, message)),
     }
 }
 
@@ -211,7 +211,7 @@ impl<T> Numbers<T> {
                 Err(ApiError::over_limit(name, "values", received, limits.prompt_tokens).into())
             }
             Self::List { kept, .. } => Ok(kept),
-            Self::Packed(_) => Err(Refusal::of_field(name, "not_array", "must be a list")),
+            Self::Packed(_) => Err(Refusal::for_field(name, "not_array", "must be a list")),
         }
     }
 }
@@ -225,7 +225,7 @@ impl Numbers<u32> {
                     "{} bytes is not a multiple of 4, the size of a token id",
                     bytes.len()
                 );
-                Err(Refusal::of_field("token_ids", "invalid_value", message))
+                Err(Refusal::for_field("token_ids", "invalid_value", message))
             }
             Self::Packed(bytes) => Ok(v1::Prompt {
                 token_ids_le: bytes.into(),
@@ -273,7 +273,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for NumbersVisitor<T> {
 
 pub(super) fn non_empty<'a>(name: &str, text: &'a str) -> Result<&'a str, Refusal> {
     if text.is_empty() {
-        Err(Refusal::of_field(
+        Err(Refusal::for_field(
             name,
             "invalid_value",
             "must not be empty",
@@ -291,7 +291,7 @@ pub(super) fn in_range(
     if range.contains(&number) {
         return Ok(number);
     }
-    Err(Refusal::of_field(
+    Err(Refusal::for_field(
         name,
         "out_of_range",
         format!(

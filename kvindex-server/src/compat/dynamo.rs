@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use super::body::{DialectBody, Numbers, in_range, non_empty};
 use super::fold::{INSTANCE_LABEL, RankMatches, fold};
-use super::instances::{RankRegistration, engine_of};
+use super::instances::{RankRegistration, parse_engine_kind};
 use super::native_query::QueryResult;
 use super::refusal::Refusal;
 use super::wire::QueryBy;
@@ -110,7 +110,7 @@ struct DynamoInstanceMatch {
 
 impl DynamoAnswer {
     /// Creates an answer that omits workers without a match.
-    fn of(workers: &[v1::WorkerMatch]) -> Self {
+    fn from_workers(workers: &[v1::WorkerMatch]) -> Self {
         let mut instances = fold(workers);
         for ranks in instances.values_mut() {
             ranks.retain(|_, rank| rank.matched > 0);
@@ -130,14 +130,14 @@ impl DynamoAnswer {
             frequencies: [],
             instances: instances
                 .iter()
-                .map(|(name, ranks)| (name.clone(), DynamoInstanceMatch::of(ranks)))
+                .map(|(name, ranks)| (name.clone(), DynamoInstanceMatch::from_ranks(ranks)))
                 .collect(),
         }
     }
 }
 
 impl DynamoInstanceMatch {
-    fn of(ranks: &RankMatches) -> Self {
+    fn from_ranks(ranks: &RankMatches) -> Self {
         let max_of = |tokens: fn(&super::fold::RankMatch) -> u64| {
             ranks.values().map(tokens).max().unwrap_or(0)
         };
@@ -244,7 +244,7 @@ impl DynamoQuery {
         if found.workers.iter().any(|worker| worker.matched_tokens > 0) {
             found.workers.retain(|worker| worker.matched_tokens > 0);
         }
-        let answer = DynamoAnswer::of(&found.workers);
+        let answer = DynamoAnswer::from_workers(&found.workers);
         Ok((found, answer))
     }
 }
@@ -258,8 +258,9 @@ pub(super) fn chain(locals: &[Number]) -> Result<Vec<u64>, Refusal> {
         parent.map(|hash| hash.0)
     });
     let hashes: Option<Vec<u64>> = chained.collect();
-    hashes
-        .ok_or_else(|| Refusal::of_field("block_hashes", "invalid_type", "must be 64-bit integers"))
+    hashes.ok_or_else(|| {
+        Refusal::for_field("block_hashes", "invalid_type", "must be 64-bit integers")
+    })
 }
 
 fn no_indexer(model: &str, group: &str) -> Refusal {
@@ -306,7 +307,7 @@ async fn query_by_hash(ctx: &RequestContext, prompt: v1::Prompt) -> Result<Query
                      by token_ids",
                     prompt.model
                 );
-                return Err(Refusal::of_field("block_hashes", "unsupported", message));
+                return Err(Refusal::for_field("block_hashes", "unsupported", message));
             }
             Some(other) => size = other,
         }
@@ -326,7 +327,7 @@ pub(super) async fn register(
         tenant: group,
         rank: in_range("dp_rank", body.dp_rank.unwrap_or(0), 0..=MAX_DP_RANKS - 1)?,
         model: non_empty("model_name", &body.model_name)?,
-        engine: engine_of(body.r#type.as_deref().unwrap_or("vllm"))?,
+        engine: parse_engine_kind(body.r#type.as_deref().unwrap_or("vllm"))?,
         endpoint: non_empty("endpoint", &body.endpoint)?,
         replay_endpoint: body.replay_endpoint.as_deref().unwrap_or_default(),
         block_size: Some(block_size),

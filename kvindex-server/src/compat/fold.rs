@@ -51,7 +51,7 @@ pub(super) fn fold(workers: &[v1::WorkerMatch]) -> Instances {
     let mut instances = Instances::new();
     for worker in workers {
         let ranks = instances.entry(instance(worker).to_owned()).or_default();
-        let entry = ranks.entry(rank_of(worker)).or_default();
+        let entry = ranks.entry(rank_number(worker)).or_default();
         *entry = entry.merge_max(rank(worker));
     }
     instances
@@ -79,7 +79,7 @@ pub(super) fn has_other_block_size(worker: &v1::WorkerMatch, requested: u32) -> 
 
 /// Returns a worker's rank. Workers without events are listed as rank 0, so their rank is read from
 /// the id.
-fn rank_of(worker: &v1::WorkerMatch) -> u32 {
+fn rank_number(worker: &v1::WorkerMatch) -> u32 {
     let has_rank_in_id = worker.block_size == 0 && worker.labels.contains_key(INSTANCE_LABEL);
     let rank_from_id = has_rank_in_id
         .then(|| parse_rank(&worker.worker_id))

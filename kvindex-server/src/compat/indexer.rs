@@ -71,12 +71,12 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
 }
 
 async fn services(ctx: RequestContext, headers: HeaderMap) -> Response {
-    let wire = WireFormat::of(&ctx.api, &headers);
+    let wire = WireFormat::from_headers(&ctx.api, &headers);
     list_response(wire, listing::services(&ctx).await)
 }
 
 async fn global_view(ctx: RequestContext, headers: HeaderMap) -> Response {
-    let wire = WireFormat::of(&ctx.api, &headers);
+    let wire = WireFormat::from_headers(&ctx.api, &headers);
     list_response(wire, listing::global_view(&ctx).await)
 }
 
@@ -203,7 +203,7 @@ fn parse_query(
 
 /// Handles `/query` and `/query_by_hash`.
 async fn handle_query(ctx: RequestContext, request: Request, by: QueryBy) -> Response {
-    let header_format = WireFormat::of(&ctx.api, request.headers());
+    let header_format = WireFormat::from_headers(&ctx.api, request.headers());
     // Parse inside this closure, so that the slot that a large body waits for covers all of the
     // parsing.
     let read = |bytes: &Bytes| {
@@ -249,7 +249,7 @@ async fn handle_registration(
     request: Request,
     change: RankChange,
 ) -> Response {
-    let header_format = WireFormat::of(&ctx.api, request.headers());
+    let header_format = WireFormat::from_headers(&ctx.api, request.headers());
     let bytes = async {
         header_format.check_content_type(request.headers())?;
         Ok(read_small_body(&ctx.api, request.into_body()).await?)

@@ -55,13 +55,15 @@ pub(super) fn parse_rank(worker_id: &str) -> Option<u32> {
 }
 
 /// Returns the engine for a registration's `type`.
-pub(super) fn engine_of(kind: &str) -> Result<v1::EngineKind, Refusal> {
+pub(super) fn parse_engine_kind(kind: &str) -> Result<v1::EngineKind, Refusal> {
     match kind.to_ascii_lowercase().parse() {
-        Ok(v1::EngineKind::Unspecified | v1::EngineKind::Other) | Err(_) => Err(Refusal::of_field(
-            "type",
-            "unsupported",
-            format!("is {kind:?}, must be vLLM or SGLang"),
-        )),
+        Ok(v1::EngineKind::Unspecified | v1::EngineKind::Other) | Err(_) => {
+            Err(Refusal::for_field(
+                "type",
+                "unsupported",
+                format!("is {kind:?}, must be vLLM or SGLang"),
+            ))
+        }
         Ok(engine) => Ok(engine),
     }
 }
@@ -114,7 +116,7 @@ impl RequestContext {
         // The other indexers always connect to the engine; kvindex would bind to this endpoint.
         if Endpoint::parse(rank.endpoint).is_ok_and(|endpoint| endpoint.binds()) {
             let message = format!("{:?} has no host to connect to", rank.endpoint);
-            return Err(Refusal::of_field("endpoint", "invalid_value", message));
+            return Err(Refusal::for_field("endpoint", "invalid_value", message));
         }
         let tenant = self.tenant(Right::Admin, rank.tenant)?;
         let request = rank.request(&tenant);

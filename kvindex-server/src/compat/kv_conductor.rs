@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use super::body::{DialectBody, Numbers, in_range, non_empty};
 use super::dynamo::chain;
 use super::fold::{RankMatch, RankMatches, fold, has_other_block_size};
-use super::instances::{RankRegistration, engine_of, instance_name};
+use super::instances::{RankRegistration, instance_name, parse_engine_kind};
 use super::native_query::QueryResult;
 use super::refusal::Refusal;
 use super::wire::QueryBy;
@@ -100,7 +100,7 @@ struct RankBlocks {
 }
 
 impl RankBlocks {
-    fn of(rank: &RankMatch, block_size: u64) -> Self {
+    fn from_rank(rank: &RankMatch, block_size: u64) -> Self {
         Self {
             matched_tokens: rank.matched,
             npu_blocks: rank.device / block_size,
@@ -111,10 +111,10 @@ impl RankBlocks {
 }
 
 impl InstanceBlocks {
-    fn of(ranks: &RankMatches, block_size: u64) -> Self {
+    fn from_ranks(ranks: &RankMatches, block_size: u64) -> Self {
         let blocks = ranks
             .iter()
-            .map(|(number, rank)| (number.to_string(), RankBlocks::of(rank, block_size)));
+            .map(|(number, rank)| (number.to_string(), RankBlocks::from_rank(rank, block_size)));
         Self {
             longest_matched: ranks.values().map(|rank| rank.matched).max().unwrap_or(0),
             ranks: blocks.collect(),
@@ -129,7 +129,7 @@ impl KvConductorQuery {
             // Ignoring this field would return the base model's matches for a request with an
             // adapter or a salt.
             let message = "is not supported; use the client's legacy identity mode";
-            return Err(Refusal::of_field("cache_identity", "unsupported", message));
+            return Err(Refusal::for_field("cache_identity", "unsupported", message));
         }
         let content = match by {
             QueryBy::Tokens => {
@@ -179,7 +179,7 @@ impl KvConductorQuery {
         });
         let instances = fold(&matching)
             .into_iter()
-            .map(|(name, ranks)| (name, InstanceBlocks::of(&ranks, block_size.into())));
+            .map(|(name, ranks)| (name, InstanceBlocks::from_ranks(&ranks, block_size.into())));
         let answer = [(found.tenant.clone(), instances.collect())].into();
         Ok((found, answer))
     }
@@ -203,7 +203,7 @@ pub(super) struct KvConductorRegisterBody {
 impl KvConductorRegisterBody {
     /// Returns the one endpoint at which the rank publishes the events of all its media.
     fn device_endpoint(&self) -> Result<&str, Refusal> {
-        let unsupported = |field, message: &str| Refusal::of_field(field, "unsupported", message);
+        let unsupported = |field, message: &str| Refusal::for_field(field, "unsupported", message);
         // Motor's client sends an empty string for a medium without an endpoint.
         let media = || {
             self.medium_endpoints
@@ -254,7 +254,7 @@ pub(super) async fn register(
         tenant: &body.tenant_id,
         rank: in_range("dp_rank", body.dp_rank, 0..=MAX_DP_RANKS - 1)?,
         model: non_empty("modelname", &body.modelname)?,
-        engine: engine_of(&body.r#type)?,
+        engine: parse_engine_kind(&body.r#type)?,
         replay_endpoint: body.replay_endpoint.as_deref().unwrap_or_default(),
         block_size: Some(in_range("block_size", body.block_size, 1..=MAX_BLOCK_SIZE)?),
         replace: true,

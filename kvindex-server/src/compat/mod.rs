@@ -66,7 +66,7 @@ pub(crate) fn router(api: &Arc<Api>) -> Router {
 ///
 /// # Errors
 /// Returns the HTTP status with which the request is rejected.
-pub(crate) fn prompt_of(
+pub(crate) fn parse_prompt(
     wire: WireFormat,
     by: QueryBy,
     body: &[u8],

@@ -37,7 +37,7 @@ impl Refusal {
     }
 
     /// Creates an error about a field. The message starts with the field's name.
-    pub(super) fn of_field(field: &str, reason: &'static str, message: impl AsRef<str>) -> Self {
+    pub(super) fn for_field(field: &str, reason: &'static str, message: impl AsRef<str>) -> Self {
         let message = format!("{field}: {}", message.as_ref());
         Self {
             field: Some(shortened(field.into())),
@@ -46,11 +46,11 @@ impl Refusal {
     }
 
     pub(super) fn missing(field: &str) -> Self {
-        Self::of_field(field, "missing", "is required")
+        Self::for_field(field, "missing", "is required")
     }
 
     pub(super) fn unknown_field(field: &str) -> Self {
-        Self::of_field(field, "unknown_field", "is no field of this call")
+        Self::for_field(field, "unknown_field", "is no field of this call")
     }
 
     pub(super) fn at(mut self, index: usize) -> Self {

@@ -86,7 +86,7 @@ impl KvIndexer for SglangIndexer {
     ) -> Result<Response<wire::MatchExternalKvPrefixResponse>, Status> {
         let RequestContext {
             caller, arrived, ..
-        } = RequestContext::of(&self.api, request.extensions())?;
+        } = RequestContext::from_extensions(&self.api, request.extensions())?;
         let config = self.api.dialects();
         let model = named::model(request.metadata().as_ref(), config)?;
         let query = to_match_request(request.into_inner(), model, config)?;

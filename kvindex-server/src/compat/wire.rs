@@ -61,7 +61,7 @@ fn is_msgpack(headers: &HeaderMap) -> bool {
 
 impl WireFormat {
     /// Returns the format that follows from the request's headers.
-    pub(super) fn of(api: &Api, headers: &HeaderMap) -> Self {
+    pub(super) fn from_headers(api: &Api, headers: &HeaderMap) -> Self {
         let served = api.dialects().served;
         match is_msgpack(headers) {
             true if served.mooncake => Self::MooncakeMsgPack,

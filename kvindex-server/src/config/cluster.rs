@@ -12,6 +12,7 @@ use super::forms::{
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 use super::{Config, ConfigError};
+use crate::config::InvalidValue;
 use kvindex_net::{AddressScope, HostPort};
 
 /// Number of shards of a new cluster if none is configured. Each of three nodes then leads one.
@@ -63,7 +64,7 @@ struct PeerList;
 impl ValueSyntax<Vec<String>> for PeerList {
     const PLACEHOLDER: &'static str = LIST;
 
-    fn parse(&self, text: &str) -> Result<Vec<String>, String> {
+    fn parse(&self, text: &str) -> Result<Vec<String>, InvalidValue> {
         let peers = text
             .split(',')
             .map(str::trim)
@@ -77,9 +78,9 @@ impl ValueSyntax<Vec<String>> for PeerList {
                 Ok(address) => return Ok(format!("{prefix}{address}")),
                 Err(error) => error.to_string(),
             };
-            Err(format!(
+            Err(InvalidValue(format!(
                 "{peer} must be host:port, or dns:host:port for all addresses of a DNS name; it {reason}"
-            ))
+            )))
         };
         peers.map(peer).collect()
     }
@@ -131,10 +132,10 @@ fn why_unreachable(text: &str, bound: SocketAddr) -> Option<String> {
     if address.port == 0 && text.ends_with(":0") {
         return Some("has port 0".into());
     }
-    let listener = AddressScope::of(bound.ip());
+    let listener = AddressScope::from_ip(bound.ip());
     address
         .host
         .ip()
-        .and_then(|ip| AddressScope::of(ip).why_not_advertisable(listener))
+        .and_then(|ip| AddressScope::from_ip(ip).why_not_advertisable(listener))
         .map(Into::into)
 }

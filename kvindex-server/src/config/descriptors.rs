@@ -48,7 +48,7 @@ pub struct DescriptorBudget {
 impl DescriptorBudget {
     /// Divides the open file limit in `config`.
     #[must_use]
-    pub fn of(config: &Config) -> Self {
+    pub fn from_config(config: &Config) -> Self {
         let limit = config.limits.open_files;
         let cluster = &config.cluster;
         let peers = match cluster.listen {
@@ -89,7 +89,7 @@ mod tests {
         let mut config = Config::defaults();
         config.cluster.listen = Some(([127, 0, 0, 1], 9591).into());
         config.limits.open_files = limit;
-        DescriptorBudget::of(&config)
+        DescriptorBudget::from_config(&config)
     }
 
     /// These numbers appear in docs/reference/limits.md.

@@ -7,6 +7,7 @@ use super::ConfigError;
 use super::forms::{Count, LIST, OneOf, Text, ValueSyntax};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
+use crate::config::InvalidValue;
 
 section! {
     /// Configuration of the APIs of other indexers.
@@ -62,7 +63,7 @@ struct DialectList;
 impl ValueSyntax<Dialects> for DialectList {
     const PLACEHOLDER: &'static str = LIST;
 
-    fn parse(&self, text: &str) -> Result<Dialects, String> {
+    fn parse(&self, text: &str) -> Result<Dialects, InvalidValue> {
         let mut served = Dialects::default();
         for name in text
             .split(',')
@@ -76,16 +77,16 @@ impl ValueSyntax<Dialects> for DialectList {
                 "kv_conductor" => served.kv_conductor = true,
                 "mooncake" => served.mooncake = true,
                 _ => {
-                    return Err(format!(
+                    return Err(InvalidValue(format!(
                         "{name} must be one of dynamo, infernex, kv_conductor, mooncake, sglang"
-                    ));
+                    )));
                 }
             }
         }
         if served.kv_conductor && (served.mooncake || served.dynamo) {
-            return Err(
+            return Err(InvalidValue(
                 "kv_conductor has the same paths as mooncake and dynamo; keep one side".into(),
-            );
+            ));
         }
         Ok(served)
     }
@@ -98,7 +99,7 @@ impl ValueSyntax<Dialects> for DialectList {
             served.mooncake.then_some("mooncake"),
             served.sglang.then_some("sglang"),
         ];
-        Vec::from_iter(names.into_iter().flatten()).join(",")
+        names.into_iter().flatten().collect::<Vec<_>>().join(",")
     }
 }
 

@@ -18,6 +18,11 @@ use kvindex_net::HostPort;
 /// Placeholder in `--help` for a comma-separated list.
 pub(super) const LIST: &str = "LIST";
 
+/// The value of a setting or flag is invalid. The message states what is accepted.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidValue(pub(super) String);
+
 /// Reads and prints values of type `T`.
 pub(super) trait ValueSyntax<T> {
     /// Placeholder in `--help`.
@@ -31,7 +36,7 @@ pub(super) trait ValueSyntax<T> {
     ///
     /// # Errors
     /// Returns a description of the accepted values if `text` is invalid.
-    fn parse(&self, text: &str) -> Result<T, String>;
+    fn parse(&self, text: &str) -> Result<T, InvalidValue>;
 
     /// Returns the value as text.
     fn print(&self, value: &T) -> String;
@@ -62,7 +67,7 @@ impl ValueSyntax<String> for Text {
     const PLACEHOLDER: &'static str = "TEXT";
     const ALLOWS_EMPTY: bool = true;
 
-    fn parse(&self, text: &str) -> Result<String, String> {
+    fn parse(&self, text: &str) -> Result<String, InvalidValue> {
         Ok(text.into())
     }
 
@@ -77,7 +82,7 @@ pub(super) struct Name;
 impl ValueSyntax<String> for Name {
     const PLACEHOLDER: &'static str = "NAME";
 
-    fn parse(&self, text: &str) -> Result<String, String> {
+    fn parse(&self, text: &str) -> Result<String, InvalidValue> {
         Ok(text.into())
     }
 
@@ -92,7 +97,7 @@ pub(super) struct FilePath;
 impl ValueSyntax<PathBuf> for FilePath {
     const PLACEHOLDER: &'static str = "PATH";
 
-    fn parse(&self, text: &str) -> Result<PathBuf, String> {
+    fn parse(&self, text: &str) -> Result<PathBuf, InvalidValue> {
         Ok(text.into())
     }
 
@@ -108,8 +113,9 @@ impl ValueSyntax<bool> for Switch {
     const PLACEHOLDER: &'static str = "BOOL";
     const IS_UNQUOTED: bool = true;
 
-    fn parse(&self, text: &str) -> Result<bool, String> {
-        text.parse().map_err(|_| "must be true or false".into())
+    fn parse(&self, text: &str) -> Result<bool, InvalidValue> {
+        text.parse()
+            .map_err(|_| InvalidValue("must be true or false".into()))
     }
 
     fn print(&self, value: &bool) -> String {
@@ -133,10 +139,13 @@ impl<T: Copy + Into<&'static str>> OneOf<T> {
 impl<T: Copy + FromStr + Into<&'static str> + PartialEq> ValueSyntax<T> for OneOf<T> {
     const PLACEHOLDER: &'static str = "WORD";
 
-    fn parse(&self, text: &str) -> Result<T, String> {
+    fn parse(&self, text: &str) -> Result<T, InvalidValue> {
         match text.parse::<T>() {
             Ok(value) if self.0.contains(&value) => Ok(value),
-            _ => Err(format!("must be one of {}", self.words().join(", "))),
+            _ => Err(InvalidValue(format!(
+                "must be one of {}",
+                self.words().join(", ")
+            ))),
         }
     }
 
@@ -157,10 +166,16 @@ impl<T: TryFrom<u64> + Display> ValueSyntax<T> for Count {
     const PLACEHOLDER: &'static str = "N";
     const IS_UNQUOTED: bool = true;
 
-    fn parse(&self, text: &str) -> Result<T, String> {
+    fn parse(&self, text: &str) -> Result<T, InvalidValue> {
         let number = text.parse().ok().filter(|number| self.0.contains(number));
         let number = number.and_then(|number| T::try_from(number).ok());
-        number.ok_or_else(|| format!("must be from {} to {}", self.0.start(), self.0.end()))
+        number.ok_or_else(|| {
+            InvalidValue(format!(
+                "must be from {} to {}",
+                self.0.start(),
+                self.0.end()
+            ))
+        })
     }
 
     fn print(&self, value: &T) -> String {
@@ -212,14 +227,16 @@ fn bytes(text: &str) -> Option<u64> {
 impl<T: TryFrom<u64> + TryInto<u64> + Copy> ValueSyntax<T> for ByteSize {
     const PLACEHOLDER: &'static str = "SIZE";
 
-    fn parse(&self, text: &str) -> Result<T, String> {
+    fn parse(&self, text: &str) -> Result<T, InvalidValue> {
         let bytes = bytes(text)
             .filter(|bytes| self.0.contains(bytes))
             .and_then(|bytes| T::try_from(bytes).ok());
         bytes.ok_or_else(|| {
             let from = size(*self.0.start());
             let to = size(*self.0.end());
-            format!("must be from {from} to {to}, written with a unit as in 64MiB or 12GiB")
+            InvalidValue(format!(
+                "must be from {from} to {to}, written with a unit as in 64MiB or 12GiB"
+            ))
         })
     }
 
@@ -241,7 +258,7 @@ pub(super) const TIMEOUT: Time = Time(10..=600_000);
 impl ValueSyntax<Duration> for Time {
     const PLACEHOLDER: &'static str = "DURATION";
 
-    fn parse(&self, text: &str) -> Result<Duration, String> {
+    fn parse(&self, text: &str) -> Result<Duration, InvalidValue> {
         let from = Duration::from_millis(*self.0.start());
         let to = Duration::from_millis(*self.0.end());
         let text = if text == "0" { "0s" } else { text };
@@ -253,7 +270,9 @@ impl ValueSyntax<Duration> for Time {
             .ok_or_else(|| {
                 let from = self.print(&from);
                 let to = self.print(&to);
-                format!("must be from {from} to {to}, written with a unit as in 500ms, 10s or 5m")
+                InvalidValue(format!(
+                    "must be from {from} to {to}, written with a unit as in 500ms, 10s or 5m"
+                ))
             })
     }
 
@@ -275,7 +294,7 @@ impl ValueSyntax<Duration> for Time {
 ///
 /// # Errors
 /// Returns a description of the accepted values if `text` is not a duration within `millis`.
-pub fn parse_duration(text: &str, millis: RangeInclusive<u64>) -> Result<Duration, String> {
+pub fn parse_duration(text: &str, millis: RangeInclusive<u64>) -> Result<Duration, InvalidValue> {
     Time(millis).parse(text)
 }
 
@@ -283,7 +302,7 @@ pub fn parse_duration(text: &str, millis: RangeInclusive<u64>) -> Result<Duratio
 ///
 /// # Errors
 /// Returns a description of the accepted values if `text` is not a size within `bytes`.
-pub fn parse_size(text: &str, bytes: RangeInclusive<u64>) -> Result<usize, String> {
+pub fn parse_size(text: &str, bytes: RangeInclusive<u64>) -> Result<usize, InvalidValue> {
     ByteSize(bytes).parse(text)
 }
 
@@ -293,12 +312,17 @@ pub(super) struct Listen(pub(super) u16);
 impl ValueSyntax<SocketAddr> for Listen {
     const PLACEHOLDER: &'static str = "ADDRESS";
 
-    fn parse(&self, text: &str) -> Result<SocketAddr, String> {
+    fn parse(&self, text: &str) -> Result<SocketAddr, InvalidValue> {
         let port = self.0;
-        let read = HostPort::parse_or(text, port).map_err(|error| error.to_string());
-        let read = read.and_then(|read| read.socket_addr().map_err(|error| error.to_string()));
+        let read = HostPort::parse_or(text, port).map_err(|error| InvalidValue(error.to_string()));
+        let read = read.and_then(|read| {
+            read.socket_addr()
+                .map_err(|error| InvalidValue(error.to_string()))
+        });
         read.map_err(|reason| {
-            format!("must be address:port, such as 127.0.0.1:{port} or [::]:{port}; it {reason}")
+            InvalidValue(format!(
+                "must be address:port, such as 127.0.0.1:{port} or [::]:{port}; it {reason}"
+            ))
         })
     }
 
@@ -313,7 +337,7 @@ pub(super) struct ModelAddresses;
 impl ValueSyntax<BTreeMap<String, EngineAddress>> for ModelAddresses {
     const PLACEHOLDER: &'static str = LIST;
 
-    fn parse(&self, text: &str) -> Result<BTreeMap<String, EngineAddress>, String> {
+    fn parse(&self, text: &str) -> Result<BTreeMap<String, EngineAddress>, InvalidValue> {
         let mut addresses = BTreeMap::new();
         for entry in text
             .split(',')
@@ -324,24 +348,23 @@ impl ValueSyntax<BTreeMap<String, EngineAddress>> for ModelAddresses {
                 .rsplit_once('=')
                 .filter(|(model, _)| !model.is_empty())
             else {
-                return Err(format!("{entry} must be MODEL=HOST:PORT"));
+                return Err(InvalidValue(format!("{entry} must be MODEL=HOST:PORT")));
             };
             let address = EngineAddress::parse(address)
-                .map_err(|rule| format!("the address of {model} {rule}"))?;
+                .map_err(|rule| InvalidValue(format!("the address of {model} {rule}")))?;
             if addresses.insert(model.to_owned(), address).is_some() {
-                return Err(format!("{model} has two addresses"));
+                return Err(InvalidValue(format!("{model} has two addresses")));
             }
         }
         Ok(addresses)
     }
 
     fn print(&self, addresses: &BTreeMap<String, EngineAddress>) -> String {
-        Vec::from_iter(
-            addresses
-                .iter()
-                .map(|(model, address)| format!("{model}={address}")),
-        )
-        .join(",")
+        addresses
+            .iter()
+            .map(|(model, address)| format!("{model}={address}"))
+            .collect::<Vec<_>>()
+            .join(",")
     }
 }
 
@@ -351,8 +374,9 @@ pub(super) struct Parsed;
 impl<T: FromStr<Err: Display> + Display> ValueSyntax<T> for Parsed {
     const PLACEHOLDER: &'static str = "TEXT";
 
-    fn parse(&self, text: &str) -> Result<T, String> {
-        text.parse().map_err(|error: T::Err| error.to_string())
+    fn parse(&self, text: &str) -> Result<T, InvalidValue> {
+        text.parse()
+            .map_err(|error: T::Err| InvalidValue(error.to_string()))
     }
 
     fn print(&self, value: &T) -> String {
@@ -371,7 +395,7 @@ impl<T, F: ValueSyntax<T>> ValueSyntax<Option<T>> for Optional<F> {
     const PLACEHOLDER: &'static str = F::PLACEHOLDER;
     const IS_UNQUOTED: bool = F::IS_UNQUOTED;
 
-    fn parse(&self, text: &str) -> Result<Option<T>, String> {
+    fn parse(&self, text: &str) -> Result<Option<T>, InvalidValue> {
         if text == self.0 {
             Ok(None)
         } else {
@@ -399,7 +423,7 @@ pub(super) struct OrZero<F>(pub(super) F);
 impl<T: Default, F: ValueSyntax<T>> ValueSyntax<T> for OrZero<F> {
     const PLACEHOLDER: &'static str = F::PLACEHOLDER;
 
-    fn parse(&self, text: &str) -> Result<T, String> {
+    fn parse(&self, text: &str) -> Result<T, InvalidValue> {
         if text == "0" {
             Ok(T::default())
         } else {
@@ -447,7 +471,7 @@ mod tests {
             "99999999TiB",
             "",
         ] {
-            let error = read(text).unwrap_err();
+            let error = read(text).unwrap_err().to_string();
             assert_eq!(
                 error, "must be from 1KiB to 16TiB, written with a unit as in 64MiB or 12GiB",
                 "{text}"
@@ -477,7 +501,7 @@ mod tests {
         }
         assert_eq!(Time(0..=1).parse("0"), Ok(Duration::ZERO));
         for text in ["10", "0", "1ms", "11m", "-5s", "soon", "s", ""] {
-            let error = TIMEOUT.parse(text).unwrap_err();
+            let error = TIMEOUT.parse(text).unwrap_err().to_string();
             assert_eq!(
                 error, "must be from 10ms to 10m, written with a unit as in 500ms, 10s or 5m",
                 "{text}"

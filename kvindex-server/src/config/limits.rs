@@ -10,6 +10,7 @@ use super::descriptors::open_file_limit;
 use super::forms::{ByteSize, Count, FilePath, LIST, Optional, OrZero, Switch, ValueSyntax};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
+use crate::config::InvalidValue;
 use kvindex_net::Host;
 
 /// Key whose default depends on the memory limit of the process.
@@ -94,12 +95,12 @@ struct HostNames;
 impl ValueSyntax<Vec<String>> for HostNames {
     const PLACEHOLDER: &'static str = LIST;
 
-    fn parse(&self, text: &str) -> Result<Vec<String>, String> {
+    fn parse(&self, text: &str) -> Result<Vec<String>, InvalidValue> {
         let name = |name: &str| match Host::parse(name) {
             Ok(_) => Ok(name.trim_end_matches('.').to_ascii_lowercase()),
-            Err(_) => Err(format!(
+            Err(_) => Err(InvalidValue(format!(
                 "{name} must be a host name without a port, such as kvindex.example.com"
-            )),
+            ))),
         };
         text.split(',')
             .map(str::trim)

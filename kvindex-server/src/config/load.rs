@@ -166,9 +166,11 @@ impl Reader {
         let text = match value {
             Value::String(text) => text,
             Value::Number(_) | Value::Bool(_) => value.to_string(),
-            Value::Array(items) if key.is_list() && items.iter().all(Value::is_string) => {
-                Vec::from_iter(items.iter().filter_map(Value::as_str)).join(",")
-            }
+            Value::Array(items) if key.is_list() && items.iter().all(Value::is_string) => items
+                .iter()
+                .filter_map(Value::as_str)
+                .collect::<Vec<_>>()
+                .join(","),
             value => {
                 let key = name.into();
                 let value = value.to_string();
@@ -197,7 +199,7 @@ impl Reader {
             .filter(|text| F::ALLOWS_EMPTY || !text.is_empty())
             .unwrap_or(default);
         form.parse(text)
-            .map_err(|reason| self.invalid(key, text, &reason))
+            .map_err(|error| self.invalid(key, text, &error.0))
     }
 
     /// Returns true if the key was explicitly set to a non-empty value.
@@ -237,7 +239,7 @@ impl Config {
     /// # Errors
     /// Returns an error if the file cannot be read, a key is unknown, or a value is not accepted.
     pub fn load(file: Option<&Path>, flags: &Flags) -> Result<LoadedConfig, ConfigError> {
-        Self::load_with_memory_limit(file, flags, &MemoryLimit::of_this_process())
+        Self::load_with_memory_limit(file, flags, &MemoryLimit::for_current_process())
     }
 
     /// Like [`Config::load`], with the given memory limit.

@@ -55,7 +55,7 @@ pub struct MemoryLimit {
 impl MemoryLimit {
     /// Returns the lowest limit that applies to this process.
     #[must_use]
-    pub fn of_this_process() -> Self {
+    pub fn for_current_process() -> Self {
         let control_group = kvindex_os::control_group_limit().map(|limit| Self {
             bytes: limit.bytes,
             file: Some(limit.file),

@@ -36,7 +36,7 @@ pub use cluster::{ClusterConfig, DEFAULT_SHARDS, MAX_SHARDS};
 pub use descriptors::DescriptorBudget;
 pub use dialects::{Dialects, DialectsConfig, L3Source};
 use forms::{FilePath, Listen, ModelAddresses, Optional, Time};
-pub use forms::{parse_duration, parse_size};
+pub use forms::{InvalidValue, parse_duration, parse_size};
 pub use ingest::IngestConfig;
 pub use keys::{Flags, Key};
 use keys::{Section, Shown, section};

@@ -288,7 +288,7 @@ impl RawPool {
         )?;
         let hash_profile = hash_settings.for_release(release)?;
         let timeout = Time(1..=10_000).parse(self.timeout.as_deref().unwrap_or("20ms"));
-        let timeout = timeout.map_err(|message| FieldError::new("timeout", message))?;
+        let timeout = timeout.map_err(|error| FieldError::new("timeout", error.0))?;
         let block_size = self.block_size as usize;
         Ok(PoolConfig {
             id,
@@ -357,7 +357,7 @@ mod tests {
             &["pp_rank:0", "pp_rank:1"],
         ] {
             let key = |stage| format!("M@tp_rank:0@pcp0@dcp0@{stage}@group:0@{{hash}}");
-            let keys = Vec::from_iter(stages.iter().map(key));
+            let keys: Vec<_> = stages.iter().map(key).collect();
             let all = variants(PoolKeyForm::Vllm, stages.len() as u8);
             assert!(all.contains(&keys), "{stages:?}");
         }

@@ -126,8 +126,8 @@ impl ConnectionOpener {
     fn served_name(&self, worker: &WorkerDefinition) -> String {
         let report = self.node.reports().get(&worker.spec.id);
         let models = report.as_ref().and_then(|report| report.models.as_ref());
-        let told = models.and_then(|models| models.names.first());
-        told.unwrap_or(&worker.spec.model).clone()
+        let reported_name = models.and_then(|models| models.names.first());
+        reported_name.unwrap_or(&worker.spec.model).clone()
     }
 }
 

@@ -53,10 +53,12 @@ mod tests {
 
     fn frozen_scrapes(signs: impl Fn(u64) -> SignsOfWork) -> Vec<u64> {
         let mut watch = FreezeWatch::default();
-        Vec::from_iter((0..30).filter(|second| {
-            watch.record(signs(*second));
-            watch.is_frozen()
-        }))
+        (0..30)
+            .filter(|second| {
+                watch.record(signs(*second));
+                watch.is_frozen()
+            })
+            .collect::<Vec<_>>()
     }
 
     #[test]
@@ -70,7 +72,7 @@ mod tests {
             progress: Some(0),
             events: second.min(2),
         };
-        assert_eq!(frozen_scrapes(replays), Vec::from_iter(2..12));
+        assert_eq!(frozen_scrapes(replays), (2..12).collect::<Vec<_>>());
         let has_late_events = |second: u64| SignsOfWork {
             progress: Some(second / 5),
             events: second.saturating_sub(1) / 5,

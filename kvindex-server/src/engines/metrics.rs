@@ -130,7 +130,7 @@ pub(crate) fn scrapes_registry(node: &Node) -> Registry {
     let series = ScrapeSeries::default();
     for aged in node.scrapes().own_after(None) {
         if let Some(worker) = node.registered_worker(&aged.scrape.worker) {
-            let role = Role::of_label(worker.definition.spec.role.as_deref());
+            let role = Role::from_label(worker.definition.spec.role.as_deref());
             series.add(&aged.scrape, role);
         }
     }

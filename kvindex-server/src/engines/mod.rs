@@ -29,7 +29,7 @@ use kvindex_engines::workers::{FieldError, WorkerDefinition};
 use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, ServerTrust, Tasks};
 pub(crate) use metrics::scrapes_registry;
 pub(crate) use poller::Poller;
-pub(crate) use scrapes::{MetricsReader, targets_of};
+pub(crate) use scrapes::{MetricsReader, scrape_targets};
 use turns::{CallQueue, CallTurn, Turns};
 
 /// Time limit for the follow-up calls about KV transfers during a registration. Together with
@@ -105,7 +105,7 @@ impl Engines {
     ) -> Result<Self, EngineKeyError> {
         let key_file = config.engine_key_file.as_deref();
         let credentials = key_file.map(read_key).transpose()?.unwrap_or_default();
-        let max_connections = DescriptorBudget::of(config).outgoing_connections;
+        let max_connections = DescriptorBudget::from_config(config).outgoing_connections;
         let connections = ConnectionBudget::new(max_connections);
         let client = EngineClient::with_budget_and_trust(connections.clone(), trust.clone());
         Ok(Self {
@@ -263,21 +263,21 @@ impl Engines {
         asked: AskedEngine,
         transfer_time: Duration,
     ) -> Result<EngineDescription, DescribeError> {
-        let mut told = self.reader.describe(asked.clone()).await?;
+        let mut reported = self.reader.describe(asked.clone()).await?;
         // SGLang's description already includes its transfer settings.
-        if told.kind == Some(EngineKind::Sglang) || !told.transfer.concerns(worker) {
-            return Ok(told);
+        if reported.kind == Some(EngineKind::Sglang) || !reported.transfer.concerns(worker) {
+            return Ok(reported);
         }
         // The follow-up calls depend on the ranks of the completed definition. If completion fails,
         // the caller reports the error.
-        if let Ok(completed) = worker.completed(&told) {
-            let report = std::mem::take(&mut told.transfer);
-            told.transfer = self
+        if let Ok(completed) = worker.completed(&reported) {
+            let report = std::mem::take(&mut reported.transfer);
+            reported.transfer = self
                 .reader
                 .complete_transfer_report(asked, &completed, report, transfer_time)
                 .await;
         }
-        Ok(told)
+        Ok(reported)
     }
 
     /// Like [`Self::complete`], but the error distinguishes an unresponsive engine from an unusable
@@ -302,8 +302,10 @@ impl Engines {
             .describe(worker, asked, REGISTRATION_TRANSFER_TIME)
             .await
         {
-            Ok(told) => worker.completed(&told).map_err(CompletionError::Unusable),
-            Err(_) if !worker.needs_engine() => Ok(worker.with_told_fields_of(registered)),
+            Ok(reported) => worker
+                .completed(&reported)
+                .map_err(CompletionError::Unusable),
+            Err(_) if !worker.needs_engine() => Ok(worker.with_reported_fields(registered)),
             Err(error) => {
                 let remedy = match error {
                     DescribeError::Timeout if self.connections.is_exhausted() => {

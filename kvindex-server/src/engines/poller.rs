@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-use super::scrapes::{CHANGE_INTERVAL, READ_INTERVAL, targets_of};
+use super::scrapes::{CHANGE_INTERVAL, READ_INTERVAL, scrape_targets};
 use super::turns::{CallQueue, CallTurn};
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
@@ -127,7 +127,7 @@ impl Poller {
             .as_deref()
             .cloned()
             .unwrap_or_default();
-        let follows_engine = !worker.from_engine.is_empty() || worker.transfer.told.is_some();
+        let follows_engine = !worker.from_engine.is_empty() || worker.transfer.reported.is_some();
         if report.description.is_some() && follows_engine {
             // The worker was just updated, so wait first. An engine that keeps changing its answer
             // must not flood the log.
@@ -201,7 +201,7 @@ impl Poller {
             return Ok(());
         }
         before
-            .check_told_ranks(&after)
+            .check_reported_ranks(&after)
             .map_err(|error| error.to_string())?;
         let claim = self.node.stream_budget().claim_for(&after);
         let within_limits = self.node.check_stream_limits(&claim, std::iter::empty());
@@ -209,7 +209,7 @@ impl Poller {
         let cluster = &self.cluster;
         let shard = cluster
             .replica()
-            .and_then(|replica| replica.shard_status(replica.shard_of(&before.spec.id)));
+            .and_then(|replica| replica.shard_status(replica.worker_shard(&before.spec.id)));
         if shard.is_some_and(|shard| shard.role == Role::Leader) {
             cluster
                 .update(before.clone(), after)
@@ -277,9 +277,9 @@ impl WorkerPoll<'_> {
 
     /// Returns the first problem among the worker's metrics endpoints.
     fn metrics_problem(&self) -> Option<EngineProblem> {
-        targets_of(&self.worker).find_map(|target| {
+        scrape_targets(&self.worker).find_map(|target| {
             let scrape = self.poller.node.scrapes().get(&target)?;
-            problems::of_scrape(&scrape.outcome)
+            problems::scrape_problem(&scrape.outcome)
         })
     }
 
@@ -321,24 +321,24 @@ impl WorkerPoll<'_> {
         self.described_at = Some(asked_at);
         self.is_unsettled = true;
         let asked = engines.asked(worker, &self.address, turn);
-        let told = match engines.describe(worker, asked, TRANSFER_TIME).await {
-            Ok(told) => told,
+        let reported = match engines.describe(worker, asked, TRANSFER_TIME).await {
+            Ok(reported) => reported,
             Err(error) => {
                 self.report.is_described = false;
                 self.report.problems = vec![self.failure(&error)];
                 return;
             }
         };
-        self.report.description = Some(Arc::new(told.clone()));
+        self.report.description = Some(Arc::new(reported.clone()));
         self.report.is_described = true;
-        let concerns_worker = told.transfer.concerns(worker);
-        if told.transfer.gap.is_none() {
+        let concerns_worker = reported.transfer.concerns(worker);
+        if reported.transfer.gap.is_none() {
             self.report.transfer = concerns_worker.then(|| ConfirmedTransfer {
                 asked_at,
-                settings: Arc::new(told.transfer.settings.clone()),
+                settings: Arc::new(reported.transfer.settings.clone()),
             });
         }
-        if let Err(error) = told.check_version() {
+        if let Err(error) = reported.check_version() {
             let problem = EngineProblem::error(
                 "the engine is too old, so its matches are unreliable",
                 error.to_string(),
@@ -354,13 +354,14 @@ impl WorkerPoll<'_> {
         } else {
             problems::Connected::NotAllStreams
         };
-        let completed = worker.completed(&told);
+        let completed = worker.completed(&reported);
         let current = match completed.map(|completed| self.poller.without_shared_streams(completed))
         {
             Ok(completed) if completed == *worker => {
                 // vLLM may report the size of its host tier only after its first request.
                 let lacks_size = worker.pull_key().is_ok() && worker.host_tier_tokens().is_none();
-                self.is_unsettled = concerns_worker && (told.transfer.gap.is_some() || lacks_size);
+                self.is_unsettled =
+                    concerns_worker && (reported.transfer.gap.is_some() || lacks_size);
                 Ok(completed)
             }
             Ok(completed) => {
@@ -369,7 +370,8 @@ impl WorkerPoll<'_> {
             }
             Err(error) => Err(error.to_string()),
         };
-        self.report.problems = problems::find(current.as_ref().unwrap_or(worker), &told, connected);
+        self.report.problems =
+            problems::find(current.as_ref().unwrap_or(worker), &reported, connected);
         if let Err(reason) = current {
             let message =
                 "the engine's settings have changed, and the worker still has the previous ones";

@@ -21,16 +21,16 @@ pub(super) enum Connected {
 /// Returns all problems of a worker.
 pub(super) fn find(
     worker: &WorkerDefinition,
-    told: &EngineDescription,
+    reported: &EngineDescription,
     connected: Connected,
 ) -> Vec<EngineProblem> {
-    let mut problems = missing_flags(worker, told);
-    problems.extend(differences(worker, told));
-    problems.extend(silent_bootstrap(worker, told));
-    let sources = told.events.as_deref().unwrap_or_default();
+    let mut problems = missing_flags(worker, reported);
+    problems.extend(differences(worker, reported));
+    problems.extend(silent_bootstrap(worker, reported));
+    let sources = reported.events.as_deref().unwrap_or_default();
     problems.extend(shared_endpoint(worker));
-    if !worker.unseen_ranks.is_empty() && !is_decode(worker, told) {
-        problems.extend(unfollowed_events(worker, told));
+    if !worker.unseen_ranks.is_empty() && !is_decode(worker, reported) {
+        problems.extend(unfollowed_events(worker, reported));
     }
     if !worker.streams.is_empty() && !sources.is_empty() {
         problems.extend(replay_problem(worker, sources));
@@ -41,7 +41,7 @@ pub(super) fn find(
 
 /// Returns the problem for a scrape that was refused or exceeded a limit. An engine that does not
 /// respond at all is already reported as another problem.
-pub(super) fn of_scrape(outcome: &ScrapeOutcome) -> Option<EngineProblem> {
+pub(super) fn scrape_problem(outcome: &ScrapeOutcome) -> Option<EngineProblem> {
     let (cause, remedy) = match outcome {
         ScrapeOutcome::Read(_) | ScrapeOutcome::NoResponse => return None,
         ScrapeOutcome::Refused(status) => (
@@ -59,9 +59,12 @@ pub(super) fn of_scrape(outcome: &ScrapeOutcome) -> Option<EngineProblem> {
 
 /// Returns a problem if the bootstrap server stopped responding. The definition then keeps the
 /// engine ids that were reported earlier, so the P/D pair check finds no fault.
-fn silent_bootstrap(worker: &WorkerDefinition, told: &EngineDescription) -> Option<EngineProblem> {
+fn silent_bootstrap(
+    worker: &WorkerDefinition,
+    reported: &EngineDescription,
+) -> Option<EngineProblem> {
     let facts = &worker.transfer;
-    if told.transfer.gap != Some(ReportGap::Bootstrap) || facts.engine_ids().is_empty() {
+    if reported.transfer.gap != Some(ReportGap::Bootstrap) || facts.engine_ids().is_empty() {
         return None;
     }
     let fault = PairFault::NoBootstrap(facts.bootstrap_port());
@@ -70,23 +73,25 @@ fn silent_bootstrap(worker: &WorkerDefinition, told: &EngineDescription) -> Opti
 
 /// Returns true for a decode worker. Decode workers compute no prompts, so they often have neither
 /// a prefix cache nor events.
-fn is_decode(worker: &WorkerDefinition, told: &EngineDescription) -> bool {
-    let defined = Role::of_label(worker.spec.role.as_deref());
-    told.role.unwrap_or(defined) == Role::Decode
+fn is_decode(worker: &WorkerDefinition, reported: &EngineDescription) -> bool {
+    let defined = Role::from_label(worker.spec.role.as_deref());
+    reported.role.unwrap_or(defined) == Role::Decode
 }
 
-fn missing_flags(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<EngineProblem> {
-    let kind = told.kind.unwrap_or_default();
+fn missing_flags(worker: &WorkerDefinition, reported: &EngineDescription) -> Vec<EngineProblem> {
+    let kind = reported.kind.unwrap_or_default();
     let pushes_events = worker.ranks().is_empty();
     let has_written_streams =
         !worker.streams.is_empty() && !worker.from_engine.contains(&EngineField::Streams);
     let mut problems = Vec::new();
     for flag in EngineFlag::ALL {
-        if flag.state(told) != FlagState::Missing {
+        if flag.state(reported) != FlagState::Missing {
             continue;
         }
         let alarm = match flag {
-            EngineFlag::PrefixCaching | EngineFlag::KvEvents if is_decode(worker, told) => continue,
+            EngineFlag::PrefixCaching | EngineFlag::KvEvents if is_decode(worker, reported) => {
+                continue;
+            }
             EngineFlag::KvEvents if pushes_events => continue,
             // These two flags raise an alarm only for a worker that expects events. An embedding
             // engine, for example, has no prefix cache.
@@ -112,7 +117,7 @@ fn shared_endpoint(worker: &WorkerDefinition) -> Option<EngineProblem> {
     let endpoint = &worker.withheld_streams().next()?.endpoint;
     let message = format!(
         "another engine has the event endpoint {endpoint} too, so kvindex does not follow it for this one. An engine in \
-         a container tells its inner port, and the machine may map that to another one"
+         a container reports its inner port, and the machine may map that to another one"
     );
     let remedy = "give each engine's port on the machine: `kvindex register HOST:PORT --replace --endpoint \
                   tcp://HOST:5558 --replay-endpoint tcp://HOST:6591`, or the same fields under [[workers]] in the file \
@@ -122,16 +127,20 @@ fn shared_endpoint(worker: &WorkerDefinition) -> Option<EngineProblem> {
 
 /// Returns a problem if the engine may publish events, but not at an endpoint that the node knows
 /// and is allowed to follow.
-fn unfollowed_events(worker: &WorkerDefinition, told: &EngineDescription) -> Option<EngineProblem> {
+fn unfollowed_events(
+    worker: &WorkerDefinition,
+    reported: &EngineDescription,
+) -> Option<EngineProblem> {
     let address = worker.engine_address()?;
-    let kind = told.kind?;
+    let kind = reported.kind?;
     let gain = EngineFlag::KvEvents.gain();
     if worker.spec.pod.is_some() {
         // Disabled events are reported as a missing flag, and ranks in other pods may have workers
         // of their own.
-        let is_off = UnusableEvents::of(told, &address) == Some(UnusableEvents::Off);
+        let is_off =
+            UnusableEvents::from_description(reported, &address) == Some(UnusableEvents::Off);
         let message = "discovery has found no port at which the pod publishes KV events; `kvindex discover --explain` \
-                       tells why";
+                       shows why";
         let remedy = format!(
             "start the engine {}. {gain}",
             EngineFlag::KvEvents.advice(kind)
@@ -141,11 +150,11 @@ fn unfollowed_events(worker: &WorkerDefinition, told: &EngineDescription) -> Opt
     // The messages omit the address, so that workers with the same problem can be grouped.
     let give_endpoints = "`kvindex register HOST:PORT --replace --endpoint tcp://HOST:5557 --replay-endpoint tcp://HOST:6590`, \
                           or the same fields in the configuration file";
-    let (message, remedy) = match UnusableEvents::of(told, &address)? {
+    let (message, remedy) = match UnusableEvents::from_description(reported, &address)? {
         // Already reported as a missing flag.
         UnusableEvents::Off => return None,
-        UnusableEvents::NotTold => (
-            "the engine does not tell where it publishes KV events; vLLM does since 0.31"
+        UnusableEvents::NotReported => (
+            "the engine does not report where it publishes KV events; vLLM does since 0.31"
                 .to_owned(),
             format!(
                 "start the engine {}, and give its ports with {give_endpoints}",
@@ -153,7 +162,7 @@ fn unfollowed_events(worker: &WorkerDefinition, told: &EngineDescription) -> Opt
             ),
         ),
         UnusableEvents::SeveralMachines => (
-            "some ranks publish KV events on other machines, whose addresses it does not tell"
+            "some ranks publish KV events on other machines, whose addresses it does not report"
                 .to_owned(),
             "list the ranks as the worker's `streams` in the configuration file".to_owned(),
         ),
@@ -170,10 +179,10 @@ fn unfollowed_events(worker: &WorkerDefinition, told: &EngineDescription) -> Opt
     Some(EngineProblem::warning(message, format!("{remedy}. {gain}")))
 }
 
-fn differences(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<EngineProblem> {
+fn differences(worker: &WorkerDefinition, reported: &EngineDescription) -> Vec<EngineProblem> {
     let spec = &worker.spec;
     let mut problems = Vec::new();
-    if let Some(kind) = told.kind.filter(|kind| *kind != spec.engine) {
+    if let Some(kind) = reported.kind.filter(|kind| *kind != spec.engine) {
         let message = format!(
             "the worker is defined as {}, but the engine is {}",
             spec.engine.name(),
@@ -181,22 +190,25 @@ fn differences(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<Engin
         );
         problems.push(EngineProblem::error(message, REGISTER_AGAIN));
     }
-    if let Some((defined, version)) = spec.engine_version.as_deref().zip(told.version.as_deref())
+    if let Some((defined, version)) = spec
+        .engine_version
+        .as_deref()
+        .zip(reported.version.as_deref())
         && parse_version(defined) != parse_version(version)
     {
         let message =
             format!("the worker is defined with version {defined}, but the engine has {version}");
         problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
     }
-    if let Some(role) = told.role
-        && role != Role::of_label(spec.role.as_deref())
+    if let Some(role) = reported.role
+        && role != Role::from_label(spec.role.as_deref())
     {
         let role = role.name();
         let message = format!("the engine has the role {role}, but the worker does not");
         problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
     }
-    if !told.models.served(&[]).names.contains(&spec.model) {
-        let name = told.models.model_name().unwrap_or_default();
+    if !reported.models.served(&[]).names.contains(&spec.model) {
+        let name = reported.models.model_name().unwrap_or_default();
         let message = format!(
             "the worker's model is {:?}, but the engine serves {name:?}",
             spec.model

@@ -161,7 +161,7 @@ impl MetricsReader {
         let mut duties = HashSet::new();
         for (target, source) in sources {
             let reader = readers
-                .entry(model_of(&target))
+                .entry(target_model(&target))
                 .or_insert_with_key(|model| self.schedulers.other_scheduling_node(model));
             duties.insert(match *reader {
                 Some(node) => Duty::Fetch(node),
@@ -258,7 +258,7 @@ impl MetricsReader {
         let worker = worker.definition;
         // The worker id may now refer to another engine, whose API key must not be sent to this
         // address.
-        if !targets_of(&worker).any(|own| own == *target) {
+        if !scrape_targets(&worker).any(|own| own == *target) {
             return ScrapeOutcome::NoResponse;
         }
         let address = EngineAddress {
@@ -321,7 +321,7 @@ impl MetricsReader {
     /// Passes a scrape to the model's scheduler, if this node has one. A node that does not
     /// schedule the model may keep a scheduler as a fallback or for failover.
     fn update_scheduler(&self, target: &ScrapeTarget, scrape: Option<&TargetScrape>) {
-        if let Some(model) = self.schedulers.existing(&model_of(target)) {
+        if let Some(model) = self.schedulers.existing(&target_model(target)) {
             if !self.schedulers.is_scheduling_node(&model.key) {
                 model.stand_by();
             }
@@ -331,7 +331,7 @@ impl MetricsReader {
 }
 
 /// Returns a worker's scrape targets: one at its address, and one for each rank with its own port.
-pub(crate) fn targets_of(worker: &WorkerDefinition) -> impl Iterator<Item = ScrapeTarget> {
+pub(crate) fn scrape_targets(worker: &WorkerDefinition) -> impl Iterator<Item = ScrapeTarget> {
     let ranks = worker.ranks().into_iter();
     let of_ranks = ranks.filter_map(|rank| worker.rank_address(rank));
     let addresses = worker.spec.address.clone().into_iter().chain(of_ranks);
@@ -351,7 +351,7 @@ fn add_ranks(
     source.ranks += ranks;
 }
 
-fn model_of(target: &ScrapeTarget) -> ModelKey {
+fn target_model(target: &ScrapeTarget) -> ModelKey {
     ModelKey {
         tenant: target.tenant.clone(),
         model: target.model.clone(),

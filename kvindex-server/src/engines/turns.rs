@@ -70,7 +70,7 @@ impl Turns {
 
     /// Waits until another engine of the tenant may be called.
     pub(super) async fn take(&self, tenant: &str, queue: CallQueue) -> CallTurn {
-        let tenant = self.of_tenant(tenant);
+        let tenant = self.tenant_turns(tenant);
         let permit = Arc::clone(&tenant.queues[queue as usize])
             .acquire_owned()
             .await;
@@ -83,7 +83,7 @@ impl Turns {
 
     /// Like [`Self::take`], but also spaces out the tenant's scrapes.
     pub(super) async fn take_for_scrape(&self, tenant: &str, queue: CallQueue) -> CallTurn {
-        let turns = self.of_tenant(tenant);
+        let turns = self.tenant_turns(tenant);
         let start = {
             let mut next_target = turns.next_target.lock();
             let start = Instant::now().max(*next_target);
@@ -94,7 +94,7 @@ impl Turns {
         self.take(tenant, queue).await
     }
 
-    fn of_tenant(&self, name: &str) -> Arc<TenantTurns> {
+    fn tenant_turns(&self, name: &str) -> Arc<TenantTurns> {
         let mut tenants = self.tenants.lock();
         if let Some(tenant) = tenants.get(name) {
             return Arc::clone(tenant);
@@ -133,7 +133,10 @@ mod tests {
     fn calls_that_hang_delay_only_their_own_queue() {
         let turns = Turns::new(32);
         let take = |tenant, queue| turns.take(tenant, queue).now_or_never();
-        let held = Vec::from_iter(std::iter::from_fn(|| take("a", CallQueue::Failing)).take(100));
+        let held: Vec<_> = std::iter::from_fn(|| take("a", CallQueue::Failing))
+            .take(100)
+            .into_iter()
+            .collect();
         assert_eq!(held.len(), 2);
         assert!(take("b", CallQueue::Failing).is_some());
         assert!(take("a", CallQueue::Healthy).is_some());

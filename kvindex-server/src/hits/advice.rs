@@ -80,7 +80,7 @@ pub struct HitFinding {
 /// Returns the hit rate and its source as a sentence. Scripts look for "hit rate is N %" and "is at
 /// least N %".
 pub(crate) fn headline(counts: &HitCounts) -> String {
-    let rate = HitRate::of(counts);
+    let rate = HitRate::from_counts(counts);
     let Some(share) = rate.share.map(percent) else {
         if counts.prompt_tokens() == 0 {
             return "The hit rate is unknown, because no request has been counted yet.".into();
@@ -115,7 +115,7 @@ pub(crate) fn headline(counts: &HitCounts) -> String {
 /// Returns the headline, and the possible gains in a few sentences.
 #[must_use]
 pub fn summary(counts: &HitCounts) -> String {
-    let rate = HitRate::of(counts);
+    let rate = HitRate::from_counts(counts);
     let mut text = headline(counts);
     text.extend(pulled_part(counts));
     if rate.is_disputed {
@@ -156,7 +156,7 @@ pub fn summary(counts: &HitCounts) -> String {
     let unmeasured = counts.unmeasured_share();
     if unmeasured >= MIN_ESTIMATED_SHARE && !rate.is_disputed {
         text += &format!(
-            " For {} of the tokens, the response did not tell its hit. {}",
+            " For {} of the tokens, the response did not report its hit. {}",
             percent(unmeasured),
             remedy_for_unmeasured(counts)
         );
@@ -189,7 +189,7 @@ fn has_pulls(counts: &HitCounts) -> bool {
 /// Returns a sentence about the pulled part of the hit rate, using the same source as the hit rate;
 /// `None` if nothing was pulled.
 fn pulled_part(counts: &HitCounts) -> Option<String> {
-    let share = match HitRate::of(counts).source {
+    let share = match HitRate::from_counts(counts).source {
         RateSource::Engines => ratio(counts.engines_pulled as f64, counts.engines.prompt as f64)?,
         RateSource::Responses | RateSource::Estimate | RateSource::LowerBound => {
             counts.routed_share(Bin::Pulled) + counts.routed_share(Bin::PullPlanned)
@@ -224,7 +224,7 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     all.extend(
         counts
             .losses
-            .supported(HitRate::of(counts))
+            .supported(HitRate::from_counts(counts))
             .findings(counts.prompt_tokens()),
     );
     all
@@ -310,7 +310,7 @@ fn known_prefix_share(counts: &HitCounts) -> f64 {
 /// Returns a finding for each large bin of lost hits, unless the engines' counters contradict the
 /// bins.
 fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
-    if counts.samples < MIN_SAMPLES || HitRate::of(counts).is_disputed {
+    if counts.samples < MIN_SAMPLES || HitRate::from_counts(counts).is_disputed {
         return Vec::new();
     }
     let by_prefix = known_prefix_share(counts);
@@ -441,7 +441,7 @@ fn hidden_evictions(counts: &HitCounts) -> Option<HitFinding> {
         return None;
     }
     let evicted = counts.share(Bin::Evicted);
-    let hidden = if HitRate::of(counts).is_disputed {
+    let hidden = if HitRate::from_counts(counts).is_disputed {
         let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
         // If the index shows hardly any evictions, the difference has another cause.
         (own > theirs && evicted >= MIN_CACHE_GAIN).then_some(own - theirs)?
@@ -465,7 +465,7 @@ fn hidden_evictions(counts: &HitCounts) -> Option<HitFinding> {
 
 /// Returns a finding, with the likely reason, if the engines' own counters contradict the hit rate.
 fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
-    if !HitRate::of(counts).is_disputed {
+    if !HitRate::from_counts(counts).is_disputed {
         return None;
     }
     let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
@@ -696,8 +696,12 @@ mod tests {
         let mut counts = with_evictions(0.2);
         counts.engines.prompt = 1000;
         counts.engines.cached = 200;
-        let causes =
-            |counts: &HitCounts| Vec::from_iter(findings(counts).iter().map(|found| found.cause));
+        let causes = |counts: &HitCounts| {
+            findings(counts)
+                .iter()
+                .map(|found| found.cause)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(causes(&counts), ["engines_differ"]);
         counts.requests.add(QueryScope::KnownPrefix, 1.0, 800.0);
         assert_eq!(causes(&counts), ["evicted", "engines_differ"]);
@@ -753,11 +757,10 @@ mod tests {
         };
         counts.bins[Bin::Evicted as usize] = 1000.0;
         let causes = |blocks| {
-            Vec::from_iter(
-                with_uneven_caches(findings(&counts), blocks)
-                    .iter()
-                    .map(|it| it.cause),
-            )
+            with_uneven_caches(findings(&counts), blocks)
+                .iter()
+                .map(|it| it.cause)
+                .collect::<Vec<_>>()
         };
         assert_eq!(causes(&[900, 1000, 400]), ["evicted"]);
         assert_eq!(causes(&[900, 1000, 0]), ["uneven_caches"]);

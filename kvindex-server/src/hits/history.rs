@@ -76,7 +76,7 @@ pub(super) fn name_hash(name: Option<&str>) -> u64 {
 
 /// Returns true if the worker receives the blocks of prompts from prefill workers.
 pub(super) fn is_decoder(worker: &WorkerSpec) -> bool {
-    Role::of_label(worker.role.as_deref()) == Role::Decode
+    Role::from_label(worker.role.as_deref()) == Role::Decode
 }
 
 fn tier_number(tier: &Tier) -> usize {
@@ -659,15 +659,19 @@ mod tests {
 
     #[test]
     fn spans_cover_each_tracked_block_once_and_do_not_depend_on_the_end_of_the_prefix() {
-        let hashes = Vec::from_iter((0..6000).map(|position| SequenceHash(position % 3)));
+        let hashes: Vec<_> = (0..6000)
+            .map(|position| SequenceHash(position % 3))
+            .collect();
         let positions = |length: usize, threshold| {
-            let spans = Vec::from_iter(spans_backwards(&hashes[..length], threshold));
+            let spans: Vec<_> = spans_backwards(&hashes[..length], threshold)
+                .into_iter()
+                .collect();
             let tracked = hashes[..length].iter().filter(|hash| hash.0 <= threshold);
             assert_eq!(
                 spans.iter().map(|block| block.count).sum::<usize>(),
                 tracked.count()
             );
-            Vec::from_iter(spans.iter().map(|block| block.position))
+            spans.iter().map(|block| block.position).collect::<Vec<_>>()
         };
         assert_eq!(positions(6000, u64::MAX).len(), 152);
         for threshold in [0, u64::MAX] {

@@ -39,7 +39,7 @@ fn apply(hits: &ModelHits, steps: &str, blocks: Range<u64>, now_ms: u64) {
     let group = Group(0);
     for words in steps
         .split(", ")
-        .map(|step| Vec::from_iter(step.split(' ')))
+        .map(|step| step.split(' ').collect::<Vec<_>>())
     {
         let stream = &StreamId {
             worker: worker(words[0]).id,
@@ -409,7 +409,10 @@ fn a_query_of_a_prefix_counts_the_whole_request_and_is_not_checked() {
                 .iter()
                 .map(|(scope, sum)| (scope.reason(), sum.requests, sum.tokens));
             let tokens = prompt_tokens.unwrap_or(100) as f64;
-            assert_eq!(Vec::from_iter(groups), [("known_prefix", 1.0, tokens)]);
+            assert_eq!(
+                groups.into_iter().collect::<Vec<_>>(),
+                [("known_prefix", 1.0, tokens)]
+            );
         }
     }
 }
@@ -568,7 +571,7 @@ fn pull_is_a_hit_of_its_own_and_never_a_detour() {
         assert_eq!(bins.map(|bin| counts.tokens(bin) / 20), expected);
         assert_eq!(counts.tokens(Bin::Elsewhere), 0, "{expected:?}");
         assert_eq!(counts.hit_rate(), Some(hit_rate), "{expected:?}");
-        let found = Vec::from_iter(findings(&counts).iter().map(|found| found.cause));
+        let found: Vec<_> = findings(&counts).iter().map(|found| found.cause).collect();
         assert_eq!(found, causes, "{expected:?}");
         assert!(counts.shown_bins().contains(&Bin::Pulled));
     }

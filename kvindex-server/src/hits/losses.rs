@@ -93,7 +93,7 @@ fn is_change(cause: LossCause) -> bool {
     )
 }
 
-fn text_of(cause: LossCause) -> CauseText {
+fn cause_text(cause: LossCause) -> CauseText {
     match cause {
         LossCause::ToolsChanged => CauseText {
             event: "The tools changed",
@@ -131,7 +131,7 @@ fn text_of(cause: LossCause) -> CauseText {
         LossCause::Unexplained | LossCause::Unspecified => CauseText {
             event: "The cause is unknown",
             remedy: "The engine may have evicted a part of the prompt, or the chat template may rewrite earlier \
-                     turns. To tell, save two successive requests, and run \
+                     turns. To check, save two successive requests, and run \
                      `kvindex explain --request NEW --previous OLD`.",
         },
     }
@@ -149,11 +149,13 @@ impl ReportedLoss {
     /// Validates a report, and caps its lost tokens at `max_tokens`.
     pub(crate) fn new(report: &v1::LostPrefix, max_tokens: u64) -> Result<Self, InvalidLoss> {
         let invalid = |field, rule| InvalidLoss { field, rule };
-        let cause = LossCause::checked(report.cause).map_err(|rule| invalid("cause", rule))?;
+        let cause =
+            LossCause::checked(report.cause).map_err(|rule| invalid("cause", rule.to_string()))?;
         if cause == LossCause::Unspecified {
             return Err(invalid("cause", "is required".to_owned()));
         }
-        let edit = PartEdit::checked(report.edit).map_err(|rule| invalid("edit", rule))?;
+        let edit =
+            PartEdit::checked(report.edit).map_err(|rule| invalid("edit", rule.to_string()))?;
         if is_change(cause) == (edit == PartEdit::Unspecified) {
             return Err(invalid(
                 "edit",
@@ -170,7 +172,7 @@ impl ReportedLoss {
         let client = report
             .client
             .parse::<ClientName>()
-            .map_err(|rule| invalid("client", rule))?;
+            .map_err(|rule| invalid("client", rule.to_string()))?;
         let tokens = report.tokens.min(max_tokens);
         Ok(Self {
             cause,
@@ -296,8 +298,8 @@ impl CauseSum {
     }
 
     fn message(&self, cause: LossCause) -> v1::CacheLoss {
-        let text = text_of(cause);
-        let mut sources = Vec::from_iter(self.sources.iter().map(SourceSum::message));
+        let text = cause_text(cause);
+        let mut sources: Vec<_> = self.sources.iter().map(SourceSum::message).collect();
         // A source with neither a part nor a client would only repeat the cause.
         sources.retain(|source| !source.part.is_empty() || !source.client.is_empty());
         sources.sort_by_key(|source| Reverse(source.tokens));
@@ -402,7 +404,7 @@ impl Losses {
                 cause: cause.name(),
                 is_alarm: false,
                 message,
-                remedy: text_of(cause).remedy,
+                remedy: cause_text(cause).remedy,
             });
         }
         findings
@@ -488,7 +490,7 @@ mod tests {
             estimated(changed_tool("a", 5000)),
             changed_tool("b", 1000),
         ]);
-        let mut rate = HitRate::of(&HitCounts::default());
+        let mut rate = HitRate::from_counts(&HitCounts::default());
         assert_eq!(all.supported(rate), all);
         rate.is_disputed = true;
         assert_eq!(all.supported(rate), losses([changed_tool("b", 1000)]));

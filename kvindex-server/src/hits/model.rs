@@ -486,7 +486,7 @@ impl ModelHits {
             );
         }
         // A prefill worker releases the blocks long before the response ends.
-        let is_prefill = Role::of_label(worker.role.as_deref()) == Role::Prefill;
+        let is_prefill = Role::from_label(worker.role.as_deref()) == Role::Prefill;
         let clock = match earlier.filter(|_| is_prefill) {
             Some(route) => route.clock,
             None => state

@@ -49,7 +49,7 @@ pub(crate) struct HitRate {
 
 impl HitRate {
     /// Selects the most reliable hit rate from `counts`.
-    pub(crate) fn of(counts: &HitCounts) -> Self {
+    pub(crate) fn from_counts(counts: &HitCounts) -> Self {
         let (own, theirs) = match (counts.hit_rate(), counts.engines.hit_rate()) {
             (Some(own), Some(theirs)) => (own, theirs),
             (Some(_), None) => return Self::by(own_source(counts), counts),
@@ -156,7 +156,11 @@ mod tests {
             (Bin::Unreported, [600, 1000], Engines, "60 %"),
         ] {
             let counts = counts(bin, engines);
-            assert_eq!(HitRate::of(&counts).source, source, "{bin:?} {engines:?}");
+            assert_eq!(
+                HitRate::from_counts(&counts).source,
+                source,
+                "{bin:?} {engines:?}"
+            );
             let text = headline(&counts);
             let start = format!("The hit rate is {start}");
             assert!(text.starts_with(&start), "{bin:?} {engines:?}: {text}");
@@ -169,7 +173,7 @@ mod tests {
         counts
             .bins
             .swap(Bin::Evicted as usize, Bin::Unknown as usize);
-        assert_eq!(HitRate::of(&counts).source, LowerBound);
+        assert_eq!(HitRate::from_counts(&counts).source, LowerBound);
         assert!(headline(&counts).starts_with("The hit rate is at least 80 %"));
     }
 
@@ -187,7 +191,7 @@ mod tests {
     fn running_requests_are_no_contradiction() {
         let mut counts = counts(Bin::Reused, [800, 2000]);
         counts.running_tokens = 1000.0;
-        let rate = HitRate::of(&counts);
+        let rate = HitRate::from_counts(&counts);
         assert_eq!((rate.share, rate.is_disputed), (Some(0.4), false));
     }
 }

@@ -88,7 +88,7 @@ impl RequestGroups {
 
     pub(super) fn merge(&mut self, other: &Self) {
         // Add the largest groups first, so that only small groups are merged into `OTHER`.
-        let mut groups = Vec::from_iter(other.iter());
+        let mut groups: Vec<_> = other.iter().collect();
         groups.sort_by(|a, b| b.1.tokens.total_cmp(&a.1.tokens));
         for (scope, sum) in groups {
             self.add(scope.clone(), sum.requests, sum.tokens);

@@ -72,11 +72,11 @@ impl<'a> NodeWriter<'a> {
         self.watched.extend(watched);
         let outcome = match applied {
             Ok(outcome) => outcome,
-            Err(panic) => return in_place(|| self.recover(command, version, &panic)),
+            Err(panic) => return in_place(|| self.recover(command, version, &panic.to_string())),
         };
         if let (Some((changes, _)), Command::Events(events)) = (&mut counted, command) {
             changes.events_ms = Some(events.at_ms);
-            changes.read_capacity(|| self.shard.entries_of(&events.stream));
+            changes.read_capacity(|| self.shard.stream_entry_count(&events.stream));
         }
         self.counted.extend(counted);
         if outcome.jumps > 0 {
@@ -106,7 +106,7 @@ impl<'a> NodeWriter<'a> {
                 self.node.metrics.record_panic();
                 tracing::error!(
                     model = hits.model,
-                    panic,
+                    %panic,
                     "hit statistics panicked; they may be wrong"
                 );
             }
@@ -122,7 +122,7 @@ impl<'a> NodeWriter<'a> {
         let Recovery { lost, error, .. } = recovered.unwrap_or_else(|panic| {
             // Abort: without the stream positions, this node could accept different batches than
             // its peers.
-            tracing::error!(%worker, panic, "recovery of workers and stream positions panicked; aborting the process");
+            tracing::error!(%worker, %panic, "recovery of workers and stream positions panicked; aborting the process");
             std::process::abort()
         });
         if let Some(error) = error {

@@ -56,7 +56,7 @@ impl BlockSizes {
     }
 
     /// Returns the distinct block sizes of a tenant's model; empty if it has no worker.
-    pub(super) fn of(&self, tenant: &str, model: &str) -> Vec<Option<u32>> {
+    pub(super) fn get(&self, tenant: &str, model: &str) -> Vec<Option<u32>> {
         let sizes = self
             .tenants
             .get(tenant)
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn block_size_is_listed_while_a_worker_uses_it() {
         let mut sizes = BlockSizes::default();
-        let of = |sizes: &BlockSizes| sizes.of("default", "m");
+        let of = |sizes: &BlockSizes| sizes.get("default", "m");
         assert_eq!(of(&sizes), []);
         for worker in [
             worker("a", "16"),
@@ -100,7 +100,7 @@ mod tests {
         }
         assert_eq!(of(&sizes), [None, Some(16), Some(32)]);
         assert_eq!(
-            (sizes.of("default", "n"), sizes.of("other", "m")),
+            (sizes.get("default", "n"), sizes.get("other", "m")),
             (vec![], vec![])
         );
         sizes.remove(&worker("a", "16"));

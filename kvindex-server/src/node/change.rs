@@ -16,6 +16,7 @@ use super::apply::NodeWriter;
 use super::pieces::ImportedPiece;
 use super::publish::{PublishError, Published};
 use super::registry::{Registered, RegisteredWorker, WorkerOrigin};
+use crate::node::pieces::ImportError;
 use kvindex_engines::workers::WorkerDefinition;
 
 /// A change of a worker.
@@ -221,7 +222,7 @@ impl Node {
             } => {
                 let mut definition = *definition;
                 if let Some(known) = self.registry.read().get(&definition.spec.id) {
-                    definition.keep_told_transfer(&known.definition);
+                    definition.keep_reported_transfer(&known.definition);
                 }
                 self.apply_register(definition, origin, if_different, at)
             }
@@ -289,7 +290,7 @@ impl Node {
             }
             if known.can_keep_streams(&definition) {
                 since = known.since;
-            } else if !known.definition.keeps_blocks_of(&definition) {
+            } else if !known.definition.keeps_blocks_under(&definition) {
                 self.apply(&[Command::Unregister { worker: id.clone() }], at.version);
                 self.delays.forget_push_gaps(&id);
             }
@@ -316,7 +317,7 @@ impl Node {
         let mut writer = NodeWriter::new(
             self,
             &index,
-            index.internal().shard_of(&events.stream.worker),
+            index.internal().worker_shard(&events.stream.worker),
         );
         let registration = writer
             .shard
@@ -382,7 +383,7 @@ impl Node {
         &self,
         before: &[WorkerId],
         piece: ImportedPiece<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ImportError> {
         let kept: BTreeSet<&WorkerId> = piece
             .workers
             .iter()
@@ -477,7 +478,7 @@ impl Node {
             let sizes = &self.registry.read().block_sizes;
             (
                 sizes.has_tenant(tenant),
-                !sizes.of(tenant, model).is_empty(),
+                !sizes.get(tenant, model).is_empty(),
             )
         };
         if !has_model {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use kvindex_core::ids::Generation;
 use kvindex_core::internal::StreamRef;
-use kvindex_core::internal::replication::shard_of;
+use kvindex_core::internal::replication::worker_shard;
 use kvindex_core::replication::ShardId;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{BatchSeq, StreamId, WorkerId};
@@ -87,7 +87,7 @@ impl Delays {
         move |stream| {
             // This runs for every query, so skip the lookups in the usual case that the sets are
             // empty.
-            if !stalled.is_empty() && stalled.contains(&shard_of(stream.worker, shards)) {
+            if !stalled.is_empty() && stalled.contains(&worker_shard(stream.worker, shards)) {
                 return Some(ClusterDelay::Log);
             }
             (!missed.is_empty() && missed.contains(&stream)).then_some(ClusterDelay::OtherNodes)

@@ -68,7 +68,7 @@ impl NodeHits<'_> {
     }
 
     /// Returns a worker with the statistics of its model.
-    fn hits_of(self, worker: &WorkerId) -> Option<(Arc<WorkerSpec>, Arc<ModelHits>)> {
+    fn worker_with_hits(self, worker: &WorkerId) -> Option<(Arc<WorkerSpec>, Arc<ModelHits>)> {
         let worker = self.node.index.load().worker(worker)?;
         let hits = self.node.hits.get(&worker.tenant, &worker.model)?;
         Some((worker, hits))
@@ -81,7 +81,7 @@ impl NodeHits<'_> {
         address: &str,
         counters: EngineCounters,
     ) {
-        if let Some((worker, hits)) = self.hits_of(worker)
+        if let Some((worker, hits)) = self.worker_with_hits(worker)
             && let Some(increase) =
                 hits.read_counters(&worker, address, counters, self.node.unix_ms())
         {
@@ -96,7 +96,7 @@ impl NodeHits<'_> {
         request: &UnmatchedRequest,
         request_id: Option<u64>,
     ) {
-        if let Some((_, hits)) = self.hits_of(worker) {
+        if let Some((_, hits)) = self.worker_with_hits(worker) {
             hits.record_unmatched(request, request_id, self.node.unix_ms());
         }
     }
@@ -139,7 +139,7 @@ impl NodeHits<'_> {
 
     /// Records a router's report about a query that this node has sampled.
     pub(crate) fn report_route(self, report: RouteReport) {
-        if let Some((worker, hits)) = self.hits_of(&report.worker) {
+        if let Some((worker, hits)) = self.worker_with_hits(&report.worker) {
             hits.report(report, &worker, self.node.unix_ms());
             self.run_checks(&hits);
         }
@@ -187,7 +187,7 @@ impl NodeHits<'_> {
             ..
         } in self.node.workers_of_model(tenant, model)
         {
-            if !drained && Role::of_label(definition.spec.role.as_deref()).computes_prompts() {
+            if !drained && Role::from_label(definition.spec.role.as_deref()).computes_prompts() {
                 let streams = index
                     .worker_streams(&definition.spec.id)
                     .map(|it| it.streams)

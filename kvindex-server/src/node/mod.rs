@@ -131,7 +131,7 @@ impl Node {
     /// Like [`Self::new`], for a simulation. `clock` returns milliseconds since the Unix epoch.
     #[must_use]
     pub fn with_clock(config: &Config, metrics: Metrics, clock: fn() -> u64) -> Self {
-        let stream_budget = StreamBudget::new(DescriptorBudget::of(config).streams);
+        let stream_budget = StreamBudget::new(DescriptorBudget::from_config(config).streams);
         metrics.register_module(|registry| stream_budget.register_metrics(registry));
         Self {
             index: ArcSwap::from_pointee(KvIndex::with_shards(DEFAULT_SHARDS, config.index)),
@@ -170,7 +170,7 @@ impl Node {
         let mut total = Outcome::default();
         let mut by_shard: Vec<_> = commands
             .iter()
-            .map(|command| (index.internal().shard_of(command.worker()), command))
+            .map(|command| (index.internal().worker_shard(command.worker()), command))
             .collect();
         by_shard.sort_by_key(|(shard, _)| *shard);
         for commands in by_shard.chunk_by(|one, next| one.0 == next.0) {
@@ -255,7 +255,7 @@ impl Node {
             let registry = self.registry.read();
             let workers = registry
                 .all()
-                .filter(|known| index.internal().shard_of(&known.definition.spec.id) == shard);
+                .filter(|known| index.internal().worker_shard(&known.definition.spec.id) == shard);
             workers.fold(of_index, |digest, known| known.add_to_digest(digest))
         })
     }
@@ -430,7 +430,7 @@ impl Node {
     }
 
     /// Returns the tenant of a registered worker.
-    pub(crate) fn tenant_of(&self, worker: &WorkerId) -> Option<String> {
+    pub(crate) fn worker_tenant(&self, worker: &WorkerId) -> Option<String> {
         self.registry
             .read()
             .get(worker)
@@ -470,7 +470,7 @@ impl Node {
     /// Returns the distinct block sizes with which a tenant's workers of a model were registered;
     /// `None` for workers without one. Empty if there is no worker.
     pub(crate) fn block_sizes(&self, tenant: &str, model: &str) -> Vec<Option<u32>> {
-        self.registry.read().block_sizes.of(tenant, model)
+        self.registry.read().block_sizes.get(tenant, model)
     }
 
     /// Checks the limit of workers for a registration while `pending` other workers are being

@@ -16,6 +16,15 @@ use kvindex_net::catch_panic;
 use super::Node;
 use super::registry::RegisteredWorker;
 
+/// Why a piece of a snapshot was not imported.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ImportError {
+    #[error("restoring workers and stream positions panicked: {0}")]
+    Panicked(kvindex_net::CaughtPanic),
+    #[error(transparent)]
+    Snapshot(SnapshotError),
+}
+
 /// The workers and streams of a piece.
 #[derive(Debug)]
 pub(crate) struct ImportedPiece<'a> {
@@ -33,7 +42,7 @@ impl ImportedPiece<'_> {
     /// # Errors
     /// Returns an error if the export has a wrong checksum or another format, or if the index
     /// cannot keep its workers.
-    pub(super) fn import_streams(&self, node: &Node) -> Result<(), String> {
+    pub(super) fn import_streams(&self, node: &Node) -> Result<(), ImportError> {
         if self.export.is_empty() {
             return Ok(());
         }
@@ -43,7 +52,7 @@ impl ImportedPiece<'_> {
                 .internal()
                 .import_piece(self.shard, self.streams, self.export)
         })
-        .map_err(|panic| format!("restoring workers and stream positions panicked: {panic}"))?;
+        .map_err(ImportError::Panicked)?;
         match imported {
             Ok(None) => {}
             Ok(Some(LostBlocks {
@@ -57,7 +66,7 @@ impl ImportedPiece<'_> {
                 }
                 self.report_loss(node, &workers, &error.to_string());
             }
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(ImportError::Snapshot(error)),
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ pub(crate) fn check_pushed_stream(node: &Node, stream: &StreamId) -> Result<(), 
     if index.stream(stream).is_some() {
         return Ok(());
     }
-    let Some(tenant) = node.tenant_of(&stream.worker) else {
+    let Some(tenant) = node.worker_tenant(&stream.worker) else {
         return Ok(());
     };
     let limit = match node.stream_budget.tenant_limit(&tenant) {

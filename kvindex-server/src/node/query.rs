@@ -324,7 +324,7 @@ impl Node {
             };
             let cut_off = late
                 .as_ref()
-                .and_then(|lags| lags.of_worker(stream.worker))
+                .and_then(|lags| lags.for_worker(stream.worker))
                 .is_some_and(is_cut_off);
             let diverged = differing
                 .as_ref()
@@ -370,7 +370,7 @@ impl Node {
         pair_fault: Option<&PairFault>,
     ) -> Option<Arc<EngineReport>> {
         let id = &worker.spec.id;
-        let mut problems = Vec::from_iter(self.reports.refusal(id));
+        let mut problems: Vec<_> = self.reports.refusal(id).into_iter().collect();
         problems.extend(pair_fault.map(EngineProblem::from));
         let unfollowed = self.stream_budget.unfollowed(&self.registry.read());
         let is_unfollowed = |source: &StreamSource| {
@@ -406,7 +406,7 @@ impl Node {
         let pair_faults: Vec<Option<PairFault>> = {
             let definitions = known.iter().map(|known| &known.definition);
             let pairs = PairCheck::new(definitions.clone());
-            definitions.map(|worker| pairs.fault_of(worker)).collect()
+            definitions.map(|worker| pairs.find_fault(worker)).collect()
         };
         known
             .into_iter()
@@ -424,7 +424,7 @@ impl Node {
                     self.index
                         .load()
                         .internal()
-                        .shard_of(&known.definition.spec.id),
+                        .worker_shard(&known.definition.spec.id),
                 );
                 // Create a new lookup for each worker, so that queries are not blocked while the
                 // whole list is built.

@@ -57,7 +57,7 @@ impl RegisteredWorker {
     /// fields differ.
     pub(super) fn can_keep_streams(&self, definition: &WorkerDefinition) -> bool {
         let known = &self.definition;
-        known.keeps_blocks_of(definition)
+        known.keeps_blocks_under(definition)
             && known.gap_policy == definition.gap_policy
             && known.hash_profile == definition.hash_profile
     }

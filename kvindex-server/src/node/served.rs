@@ -33,7 +33,7 @@ pub struct EngineReport {
 impl EngineReport {
     fn is_of_unsupported_engine(&self) -> bool {
         let description = self.description.as_ref();
-        description.is_some_and(|told| told.check_version().is_err())
+        description.is_some_and(|reported| reported.check_version().is_err())
     }
 }
 

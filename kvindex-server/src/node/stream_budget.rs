@@ -85,7 +85,7 @@ impl StreamClaim {
         let of_tenant = known.filter(|known| known.spec.tenant == self.tenant);
         let beyond = |known: Option<&WorkerDefinition>| {
             self.cost
-                .beyond(known.map(StreamCost::of_worker).unwrap_or_default())
+                .beyond(known.map(StreamCost::for_worker).unwrap_or_default())
         };
         StreamGrowth {
             all: beyond(known),
@@ -115,7 +115,7 @@ impl StreamClaim {
             }
         }
         let mut all = registry.stream_totals.all;
-        let mut own = registry.stream_totals.of_tenant(&self.tenant);
+        let mut own = registry.stream_totals.tenant_cost(&self.tenant);
         for claim in largest.into_values() {
             let growth = claim.growth(registry);
             all = all.plus(growth.all);
@@ -212,7 +212,7 @@ impl StreamBudget {
         StreamClaim {
             worker: worker.spec.id.clone(),
             tenant: tenant.clone(),
-            cost: StreamCost::of_worker(worker),
+            cost: StreamCost::for_worker(worker),
             max_descriptors: self.descriptors,
             max_tenant_streams: self.tenant_limit(tenant),
         }
@@ -279,7 +279,7 @@ fn streams_beyond(descriptors: usize, registry: &Registry) -> UnfollowedStreams 
         let Some((worker, source)) = waiting.get_mut(tenant).and_then(Vec::pop) else {
             continue;
         };
-        let cost = StreamCost::of_stream(source).descriptors;
+        let cost = StreamCost::for_stream(source).descriptors;
         if cost <= free {
             free -= cost;
         } else {

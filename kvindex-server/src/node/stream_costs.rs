@@ -18,7 +18,7 @@ pub(crate) struct StreamCost {
 }
 
 impl StreamCost {
-    pub(super) fn of_stream(source: &StreamSource) -> Self {
+    pub(super) fn for_stream(source: &StreamSource) -> Self {
         let mut descriptors = DESCRIPTORS_PER_SOCKET;
         if source.replay_endpoint.is_some() {
             descriptors += DESCRIPTORS_PER_SOCKET;
@@ -32,8 +32,8 @@ impl StreamCost {
         }
     }
 
-    pub(crate) fn of_worker(worker: &WorkerDefinition) -> Self {
-        let costs = worker.streams.iter().map(Self::of_stream);
+    pub(crate) fn for_worker(worker: &WorkerDefinition) -> Self {
+        let costs = worker.streams.iter().map(Self::for_stream);
         costs.fold(Self::default(), Self::plus)
     }
 
@@ -64,7 +64,7 @@ pub(super) struct StreamTotals {
 }
 
 impl StreamTotals {
-    pub(super) fn of_tenant(&self, tenant: &str) -> StreamCost {
+    pub(super) fn tenant_cost(&self, tenant: &str) -> StreamCost {
         self.by_tenant.get(tenant).copied().unwrap_or_default()
     }
 
@@ -73,18 +73,18 @@ impl StreamTotals {
     }
 
     pub(super) fn add(&mut self, worker: &WorkerDefinition) {
-        let cost = StreamCost::of_worker(worker);
+        let cost = StreamCost::for_worker(worker);
         let tenant = &worker.spec.tenant;
         self.all = self.all.plus(cost);
-        self.set_tenant(tenant, self.of_tenant(tenant).plus(cost));
+        self.set_tenant(tenant, self.tenant_cost(tenant).plus(cost));
         self.set_ranks(tenant, self.ranks_of_tenant(tenant) + worker.ranks().len());
     }
 
     pub(super) fn remove(&mut self, worker: &WorkerDefinition) {
-        let cost = StreamCost::of_worker(worker);
+        let cost = StreamCost::for_worker(worker);
         let tenant = &worker.spec.tenant;
         self.all = self.all.beyond(cost);
-        self.set_tenant(tenant, self.of_tenant(tenant).beyond(cost));
+        self.set_tenant(tenant, self.tenant_cost(tenant).beyond(cost));
         let ranks = self.ranks_of_tenant(tenant);
         self.set_ranks(tenant, ranks.saturating_sub(worker.ranks().len()));
     }

@@ -32,7 +32,7 @@ pub(crate) struct TrafficKey {
 }
 
 impl TrafficKey {
-    pub(crate) fn of_model(tenant: &str, model: &str) -> Self {
+    pub(crate) fn for_model(tenant: &str, model: &str) -> Self {
         Self {
             tenant: tenant.to_owned(),
             model: Some(model.to_owned()),
@@ -112,7 +112,7 @@ impl TrafficTable {
     }
 
     fn all(&self) -> Vec<(TrafficKey, SharedLogs)> {
-        Vec::from_iter(self.models.read().clone())
+        self.models.read().clone().into_iter().collect::<Vec<_>>()
     }
 
     /// Drops a model's counts, unless another task is using them.
@@ -177,7 +177,7 @@ impl NodeTraffic<'_> {
         logs: &'a mut ModelLogs,
         worker: &str,
     ) -> Option<&'a mut EngineLog> {
-        if !logs.engines.contains_key(worker) && self.is_worker_of(key, worker) {
+        if !logs.engines.contains_key(worker) && self.model_has_worker(key, worker) {
             logs.engines.insert(worker.to_owned(), EngineLog::default());
         }
         logs.engines.get_mut(worker)
@@ -186,7 +186,7 @@ impl NodeTraffic<'_> {
     /// Counts a query for a model that has workers. `tokens` holds the lengths of its prompt and of
     /// its best match.
     pub(super) fn add_query(self, query: &Query<'_>, tokens: TokenSums, time: Duration) {
-        let key = TrafficKey::of_model(query.tenant, query.model);
+        let key = TrafficKey::for_model(query.tenant, query.model);
         let step = TimeStep::at(SystemTime::now());
         let logs = self.node.traffic.logs(&key);
         logs.lock().log.add_query(step, tokens, time);
@@ -198,7 +198,7 @@ impl NodeTraffic<'_> {
             return;
         }
         let step = TimeStep::at(SystemTime::now());
-        let key = TrafficKey::of_model(&worker.tenant, &worker.model);
+        let key = TrafficKey::for_model(&worker.tenant, &worker.model);
         let logs = self.node.traffic.logs(&key);
         let mut logs = logs.lock();
         logs.log.add_engine_tokens(step, increase);
@@ -240,9 +240,9 @@ impl NodeTraffic<'_> {
     /// Drops the logs of workers that left the model. Checks the registry without holding the
     /// model's lock, so that reports are not blocked.
     fn drop_former_engines(self, key: &TrafficKey, logs: &Mutex<ModelLogs>) {
-        let workers = Vec::from_iter(logs.lock().engines.keys().cloned());
+        let workers: Vec<_> = logs.lock().engines.keys().cloned().collect();
         for worker in workers {
-            if !self.is_worker_of(key, &worker) {
+            if !self.model_has_worker(key, &worker) {
                 logs.lock().engines.remove(&worker);
             }
         }
@@ -273,7 +273,7 @@ impl NodeTraffic<'_> {
         !self.node.block_sizes(tenant, model).is_empty()
     }
 
-    fn is_worker_of(self, key: &TrafficKey, worker: &str) -> bool {
+    fn model_has_worker(self, key: &TrafficKey, worker: &str) -> bool {
         let Ok(id) = WorkerId::new(worker) else {
             return false;
         };

@@ -43,10 +43,10 @@ impl Node {
             let Some(known) = registry.get(worker) else {
                 return false;
             };
-            if known.definition.transfer.told.as_deref() != Some(&*confirmed.settings) {
+            if known.definition.transfer.reported.as_deref() != Some(&*confirmed.settings) {
                 return false;
             }
-            streams_of(&known.definition)
+            stream_ids(&known.definition)
         };
         let is_unbroken = |stream: &StreamId| {
             // Read the connection's age first, so that a stall between the two reads cannot make it
@@ -61,7 +61,7 @@ impl Node {
     /// Returns true if one of the worker's event sockets has connected after `time`, as it does
     /// after a restart.
     pub(crate) fn has_connected_since(&self, worker: &WorkerDefinition, time: Instant) -> bool {
-        streams_of(worker).iter().any(|stream| {
+        stream_ids(worker).iter().any(|stream| {
             let reception = self.streams.reception(stream);
             reception.is_some_and(|reception| reception.connected_for < time.elapsed())
         })
@@ -71,7 +71,7 @@ impl Node {
     pub(crate) fn set_configured_labels(&self, workers: &[WorkerDefinition]) {
         let labels = workers
             .iter()
-            .map(|worker| (worker.spec.id.clone(), label_of(worker)));
+            .map(|worker| (worker.spec.id.clone(), weights_label(worker)));
         *self.configured_labels.write() = labels.collect();
     }
 
@@ -84,10 +84,10 @@ impl Node {
         let of_pod = self
             .registered_worker(id)
             .filter(|known| known.origin == WorkerOrigin::Discovered)
-            .map(|known| label_of(&known.definition));
+            .map(|known| weights_label(&known.definition));
         configured
             .or(of_pod)
-            .is_some_and(|label| label != label_of(worker))
+            .is_some_and(|label| label != weights_label(worker))
     }
 
     /// Returns the workers that share a peer address with another worker of their tenant. Only one
@@ -138,17 +138,17 @@ impl Node {
             .filter(|other| {
                 other.spec.id != worker.spec.id && other.spec.model == worker.spec.model
             });
-        let fault = PairCheck::new(others).fault_of(worker)?;
+        let fault = PairCheck::new(others).find_fault(worker)?;
         Some(EngineProblem::from(&fault))
     }
 }
 
-fn label_of(worker: &WorkerDefinition) -> Option<String> {
+fn weights_label(worker: &WorkerDefinition) -> Option<String> {
     let label = worker.transfer.property(KvProperty::Weights);
     label.map(str::to_owned)
 }
 
-fn streams_of(worker: &WorkerDefinition) -> Vec<StreamId> {
+fn stream_ids(worker: &WorkerDefinition) -> Vec<StreamId> {
     let ids = worker.streams.iter().map(|source| StreamId {
         worker: worker.spec.id.clone(),
         dp_rank: source.dp_rank,

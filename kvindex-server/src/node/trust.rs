@@ -3,7 +3,7 @@
 
 use kvindex_core::state::StreamStamp;
 use kvindex_ingest::internal::{
-    EventSource, HashCheck, NodeConditions, evaluate_trust, hash_check_of,
+    EventSource, HashCheck, NodeConditions, evaluate_trust, stream_hash_check,
 };
 use kvindex_ingest::{Trust, TrustState};
 use kvindex_proto::v1;
@@ -66,6 +66,6 @@ impl StreamHealth {
     }
 
     pub(super) fn hash_check(&self) -> HashCheck {
-        hash_check_of(self.source.status())
+        stream_hash_check(self.source.status())
     }
 }

@@ -14,10 +14,27 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::hashes::PromptHashes;
-use super::lookup::keys_of;
+use super::lookup::block_keys;
 use super::master::Master;
 use crate::config::{HASH_PLACEHOLDER, PoolConfig, PoolKeyForm, PoolKeys};
+use crate::pool::master::MasterError;
 use kvindex_engines::workers::RawHashProfile;
+
+/// Why [`check`] has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckError {
+    /// The prompt fills no block.
+    #[error("the prompt has {tokens} tokens; it must fill a block of {block_size}")]
+    ShortPrompt {
+        /// The prompt's length.
+        tokens: usize,
+        /// The pool's tokens per block.
+        block_size: usize,
+    },
+    /// A call to the pool's master failed.
+    #[error(transparent)]
+    Master(#[from] MasterError),
+}
 
 /// Common values of `PYTHONHASHSEED`.
 const SEEDS: [&str; 6] = ["0", "1", "42", "123", "1234", "12345"];
@@ -53,8 +70,11 @@ pub struct PoolDifference {
 ///
 /// # Errors
 /// Returns the address of a master, and why it cannot be used.
-pub async fn check_master(pool: &PoolConfig, discovery: &DiscoveryConfig) -> Result<(), String> {
-    Master::of_pool(pool, discovery, &ConnectionBudget::default())
+pub async fn check_master(
+    pool: &PoolConfig,
+    discovery: &DiscoveryConfig,
+) -> Result<(), MasterError> {
+    Master::for_pool(pool, discovery, &ConnectionBudget::default())
         .await
         .map(drop)
 }
@@ -69,21 +89,18 @@ pub fn check<'a>(
     discovery: &'a DiscoveryConfig,
     tokens: &'a [u32],
     max_keys: u64,
-) -> BoxFuture<'a, Result<PoolCheck, String>> {
+) -> BoxFuture<'a, Result<PoolCheck, CheckError>> {
     Box::pin(async move {
-        let too_short = || {
-            format!(
-                "the prompt has {} tokens; it must fill a block of {}",
-                tokens.len(),
-                pool.block_size
-            )
+        let too_short = || CheckError::ShortPrompt {
+            tokens: tokens.len(),
+            block_size: pool.block_size,
         };
         let digest =
             first_digest(&pool.hash_profile, pool.block_size, tokens).ok_or_else(too_short)?;
-        let master = Master::of_pool(pool, discovery, &ConnectionBudget::default()).await?;
+        let master = Master::for_pool(pool, discovery, &ConnectionBudget::default()).await?;
         let variants = pool.keys.variants(pool.release);
         let in_use = master.find_variant(&variants, &digest).await?;
-        let expected: Vec<String> = keys_of(&digest, in_use.unwrap_or(&variants[0])).collect();
+        let expected: Vec<String> = block_keys(&digest, in_use.unwrap_or(&variants[0])).collect();
         let key_count = master.key_count().await?;
         let searched = key_count <= max_keys;
         let (found, differences) = if searched {
@@ -217,7 +234,7 @@ fn model_in(template: &str) -> &str {
 
 fn produces(keys: &PoolKeys, templates: &BTreeSet<String>) -> bool {
     let mut variants = keys.variants(None).into_iter();
-    variants.any(|variant| BTreeSet::from_iter(variant) == *templates)
+    variants.any(|variant| variant.into_iter().collect::<BTreeSet<_>>() == *templates)
 }
 
 /// Returns the key settings that produce these templates, preferring a known key form.

@@ -11,6 +11,11 @@ use std::ops::Range;
 /// checked. Hashing them takes under 1 ms.
 const TOKENS_PER_TURN: usize = 16_384;
 
+/// The pool's keys cannot be computed for a prompt.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct KeyError(String);
+
 /// A prompt, and the hashes of its first blocks.
 #[derive(Debug)]
 pub(super) struct PromptHashes {
@@ -40,7 +45,7 @@ impl PromptHashes {
         profile: &HashProfile,
         block_size: usize,
         query: &Query<'_>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, KeyError> {
         let Prompt::Tokens {
             tokens,
             salt,
@@ -48,15 +53,17 @@ impl PromptHashes {
             ..
         } = query.prompt
         else {
-            return Err("keys cannot be computed from block hashes; query by token ids".into());
+            return Err(KeyError(
+                "keys cannot be computed from block hashes; query by token ids".into(),
+            ));
         };
         if matches!(profile, HashProfile::Sglang(_))
             && (salt.is_some() || query.lora.is_some() || !items.is_empty())
         {
-            return Err(
+            return Err(KeyError(
                 "SGLang's keys cannot be computed for prompts with a salt, an adapter or images"
                     .into(),
-            );
+            ));
         }
         let position = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
         let items = items.iter().map(|item| OwnedItem {
@@ -80,7 +87,7 @@ impl PromptHashes {
     }
 
     /// Returns the hashes of the first `blocks` blocks, or of all if the prompt has fewer.
-    pub(super) fn hash_first(&mut self, blocks: usize) -> Result<&[MirrorHash], String> {
+    pub(super) fn hash_first(&mut self, blocks: usize) -> Result<&[MirrorHash], KeyError> {
         let items = self.items.iter().map(|item| MirrorItem {
             identifier: &item.identifier,
             offset: item.offset,
@@ -100,13 +107,13 @@ impl PromptHashes {
         };
         self.profile
             .extend_block_hashes(&prompt, self.block_size, &mut self.hashes, blocks)
-            .map_err(|error| format!("keys cannot be computed: {error}"))?;
+            .map_err(|error| KeyError(format!("keys cannot be computed: {error}")))?;
         Ok(&self.hashes[..blocks.min(self.hashes.len())])
     }
 
     /// Returns the digests that the engine uses in the keys of `blocks`; fewer if the prompt ends
     /// earlier.
-    pub(super) async fn digests(&mut self, blocks: Range<usize>) -> Result<Vec<Digest>, String> {
+    pub(super) async fn digests(&mut self, blocks: Range<usize>) -> Result<Vec<Digest>, KeyError> {
         let blocks_per_turn = TOKENS_PER_TURN.div_ceil(self.block_size);
         loop {
             let end_of_turn = self.hashes.len() + blocks_per_turn;
@@ -133,14 +140,14 @@ mod tests {
 
     #[tokio::test]
     async fn hashes_in_steps_equal_those_of_the_whole_prompt() {
-        let tokens = Vec::from_iter(0..40_007);
-        let wide = Vec::from_iter(tokens.iter().copied().map(u64::from));
+        let tokens: Vec<_> = (0..40_007).collect();
+        let wide: Vec<_> = tokens.iter().copied().map(u64::from).collect();
         for algorithm in ["sha256", "sglang"] {
             let profile = HashProfile::parse(algorithm, None, None, None).unwrap();
             let whole = profile
                 .block_hashes(&MirrorPrompt::tokens(&wide), 16)
                 .unwrap();
-            let whole = Vec::from_iter(whole.iter().map(|hash| hash.digest));
+            let whole: Vec<_> = whole.iter().map(|hash| hash.digest).collect();
             let mut prompt = PromptHashes::new(&profile, 16, &Query::tokens("m", &tokens)).unwrap();
             for blocks in [0..3, 2_200..2_210, 1..2, 2_490..9_000] {
                 let expected = &whole[blocks.start..blocks.end.min(whole.len())];

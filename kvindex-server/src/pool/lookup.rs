@@ -14,6 +14,8 @@ use super::hashes::PromptHashes;
 use super::master::{Master, SegmentHosts};
 use super::{Pool, PoolState, PoolStateKind};
 use crate::config::{HASH_PLACEHOLDER, KeyTemplates};
+use crate::pool::hashes::KeyError;
+use crate::pool::master::MasterError;
 
 /// How long the master's response for a block is cached.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -21,6 +23,15 @@ const MAX_AGE: Duration = Duration::from_secs(1);
 /// requests four times as many.
 const FIRST_STEP_KEYS: usize = 64;
 const MAX_STEP_KEYS: usize = 1024;
+
+/// Why a pool's content is unknown for one prompt.
+#[derive(Debug, thiserror::Error)]
+enum LookupError {
+    #[error(transparent)]
+    Keys(#[from] KeyError),
+    #[error(transparent)]
+    Master(#[from] MasterError),
+}
 
 /// Cache of the master's recent responses, keyed by block digest.
 pub(super) type BlockCache = quick_cache::sync::Cache<Digest, PoolBlock>;
@@ -39,7 +50,7 @@ pub(crate) struct PoolLookup {
     pool: Arc<Pool>,
     began: Instant,
     /// The master and the prompt, or why the lookup cannot run.
-    input: Result<(Arc<Master>, PromptHashes), String>,
+    input: Result<(Arc<Master>, PromptHashes), LookupError>,
 }
 
 /// The result of a lookup.
@@ -79,7 +90,7 @@ impl PoolAnswer {
     /// use the pool.
     pub(crate) fn reachable_tokens(&self, worker: &WorkerMatch) -> Option<usize> {
         let local_tokens = worker.local_tokens();
-        let start = self.pool.start_of(role_of(worker), local_tokens)?;
+        let start = self.pool.start_token(role_name(worker), local_tokens)?;
         Some(self.content.as_ref()?.end_from(start).max(local_tokens))
     }
 
@@ -136,20 +147,23 @@ fn end_from(ranges: &[Range<usize>], start: usize) -> usize {
     range.map_or(start, |range| range.end)
 }
 
-fn role_of(worker: &WorkerMatch) -> &'static str {
-    Role::of_label(worker.worker.role.as_deref()).name()
+fn role_name(worker: &WorkerMatch) -> &'static str {
+    Role::from_label(worker.worker.role.as_deref()).name()
 }
 
 impl PoolLookup {
     pub(super) fn new(pool: &Arc<Pool>, query: &Query<'_>) -> Self {
         let began = Instant::now();
         let config = &pool.config;
-        let input = pool.leader().and_then(|master| {
-            Ok((
-                master,
-                PromptHashes::new(&config.hash_profile, config.block_size, query)?,
-            ))
-        });
+        let input = pool
+            .leader()
+            .map_err(LookupError::Master)
+            .and_then(|master| {
+                Ok((
+                    master,
+                    PromptHashes::new(&config.hash_profile, config.block_size, query)?,
+                ))
+            });
         Self {
             pool: Arc::clone(pool),
             began,
@@ -168,7 +182,7 @@ impl PoolLookup {
         let timeout = (pool.config.timeout * 7 / 10).min(wait_limit.unwrap_or(Duration::MAX));
         let starts = workers
             .into_iter()
-            .filter_map(|worker| pool.start_of(role_of(worker), worker.local_tokens()))
+            .filter_map(|worker| pool.start_token(role_name(worker), worker.local_tokens()))
             .chain([0])
             .collect();
         let lookup = async {
@@ -184,7 +198,7 @@ impl PoolLookup {
         };
         let (state, content) = match lookup.await {
             Ok(content) => (pool.state_when_answered(), Some(content)),
-            Err(reason) => (PoolState::Unknown(reason), None),
+            Err(error) => (PoolState::Unknown(error.to_string()), None),
         };
         pool.lookups[PoolStateKind::from(&state) as usize].inc();
         PoolAnswer {
@@ -198,7 +212,7 @@ impl PoolLookup {
 impl Pool {
     /// Returns the token at which a worker's engine starts its own lookup; `None` if it does not
     /// use the pool.
-    fn start_of(&self, role: &str, local_tokens: usize) -> Option<usize> {
+    fn start_token(&self, role: &str, local_tokens: usize) -> Option<usize> {
         self.is_used_by(role)
             .then(|| self.lookup_start().token(local_tokens))
     }
@@ -221,7 +235,7 @@ impl Pool {
         &self,
         master: &Master,
         hashes: &mut PromptHashes,
-    ) -> Result<Option<&KeyTemplates>, String> {
+    ) -> Result<Option<&KeyTemplates>, LookupError> {
         if self.templates.get().is_none()
             && let Some(first_block) = hashes.digests(0..1).await?.first()
         {
@@ -240,7 +254,7 @@ impl Pool {
         master: &Master,
         hashes: &mut PromptHashes,
         starts: BTreeSet<usize>,
-    ) -> Result<PoolContent, String> {
+    ) -> Result<PoolContent, LookupError> {
         let size = self.config.block_size;
         let mut content = PoolContent::default();
         let Some(templates) = self.templates(master, hashes).await? else {
@@ -298,7 +312,7 @@ impl PoolScan<'_> {
         &mut self,
         hashes: &mut PromptHashes,
         first: usize,
-    ) -> Result<Vec<Arc<SegmentHosts>>, String> {
+    ) -> Result<Vec<Arc<SegmentHosts>>, LookupError> {
         let mut blocks = Vec::new();
         let mut end = first;
         let mut keys = FIRST_STEP_KEYS;
@@ -313,7 +327,7 @@ impl PoolScan<'_> {
     }
 
     /// Looks up blocks in the cache as far as possible, then at the master.
-    async fn step(&mut self, digests: &[Digest]) -> Result<Vec<Arc<SegmentHosts>>, String> {
+    async fn step(&mut self, digests: &[Digest]) -> Result<Vec<Arc<SegmentHosts>>, LookupError> {
         let pool = self.pool;
         let now = Instant::now();
         let mut blocks = Vec::new();
@@ -336,7 +350,7 @@ impl PoolScan<'_> {
         let _permit = pool.open_lookups.acquire().await;
         let keys: Vec<String> = uncached
             .iter()
-            .flat_map(|digest| keys_of(digest, self.templates))
+            .flat_map(|digest| block_keys(digest, self.templates))
             .collect();
         pool.keys_sent.inc_by(keys.len() as u64);
         for (digest, located) in uncached.iter().zip(
@@ -365,7 +379,7 @@ impl PoolScan<'_> {
 }
 
 /// Returns the keys of a block.
-pub(super) fn keys_of(digest: &Digest, templates: &[String]) -> impl Iterator<Item = String> {
+pub(super) fn block_keys(digest: &Digest, templates: &[String]) -> impl Iterator<Item = String> {
     let hash = digest.to_string();
     templates
         .iter()
@@ -390,7 +404,7 @@ mod tests {
             HostPort::parse("127.0.0.1:1").unwrap(),
             ConnectionBudget::default(),
         );
-        let tokens = Vec::from_iter(0..1_000_000);
+        let tokens: Vec<_> = (0..1_000_000).collect();
         let query = Query::tokens("m", &tokens);
         let prompt = || PromptHashes::new(&pool.config.hash_profile, 16, &query).unwrap();
         let first_step = FIRST_STEP_KEYS.div_ceil(pool.variants[0].len());

@@ -35,6 +35,11 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.');
 
+/// A pool's master was not found, or gave no usable response.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct MasterError(pub(super) String);
+
 /// The hosts that have an object in memory; empty if it is only on disk.
 pub(super) type SegmentHosts = Vec<Arc<str>>;
 
@@ -74,19 +79,22 @@ impl Master {
     }
 
     /// Returns the leading master of a pool. Looks in Kubernetes if the pool lists no master.
-    pub(super) async fn of_pool(
+    pub(super) async fn for_pool(
         pool: &PoolConfig,
         discovery: &DiscoveryConfig,
         budget: &ConnectionBudget,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, MasterError> {
         if !pool.masters.is_empty() {
             return Self::leader(&pool.masters, budget).await;
         }
         if !discovery.enabled {
-            return Err("the pool lists no masters, and discovery is off; set `masters`".into());
+            return Err(MasterError(
+                "the pool lists no masters, and discovery is off; set `masters`".into(),
+            ));
         }
         let found = mooncake_masters(discovery, MASTER_PORT).await;
-        let addresses = found.map_err(|cause| format!("the pool lists no masters, and {cause}"))?;
+        let addresses = found
+            .map_err(|cause| MasterError(format!("the pool lists no masters, and {cause}")))?;
         Self::leader(&addresses, budget).await
     }
 
@@ -95,34 +103,39 @@ impl Master {
         &self,
         variants: &'a [KeyTemplates],
         block: &Digest,
-    ) -> Result<Option<&'a KeyTemplates>, String> {
+    ) -> Result<Option<&'a KeyTemplates>, MasterError> {
         let hash = block.to_string();
         let last_keys = variants.iter().filter_map(|templates| templates.last());
-        let keys = Vec::from_iter(last_keys.map(|key| key.replace(HASH_PLACEHOLDER, &hash)));
+        let keys: Vec<_> = last_keys
+            .map(|key| key.replace(HASH_PLACEHOLDER, &hash))
+            .collect();
         // Prefer the last match, because the last variants belong to the newest release.
         let found = self.locate(&keys).await?.iter().rposition(Option::is_some);
         Ok(found.map(|at| &variants[at]))
     }
 
     /// Returns the first of `addresses` that answers as the leader.
-    async fn leader(addresses: &[HostPort], budget: &ConnectionBudget) -> Result<Self, String> {
+    async fn leader(
+        addresses: &[HostPort],
+        budget: &ConnectionBudget,
+    ) -> Result<Self, MasterError> {
         let attempts = addresses.iter().map(|address| {
             let master = Self::new(address.clone(), budget.clone());
             async move { master.probe().await.map(|()| master) }
         });
-        let mut attempts = FuturesUnordered::from_iter(attempts);
+        let mut attempts: FuturesUnordered<_> = attempts.into_iter().collect();
         let mut errors = Vec::new();
         while let Some(attempt) = attempts.next().await {
             match attempt {
                 Ok(master) => return Ok(master),
-                Err(error) => errors.push(error),
+                Err(error) => errors.push(error.0),
             }
         }
-        Err(errors.join("; "))
+        Err(MasterError(errors.join("; ")))
     }
 
     /// Checks that this master is the leader, and that its lookups take no leases.
-    pub(super) async fn probe(&self) -> Result<(), String> {
+    pub(super) async fn probe(&self) -> Result<(), MasterError> {
         let call = self.send("/query_key?key=kvindex-probe", MAX_RESPONSE_BYTES);
         let response = tokio::time::timeout(PROBE_TIMEOUT, call).await;
         let (status, body) = response.map_err(|_| self.error("no response within 1 s"))??;
@@ -147,7 +160,7 @@ impl Master {
     pub(super) async fn locate(
         &self,
         keys: &[String],
-    ) -> Result<Vec<Option<SegmentHosts>>, String> {
+    ) -> Result<Vec<Option<SegmentHosts>>, MasterError> {
         let mut requests = Vec::new();
         let mut list = String::new();
         let mut first = 0;
@@ -171,7 +184,7 @@ impl Master {
         &self,
         list: String,
         keys: &[String],
-    ) -> Result<Vec<Option<SegmentHosts>>, String> {
+    ) -> Result<Vec<Option<SegmentHosts>>, MasterError> {
         let body = self
             .get(
                 &format!("/batch_query_keys?keys={list}"),
@@ -198,7 +211,7 @@ impl Master {
         keys.iter().map(hosts).collect()
     }
 
-    pub(super) async fn key_count(&self) -> Result<u64, String> {
+    pub(super) async fn key_count(&self) -> Result<u64, MasterError> {
         let metrics = self.get("/metrics", MAX_RESPONSE_BYTES).await?;
         metric_value(&String::from_utf8_lossy(&metrics), "master_key_count")
             .map(|count| count as u64)
@@ -207,7 +220,7 @@ impl Master {
 
     /// Returns all keys, one per line. The expected `key_count` limits the response size. Costs the
     /// master 2 s and 0.8 GB per million keys.
-    pub(super) async fn all_keys(&self, key_count: u64) -> Result<Bytes, String> {
+    pub(super) async fn all_keys(&self, key_count: u64) -> Result<Bytes, MasterError> {
         let keys = usize::try_from(key_count).unwrap_or(usize::MAX);
         self.get(
             "/get_all_keys",
@@ -217,22 +230,22 @@ impl Master {
         .await
     }
 
-    async fn get(&self, path: &str, max_bytes: usize) -> Result<Bytes, String> {
+    async fn get(&self, path: &str, max_bytes: usize) -> Result<Bytes, MasterError> {
         match self.send(path, max_bytes).await? {
             (StatusCode::OK, body) => Ok(body),
             (status, _) => Err(self.error(status)),
         }
     }
 
-    async fn send(&self, path: &str, max_bytes: usize) -> Result<(StatusCode, Bytes), String> {
+    async fn send(&self, path: &str, max_bytes: usize) -> Result<(StatusCode, Bytes), MasterError> {
         let url = format!("http://{}{path}", self.address);
         let response = self.client.get(&url, max_bytes, CALL_TIMEOUT).await;
         let response = response.map_err(|error| self.error(error))?;
         Ok((response.status(), response.into_body()))
     }
 
-    pub(super) fn error(&self, cause: impl std::fmt::Display) -> String {
-        format!("master {}: {cause}", self.address)
+    pub(super) fn error(&self, cause: impl std::fmt::Display) -> MasterError {
+        MasterError(format!("master {}: {cause}", self.address))
     }
 }
 
@@ -264,7 +277,8 @@ mod tests {
             let error = wait::until("the master responds", async || {
                 let error = Master::leader(&address, &ConnectionBudget::default())
                     .await
-                    .unwrap_err();
+                    .unwrap_err()
+                    .to_string();
                 wait::satisfies(error, |error| !error.contains("no response"))
             })
             .await;
@@ -284,6 +298,7 @@ mod tests {
                 .all_keys(10)
                 .await
                 .unwrap_err()
+                .to_string()
                 .contains("length limit exceeded")
         );
         assert_eq!(

@@ -23,10 +23,11 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use crate::config::{Config, KeyTemplates, PoolConfig};
-pub use check::{PoolCheck, PoolDifference, check, check_master};
+pub use check::{CheckError, PoolCheck, PoolDifference, check, check_master};
 use lookup::BlockCache;
 pub(crate) use lookup::{PoolAnswer, PoolLookup, PoolReach};
 use master::Master;
+pub use master::MasterError;
 use strum::VariantArray;
 
 /// Pause between two probes of the master.
@@ -105,8 +106,10 @@ impl Pools {
         self.0.iter().map(|pool| {
             (
                 &pool.config,
-                pool.leader()
-                    .map_or_else(PoolState::Unknown, |_| pool.state_when_answered()),
+                pool.leader().map_or_else(
+                    |error| PoolState::Unknown(error.0),
+                    |_| pool.state_when_answered(),
+                ),
             )
         })
     }
@@ -149,7 +152,7 @@ struct Pool {
     /// The variant that the engines use, once it is known.
     templates: OnceLock<KeyTemplates>,
     /// The leading master, or why there is none.
-    leader: RwLock<Result<Arc<Master>, String>>,
+    leader: RwLock<Result<Arc<Master>, MasterError>>,
     has_found_block: AtomicBool,
     open_lookups: Semaphore,
     connections: ConnectionBudget,
@@ -170,7 +173,7 @@ impl Pool {
             config: config.clone(),
             variants,
             templates,
-            leader: RwLock::new(Err("no master has answered yet".into())),
+            leader: RwLock::new(Err(MasterError("no master has answered yet".into()))),
             has_found_block: AtomicBool::new(false),
             open_lookups: Semaphore::new(MAX_OPEN_LOOKUPS),
             connections,
@@ -180,7 +183,7 @@ impl Pool {
         }
     }
 
-    fn leader(&self) -> Result<Arc<Master>, String> {
+    fn leader(&self) -> Result<Arc<Master>, MasterError> {
         self.leader.read().clone()
     }
 
@@ -205,14 +208,14 @@ impl Pool {
                 self.leader.write().clone_from(&leader);
             }
             if leader.is_err() {
-                leader = Master::of_pool(&self.config, discovery, &self.connections)
+                leader = Master::for_pool(&self.config, discovery, &self.connections)
                     .await
                     .map(Arc::new);
             }
             match (&leader, was_available.replace(leader.is_ok())) {
                 (Ok(_), None | Some(false)) => tracing::info!(pool, "pool available"),
                 (Err(error), None | Some(true)) => {
-                    tracing::warn!(pool, error, "pool unavailable; answering without it");
+                    tracing::warn!(pool, %error, "pool unavailable; answering without it");
                 }
                 _ => {}
             }

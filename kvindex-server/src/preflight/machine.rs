@@ -49,12 +49,12 @@ pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
 
 fn files(config: &Config, findings: &mut Vec<Finding>) {
     let limit = config.limits.open_files;
-    let budget = DescriptorBudget::of(config);
+    let budget = DescriptorBudget::from_config(config);
     let of_worker = |worker: &WorkerDefinition| {
         if worker.streams.is_empty() && worker.needs_engine() {
             USUAL_STREAM_DESCRIPTORS
         } else {
-            StreamCost::of_worker(worker).descriptors
+            StreamCost::for_worker(worker).descriptors
         }
     };
     let listed: usize = config.workers.iter().map(of_worker).sum();
@@ -82,7 +82,7 @@ fn files(config: &Config, findings: &mut Vec<Finding>) {
 }
 
 fn memory(config: &Config, findings: &mut Vec<Finding>) {
-    let limit = MemoryLimit::of_this_process();
+    let limit = MemoryLimit::for_current_process();
     let available = limit.bytes;
     let source = limit.source();
     let cap = config.limits.index_bytes as u64;

@@ -20,6 +20,17 @@ const NODE_ANSWERS: [&str; 3] = ["ready", r#"{"status":"ok"}"#, "this port requi
 /// Size limit of a `/readyz` response. A longer response is not from a node.
 const MAX_ANSWER_BYTES: usize = 4096;
 
+/// Why a name has no address.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResolveError {
+    #[error("DNS lookup returned no address")]
+    NoAddress,
+    #[error("DNS lookup failed: {0}")]
+    Failed(std::io::Error),
+    #[error("no response to the DNS lookup within {} s", TIMEOUT.as_secs())]
+    TimedOut,
+}
+
 /// Whether a node answers at the configured public address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LocalNode {
@@ -222,21 +233,18 @@ fn overlap(a: IpAddr, a_prefix: u8, b: IpAddr, b_prefix: u8) -> bool {
     a.is_ipv4() == b.is_ipv4() && bits(a) & mask == bits(b) & mask
 }
 
-pub(super) async fn resolve(name: &str) -> Result<Vec<SocketAddr>, String> {
+pub(super) async fn resolve(name: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     match tokio::time::timeout(TIMEOUT, tokio::net::lookup_host(name)).await {
         Ok(Ok(found)) => {
             let found: Vec<SocketAddr> = found.collect();
             if found.is_empty() {
-                Err("DNS lookup returned no address".into())
+                Err(ResolveError::NoAddress)
             } else {
                 Ok(found)
             }
         }
-        Ok(Err(error)) => Err(format!("DNS lookup failed: {error}")),
-        Err(_) => Err(format!(
-            "no response to the DNS lookup within {} s",
-            TIMEOUT.as_secs()
-        )),
+        Ok(Err(error)) => Err(ResolveError::Failed(error)),
+        Err(_) => Err(ResolveError::TimedOut),
     }
 }
 

@@ -233,7 +233,7 @@ fn within_deadline(queue_timeout: Duration, time_left: Option<Duration>) -> Dura
 impl BlockedCalls {
     pub(super) fn new() -> Self {
         Self {
-            client: ClientKey::of_node(),
+            client: ClientKey::for_node(),
             resubmissions: Semaphore::new(CONCURRENT_RESUBMISSIONS),
             table: Mutex::default(),
             has_new_lists: Notify::new(),
@@ -248,7 +248,7 @@ impl BlockedCalls {
         let mut table = self.table.lock();
         table.calls.entry(request.clone()).or_default().push(sender);
         // If the caller is retrying a call that it abandoned, the request must stay in the queue.
-        for list in table.lists_of(model) {
+        for list in table.model_lists(model) {
             list.left.remove(&id);
         }
         BlockedCall {
@@ -293,7 +293,7 @@ impl CallTable {
         list.waiting.insert(*id);
     }
 
-    fn lists_of(&mut self, model: &ModelKey) -> impl Iterator<Item = &mut PolledList> {
+    fn model_lists(&mut self, model: &ModelKey) -> impl Iterator<Item = &mut PolledList> {
         self.lists
             .values_mut()
             .filter(move |list| list.model == *model)
@@ -310,7 +310,7 @@ impl CallTable {
             let _ = call.send(decision.cloned().map(Box::new));
         }
         let (model, id) = request;
-        for list in self.lists_of(model) {
+        for list in self.model_lists(model) {
             list.waiting.remove(id);
         }
     }
@@ -329,7 +329,7 @@ impl CallTable {
         // Mark the request in every list of its model, because the reply that names its list may
         // not have arrived.
         let (model, id) = request;
-        for list in self.lists_of(model) {
+        for list in self.model_lists(model) {
             list.waiting.remove(id);
             list.left.insert(*id);
         }

@@ -87,7 +87,7 @@ impl Schedulers {
                 // admission.
                 submission.terms.queue_timeout = Duration::ZERO;
                 submission.terms.needs_admission = false;
-                if let Some(model) = self.of(key) {
+                if let Some(model) = self.get_or_create(key) {
                     model.count_unforwarded();
                 }
             }
@@ -95,8 +95,8 @@ impl Schedulers {
             // the request's end would delay other requests until the lease expires.
             SchedulerCall::Report { .. } => {
                 let others = self.cluster.other_nodes().into_iter();
-                let tell = |node| self.forward(node, &forwarded, Some(BROADCAST_TIMEOUT));
-                join_all(others.map(tell)).await;
+                let notify = |node| self.forward(node, &forwarded, Some(BROADCAST_TIMEOUT));
+                join_all(others.map(notify)).await;
             }
             // This node has the wait list only if it was the scheduling node until a moment ago.
             SchedulerCall::Poll(_) => {

@@ -112,7 +112,7 @@ impl ClientKey {
 
     /// Creates a random key for a node. Callers cannot impersonate it, because no token name is
     /// known to have this hash.
-    pub(super) fn of_node() -> Self {
+    pub(super) fn for_node() -> Self {
         Self {
             token_hash: u64::MAX,
             client_id: fastrand::u64(..),

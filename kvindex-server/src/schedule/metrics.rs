@@ -45,12 +45,12 @@ const OF_MODEL: [Metric<v1::ModelSchedule, u64>; 5] = [
     },
     Metric {
         name: "admitted_conversations",
-        help: "Conversations that have room in a cache; 0 without admission",
+        help: "Conversations that are admitted to a cache; 0 without admission",
         read: |model| model.admission.unwrap_or_default().admitted_conversations,
     },
     Metric {
         name: "waiting_conversations",
-        help: "Conversations that wait for room in a cache; 0 without admission",
+        help: "Conversations that wait for free cache capacity; 0 without admission",
         read: |model| model.admission.unwrap_or_default().waiting_conversations,
     },
 ];
@@ -161,11 +161,10 @@ pub(crate) fn registry(
     scheduled_here: &[Arc<ModelScheduler>],
 ) -> Registry {
     let mut registry = Registry::with_prefix("kvindex_schedule");
-    let statuses = Vec::from_iter(
-        scheduled_here
-            .iter()
-            .map(|model| (labels_of(model), model.status())),
-    );
+    let statuses: Vec<_> = scheduled_here
+        .iter()
+        .map(|model| (model_labels(model), model.status()))
+        .collect();
     add_gauges(&mut registry, &statuses);
     add_pulls(&mut registry, &statuses);
     add_counters(&mut registry, all);
@@ -173,19 +172,22 @@ pub(crate) fn registry(
     for Metric { name, help, read } in HISTOGRAMS {
         // A family creates its histograms itself, so its constructor hands out the existing ones in
         // order.
-        let existing = Vec::from_iter(all.iter().map(|model| read(&model.lock().0.statistics)));
+        let existing: Vec<_> = all
+            .iter()
+            .map(|model| read(&model.lock().0.statistics))
+            .collect();
         let next = parking_lot::Mutex::new(existing.into_iter());
         let family = Family::<Labels, Histogram, _>::new_with_constructor(move || {
             next.lock().next().expect("each model has one")
         });
         all.iter()
-            .for_each(|model| drop(family.get_or_create(&labels_of(model))));
+            .for_each(|model| drop(family.get_or_create(&model_labels(model))));
         registry.register(name, help, family);
     }
     registry
 }
 
-fn labels_of(model: &ModelScheduler) -> Labels {
+fn model_labels(model: &ModelScheduler) -> Labels {
     vec![
         ("tenant", escape_label(&model.key.tenant)),
         ("model", escape_label(&model.key.model)),
@@ -261,7 +263,7 @@ fn add_claim_faults(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
         let (all, _) = model.lock();
         for fault in ClaimFault::VARIANTS {
             let reason: &str = fault.into();
-            let mut labels = labels_of(model);
+            let mut labels = model_labels(model);
             labels.push(("reason", reason.into()));
             family
                 .get_or_create(&labels)
@@ -270,7 +272,7 @@ fn add_claim_faults(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     }
     registry.register(
         "rejected_claims",
-        "OpenRequests that were discounted or found the ledger full, and reports above the rate limit",
+        "Requests that were discounted or found the ledger full, and reports above the rate limit",
         family,
     );
 }
@@ -283,7 +285,7 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     let shed = Family::<Labels, Counter>::default();
     let overflows = Family::<Labels, Counter>::default();
     for model in models {
-        let labels = labels_of(model);
+        let labels = model_labels(model);
         let (all, _) = model.lock();
         let with = |reason: &str| [&labels[..], &[("reason", reason.into())]].concat();
         for (reason, count) in Reason::ALL.iter().zip(all.statistics.by_reason) {
@@ -316,7 +318,7 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     );
     registry.register(
         "expired",
-        "OpenRequests without a report, and prefills without progress",
+        "Requests without a report, and prefills without progress",
         expired,
     );
     registry.register(

@@ -99,7 +99,7 @@ impl Schedulers {
     }
 
     /// Returns a model's scheduler, creating it if needed; `None` if the model has no worker.
-    pub(crate) fn of(&self, key: &ModelKey) -> Option<Arc<ModelScheduler>> {
+    pub(crate) fn get_or_create(&self, key: &ModelKey) -> Option<Arc<ModelScheduler>> {
         if let Some(known) = self.existing(key) {
             return Some(known);
         }
@@ -142,7 +142,7 @@ impl Schedulers {
     /// scheduling node.
     fn note_forwarded(&self, key: &ModelKey, call: &SchedulerCall) {
         if let SchedulerCall::Submit(submission) = call
-            && let Some(model) = self.of(key)
+            && let Some(model) = self.get_or_create(key)
         {
             model.engines.keep_names(&*model, submission);
         }
@@ -154,7 +154,7 @@ impl Schedulers {
         let model = if call == SchedulerCall::Status {
             self.existing(key)
         } else {
-            self.of(key)
+            self.get_or_create(key)
         };
         let Some(model) = model else {
             return match call {

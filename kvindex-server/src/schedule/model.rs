@@ -139,10 +139,13 @@ impl ModelScheduler {
         self.record_call();
         // A node that has just taken over a model may not have read its engines yet.
         let fleet = self.fleet();
-        let placements = Vec::from_iter(reports.iter().map(|report| {
-            let named = report.placement.as_ref()?;
-            self.engines.resolve(named)
-        }));
+        let placements: Vec<_> = reports
+            .iter()
+            .map(|report| {
+                let named = report.placement.as_ref()?;
+                self.engines.resolve(named)
+            })
+            .collect();
         let (mut all, now) = self.lock();
         all.adopt(&fleet);
         let mut ignored = 0;
@@ -166,16 +169,20 @@ impl ModelScheduler {
         let fleet = self.fleet();
         // `named` also matches worker ids, so filter out workers at other addresses.
         let named = fleet.named(address, None);
-        let at_address =
-            Vec::from_iter(named.filter(|engine| engine.address.as_deref() == Some(address)));
+        let at_address: Vec<_> = named
+            .filter(|engine| engine.address.as_deref() == Some(address))
+            .collect();
         // A decode engine also counts the tokens from its prefill engines as pulled.
         let is_decode = at_address
             .iter()
             .any(|engine| engine.role == Some(Role::Decode));
-        let ranks = Vec::from_iter(at_address.iter().map(|engine| ScheduledRank {
-            dp_rank: engine.stream.dp_rank.0,
-            engine: engine.id,
-        }));
+        let ranks: Vec<_> = at_address
+            .iter()
+            .map(|engine| ScheduledRank {
+                dp_rank: engine.stream.dp_rank.0,
+                engine: engine.id,
+            })
+            .collect();
         let is_asleep = metrics.is_some_and(|metrics| metrics.is_asleep);
         self.with_lock(|all, now| {
             for rank in &ranks {
@@ -222,7 +229,7 @@ impl ModelScheduler {
                 all.adopt(&fleet);
                 all.connection_problems
                     .forget_solved(now, &all.scheduler, &fleet);
-                all.statistics.keep_engines_of(&fleet);
+                all.statistics.retain_engines(&fleet);
             });
         } else if !self.engines.current.load().peers.is_empty() {
             // Refresh a fleet with peers even without calls. An idle engine that restarts sends no

@@ -121,8 +121,8 @@ impl ScheduleStatistics {
         }
     }
 
-    pub(super) fn keep_engines_of(&mut self, fleet: &ModelFleet) {
-        self.pulls.keep_engines_of(fleet);
+    pub(super) fn retain_engines(&mut self, fleet: &ModelFleet) {
+        self.pulls.retain_engines(fleet);
         self.ttft_ms
             .retain(|engine, _| fleet.get(*engine).is_some());
         self.read_idle_at
@@ -143,9 +143,9 @@ impl ScheduleStatistics {
         let backlogs = engines
             .clone()
             .map(|engine| (engine.id, scheduler.load(engine.id).backlog_tokens));
-        let engines = Vec::from_iter(
-            engines.map(|engine| self.describe_engine(now, scheduler, fleet, engine)),
-        );
+        let engines: Vec<_> = engines
+            .map(|engine| self.describe_engine(now, scheduler, fleet, engine))
+            .collect();
         v1::ModelSchedule {
             tenant: key.tenant.clone(),
             model: key.model.clone(),

@@ -24,14 +24,14 @@ pub(super) async fn run(schedulers: Arc<Schedulers>) {
 fn waiting_requests(schedulers: &Schedulers) -> BTreeMap<TrafficKey, u64> {
     let mut waiting = BTreeMap::new();
     for model in schedulers.all() {
-        let key = TrafficKey::of_model(&model.key.tenant, &model.key.model);
+        let key = TrafficKey::for_model(&model.key.tenant, &model.key.model);
         let (reservations, _) = model.lock();
         waiting.insert(key, reservations.scheduler.queue_load().requests as u64);
     }
     for aged in schedulers.node.scrapes().list(|_| true) {
         let scrape = aged.scrape;
         if let Some(at_engine) = scrape.metrics().and_then(|metrics| metrics.waiting) {
-            let key = TrafficKey::of_model(&scrape.target.tenant, &scrape.target.model);
+            let key = TrafficKey::for_model(&scrape.target.tenant, &scrape.target.model);
             let sum: &mut u64 = waiting.entry(key).or_default();
             *sum = sum.saturating_add(at_engine);
         }

@@ -184,7 +184,7 @@ function nextStep(summary, workers, awaitedWorkers) {
   }
   if (summary.requests === summary.errors) return "";
   if (!isMeasured(summary.hit_rate)) {
-    const remedy = summary.ttft_requests > 0 ? 'A stream tells them only with `"stream_options": {"include_usage": true}`. ' : "";
+    const remedy = summary.ttft_requests > 0 ? 'A stream reports them only with `"stream_options": {"include_usage": true}`. ' : "";
     return `Neither the engines' metrics nor most responses have cached tokens, so the hit rate is not measured. ${remedy}\`kvindex doctor\` names the flags that engines lack.`;
   }
   if (summary.ttft_requests === 0) {

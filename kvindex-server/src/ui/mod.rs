@@ -63,7 +63,7 @@ static FILES: [(&str, &str, &str); 19] = [
 /// Returns the page's routes.
 pub(crate) fn router() -> Router {
     static TAGS: LazyLock<[String; FILES.len()]> =
-        LazyLock::new(|| FILES.each_ref().map(|(_, _, content)| tag_of(content)));
+        LazyLock::new(|| FILES.each_ref().map(|(_, _, content)| entity_tag(content)));
     let page = Router::new()
         .route("/", get(async || Redirect::temporary("ui")))
         .route("/ui/", get(async || Redirect::permanent("../ui")));
@@ -103,7 +103,7 @@ fn is_same(known: &str, tag: &str) -> bool {
     known == "*" || known.strip_prefix("W/").unwrap_or(known) == tag
 }
 
-fn tag_of(content: &str) -> String {
+fn entity_tag(content: &str) -> String {
     let digest = Sha256::digest(content.as_bytes());
     digest
         .iter()

@@ -30,8 +30,8 @@ function modelNote(model) {
 }
 
 function admissionNote({ admitted_conversations: admitted, waiting_conversations: waiting, hold_ms, ranks_without_capacity: unknown }) {
-  const state = hold_ms > 0 ? `Admission: ${admitted} conversations admitted, ${waiting} waiting for room.` : "Admission is on, and holds nothing back at present.";
-  return unknown > 0 ? `${state} ${unknown} engines have not told the size of their cache, and always have room.` : state;
+  const state = hold_ms > 0 ? `Admission: ${admitted} conversations admitted, ${waiting} waiting for free capacity.` : "Admission is on, and holds nothing back at present.";
+  return unknown > 0 ? `${state} ${unknown} engines have not reported the size of their cache, and count as free.` : state;
 }
 
 const engineRow = (engine) =>

@@ -194,12 +194,15 @@ impl Discovery {
         self.log_failures(&watches.failures());
         self.gauges.set_failing(failing);
         if let Some(objects) = objects {
-            let known = Vec::from_iter(self.reconciler.known_workers().into_iter().map(|worker| {
-                KnownWorker {
+            let known: Vec<_> = self
+                .reconciler
+                .known_workers()
+                .into_iter()
+                .map(|worker| KnownWorker {
                     is_discovered: worker.origin == WorkerOrigin::Discovered,
                     definition: worker.definition,
-                }
-            }));
+                })
+                .collect();
             let facts = known_facts(self.reconciler.node(), &known);
             let mut found = evaluate(&objects, &facts, &self.config, self.gap_policy);
             drop(objects);
@@ -217,7 +220,11 @@ impl Discovery {
             self.log_foreign(&plan.foreign);
             let kept = plan.kept;
             self.gauges.set_pods(&found, plan.kept);
-            let unregister = plan.unregister.iter().map(WorkerRemoval::of).collect();
+            let unregister = plan
+                .unregister
+                .iter()
+                .map(WorkerRemoval::from_definition)
+                .collect();
             let register = plan.register;
             let result = self
                 .reconciler
@@ -378,21 +385,21 @@ impl Discovery {
 /// Returns the facts reported by the engines of the discovered workers in `known`, and of the
 /// node's candidates.
 fn known_facts(node: &Node, known: &[KnownWorker]) -> KnownFacts {
-    let told = |worker: &WorkerDefinition| {
+    let reported = |worker: &WorkerDefinition| {
         let report = node.reports().get(&worker.spec.id)?;
-        Some(EngineFacts::of_description(
+        Some(EngineFacts::from_description(
             report.description.as_deref()?,
             &worker.engine_address()?,
         ))
     };
     let mut facts = KnownFacts::new();
     for candidate in node.reports().candidates().values() {
-        facts.extend(told(candidate).map(|told| (candidate.spec.id.to_string(), told)));
+        facts.extend(reported(candidate).map(|reported| (candidate.spec.id.to_string(), reported)));
     }
     for worker in known.iter().filter(|worker| worker.is_discovered) {
         let worker = &worker.definition;
-        let told = told(worker).or_else(|| EngineFacts::of_worker(worker));
-        facts.extend(told.map(|told| (worker.spec.id.to_string(), told)));
+        let reported = reported(worker).or_else(|| EngineFacts::from_worker(worker));
+        facts.extend(reported.map(|reported| (worker.spec.id.to_string(), reported)));
     }
     facts
 }

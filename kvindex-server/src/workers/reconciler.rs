@@ -48,7 +48,7 @@ pub(crate) struct WorkerRemoval {
 }
 
 impl WorkerRemoval {
-    pub(crate) fn of(definition: &WorkerDefinition) -> Self {
+    pub(crate) fn from_definition(definition: &WorkerDefinition) -> Self {
         Self {
             worker: definition.spec.id.clone(),
             endpoints: definition
@@ -198,19 +198,21 @@ impl Reconciler {
 /// new pod or address counts as a new registration, and is not checked.
 fn refused_ranks(node: &Node, found: &WorkerDefinition) -> Option<String> {
     let known = node.registered_worker(&found.spec.id)?.definition;
-    let tells_ranks =
+    let reports_ranks =
         |worker: &WorkerDefinition| worker.from_engine.contains(&EngineField::Streams);
     let is_same_engine = match &found.spec.pod {
         Some(pod) => known.spec.pod.as_ref() == Some(pod),
         None => {
-            known.spec.address == found.spec.address && tells_ranks(&known) && tells_ranks(found)
+            known.spec.address == found.spec.address
+                && reports_ranks(&known)
+                && reports_ranks(found)
         }
     };
     if !is_same_engine {
         return None;
     }
     known
-        .check_told_ranks(found)
+        .check_reported_ranks(found)
         .err()
         .map(|error| error.to_string())
 }
@@ -223,19 +225,19 @@ struct FailedShards<'a> {
 }
 
 impl FailedShards<'_> {
-    fn shard_of(&self, worker: &WorkerId) -> Option<ShardId> {
-        Some(self.cluster.replica()?.shard_of(worker))
+    fn worker_shard(&self, worker: &WorkerId) -> Option<ShardId> {
+        Some(self.cluster.replica()?.worker_shard(worker))
     }
 
     fn has(&self, worker: &WorkerId) -> bool {
-        self.shards.lock().contains(&self.shard_of(worker))
+        self.shards.lock().contains(&self.worker_shard(worker))
     }
 
     /// Marks the worker's shard as failed, unless the error is a refusal, which affects only this
     /// worker.
     fn record_error(&self, worker: &WorkerId, error: &ClusterError) {
         if !matches!(error, ClusterError::Refused(_)) {
-            self.shards.lock().insert(self.shard_of(worker));
+            self.shards.lock().insert(self.worker_shard(worker));
         }
     }
 }
@@ -253,7 +255,9 @@ async fn unregister(
             // Wait until this node has applied the removal, because the worker limit is checked
             // locally. If the removal arrived between two checks, a later worker would take an
             // earlier one's slot. On timeout, a rejected worker is retried later.
-            let _ = cluster.barrier_of(&removal.worker, BARRIER_TIMEOUT).await;
+            let _ = cluster
+                .worker_barrier(&removal.worker, BARRIER_TIMEOUT)
+                .await;
             Ok(was_known)
         }
         Err(error) => {

@@ -194,11 +194,13 @@ impl StaticWorkers {
             CompletionError::NotDescribed { reason, .. } => Obstacle::SilentEngine(reason),
             CompletionError::Unusable(error) => Obstacle::Refused(error.to_string()),
         })?;
-        if worker.check_told_ranks(&completed).is_err() {
+        if worker.check_reported_ranks(&completed).is_err() {
             // Catch up with the log first. A rank count this high is checked against the registered
             // one, which a node that just started may not know yet.
             let cluster = self.reconciler.cluster();
-            let caught_up = cluster.barrier_of(&worker.spec.id, BARRIER_TIMEOUT).await;
+            let caught_up = cluster
+                .worker_barrier(&worker.spec.id, BARRIER_TIMEOUT)
+                .await;
             caught_up.map_err(|error| Obstacle::Refused(error.to_string()))?;
         }
         Ok(completed)
@@ -352,5 +354,8 @@ impl StaticWorkers {
 }
 
 fn removal_entry(definition: &WorkerDefinition) -> (WorkerId, WorkerRemoval) {
-    (definition.spec.id.clone(), WorkerRemoval::of(definition))
+    (
+        definition.spec.id.clone(),
+        WorkerRemoval::from_definition(definition),
+    )
 }

@@ -204,7 +204,7 @@ async fn resubscribing_keeps_a_generation_without_batches() {
         }
     };
     let replica = server.running.cluster().replica().unwrap();
-    let shard = replica.shard_of(restarted.worker());
+    let shard = replica.worker_shard(restarted.worker());
     let commands = [kvindex_core::replication::ShardCommand::Index(restarted)];
     replica
         .propose_as_leader(shard, replica.encode(&commands).unwrap(), wait::TIMEOUT)

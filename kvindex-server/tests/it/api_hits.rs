@@ -52,7 +52,7 @@ async fn every_request_counts_once_and_a_persons_query_never() {
         )
     });
     assert_eq!(
-        Vec::from_iter(groups),
+        groups.into_iter().collect::<Vec<_>>(),
         [
             ("matched", "", 1, 32),
             ("estimated", "partial_prompt", 1, 68),
@@ -112,7 +112,7 @@ async fn replayed_blocks_from_before_the_registration_are_matched_but_not_counte
 
     let request = wait::until("the node requests a replay", async || replay.take_request()).await;
     let old_batch = Batch::of(&[Event::stored(&[7], &tokens(16))]);
-    let new_tokens = Vec::from_iter(100..116);
+    let new_tokens: Vec<_> = (100..116).collect();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_millis(1);
     let new_batch = Batch {
         timestamp: now.as_secs_f64(),
@@ -217,5 +217,5 @@ async fn loss_counts_only_for_its_tenant_and_only_if_it_is_valid() {
     let answer = server.query.clone().hits(v1::HitsRequest::default()).await;
     let models = answer.unwrap().into_inner().models;
     let lost = |hits: &v1::ModelHits| hits.losses.iter().map(|loss| loss.tokens).sum::<u64>();
-    assert_eq!(Vec::from_iter(models.iter().map(lost)), [900, 0]);
+    assert_eq!(models.iter().map(lost).collect::<Vec<_>>(), [900, 0]);
 }

@@ -257,7 +257,7 @@ async fn filters_narrow_the_answer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_with_one_system_prompt_share_one_length() {
     let mut server = two_workers().await;
-    let crowd = Vec::from_iter((0..100).map(|number| format!("c{number:02}")));
+    let crowd: Vec<_> = (0..100).map(|number| format!("c{number:02}")).collect();
     for id in &crowd {
         server.register(id).await;
         server
@@ -305,7 +305,7 @@ async fn workers_with_one_system_prompt_share_one_length() {
         (16, 16, "live", "b".to_owned()),
         (0, 0, "pending", "silent".to_owned()),
     ];
-    assert_eq!(Vec::from_iter(found), expected);
+    assert_eq!(found.into_iter().collect::<Vec<_>>(), expected);
     assert!(
         short.lengths[1]
             .streams()

@@ -216,10 +216,13 @@ async fn embedded_images_become_items_or_the_estimate_names_the_cause() {
     let (_, response) = tokenize_parts("served", json!([text, image])).await;
     assert_eq!(response["prompt"]["items"], json!([]));
     let estimate = response["estimate"].as_str().unwrap();
-    assert!(estimate.contains("does not tell the hashes"), "{estimate}");
+    assert!(
+        estimate.contains("does not report the hashes"),
+        "{estimate}"
+    );
     let (status, error) = tokenize_parts("served", json!([image])).await;
     assert!(
-        status == 400 && error.to_string().contains("does not tell the hashes"),
+        status == 400 && error.to_string().contains("does not report the hashes"),
         "{error}"
     );
 

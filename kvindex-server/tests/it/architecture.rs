@@ -26,7 +26,7 @@ fn product_sources() -> Vec<PathBuf> {
     let crates = folders_in(root())
         .filter(is_product)
         .chain(folders_in(root().join("crates")));
-    let sources = Vec::from_iter(crates.map(|folder| folder.join("src")));
+    let sources: Vec<_> = crates.map(|folder| folder.join("src")).collect();
     assert!(sources.len() >= 14, "{sources:?}");
     sources
 }
@@ -288,7 +288,7 @@ fn modules_of_the_core_import_in_one_direction() {
         let parent = format!("crate::{}", folder.replace('/', "::"));
         let mut imports = Imports::new();
         read_imports(&source.join(folder), &parent, 0, None, &mut imports);
-        let modules = BTreeSet::from_iter(imports.keys().cloned());
+        let modules: BTreeSet<_> = imports.keys().cloned().collect();
         imports
             .values_mut()
             .for_each(|others| others.retain(|name| modules.contains(name)));

@@ -157,7 +157,10 @@ async fn server_with_some_of_the_ranks_gets_its_own_rank_headers() {
     );
     server.register_as(by_address(&engine)).await;
     let ranks = listed(&mut server).await.ranks;
-    let headers = Vec::from_iter(ranks.iter().map(|rank| (rank.dp_rank, rank.rank_header)));
+    let headers: Vec<_> = ranks
+        .iter()
+        .map(|rank| (rank.dp_rank, rank.rank_header))
+        .collect();
     assert_eq!(headers, [(2, Some(0)), (3, Some(1))]);
 }
 
@@ -248,12 +251,11 @@ async fn engine_without_events_has_all_its_ranks() {
     let mut server = TestNode::start().await;
     server.register_as(by_address(&engine)).await;
     let worker = listed(&mut server).await;
-    let headers = Vec::from_iter(
-        worker
-            .ranks
-            .iter()
-            .map(|rank| (rank.dp_rank, rank.rank_header)),
-    );
+    let headers: Vec<_> = worker
+        .ranks
+        .iter()
+        .map(|rank| (rank.dp_rank, rank.rank_header))
+        .collect();
     assert_eq!(headers, [(2, Some(0)), (3, Some(1))]);
     assert!(worker.streams.is_empty());
 }
@@ -267,7 +269,10 @@ async fn endpoint_that_two_engines_tell_is_followed_only_where_it_is_stated() {
         let mut workers = server.running.node().registered_workers().into_iter();
         let worker = workers.find(|worker| worker.definition.spec.id.as_str() == id);
         let streams = worker.unwrap().definition.streams;
-        Vec::from_iter(streams.into_iter().map(|stream| stream.endpoint))
+        streams
+            .into_iter()
+            .map(|stream| stream.endpoint)
+            .collect::<Vec<_>>()
     };
     let stating = |engine: &ScriptedEngine, port: u16| v1::RegisterRequest {
         streams: vec![v1::StreamSource {

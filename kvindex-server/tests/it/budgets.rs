@@ -58,7 +58,7 @@ async fn engine_needs_a_new_registration_for_more_than_64_ranks() {
     node.register_as(by_address(&engine)).await;
 
     tell_ranks(&engine, 65);
-    wait_for_problem(&node, "the engine tells 65 ranks").await;
+    wait_for_problem(&node, "the engine reports 65 ranks").await;
     assert_eq!(stream_count(&node), 1);
 
     node.ingest.register(by_address(&engine)).await.unwrap();
@@ -91,7 +91,7 @@ async fn reload_of_the_configuration_is_no_new_registration() {
         .workers
         .push(other.check(GapPolicy::Purge).unwrap());
     node.running.live_config().apply(&reloaded, &[]);
-    wait_for_problem(&node, "the engine tells 65 ranks").await;
+    wait_for_problem(&node, "the engine reports 65 ranks").await;
     crate::static_workers::until_waiting(&node, "enter", 1).await;
     assert_eq!(stream_count(&node), 1);
 }
@@ -138,7 +138,7 @@ async fn simultaneous_registrations_at_all_nodes_stay_within_the_limit() {
     rig.base.cluster.heartbeat = std::time::Duration::from_millis(500);
     rig.start_all().await;
     rig.wait_ready().await;
-    let descriptors = DescriptorBudget::of(&rig.config(0)).streams;
+    let descriptors = DescriptorBudget::from_config(&rig.config(0)).streams;
     // Two workers fit into nine tenths of the descriptors, and three do not.
     let ranks = u32::try_from(descriptors / 8 * 2 / 5).unwrap();
 

@@ -95,7 +95,7 @@ async fn stopping_a_leader_loses_no_batches() {
         .cluster()
         .replica()
         .unwrap()
-        .shard_of(worker);
+        .worker_shard(worker);
     let leader = rig.wait_leader(usize::from(shard.0)).await;
     tokio::join!(play(&publisher, last.pos), rig.stop(leader));
     let left = rig.running_slots();
@@ -157,7 +157,7 @@ fn views(rig: &TestCluster, publisher: &Publisher) -> (usize, Vec<(usize, Ingest
     let (slot, first) = &views[0];
     let replica = rig.running(*slot).cluster().replica().unwrap();
     (
-        usize::from(replica.shard_of(&first.streams[0].worker).0),
+        usize::from(replica.worker_shard(&first.streams[0].worker).0),
         views,
     )
 }

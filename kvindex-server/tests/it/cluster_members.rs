@@ -69,7 +69,7 @@ async fn assert_writable(rig: &mut TestCluster, through: usize) {
     let mut by_shard = BTreeMap::new();
     for number in 0..50 {
         let name = format!("probe-{}-{number}", rig.id(through));
-        by_shard.insert(replica.shard_of(&WorkerId::new(&*name).unwrap()), name);
+        by_shard.insert(replica.worker_shard(&WorkerId::new(&*name).unwrap()), name);
     }
     assert_eq!(by_shard.len(), usize::from(replica.identity().shards));
     for name in by_shard.into_values() {

@@ -56,8 +56,7 @@ async fn each_block_counts_on_its_fastest_tier_in_every_form_of_a_query() {
     let hashes = tokens
         .chunks(BLOCK_SIZE)
         .map(|block| hasher.local(block, &[]).0);
-    let by_hash =
-        json!({"model": "qwen", "block_size": BLOCK_SIZE, "block_hashes": Vec::from_iter(hashes)});
+    let by_hash = json!({"model": "qwen", "block_size": BLOCK_SIZE, "block_hashes": hashes.into_iter().collect::<Vec<_>>()});
     for (path, body) in [("/query", query(&tokens)), ("/query_by_hash", by_hash)] {
         assert_eq!(server.post(path, &body).await, (200, expected.clone()));
         let request = server

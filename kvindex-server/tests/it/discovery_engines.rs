@@ -348,7 +348,7 @@ async fn engine_in_a_pod_cannot_raise_its_ranks_above_64() {
     let worker = wait::until("the worker has the problem", async || {
         let worker = workers(&mut server, 1).await.remove("hidden").unwrap();
         wait::satisfies(worker, |worker| {
-            format!("{:?}", worker.problems).contains("tells 65 ranks")
+            format!("{:?}", worker.problems).contains("reports 65 ranks")
         })
     })
     .await;

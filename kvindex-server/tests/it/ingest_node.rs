@@ -139,7 +139,7 @@ impl IngestNode {
                 return Ok(());
             }
             let engines = 0..self.streams.len();
-            Err(Vec::from_iter(engines.map(|engine| self.trust(engine))))
+            Err(engines.map(|engine| self.trust(engine)).collect::<Vec<_>>())
         });
     }
 

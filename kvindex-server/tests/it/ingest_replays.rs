@@ -46,7 +46,7 @@ fn endless_replay_of_one_batch_is_cancelled() {
     repeat_until_live_at(1001);
     let view = rig.view(0);
     assert_eq!(view.generation, 0);
-    assert_eq!(view.lost(), Vec::from_iter(1..1000));
+    assert_eq!(view.lost(), (1..1000).collect::<Vec<_>>());
     assert_eq!(view.applied(), 2);
 }
 

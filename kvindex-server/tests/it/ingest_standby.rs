@@ -166,7 +166,11 @@ impl Fleet {
             if condition(self) {
                 Ok(())
             } else {
-                Err(Vec::from_iter(self.services.iter().map(Handle::statuses)))
+                Err(self
+                    .services
+                    .iter()
+                    .map(Handle::statuses)
+                    .collect::<Vec<_>>())
             }
         });
     }

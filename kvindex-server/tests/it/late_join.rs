@@ -91,7 +91,7 @@ async fn queries_at_a_follower_recover_the_prefix_on_every_node() {
         })
         .await;
     let replica = cluster.running(0).cluster().replica().unwrap();
-    let shard = replica.shard_of(&WorkerId::new("a").unwrap());
+    let shard = replica.worker_shard(&WorkerId::new("a").unwrap());
     let follower = (cluster.wait_leader(usize::from(shard.0)).await + 1) % 3;
 
     let mut engine = BusyEngine::with_seed(None);

@@ -66,7 +66,7 @@ impl Peer {
 
     /// Announces the first `tokens` of the prompt on a medium.
     fn store(&self, tokens: u32, medium: &str) {
-        let hashes = Vec::from_iter(1..=u64::from(tokens / BLOCK_TOKENS));
+        let hashes: Vec<_> = (1..=u64::from(tokens / BLOCK_TOKENS)).collect();
         let stored = Event::stored(&hashes, &prompt()[..tokens as usize]);
         self.engine.events().publish(&[stored.on(medium)]);
     }
@@ -81,12 +81,15 @@ impl Peer {
         let requests = self.engine.requests_to(COMPLETIONS);
         let port =
             |body: Value| body["kv_transfer_params"]["remote_kv_source"]["remote_port"].as_u64();
-        Vec::from_iter(requests.iter().map(|request| port(request.json()).unwrap()))
+        requests
+            .iter()
+            .map(|request| port(request.json()).unwrap())
+            .collect::<Vec<_>>()
     }
 }
 
 fn prompt() -> Vec<u32> {
-    Vec::from_iter(1..=PROMPT_TOKENS)
+    (1..=PROMPT_TOKENS).collect::<Vec<_>>()
 }
 
 /// Returns a request for the prompt that accepts pulls, and that only this engine may serve.
@@ -118,7 +121,7 @@ fn in_words(response: &Value) -> String {
         }
     };
     let steps = response["plan"].as_array().into_iter().flatten();
-    Vec::from_iter(steps.map(words)).join(", ")
+    steps.map(words).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the response to a request, which is cancelled at once, so that the scheduler learns
@@ -280,7 +283,9 @@ async fn engine_that_is_listed_by_name_is_a_source_at_its_ip_address() {
 async fn prefix_of_an_adapter_is_not_pulled() {
     let node = TestNode::start().await;
     let [source, _puller] = start_pair(&node, 1).await;
-    let hashes = Vec::from_iter((1..=u64::from(PROMPT_TOKENS / BLOCK_TOKENS)).map(|n| n << 32));
+    let hashes: Vec<_> = (1..=u64::from(PROMPT_TOKENS / BLOCK_TOKENS))
+        .map(|n| n << 32)
+        .collect();
     let stored = Event::stored(&hashes, &prompt()).with_adapter("sql");
     source
         .engine
@@ -490,11 +495,10 @@ async fn report_with_an_impossible_plan_is_refused() {
         &["serve"; 4],
         &[""],
     ] {
-        let plan = Vec::from_iter(
-            kinds
-                .iter()
-                .map(|kind| json!({"kind": kind, "worker_id": "a"})),
-        );
+        let plan: Vec<_> = kinds
+            .iter()
+            .map(|kind| json!({"kind": kind, "worker_id": "a"}))
+            .collect();
         let reservation = json!({"request_id": 1, "model": "m", "plan": plan});
         let status = report(&node, json!({"request": reservation, "state": "sent"})).await;
         assert!((400..500).contains(&status), "{kinds:?}: {status}");

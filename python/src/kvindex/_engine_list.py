@@ -18,7 +18,7 @@ class _Content:
 
     sets: list[schedule_pb2.CandidateSet]
     positions: dict[str, list[int]]
-    #: The nodes' name for `sets`; empty until a node has told it.
+    #: The nodes' name for `sets`; empty until a node has reported it.
     candidates_id: str = ""
 
 

@@ -27,7 +27,7 @@ _DEFAULT_QUEUE_TIMEOUT_MS = 30_000
 _MAX_MS = 2**32 - 1
 #: A `Schedule` call may take this share of the time that an engine needs for the whole prompt.
 _PREFILL_SHARE = 0.25
-#: Applies until a node has told the model's speed. It is that of a small model, so it gives short timeouts.
+#: Applies until a node has reported the model's speed. It is that of a small model, so it gives short timeouts.
 _ASSUMED_PREFILL_TOKENS_PER_S = 20_000
 #: Number of nodes that a batch of reports is offered to.
 _ATTEMPTS = 2

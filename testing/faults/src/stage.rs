@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use kvindex_client::v1;
 use kvindex_core::WorkerId;
-use kvindex_core::internal::replication::shard_of;
+use kvindex_core::internal::replication::worker_shard;
 use kvindex_emulator::recording::Checkpoint;
 use kvindex_faults::cluster::{Channel, Cluster, Options};
 use kvindex_faults::progress;
@@ -154,7 +154,7 @@ impl Harness {
             let ids = engines
                 .iter()
                 .filter_map(|engine| WorkerId::new(engine.name.as_str()).ok());
-            ids.filter(|id| led.contains(&u32::from(shard_of(id, shards).0)))
+            ids.filter(|id| led.contains(&u32::from(worker_shard(id, shards).0)))
                 .count()
         };
         Ok(leaders.iter().map(of).collect())

@@ -53,7 +53,10 @@ pub(crate) async fn compare(
             count(header, checkpoint, &question, answer.as_ref(), &mut tally);
         }
     }
-    Ok(Verdict::of(&tally, Baseline::of(&header.case)))
+    Ok(Verdict::from_tally(
+        &tally,
+        Baseline::for_case(&header.case),
+    ))
 }
 
 /// Retries queries that an overloaded node rejects.

@@ -19,15 +19,15 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// Maintains the endpoint slices of all Services that select pods.
 pub(crate) async fn run(world: Arc<World>) {
-    let mut told = world.store.lock().told.subscribe();
+    let mut reported = world.store.lock().reported.subscribe();
     loop {
         {
             let mut store = world.store.lock();
             let wanted = wanted(&store);
             reconcile(&mut store, wanted);
         }
-        told.mark_unchanged();
-        if told.changed().await.is_err() {
+        reported.mark_unchanged();
+        if reported.changed().await.is_err() {
             return;
         }
         tokio::time::sleep(DEBOUNCE).await;

@@ -47,7 +47,7 @@ async fn main() -> anyhow::Result<()> {
         fake.address()
     );
     println!("export KUBECONFIG={}", kubeconfig.display());
-    let mut told = String::new();
+    let mut reported = String::new();
     loop {
         tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(()),
@@ -57,16 +57,16 @@ async fn main() -> anyhow::Result<()> {
             Ok(manifest) if manifest != served => {
                 fake.apply(&manifest, &served);
                 served = manifest;
-                told.clear();
+                reported.clear();
                 println!("serving {} objects", served.len());
             }
             Ok(_) => {}
             Err(error) => {
                 // The file may be half saved: keep serving the last valid version.
                 let message = format!("{error:#}");
-                if message != told {
+                if message != reported {
                     eprintln!("{message}; still serving the previous version");
-                    told = message;
+                    reported = message;
                 }
             }
         }

@@ -25,7 +25,7 @@ pub(crate) struct Store {
     /// The remaining items of paged lists, by continue token.
     pub(crate) pages: HashMap<String, Page>,
     /// Notifies watches of the current version.
-    pub(crate) told: watch::Sender<u64>,
+    pub(crate) reported: watch::Sender<u64>,
 }
 
 /// One change.
@@ -65,7 +65,7 @@ impl Store {
             compacted: 1000,
             nodes: BTreeSet::from([NODE.to_owned()]),
             pages: HashMap::new(),
-            told: watch::channel(1000).0,
+            reported: watch::channel(1000).0,
         }
     }
 
@@ -238,7 +238,7 @@ impl Store {
                 self.compacted = change.version;
             }
         }
-        self.told.send_replace(self.version);
+        self.reported.send_replace(self.version);
     }
 }
 

@@ -103,7 +103,7 @@ pub(crate) fn watch(
 impl Watch {
     async fn run(mut self, first: Vec<Bytes>, timeout: Duration) {
         let mut blows = self.world.blows.subscribe();
-        let mut told = self.world.store.lock().told.subscribe();
+        let mut reported = self.world.store.lock().reported.subscribe();
         let end = Instant::now() + timeout;
         let every = self.world.faults.lock().bookmark_every;
         let mut due = interval_at(Instant::now() + every, every);
@@ -117,7 +117,7 @@ impl Watch {
                 return;
             }
             tokio::select! {
-                changed = told.changed() => if changed.is_err() { return },
+                changed = reported.changed() => if changed.is_err() { return },
                 () = sleep_until(end) => {
                     // A final bookmark, so that the next watch can start from a recent version.
                     if self.bookmarks {

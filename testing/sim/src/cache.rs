@@ -104,7 +104,9 @@ impl Cache {
 
     fn request(&mut self, path: &[u8], events: &mut Vec<KvEvent>) {
         let path = &path[..path.len().min(self.capacity)];
-        let blocks = Vec::from_iter((1..=path.len()).map(|len| self.engine_hash(&path[..len]).0));
+        let blocks: Vec<_> = (1..=path.len())
+            .map(|len| self.engine_hash(&path[..len]).0)
+            .collect();
         let hit = self.eviction.prefix(&blocks);
         let mut gone = Vec::new();
         for evicted in self

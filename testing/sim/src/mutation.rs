@@ -63,7 +63,10 @@ impl Mutation {
 }
 
 fn unknown_mutation(text: &str) -> String {
-    let names = Vec::from_iter(Mutation::VARIANTS.iter().map(|mutation| mutation.name()));
+    let names: Vec<_> = Mutation::VARIANTS
+        .iter()
+        .map(|mutation| mutation.name())
+        .collect();
     format!(
         "unknown mutation \"{text}\", must be one of {}",
         names.join(", ")

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kvindex_core::StreamId;
 use kvindex_core::internal::replication::encode;
 use kvindex_core::replication::{
-    Entry, LogPosition, Piece, ShardId, StateMachine, StreamRange, Version,
+    Entry, LogPosition, MachineError, Piece, ShardId, StateMachine, StreamRange, Version,
 };
 use kvindex_server::cluster::{self, NodeStateMachine};
 use kvindex_server::node::Node;
@@ -163,7 +163,7 @@ impl cluster::ApplyObserver for RecorderAdapter {
 }
 
 impl StateMachine for RecordedMachine {
-    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, String> {
+    fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, MachineError> {
         let bytes = encode(entry.version, &entry.commands).map_err(|error| error.to_string())?;
         let recorded = entry.commands.clone();
         let answer = self.machine.apply(shard, at, entry)?;
@@ -214,7 +214,12 @@ impl StateMachine for RecordedMachine {
         self.machine.prepare_import(piece);
     }
 
-    fn import(&self, shard: ShardId, streams: &StreamRange, piece: &Bytes) -> Result<(), String> {
+    fn import(
+        &self,
+        shard: ShardId,
+        streams: &StreamRange,
+        piece: &Bytes,
+    ) -> Result<(), MachineError> {
         let mut piece = piece.clone();
         if self.recorder.mutation == Mutation::KeepOnImport {
             // The first line lists the workers, the rest has their blocks.
@@ -229,7 +234,7 @@ impl StateMachine for RecordedMachine {
         at: LogPosition,
         entry: Entry,
         last: &StreamId,
-    ) -> Result<(), String> {
+    ) -> Result<(), MachineError> {
         self.machine.replay(shard, at, entry, last)
     }
 

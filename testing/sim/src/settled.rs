@@ -1,7 +1,7 @@
 //! Checks whether the cluster is complete (all members run and are listed) and idle (all replicas
 //! have applied the same entries and every stream matches its engine).
 
-use kvindex_core::internal::replication::shard_of;
+use kvindex_core::internal::replication::worker_shard;
 use kvindex_core::replication::{NodeId, ShardId};
 use std::collections::BTreeMap;
 
@@ -119,7 +119,7 @@ impl World {
             }
             let mut engines = self.engines.iter();
             let behind = engines.find(|engine| {
-                shard_of(&engine.plan.stream.worker, self.plan.shards) == shard
+                worker_shard(&engine.plan.stream.worker, self.plan.shards) == shard
                     && !running.matches_engine(&self.checker, &engine.plan, &engine.current_state())
             });
             if let Some(engine) = behind {

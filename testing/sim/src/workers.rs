@@ -3,7 +3,7 @@
 //! path as any worker change.
 
 use kvindex_core::command::GapPolicy;
-use kvindex_core::internal::replication::shard_of;
+use kvindex_core::internal::replication::worker_shard;
 use kvindex_core::replication::ShardId;
 use kvindex_core::{StreamId, WorkerId, WorkerSpec};
 use kvindex_engines::EngineDescription;
@@ -86,7 +86,7 @@ fn without_streams(spec: WorkerSpec) -> WorkerDefinition {
 #[must_use]
 pub(crate) fn register_id(shard: ShardId, register: u64, shards: u16) -> Option<WorkerId> {
     let names = (0..u64::MAX).filter_map(|number| WorkerId::new(format!("register-{number}")).ok());
-    let mut here = names.filter(|worker| shard_of(worker, shards) == shard);
+    let mut here = names.filter(|worker| worker_shard(worker, shards) == shard);
     here.nth(usize::try_from(register).ok()?)
 }
 

@@ -387,7 +387,7 @@ impl World {
         if self.checker.violation().is_none() {
             for running in self.members() {
                 if let Err(reason) = running.server.index().internal().check_invariants() {
-                    self.checker.fail("consistent index", reason);
+                    self.checker.fail("consistent index", reason.to_string());
                 }
                 running
                     .recorder

@@ -57,7 +57,7 @@ impl Baseline {
     }
 
     fn forward(&mut self, network: &mut Network<'_>, order: usize, tried: Option<usize>) {
-        let mut engines = Vec::from_iter(0..self.requests.len());
+        let mut engines: Vec<_> = (0..self.requests.len()).collect();
         engines.retain(|engine| self.is_reachable[*engine] && Some(*engine) != tried);
         let is_in_service = |engine: &usize| self.outliers[*engine].ejected_until_s <= network.now;
         // Envoy's panic mode: ejected engines are better than none.

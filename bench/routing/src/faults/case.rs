@@ -366,7 +366,7 @@ impl Case {
 
     /// Returns one engine, two, or half of them, but never all.
     fn some_engines(&self, dice: &mut Dice) -> Vec<usize> {
-        let mut engines = Vec::from_iter(0..self.engine_count());
+        let mut engines: Vec<_> = (0..self.engine_count()).collect();
         dice.shuffle(&mut engines);
         let count = dice.one_of(&[1, 1, 2, engines.len() / 2]);
         engines.truncate(count.min(engines.len() - 1));
@@ -427,7 +427,7 @@ impl Case {
     /// Gives some engines a limit below their share of the mean open requests, or all a limit above
     /// it.
     fn add_limits(&mut self, open_requests: f64, dice: &mut Dice) {
-        let mut engines = Vec::from_iter(0..self.engine_count());
+        let mut engines: Vec<_> = (0..self.engine_count()).collect();
         let mut factor = dice.uniform(1.0..2.0);
         if dice.chance(0.5) {
             engines = self.some_engines(dice);

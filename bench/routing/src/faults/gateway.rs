@@ -1,4 +1,4 @@
-//! One router with its node: [`Admission`] accepts a request, the scheduler places it, and
+//! One router with its node: [`LoadShedder`] accepts a request, the scheduler places it, and
 //! [`Breakers`] decides the rest.
 //!
 //! The index is exact and has no lag. Only a first attempt may wait in the scheduler's queue.
@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use kvindex_emulator::model::Stages;
 use kvindex_resilience::{
-    Action, Admission, Attempt, AttemptWork, Blame, Breakers, Charge, Condition, EngineKey,
-    Failure, GroupId, Hang, History, MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT,
+    Action, Attempt, AttemptWork, Blame, Breakers, Charge, Condition, EngineKey, Failure, GroupId,
+    Hang, History, LoadShedder, MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT,
     Presence, Probe, ResponseForm, RetryTargets, Rules, Verdict,
 };
 use kvindex_scheduler::{
@@ -100,7 +100,7 @@ struct Watch {
 
 pub(super) struct Gateway {
     omission: Option<Omission>,
-    admission: Admission,
+    shedder: LoadShedder,
     breakers: Breakers,
     scheduler: Scheduler,
     candidates: Arc<Candidates>,
@@ -143,7 +143,7 @@ impl Gateway {
         }
         Self {
             omission,
-            admission: Admission::new(network.case.memory_bytes),
+            shedder: LoadShedder::new(network.case.memory_bytes),
             breakers,
             scheduler,
             candidates: Arc::new(candidates.into_iter().collect()),
@@ -289,7 +289,7 @@ impl Gateway {
             .remove(&order)
             .expect("the request is accepted");
         self.breakers.finish(network.time(), accepted.history);
-        self.admission.release(accepted.charge);
+        self.shedder.release(accepted.charge);
         network.answer(order, answer);
     }
 
@@ -327,7 +327,7 @@ impl Gateway {
     /// Ends the oldest requests until the accepted ones fit. Only [`Omission::RefusalOnArrival`]
     /// does that.
     fn make_room(&mut self, network: &mut Network<'_>) {
-        while self.admission.accepted_bytes() > network.case.memory_bytes
+        while self.shedder.accepted_bytes() > network.case.memory_bytes
             && let Some(order) = self.accepted.keys().next().copied()
         {
             if let Some(call) = self.call_of(order) {
@@ -349,7 +349,7 @@ impl Gateway {
 
     fn leave(&mut self, network: &mut Network<'_>, engine: usize, hang: Hang) {
         let judge = |(order, sent): (usize, &Sent)| (order, sent.call, hang.verdict(&sent.open));
-        for (order, call, verdict) in Vec::from_iter(self.sent_to(engine).map(judge)) {
+        for (order, call, verdict) in self.sent_to(engine).map(judge).collect::<Vec<_>>() {
             let ends = match verdict {
                 Verdict::Stay => false,
                 Verdict::Leave => self.retry_targets(order, Failure::Left).is_some(),
@@ -425,12 +425,12 @@ impl Balancer for Gateway {
         let placed = &network.case.orders[order];
         let flow = FlowId(placed.request.client.flow);
         let refuses = self.omission != Some(Omission::RefusalOnArrival);
-        if refuses && self.admission.check(flow, placed.bytes()).is_err() {
+        if refuses && self.shedder.check(flow, placed.bytes()).is_err() {
             return network.answer(order, Answer::Failed);
         }
         let case = network.case;
-        let charge = self.admission.charge(flow, placed.bytes());
-        let is_memory_short = self.admission.accepted_bytes() > case.memory_bytes / 2;
+        let charge = self.shedder.charge(flow, placed.bytes());
+        let is_memory_short = self.shedder.accepted_bytes() > case.memory_bytes / 2;
         let queue_timeout = if is_memory_short && !case.has_admission {
             Duration::ZERO
         } else if case.has_priorities && !placed.is_interactive() {
@@ -521,9 +521,11 @@ impl Balancer for Gateway {
                 network.close(call);
                 self.end_probe(now, engine, Probe::TimedOut);
             }
-            open.push(Vec::from_iter(
-                self.sent_to(engine).map(|(_, sent)| sent.open),
-            ));
+            open.push(
+                self.sent_to(engine)
+                    .map(|(_, sent)| sent.open)
+                    .collect::<Vec<_>>(),
+            );
         }
         let shows_work = |engine: usize| {
             let is_idle = network
@@ -542,7 +544,7 @@ impl Balancer for Gateway {
             },
             open: &open[engine],
         };
-        let observations = Vec::from_iter((0..self.keys.len()).map(observe));
+        let observations: Vec<_> = (0..self.keys.len()).map(observe).collect();
         self.breakers.tick(now, &observations);
         // The node knows which engines are down, but not which ones the gateway has ejected.
         self.scheduler.set_unwanted(&dead);
@@ -587,7 +589,7 @@ impl Balancer for Gateway {
     fn is_settled(&self) -> bool {
         let mut engines = self.candidates.engines().iter();
         self.accepted.is_empty()
-            && self.admission.accepted_bytes() == 0
+            && self.shedder.accepted_bytes() == 0
             && self.breakers.is_settled()
             && self.scheduler.queue_load().requests == 0
             && engines.all(|engine| self.scheduler.load(engine).requests == 0)

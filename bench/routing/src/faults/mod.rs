@@ -112,7 +112,13 @@ fn run(mut balancer: impl Balancer, mut network: Network<'_>) -> Tally {
         }
         if ticks.has_fired(network.now) {
             let is_late = |order: &usize| orders[*order].deadline_s() <= network.now;
-            for order in Vec::from_iter(network.waiting.iter().copied().filter(is_late)) {
+            for order in network
+                .waiting
+                .iter()
+                .copied()
+                .filter(is_late)
+                .collect::<Vec<_>>()
+            {
                 balancer.cancel(&mut network, order);
             }
             balancer.tick(&mut network);

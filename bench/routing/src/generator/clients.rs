@@ -91,8 +91,9 @@ impl ClientMix {
             (self.choices_share, format!("with {} choices", self.choices)),
         ];
         let present = shares.iter().filter(|(share, _)| *share > 0.0);
-        let mut parts =
-            Vec::from_iter(present.map(|(share, text)| format!("{:.0} % {text}", 100.0 * share)));
+        let mut parts: Vec<_> = present
+            .map(|(share, text)| format!("{:.0} % {text}", 100.0 * share))
+            .collect();
         if self.flows == Flows::PerConversation {
             parts.push("many flows".to_owned());
         }

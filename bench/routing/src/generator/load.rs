@@ -167,8 +167,9 @@ impl Load {
 
     /// Most sessions begin at a later turn, so that a short run has contexts of all ages.
     fn add_trace_sessions(&mut self, trace: &[Request], count: usize, dice: &mut Dice) {
-        let mut sessions =
-            Vec::from_iter(trace.chunk_by(|one, other| one.session == other.session));
+        let mut sessions: Vec<_> = trace
+            .chunk_by(|one, other| one.session == other.session)
+            .collect();
         dice.shuffle(&mut sessions);
         for turns in sessions {
             let skipped = if dice.chance(2.0 / 3.0) {
@@ -199,7 +200,9 @@ impl Load {
         while load.requests.len() < count {
             start += dice.exponential(1.0);
             let turns = writer.conversation(load.sessions.len() as u64);
-            let copies = Vec::from_iter((1..shape.group).map(|_| writer.copy_of(&turns[0])));
+            let copies: Vec<_> = (1..shape.group)
+                .map(|_| writer.copy_of(&turns[0]))
+                .collect();
             load.add_session(start, turns);
             for copy in copies {
                 load.add_session(start, [copy]);

@@ -125,7 +125,9 @@ fn add_update(scenario: &mut Scenario<'_>, grace_s: f64) {
     let mut replaced = Vec::new();
     for role in [Role::Aggregate, Role::Prefill, Role::Decode] {
         let engines = 0..scenario.fleet.len();
-        let engines = Vec::from_iter(engines.filter(|engine| scenario.fleet[*engine].role == role));
+        let engines: Vec<_> = engines
+            .filter(|engine| scenario.fleet[*engine].role == role)
+            .collect();
         // A waiting request knows only the engines of its arrival, so one of those must stay.
         if engines.len() > 1 {
             replaced.extend_from_slice(&engines[..engines.len().div_ceil(REPLACED_ONE_OF)]);

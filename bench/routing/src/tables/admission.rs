@@ -76,12 +76,14 @@ impl Trial {
         }
         let gain_in = |runs: u32| {
             // Loads that differ by 0.05 % give independent runs.
-            let scenarios = Vec::from_iter((0..runs).map(|run| {
-                let mut scenario = draft.scenario(level * (1.0 + 5e-4 * f64::from(run)));
-                scenario.conditions.report_s *= 1.0 + 0.01 * f64::from(run);
-                scenario.patience = Patience::MeasuredTime;
-                scenario
-            }));
+            let scenarios: Vec<_> = (0..runs)
+                .map(|run| {
+                    let mut scenario = draft.scenario(level * (1.0 + 5e-4 * f64::from(run)));
+                    scenario.conditions.report_s *= 1.0 + 0.01 * f64::from(run);
+                    scenario.patience = Patience::MeasuredTime;
+                    scenario
+                })
+                .collect();
             let completed =
                 |routing| mean(scenarios.iter().map(|one| one.figures(routing).completed));
             completed(Routing::Admission) / completed(Routing::Scheduler)
@@ -115,7 +117,7 @@ pub fn compare(
                 .applies_to(&draft)
                 .then(|| Trial::measure(bench, draft, pressure))
         });
-        let trials = Vec::from_iter(trials.into_iter().flatten());
+        let trials: Vec<_> = trials.into_iter().flatten().collect();
         set_spread(
             results.row("loads").set("load", pressure.name),
             trials.iter(),
@@ -188,7 +190,7 @@ pub fn agents(
 ) -> anyhow::Result<Results> {
     let trace = traces.iter().find(|trace| trace.has_sessions());
     let trace = trace.context("the agents replay a trace with sessions; name one with --traces")?;
-    let seeds = Vec::from_iter(seeds.clone());
+    let seeds: Vec<_> = seeds.clone().collect();
     let mut results = Results::default();
     for has_host_tier in [false, true] {
         let table = if has_host_tier {
@@ -230,7 +232,7 @@ pub fn agents(
 
 /// Fills a row, and returns the completed turns a second.
 fn describe_runs(row: &mut Row, runs: &[Run]) -> f64 {
-    let each = Vec::from_iter(runs.iter().map(Run::figures));
+    let each: Vec<_> = runs.iter().map(Run::figures).collect();
     let figures = Figures::mean_of(&each);
     let waits = sorted(runs.iter().flat_map(Run::measured).map(Served::wait_s));
     row.set("turns/s", figures.completed)

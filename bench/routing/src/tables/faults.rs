@@ -226,11 +226,10 @@ pub fn compare(
             .set("fault", omission.fault().name())
             .set("violations", listed(&violations_without(&trials, omission)));
     }
-    let mut contests = Vec::from_iter(
-        trials
-            .iter()
-            .flat_map(|trial| [&trial.alone, &trial.combined]),
-    );
+    let mut contests: Vec<_> = trials
+        .iter()
+        .flat_map(|trial| [&trial.alone, &trial.combined])
+        .collect();
     contests.sort_by_key(|contest| Reverse((contest.kvindex.aborted, contest.excess())));
     for contest in contests.iter().take(worst) {
         results

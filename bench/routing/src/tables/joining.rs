@@ -41,7 +41,10 @@ impl Joined {
         });
         let engines = scenario.fleet.len();
         let run = scenario.run(Routing::Scheduler);
-        let mut later = Vec::from_iter(run.measured().filter(|served| served.came_s >= joins_at_s));
+        let mut later: Vec<_> = run
+            .measured()
+            .filter(|served| served.came_s >= joins_at_s)
+            .collect();
         later.sort_by(|one, other| one.came_s.total_cmp(&other.came_s));
         let share_of = |requests: &[&Served]| {
             let own = requests

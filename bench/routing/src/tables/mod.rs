@@ -51,17 +51,18 @@ impl Bench {
         let next = AtomicUsize::new(0);
         let work = || {
             let positions = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-            Vec::from_iter(
-                positions.map_while(|position| Some((position, measure(items.get(position)?)))),
-            )
+            positions
+                .map_while(|position| Some((position, measure(items.get(position)?))))
+                .collect::<Vec<_>>()
         };
         let mut results = std::thread::scope(|scope| {
-            let threads = Vec::from_iter((0..self.threads.max(1)).map(|_| scope.spawn(work)));
-            Vec::from_iter(
-                threads
-                    .into_iter()
-                    .flat_map(|thread| thread.join().expect("a run has panicked")),
-            )
+            let threads: Vec<_> = (0..self.threads.max(1))
+                .map(|_| scope.spawn(work))
+                .collect();
+            threads
+                .into_iter()
+                .flat_map(|thread| thread.join().expect("a run has panicked"))
+                .collect::<Vec<_>>()
         });
         results.sort_by_key(|(position, _)| *position);
         results.into_iter().map(|(_, result)| result).collect()
@@ -74,7 +75,7 @@ impl Bench {
         seeds: RangeInclusive<u64>,
         measure: impl Fn(Draft) -> R + Sync,
     ) -> Vec<R> {
-        let results = self.measure_all(&Vec::from_iter(seeds), |seed| {
+        let results = self.measure_all(&seeds.into_iter().collect::<Vec<_>>(), |seed| {
             generator.draw(*seed).map(&measure)
         });
         results.into_iter().flatten().collect()
@@ -132,7 +133,9 @@ fn highest(values: impl Iterator<Item = f64>) -> f64 {
 
 /// Returns the distinct names in alphabetical order.
 fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-    Vec::from_iter(std::collections::BTreeSet::from_iter(names))
+    std::collections::BTreeSet::from_iter(names)
+        .into_iter()
+        .collect::<Vec<_>>()
 }
 
 #[cfg(test)]

@@ -90,7 +90,7 @@ pub fn compare(
         let by_seed = bench.measure_seeds(generator, seeds.clone(), |draft| {
             UnseenRun::measure(bench, &draft)
         });
-        let runs = Vec::from_iter(by_seed.into_iter().flatten());
+        let runs: Vec<_> = by_seed.into_iter().flatten().collect();
         for fleet in FLEETS {
             let row = results
                 .row("fleets")

@@ -164,10 +164,12 @@ pub fn compare(
     }
     let entries = |figures: Vec<Figures>| {
         let pairs = comparisons.iter().zip(figures);
-        Vec::from_iter(pairs.map(|(comparison, figures)| Entry {
-            comparison,
-            figures,
-        }))
+        pairs
+            .map(|(comparison, figures)| Entry {
+                comparison,
+                figures,
+            })
+            .collect::<Vec<_>>()
     };
     let mut results = Results::default();
     let scheduler = entries(
@@ -200,11 +202,10 @@ pub fn compare(
 }
 
 fn summarise(row: &mut Row, entries: &[Entry<'_>]) {
-    let ratios = Vec::from_iter(
-        entries
-            .iter()
-            .map(|entry| entry.comparison.to_best_peer(&entry.figures)),
-    );
+    let ratios: Vec<_> = entries
+        .iter()
+        .map(|entry| entry.comparison.to_best_peer(&entry.figures))
+        .collect();
     let mut set_spread = |column: &str, ratio: fn(&Ratios) -> f64| {
         let values = sorted(ratios.iter().map(ratio));
         row.set(column, quantile(&values, 0.5))
@@ -245,7 +246,7 @@ fn add_kinds(results: &mut Results, entries: &[Entry<'_>]) {
         let belongs = |entry: &Entry<'_>| {
             entry.comparison.kind == name || entry.comparison.features.contains(&name)
         };
-        let members = Vec::from_iter(entries.iter().copied().filter(belongs));
+        let members: Vec<_> = entries.iter().copied().filter(belongs).collect();
         if !members.is_empty() {
             summarise(results.row("kinds").set("scenarios", name), &members);
         }
@@ -255,7 +256,7 @@ fn add_kinds(results: &mut Results, entries: &[Entry<'_>]) {
 fn add_worst(results: &mut Results, comparisons: &[Comparison], count: usize) {
     let mut add_table = |table, ratios_of: fn(&Comparison, &Figures) -> Ratios, count| {
         let rate = |comparison| (comparison, ratios_of(comparison, &comparison.scheduler));
-        let mut rated = Vec::from_iter(comparisons.iter().map(rate));
+        let mut rated: Vec<_> = comparisons.iter().map(rate).collect();
         rated.sort_by(|one, other| other.1.worse_mean().total_cmp(&one.1.worse_mean()));
         for (comparison, ratios) in rated.into_iter().take(count) {
             results
@@ -318,7 +319,10 @@ pub fn show(bench: &Bench, generator: Generator<'_>, seed: u64) -> anyhow::Resul
             .set("hit rate, %", 100.0 * figures.hit_rate)
             .set(
                 "requests by engine",
-                Vec::from_iter((0..scenario.fleet.len()).map(requests_at)).join(" "),
+                (0..scenario.fleet.len())
+                    .map(requests_at)
+                    .collect::<Vec<_>>()
+                    .join(" "),
             );
     }
     Ok(results)

@@ -28,7 +28,7 @@ fn drafts(seeds: Range<u64>) -> impl Iterator<Item = Draft> {
 
 #[test]
 fn seeds_cover_all_kinds_of_clients_and_fleets() {
-    let drafts = Vec::from_iter(drafts(0..60));
+    let drafts: Vec<_> = drafts(0..60).collect();
     let requests = || drafts.iter().flat_map(|draft| &draft.load.requests);
     assert!(requests().any(|request| request.client.path != Path::Router));
     assert!(requests().any(|request| request.client.delivery == Delivery::Whole));
@@ -183,7 +183,7 @@ fn invariants_hold_under_faults() {
         )
     };
     let more = drafts(60..240).filter(|draft| is_noisy(Fault::of_seed(draft.seed)));
-    let trials = Vec::from_iter(drafts(0..60).chain(more).map(faults::Trial::run));
+    let trials: Vec<_> = drafts(0..60).chain(more).map(faults::Trial::run).collect();
     for fault in Fault::ALL {
         let violations = faults::violations(&trials, fault);
         assert!(violations.is_empty(), "{fault:?}: {violations:?}");
@@ -205,7 +205,7 @@ fn invariants_fail_without_a_rule() {
             .with_engines(engines);
         let seeds = (0..240).filter(|seed| Fault::of_seed(*seed) == omission.fault());
         let drafts = seeds.filter_map(|seed| generator.draw(seed));
-        let trials = Vec::from_iter(drafts.map(faults::Trial::run));
+        let trials: Vec<_> = drafts.map(faults::Trial::run).collect();
         let violations = faults::violations_without(&trials, omission);
         assert!(!violations.is_empty(), "{omission:?} is not found");
     }
@@ -214,8 +214,9 @@ fn invariants_fail_without_a_rule() {
 #[test]
 fn fleets_without_events_keep_up_with_the_peers_that_need_none() {
     let bench = Bench::default();
-    let runs =
-        Vec::from_iter(drafts(0..9).map(|draft| no_events::UnseenRun::measure(&bench, &draft)));
+    let runs: Vec<_> = drafts(0..9)
+        .map(|draft| no_events::UnseenRun::measure(&bench, &draft))
+        .collect();
     // The third fleet reports only sums of ranks, and is known to be slower in some scenarios.
     for fleet in 0..2 {
         let ratio = geometric_mean(runs.iter().map(|run| run[fleet].ratios.mean));

@@ -206,7 +206,10 @@ impl HostTier {
 
     /// Stores the blocks of the pulls that have ended. Returns the events.
     pub(super) fn end_pulls(&mut self, now: f64) -> Vec<EngineEvent> {
-        let ended = Vec::from_iter(self.pulls.extract_if(.., |pull| pull.end.at <= now));
+        let ended: Vec<_> = self
+            .pulls
+            .extract_if(.., |pull| pull.end.at <= now)
+            .collect();
         let mut events = Vec::new();
         for Pull { order, end } in ended {
             match end.result {

@@ -259,7 +259,7 @@ impl EngineModel {
             && let Some(prefill) = self.prefills.remove(position)
         {
             let stored = &prefill.sequence.job.blocks[..prefill.stored_blocks];
-            let all = self.blocks_of(&prefill.sequence);
+            let all = self.required_blocks(&prefill.sequence);
             self.cache.release(stored, all);
         }
         let key = self.answers.keys().find(|key| key.1 == number).copied();
@@ -501,7 +501,7 @@ impl EngineModel {
     /// enough memory.
     fn take_with_memory(&mut self, position: usize) -> Option<Sequence> {
         let sequence = &self.waiting[position];
-        let all = self.blocks_of(sequence);
+        let all = self.required_blocks(sequence);
         let evicted = self.cache.reserve(&sequence.job.blocks, all)?;
         self.announce_evictions(evicted);
         self.waiting.remove(position)
@@ -533,7 +533,8 @@ impl EngineModel {
 
     fn release_load(&mut self, load: &Load) {
         let held = &load.sequence.job.blocks[..load.from_blocks];
-        self.cache.release(held, self.blocks_of(&load.sequence));
+        self.cache
+            .release(held, self.required_blocks(&load.sequence));
     }
 
     fn announce_evictions(&mut self, blocks: Vec<u64>) {
@@ -568,7 +569,7 @@ impl EngineModel {
     }
 
     /// Returns the number of blocks that a request reserves when it starts.
-    fn blocks_of(&self, sequence: &Sequence) -> usize {
+    fn required_blocks(&self, sequence: &Sequence) -> usize {
         let output = match (self.spec.stages, self.spec.answer_memory) {
             (Stages::PrefillAndDecode, AnswerMemory::Reserved) => sequence.job.output,
             _ => 0,
@@ -585,7 +586,7 @@ impl EngineModel {
 
     fn release(&mut self, sequence: &Sequence) {
         self.cache
-            .release(&sequence.job.blocks, self.blocks_of(sequence));
+            .release(&sequence.job.blocks, self.required_blocks(sequence));
     }
 }
 

@@ -170,7 +170,7 @@ fn generated_tokens_grow_within_steps_that_are_simulated_together() {
     engine.end_steps();
     // A step takes 12.08 ms.
     assert_eq!(
-        Vec::from_iter(engine.generated(first_token_at + 0.125)),
+        engine.generated(first_token_at + 0.125).collect::<Vec<_>>(),
         [(7, 11)]
     );
 }

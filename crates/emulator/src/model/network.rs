@@ -50,7 +50,7 @@ struct Port {
 struct Pair([usize; 2]);
 
 impl Pair {
-    fn of(one: usize, other: usize) -> Self {
+    fn new(one: usize, other: usize) -> Self {
         Self([one.min(other), one.max(other)])
     }
 }
@@ -78,7 +78,7 @@ impl PeerNetwork {
     /// Opens a connection if there is none. Call it when a request that names a source reaches an
     /// engine.
     pub fn connect(&mut self, now: f64, engine: usize, source: usize) {
-        let pair = Pair::of(engine, source);
+        let pair = Pair::new(engine, source);
         self.close_expired(now, pair);
         let refuses = |end: &usize| {
             let port = self.ports[*end];
@@ -155,7 +155,7 @@ impl PeerNetwork {
             at,
             result: PullResult::Missed,
         };
-        let connection = self.connections.get_mut(&Pair::of(engine, order.source));
+        let connection = self.connections.get_mut(&Pair::new(engine, order.source));
         let is_usable = |connection: &&mut Connection| {
             (connection.ready_at..connection.fails_at).contains(&now)
         };

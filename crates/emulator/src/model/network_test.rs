@@ -128,7 +128,10 @@ fn host_tier_keeps_what_the_device_has_evicted_and_evicts_on_its_own() {
         _ => Vec::new(),
     });
     // The tier has 105 blocks, and the least recently used prompt loses its end.
-    assert_eq!(Vec::from_iter(evicted), Vec::from_iter((1005..1020).rev()));
+    assert_eq!(
+        evicted.into_iter().collect::<Vec<_>>(),
+        (1005..1020).rev().collect::<Vec<_>>()
+    );
 }
 
 #[test]

@@ -36,7 +36,7 @@ pub struct BaselineCounts {
 
 impl Baseline {
     /// Returns the results for a case, or `None` if `verification.txt` does not contain it.
-    pub fn of(case: &str) -> Option<Self> {
+    pub fn for_case(case: &str) -> Option<Self> {
         let find = |by: &str, clear: Option<&str>| {
             let mut entries = VERIFICATION.lines().filter_map(parse);
             entries
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn results_of_known_cases_are_found() {
-        let baseline = |case| Baseline::of(case).map(|b| (b.by_hash, b.by_tokens));
+        let baseline = |case| Baseline::for_case(case).map(|b| (b.by_hash, b.by_tokens));
         assert_eq!(
             baseline("basic"),
             Some((line(1940, 0, 0), line(1940, 2, 0)))
@@ -144,7 +144,7 @@ mod tests {
             ("offload-cpu-chunk4", 24, 28),
             ("offload-cpu-legacy", 14, 18),
         ] {
-            let baseline = Baseline::of(case);
+            let baseline = Baseline::for_case(case);
             let host = |line: Option<BaselineCounts>| {
                 line.map(|line| (line.answers, line.host_mismatches))
             };
@@ -159,7 +159,10 @@ mod tests {
                 "{case}"
             );
         }
-        assert_eq!(Baseline::of("basic").and_then(|b| b.clearing_all), None);
+        assert_eq!(
+            Baseline::for_case("basic").and_then(|b| b.clearing_all),
+            None
+        );
     }
 
     #[test]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 /// Metadata of a case.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Header {
-    /// Name of the case, the key of [`Baseline::of`](crate::recording::Baseline::of).
+    /// Name of the case, the key of [`Baseline::for_case`](crate::recording::Baseline::for_case).
     pub case: String,
     /// One-line description of the case.
     #[serde(default)]

@@ -22,7 +22,7 @@
 //!     }
 //! }
 //! assert_eq!(publisher.position(), first.pos);
-//! assert_eq!(Baseline::of("restart").and_then(|baseline| baseline.by_hash).map(|counts| counts.mismatches), Some(0));
+//! assert_eq!(Baseline::for_case("restart").and_then(|baseline| baseline.by_hash).map(|counts| counts.mismatches), Some(0));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 

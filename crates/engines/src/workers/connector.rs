@@ -48,7 +48,7 @@ impl Connector {
     /// list means unknown, and allows any connector of the other engine. Returns `None` if the
     /// lists have nothing in common, or both are empty.
     #[must_use]
-    pub fn of_pair(prefill: &[Self], decode: &[Self]) -> Option<Self> {
+    pub fn for_pair(prefill: &[Self], decode: &[Self]) -> Option<Self> {
         let allows = |list: &[Self], connector: &Self| list.is_empty() || list.contains(connector);
         prefill
             .iter()

@@ -75,7 +75,7 @@ impl WorkerDefinition {
 
     /// Returns this definition with the engine-reported fields copied from the `registered` worker,
     /// if both have the same address.
-    pub fn with_told_fields_of(&self, registered: Option<&Self>) -> Self {
+    pub fn with_reported_fields(&self, registered: Option<&Self>) -> Self {
         let mut kept = self.clone();
         let Some(registered) = registered.filter(|it| it.spec.address == self.spec.address) else {
             return kept;
@@ -100,18 +100,18 @@ impl WorkerDefinition {
         kept
     }
 
-    /// Checks that this registered definition may become `told` without a new registration.
+    /// Checks that this registered definition may become `reported` without a new registration.
     ///
     /// # Errors
-    /// Returns an error if `told` raises the number of ranks to more than 64.
-    pub fn check_told_ranks(&self, told: &Self) -> Result<(), FieldError> {
+    /// Returns an error if `reported` raises the number of ranks to more than 64.
+    pub fn check_reported_ranks(&self, reported: &Self) -> Result<(), FieldError> {
         let before = self.ranks().len();
-        let after = told.ranks().len();
+        let after = reported.ranks().len();
         if after <= before.max(MAX_SELF_RAISED_RANKS) {
             return Ok(());
         }
         let message = format!(
-            "the engine tells {after} ranks, but was registered with {before}, and may raise this only to \
+            "the engine reports {after} ranks, but was registered with {before}, and may raise this only to \
              {MAX_SELF_RAISED_RANKS}; if the number is right, register the worker again"
         );
         Err(FieldError::new("data_parallel_size", message))

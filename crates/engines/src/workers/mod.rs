@@ -313,7 +313,7 @@ impl RawWorker {
 fn check_spec(spec: &WorkerSpec, from_engine: &BTreeSet<EngineField>) -> Result<(), FieldError> {
     let mut spec = spec.clone();
     if from_engine.contains(&EngineField::Model) {
-        spec.model = "not told yet".into();
+        spec.model = "not reported yet".into();
     }
     spec.validate().map_err(|error| match &error {
         InvalidWorker::Name(name) => FieldError::new(name_field(name), error.to_string()),
@@ -390,7 +390,7 @@ impl WorkerDefinition {
 
     /// Returns true if blocks stored under this definition stay valid under `other`.
     #[must_use]
-    pub fn keeps_blocks_of(&self, other: &Self) -> bool {
+    pub fn keeps_blocks_under(&self, other: &Self) -> bool {
         let are_versions_known =
             self.spec.engine_version.is_some() && other.spec.engine_version.is_some();
         let identity = |definition: &Self| {

@@ -102,7 +102,7 @@ struct PairGroup<'a> {
 }
 
 impl<'a> PairGroup<'a> {
-    fn of(worker: &'a WorkerDefinition) -> Self {
+    fn for_worker(worker: &'a WorkerDefinition) -> Self {
         Self {
             tenant: &worker.spec.tenant,
             model: &worker.spec.model,
@@ -121,7 +121,7 @@ struct PairProfile<'a> {
 }
 
 impl<'a> PairProfile<'a> {
-    fn of(worker: &'a WorkerDefinition) -> Self {
+    fn from_worker(worker: &'a WorkerDefinition) -> Self {
         let value = |property: KvProperty| {
             let known = worker.transfer.property(property);
             known.filter(|value| *value != KvIdentity::DEFAULT)
@@ -139,7 +139,7 @@ impl<'a> PairProfile<'a> {
         if self.software != other.software {
             return Some(PairFault::OtherSoftware(partner));
         }
-        let connector = Connector::of_pair(&self.connectors, &other.connectors);
+        let connector = Connector::for_pair(&self.connectors, &other.connectors);
         if connector.is_none()
             && let Some(own) = self.connectors.first()
             && let Some(others) = other.connectors.first()
@@ -207,13 +207,13 @@ impl<'a> PairCheck<'a> {
             if !worker.is_part_of_pair() || worker.pod_terminating {
                 continue;
             }
-            let group = check.0.entry(PairGroup::of(worker)).or_default();
+            let group = check.0.entry(PairGroup::for_worker(worker)).or_default();
             let partners = if worker.role() == Role::Prefill {
                 &mut group.prefills
             } else {
                 &mut group.decodes
             };
-            let profile = PairProfile::of(worker);
+            let profile = PairProfile::from_worker(worker);
             let is_new = partners.iter().all(|known| known.profile != profile);
             if is_new && partners.len() < MAX_PROFILES {
                 let id = worker.spec.id.as_str();
@@ -226,7 +226,7 @@ impl<'a> PairCheck<'a> {
     /// Returns the first reason why a worker cannot work in a pair; `None` also for a worker
     /// without such a role.
     #[must_use]
-    pub fn fault_of(&self, worker: &'a WorkerDefinition) -> Option<PairFault> {
+    pub fn find_fault(&self, worker: &'a WorkerDefinition) -> Option<PairFault> {
         if !worker.is_part_of_pair() || worker.pod_terminating {
             return None;
         }
@@ -238,12 +238,12 @@ impl<'a> PairCheck<'a> {
         if !has_stated_connector && facts.all_connectors().is_some_and(BTreeSet::is_empty) {
             return Some(PairFault::NoConnector);
         }
-        let profile = PairProfile::of(worker);
+        let profile = PairProfile::from_worker(worker);
         let is_prefill = worker.role() == Role::Prefill;
         if is_prefill && let Some(fault) = missing_address(worker, &profile) {
             return Some(fault);
         }
-        let group = self.0.get(&PairGroup::of(worker))?;
+        let group = self.0.get(&PairGroup::for_worker(worker))?;
         let partners = if is_prefill {
             &group.decodes
         } else {
@@ -259,7 +259,7 @@ impl<'a> PairCheck<'a> {
 fn missing_address(worker: &WorkerDefinition, profile: &PairProfile<'_>) -> Option<PairFault> {
     let facts = &worker.transfer;
     match profile.connectors.first()? {
-        Connector::Mooncake if facts.told.is_some() && facts.engine_ids().is_empty() => {
+        Connector::Mooncake if facts.reported.is_some() && facts.engine_ids().is_empty() => {
             Some(PairFault::NoBootstrap(facts.bootstrap_port()))
         }
         Connector::Offloading => match worker.peer_address(DpRank(0)) {

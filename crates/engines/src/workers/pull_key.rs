@@ -63,10 +63,10 @@ pub enum NoPulls {
     #[error("the node follows no KV events of the engine")]
     NoEvents,
     /// No source knows this property, and the weights have no label.
-    #[error("the engine does not tell its {}, so its weights may differ from those of other engines", .0.name())]
+    #[error("the engine does not report its {}, so its weights may differ from those of other engines", .0.name())]
     UnknownIdentity(KvProperty),
     /// The engine's metrics show a peer tier, but not its port.
-    #[error("the engine does not tell the port of its peer tier")]
+    #[error("the engine does not report the port of its peer tier")]
     UnknownPeerPort,
     /// The peer tier listens on a loopback address, or names itself by a wildcard.
     #[error(
@@ -110,12 +110,12 @@ impl NoPulls {
 }
 
 /// See [`WorkerDefinition::pull_key`].
-pub(super) fn of(worker: &WorkerDefinition) -> Result<PullKey, NoPulls> {
+pub(super) fn for_worker(worker: &WorkerDefinition) -> Result<PullKey, NoPulls> {
     let facts = &worker.transfer;
     if !facts.has_peer_tier() {
         return Err(NoPulls::NoPeerTier);
     }
-    if facts.told.is_none() {
+    if facts.reported.is_none() {
         return Err(NoPulls::NotAsked);
     }
     let last_rank = worker.streams.iter().map(|stream| stream.dp_rank).max();

@@ -55,7 +55,7 @@ impl WorkerDefinition {
 
     /// Sets the worker's ranks to the union of `ranks` and the ranks of its streams.
     pub fn set_ranks(&mut self, ranks: impl IntoIterator<Item = DpRank>) {
-        let mut unseen = BTreeSet::from_iter(ranks);
+        let mut unseen: BTreeSet<_> = ranks.into_iter().collect();
         for stream in &self.streams {
             unseen.remove(&stream.dp_rank);
         }

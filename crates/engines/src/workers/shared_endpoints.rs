@@ -46,11 +46,11 @@ impl EndpointUsers {
         if !worker.from_engine.contains(&EngineField::Streams) {
             return worker;
         }
-        let mut told = std::mem::take(&mut worker.streams);
-        told.extend(worker.withheld_streams().cloned());
-        told.sort_by_key(|stream| stream.dp_rank);
+        let mut reported = std::mem::take(&mut worker.streams);
+        reported.extend(worker.withheld_streams().cloned());
+        reported.sort_by_key(|stream| stream.dp_rank);
         worker.unseen_ranks.retain(|rank| rank.withheld.is_none());
-        for stream in told {
+        for stream in reported {
             if self.is_shared(&worker, &stream) {
                 worker.unseen_ranks.push(UnseenRank {
                     dp_rank: stream.dp_rank,

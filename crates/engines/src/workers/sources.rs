@@ -43,7 +43,7 @@ impl EndpointRole {
         }
     }
 
-    fn parse(self, text: &str) -> Result<Endpoint, String> {
+    fn parse(self, text: &str) -> Result<Endpoint, kvindex_net::InvalidEndpoint> {
         match self {
             Self::Publishing => Endpoint::parse(text),
             Self::Replaying => Endpoint::parse_replay(text),
@@ -79,7 +79,7 @@ pub(crate) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, F
         let mut claim = |role: EndpointRole, text: &str| {
             let endpoint = role
                 .parse(text)
-                .map_err(|message| field_error(role.field(), message))?;
+                .map_err(|error| field_error(role.field(), error.to_string()))?;
             let user = EndpointUser {
                 stream: i,
                 rank,
@@ -155,7 +155,7 @@ pub(super) fn from_base_endpoint(
         let per_rank = role
             .parse(text)
             .and_then(|first| (0..ranks).map(|rank| first.for_rank(rank)).collect());
-        per_rank.map_err(|message| FieldError::new(role.field(), message))
+        per_rank.map_err(|error| FieldError::new(role.field(), error.to_string()))
     };
     let publish = per_rank(EndpointRole::Publishing, endpoint)?;
     let replay = match replay_endpoint {

@@ -62,8 +62,8 @@ pub struct TransferFacts {
     /// The fields of a registration, or the labels of a pod.
     pub stated: Option<Box<TransferSettings>>,
     /// The settings that the engine reported. A registration never changes them; see
-    /// [`WorkerDefinition::keep_told_transfer`].
-    pub told: Option<Box<TransferSettings>>,
+    /// [`WorkerDefinition::keep_reported_transfer`].
+    pub reported: Option<Box<TransferSettings>>,
     /// The command line of the engine's pod.
     pub from_pod: Option<Box<TransferSettings>>,
 }
@@ -77,7 +77,7 @@ impl TransferFacts {
 
     /// Returns the sources in order of precedence.
     fn sources(&self) -> impl Iterator<Item = &TransferSettings> {
-        [&self.stated, &self.told, &self.from_pod]
+        [&self.stated, &self.reported, &self.from_pod]
             .into_iter()
             .filter_map(Option::as_deref)
     }
@@ -112,8 +112,8 @@ impl TransferFacts {
     /// reported them.
     #[must_use]
     pub fn engine_ids(&self) -> &[RankEngineId] {
-        match &self.told {
-            Some(told) => &told.engine_ids,
+        match &self.reported {
+            Some(reported) => &reported.engine_ids,
             None => &[],
         }
     }
@@ -208,7 +208,7 @@ impl WorkerDefinition {
     /// Returns the worker's role; an unknown word counts as aggregate.
     #[must_use]
     pub fn role(&self) -> Role {
-        Role::of_label(self.spec.role.as_deref())
+        Role::from_label(self.spec.role.as_deref())
     }
 
     /// Returns true if the worker is a prefill or a decode worker.
@@ -287,7 +287,7 @@ impl WorkerDefinition {
     /// first step.
     #[must_use]
     pub fn host_tier_tokens(&self) -> Option<u64> {
-        self.transfer.told.as_ref()?.host_tier_tokens
+        self.transfer.reported.as_ref()?.host_tier_tokens
     }
 
     /// Copies the engine-reported transfer settings from the `registered` worker, if both have the
@@ -295,9 +295,11 @@ impl WorkerDefinition {
     ///
     /// Only the poller on the shard's leader writes these settings. Otherwise a repeated
     /// registration would differ from the registered worker, or restore older settings.
-    pub fn keep_told_transfer(&mut self, registered: &Self) {
+    pub fn keep_reported_transfer(&mut self, registered: &Self) {
         if registered.spec.address == self.spec.address {
-            self.transfer.told.clone_from(&registered.transfer.told);
+            self.transfer
+                .reported
+                .clone_from(&registered.transfer.reported);
         }
     }
 
@@ -320,7 +322,7 @@ impl WorkerDefinition {
     /// Returns the reason if the engine has no peer tier, or if it is not known which engines are
     /// equal to it.
     pub fn pull_key(&self) -> Result<PullKey, NoPulls> {
-        pull_key::of(self)
+        pull_key::for_worker(self)
     }
 }
 

@@ -10,7 +10,7 @@ use crate::{EngineDescription, ReportGap};
 
 /// Returns the account of an engine with this connector that tells every property but the label.
 fn full_account(connector: Connector) -> TransferSettings {
-    let mut told = TransferSettings {
+    let mut reported = TransferSettings {
         connectors: [connector].into(),
         lists_all_connectors: true,
         peer_port: (connector == Connector::Offloading).then_some(5710),
@@ -18,25 +18,25 @@ fn full_account(connector: Connector) -> TransferSettings {
     };
     for property in KvProperty::VARIANTS {
         if *property != KvProperty::Weights {
-            told.identity.set(*property, "same");
+            reported.identity.set(*property, "same");
         }
     }
-    told
+    reported
 }
 
 /// Returns the account of vLLM with a peer tier, without its development mode.
 fn partial_account() -> TransferSettings {
-    let mut told = TransferSettings {
+    let mut reported = TransferSettings {
         connectors: [Connector::Offloading].into(),
         ..TransferSettings::default()
     };
-    told.identity.set(KvProperty::ModelPath, "/models/m");
-    told
+    reported.identity.set(KvProperty::ModelPath, "/models/m");
+    reported
 }
 
 /// Returns a worker with two ranks, with the fields in `written`, whose engine has given this
 /// account.
-fn worker(written: &Value, told: TransferSettings) -> WorkerDefinition {
+fn worker(written: &Value, reported: TransferSettings) -> WorkerDefinition {
     let mut fields = json!({
         "worker_id": "a", "model": "m", "address": "10.0.0.7:8000", "endpoint": "tcp://10.0.0.7:5557",
         "data_parallel_size": 2,
@@ -46,26 +46,26 @@ fn worker(written: &Value, told: TransferSettings) -> WorkerDefinition {
     }
     let raw: RawWorker = serde_json::from_value(fields).unwrap();
     let mut worker = raw.check(GapPolicy::Purge).unwrap();
-    worker.transfer.told = Some(Box::new(told));
+    worker.transfer.reported = Some(Box::new(reported));
     worker
 }
 
-fn changed(mut told: TransferSettings, property: KvProperty) -> TransferSettings {
-    told.identity.set(property, "other");
-    told
+fn changed(mut reported: TransferSettings, property: KvProperty) -> TransferSettings {
+    reported.identity.set(property, "other");
+    reported
 }
 
 #[test]
 fn every_difference_changes_the_key_also_under_one_label() {
-    let told = || full_account(Connector::Offloading);
+    let reported = || full_account(Connector::Offloading);
     for written in [json!({}), json!({"weights": "v1"})] {
-        let key = worker(&written, told()).pull_key().unwrap();
+        let key = worker(&written, reported()).pull_key().unwrap();
         for property in &KvProperty::VARIANTS[1..] {
-            let other = worker(&written, changed(told(), *property));
+            let other = worker(&written, changed(reported(), *property));
             assert_ne!(other.pull_key().unwrap(), key, "{property:?}");
         }
     }
-    let key = |written: Value| worker(&written, told()).pull_key().unwrap();
+    let key = |written: Value| worker(&written, reported()).pull_key().unwrap();
     assert_eq!(
         key(json!({})),
         key(json!({"worker_id": "b", "address": "10.0.0.8:8000", "peer_port": 6000}))
@@ -120,15 +120,15 @@ fn what_is_unknown_prevents_pulls() {
         port: 5711,
     };
     assert_eq!(labelled.peer_address(DpRank(1)), Some(expected));
-    labelled.transfer.told = None;
+    labelled.transfer.reported = None;
     assert_eq!(labelled.pull_key(), Err(NoPulls::NotAsked));
 }
 
 #[test]
 fn engine_of_a_tenant_cannot_name_another_host() {
-    let mut told = full_account(Connector::Offloading);
-    told.peer_host = Some("10.9.9.9".into());
-    let mut worker = worker(&json!({}), told);
+    let mut reported = full_account(Connector::Offloading);
+    reported.peer_host = Some("10.9.9.9".into());
+    let mut worker = worker(&json!({}), reported);
     assert_eq!(worker.peer_address(DpRank(0)).unwrap().host, "10.9.9.9");
     worker.by_tenant = true;
     assert_eq!(worker.peer_address(DpRank(0)).unwrap().host, "10.0.0.7");
@@ -151,11 +151,12 @@ fn only_a_complete_account_replaces_the_last_one_and_plain_engines_have_none() {
     let mut description = EngineDescription::default();
     description.transfer.settings = partial_account();
     let mut plain = worker(&json!({}), partial_account());
-    plain.transfer.told = None;
+    plain.transfer.reported = None;
     assert_eq!(plain.completed(&description).unwrap(), plain);
 
     let prefill = worker(&json!({"role": "prefill"}), full_account(Connector::Nixl));
-    let connectors = |told: &EngineDescription| prefill.completed(told).unwrap().connectors();
+    let connectors =
+        |reported: &EngineDescription| prefill.completed(reported).unwrap().connectors();
     assert_eq!(connectors(&description), [Connector::Offloading]);
     description.transfer.gap = Some(ReportGap::Metrics);
     assert_eq!(connectors(&description), [Connector::Nixl]);
@@ -174,7 +175,7 @@ fn fault(
         worker(&json!({"role": "prefill"}), prefill),
         worker(&written, decode),
     ];
-    PairCheck::new(workers.iter()).fault_of(&workers[0])
+    PairCheck::new(workers.iter()).find_fault(&workers[0])
 }
 
 #[test]

@@ -123,14 +123,14 @@ fn differences_name_both_values() {
         [r#"address is "10.0.0.1:8000", not "10.0.0.2:8000""#]
     );
     assert!(first.differences(&first).is_empty());
-    assert!(first.keeps_blocks_of(&second));
+    assert!(first.keeps_blocks_under(&second));
     let sglang = RawWorker {
         engine: "sglang".into(),
         ..raw()
     }
     .check(GapPolicy::Purge)
     .unwrap();
-    assert!(!first.keeps_blocks_of(&sglang));
+    assert!(!first.keeps_blocks_under(&sglang));
 }
 
 #[test]
@@ -143,9 +143,9 @@ fn version_that_becomes_known_keeps_the_blocks_unless_it_changes_their_hashes() 
         .check(GapPolicy::Purge)
         .unwrap()
     };
-    assert!(with("").keeps_blocks_of(&with("0.35.0")));
-    assert!(!with("").keeps_blocks_of(&with("0.17.0")));
-    assert!(!with("0.34.0").keeps_blocks_of(&with("0.35.0")));
+    assert!(with("").keeps_blocks_under(&with("0.35.0")));
+    assert!(!with("").keeps_blocks_under(&with("0.17.0")));
+    assert!(!with("0.34.0").keeps_blocks_under(&with("0.35.0")));
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn old_sglang_is_refused_whether_its_version_is_written_or_told() {
     for part in ["SGLang 0.5.5 is not supported", "0.5.6 or later"] {
         assert!(written.message.contains(part), "{written}");
     }
-    let told = crate::EngineDescription {
+    let reported = crate::EngineDescription {
         kind: Some(EngineKind::Sglang),
         version: Some("0.5.5".into()),
         ..Default::default()
@@ -173,7 +173,7 @@ fn old_sglang_is_refused_whether_its_version_is_written_or_told() {
         let error = worker
             .check(GapPolicy::Purge)
             .unwrap()
-            .completed(&told)
+            .completed(&reported)
             .unwrap_err();
         assert_eq!(error.to_string(), written.to_string());
     }

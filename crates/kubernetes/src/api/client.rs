@@ -256,7 +256,7 @@ mod tests {
     use super::*;
 
     /// Returns a client of a server that answers every request with `body()`.
-    async fn client_of(body: impl Fn() -> Body + Clone + Send + Sync + 'static) -> Client {
+    async fn stub_client(body: impl Fn() -> Body + Clone + Send + Sync + 'static) -> Client {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let router = axum::Router::new().fallback(move || std::future::ready(body()));
@@ -270,7 +270,7 @@ mod tests {
         let requests = Arc::new(AtomicU64::new(0));
         let counted = Arc::clone(&requests);
         let began = Instant::now();
-        let client = client_of(move || match counted.fetch_add(1, Ordering::Relaxed) {
+        let client = stub_client(move || match counted.fetch_add(1, Ordering::Relaxed) {
             0 => r#"{"metadata": {"resourceVersion": "1"}, "items": []}"#.into(),
             number if number < MAX_REQUESTS_PER_SECOND => Body::empty(),
             _ => "not an event\n".into(),
@@ -289,7 +289,7 @@ mod tests {
         let chunks = || {
             stream::repeat(Bytes::from(vec![b' '; 1 << 20])).take(2 * (MAX_RESPONSE_BYTES >> 20))
         };
-        let client = client_of(move || Body::from_stream(chunks().map(io::Result::Ok))).await;
+        let client = stub_client(move || Body::from_stream(chunks().map(io::Result::Ok))).await;
         let error = with_causes(&client.apiserver_version().await.unwrap_err());
         assert!(error.contains("length limit exceeded"), "{error}");
     }

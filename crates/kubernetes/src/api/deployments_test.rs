@@ -74,7 +74,7 @@ impl Deployment {
         let statuses = |containers: &[Value]| {
             let status =
                 |container: &Value| json!({"name": container["name"], "state": {"running": {}}});
-            Vec::from_iter(containers.iter().map(status))
+            containers.iter().map(status).collect::<Vec<_>>()
         };
         json!({
             "metadata": {"namespace": "default", "name": pod.name, "uid": pod.name, "labels": pod.labels},
@@ -190,7 +190,7 @@ fn deployments() -> BTreeMap<String, Deployment> {
 fn every_rank_of_a_real_deployment_is_found_once_and_nothing_else_is() {
     let mut differences = Vec::new();
     for (name, deployment) in deployments() {
-        let expected = Vec::from_iter(deployment.expected_ranks());
+        let expected: Vec<_> = deployment.expected_ranks().into_iter().collect();
         for selector in [deployment.selector.as_str(), "!matches-every-pod"] {
             let found = deployment.discover(selector);
             let ranks = found_ranks(&found);
@@ -208,12 +208,11 @@ fn every_rank_of_a_real_deployment_is_found_once_and_nothing_else_is() {
 #[test]
 fn only_servers_of_engines_are_asked_and_get_the_key() {
     for (name, deployment) in deployments() {
-        let servers = BTreeSet::from_iter(
-            deployment
-                .expected_ranks()
-                .into_iter()
-                .map(|rank| rank.address),
-        );
+        let servers: BTreeSet<_> = deployment
+            .expected_ranks()
+            .into_iter()
+            .map(|rank| rank.address)
+            .collect();
         let found = deployment.discover(&deployment.selector);
         for asked in found.candidates.values() {
             let address = asked.spec.address.as_ref().unwrap();

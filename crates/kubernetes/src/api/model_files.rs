@@ -31,7 +31,7 @@ pub(super) fn origin(
         .iter()
         .flatten()
         .chain(&spec.containers);
-    let writers = Vec::from_iter(containers.filter(may_write).map(task_of));
+    let writers: Vec<_> = containers.filter(may_write).map(writer_inputs).collect();
     let facts = json!([mount, volume, writers]).to_string();
     // Expose only a digest, because arguments may contain credentials.
     let digest = xxh3_64(facts.as_bytes());
@@ -40,14 +40,19 @@ pub(super) fn origin(
 
 /// Returns the inputs that determine which files a container writes: its image, command line and
 /// variables.
-fn task_of(container: &core::Container) -> Value {
-    let words = Vec::from_iter(container.command.iter().chain(&container.args).flatten());
+fn writer_inputs(container: &core::Container) -> Value {
+    let words: Vec<_> = container
+        .command
+        .iter()
+        .chain(&container.args)
+        .flatten()
+        .collect();
     // Keep only the variables that the command line mentions. Controllers inject others, which may
     // differ between pods.
     let is_named = |variable: &&core::EnvVar| {
         let name = variable.name.as_str();
         words.iter().any(|word| word.contains(name))
     };
-    let variables = Vec::from_iter(container.env.iter().flatten().filter(is_named));
+    let variables: Vec<_> = container.env.iter().flatten().filter(is_named).collect();
     json!([container.image, words, variables])
 }

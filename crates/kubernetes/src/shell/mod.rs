@@ -192,7 +192,7 @@ impl Shell<'_> {
     }
 
     fn run_program(&mut self, words: Vec<String>, runs: Truth) {
-        match script_of(&words) {
+        match find_script(&words) {
             Some([script, parameters @ ..]) => {
                 let parameters = parameters.get(1..).unwrap_or_default();
                 self.variables
@@ -209,7 +209,7 @@ impl Shell<'_> {
 }
 
 /// Returns the script of `sh -c SCRIPT`, followed by its parameters from `$0` on.
-fn script_of(words: &[String]) -> Option<&[String]> {
+fn find_script(words: &[String]) -> Option<&[String]> {
     let is_shell = |word: &String| {
         matches!(
             word.rsplit('/').next(),

@@ -61,8 +61,8 @@ impl AsyncRead for CountedSocket {
             let cause = format!("the server sent {limit} KiB that are not part of a response");
             return Poll::Ready(Err(io::Error::other(cause)));
         }
-        let room = buffer.remaining().min(MAX_READ_BYTES);
-        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(room));
+        let read_limit = buffer.remaining().min(MAX_READ_BYTES);
+        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(read_limit));
         ready!(Pin::new(&mut self.socket).poll_read(cx, &mut part))?;
         let length = part.filled().len();
         buffer.advance(length);

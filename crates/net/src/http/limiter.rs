@@ -84,7 +84,7 @@ struct ConnectionKey {
 }
 
 impl OpenConnections {
-    fn count_of(&self, address: IpAddr) -> usize {
+    fn count_for(&self, address: IpAddr) -> usize {
         self.by_address.get(&address).map_or(0, HashMap::len)
     }
 
@@ -141,7 +141,7 @@ impl OpenConnections {
 
     /// Returns the connection that a new one from `newcomer` may replace. O(connections).
     fn replaceable_by(&self, newcomer: IpAddr, limit: usize) -> Option<ConnectionKey> {
-        let held = self.count_of(newcomer);
+        let held = self.count_for(newcomer);
         if held == 0
             && self.lacks_newcomer_slots(limit)
             && let Some(key) = self.least_used_of_largest()
@@ -241,7 +241,7 @@ impl ConnectionLimiter {
         let address = counted_address(from);
         let mut open = self.open.lock();
         let free = limit.saturating_sub(open.total);
-        let has = open.count_of(address);
+        let has = open.count_for(address);
         let mut replaced = None;
         if !is_within_fair_share(has, free) {
             replaced = open

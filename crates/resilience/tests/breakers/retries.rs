@@ -21,7 +21,7 @@ fn kind_of_failure_limits_the_engines_of_a_request() {
     ] {
         let outcome_at = |engine: usize| failed(failures[engine.min(failures.len() - 1)]);
         let called = Rig::new(8).send(USER, 0, outcome_at);
-        assert_eq!(called, Vec::from_iter(0..expected), "{failures:?}");
+        assert_eq!(called, (0..expected).collect::<Vec<_>>(), "{failures:?}");
     }
 }
 

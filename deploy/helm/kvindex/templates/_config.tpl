@@ -171,7 +171,7 @@ the cluster when it stops, instead of taking its vote with it. */}}
 {{- if include "kvindex.isNodeInside" . -}}
   {{- range $key, $value := dict "access.secretName" $v.access.secretName "tls" (or (include "kvindex.publicSecret" .) $v.tls.peer.secretName) "service.alias" $v.service.alias.enabled "service.name" $v.service.name -}}
     {{- if $value -}}
-      {{- fail (printf "%s is for nodes that other pods call, but a single router has its node inside: leave it out, or set router.replicaCount to 2" $key) -}}
+      {{- fail (printf "%s is for nodes that other pods call, but a single router has its embedded node: leave it out, or set router.replicaCount to 2" $key) -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}

@@ -136,7 +136,7 @@ labels:
 {{- if or .Values.metrics.port (include "kvindex.isNodeInside" .) }}metrics{{ else }}http{{ end -}}
 {{- end -}}
 
-{{/* A node inside the router offers nothing but this port to other pods. */}}
+{{/* An embedded node offers nothing but this port to other pods. */}}
 {{- define "kvindex.innerMetricsPort" -}}
 {{- .Values.metrics.port | default 9592 | int -}}
 {{- end -}}

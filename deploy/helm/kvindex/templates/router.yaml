@@ -62,7 +62,7 @@ spec:
       {{- end }}
     spec:
       serviceAccountName: {{ include "kvindex.serviceAccountName" . }}
-      # Only the discovery of a node inside uses the API server.
+      # Only the discovery of an embedded node uses the API server.
       automountServiceAccountToken: {{ if and $hasNode (include "kvindex.discovers" .) }}true{{ else }}false{{ end }}
       terminationGracePeriodSeconds: {{ add .Values.preStopSeconds $router.drainSeconds 5 }}
       {{- include "kvindex.rolePod" $role | nindent 6 }}

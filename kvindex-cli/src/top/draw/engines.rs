@@ -76,7 +76,7 @@ fn count_if_measured(number: Option<u64>) -> String {
 /// screen may not fit all rows.
 pub(super) fn rows<'a>(board: &'a Dashboard, view: &View) -> Vec<EngineRow<'a>> {
     let workers = view.rows(board);
-    let shown = BTreeSet::from_iter(workers.iter().map(|row| row.worker_id.as_str()));
+    let shown: BTreeSet<_> = workers.iter().map(|row| row.worker_id.as_str()).collect();
     let mut rows = Vec::new();
     for model in board.traffic.iter().flat_map(|traffic| &traffic.models) {
         for engine in &model.engines {
@@ -96,7 +96,7 @@ pub(super) fn rows<'a>(board: &'a Dashboard, view: &View) -> Vec<EngineRow<'a>> 
 
 pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, rows: &[EngineRow<'_>]) {
     let is_wide = area.width >= WIDE;
-    let mut columns = Vec::from_iter(&COLUMNS);
+    let mut columns: Vec<_> = COLUMNS.iter().collect();
     columns.retain(|column| is_wide || !column.is_detail);
     let state_width = widest("state", rows.iter().map(|row| row.engine.status().name()));
     let spacing = if is_wide { 2 } else { 1 };
@@ -114,7 +114,10 @@ pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, rows: &[EngineRow<'_>]) {
     names.extend(columns.iter().map(|column| column.name));
     let lengths = [id_width, state_width].into_iter();
     let lengths = lengths.chain(columns.iter().map(|column| column.name.len()));
-    let mut widths = Vec::from_iter(lengths.map(|length| Constraint::Length(length as u16)));
+    let mut widths: Vec<_> = lengths
+        .map(|length| Constraint::Length(length as u16))
+        .into_iter()
+        .collect();
     if is_wide {
         names.push("model");
         widths.push(Constraint::Fill(1));
@@ -123,7 +126,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, rows: &[EngineRow<'_>]) {
         let status = row.engine.status();
         let mut cells = vec![
             Cell::from(printable::shortened(&row.engine.worker_id, id_width)),
-            Cell::from(Span::styled(status.name(), style_of(status))),
+            Cell::from(Span::styled(status.name(), status_style(status))),
         ];
         cells.extend(
             columns
@@ -155,7 +158,7 @@ fn widest<'a>(heading: &str, texts: impl Iterator<Item = &'a str>) -> usize {
     widths.fold(heading.len(), usize::max)
 }
 
-fn style_of(status: EngineStatus) -> Style {
+fn status_style(status: EngineStatus) -> Style {
     match status {
         EngineStatus::Up => Style::new().fg(Color::Green),
         EngineStatus::Asleep | EngineStatus::Drained => Style::new().fg(Color::Yellow),

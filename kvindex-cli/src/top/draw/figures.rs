@@ -44,7 +44,7 @@ impl TileGrid {
     }
 
     /// Returns the grid for a terminal.
-    pub(super) fn of(area: Rect) -> Self {
+    pub(super) fn for_area(area: Rect) -> Self {
         let flat = Self::flat(area.width);
         if area.height < TALL {
             return flat;
@@ -130,7 +130,7 @@ fn tile(headline: &Headline, color: Color, width: u16, plot_lines: u16) -> Vec<L
             None if line == 0 => Span::styled(GAP.to_string(), DIM),
             None => Span::raw(" "),
         };
-        let mut spans = Vec::from_iter(heights.iter().map(cell));
+        let mut spans: Vec<_> = heights.iter().map(cell).collect();
         if line + 1 == plot_lines {
             spans.push(Span::styled(format!(" {}", headline.scale), DIM));
         }

@@ -50,7 +50,7 @@ pub(super) fn screen(
     view: &mut View,
     error: Option<&str>,
 ) {
-    let grid = TileGrid::of(frame.area());
+    let grid = TileGrid::for_area(frame.area());
     sections(frame, grid, board, view, note_lines(board, error));
     if view.help {
         help(frame);
@@ -81,7 +81,7 @@ fn sections(
     }
     engines::draw(frame, areas.engines, &engines::rows(board, view));
     if let Some(totals) = &board.pulls {
-        let text = Text::from_iter(totals.lines());
+        let text: Text<'_> = totals.lines().into_iter().collect();
         let title = " pulls since the scheduler's start ".to_owned();
         frame.render_widget(Paragraph::new(text).block(section(title)), areas.pulls);
     }
@@ -327,7 +327,10 @@ fn workers_with_details(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, vi
     workers(frame, table, board, view);
     let last = rows.len().saturating_sub(1);
     if let Some(row) = view.cursor.selected().and_then(|at| rows.get(at.min(last))) {
-        frame.render_widget(Paragraph::new(Line::styled(details_of(row), DIM)), details);
+        frame.render_widget(
+            Paragraph::new(Line::styled(details_line(row), DIM)),
+            details,
+        );
     }
 }
 
@@ -449,7 +452,7 @@ const SCHEDULE_COLUMNS: [ScheduleColumn; 9] = [
 ];
 
 fn schedule_table(frame: &mut Frame<'_>, area: Rect, board: &Dashboard) {
-    let mut columns = Vec::from_iter(&SCHEDULE_COLUMNS);
+    let mut columns: Vec<_> = SCHEDULE_COLUMNS.iter().collect();
     columns.retain(|column| !column.is_detail || area.width >= WIDE);
     let mut names = vec!["worker"];
     let mut widths = vec![Constraint::Fill(1)];
@@ -520,7 +523,7 @@ fn worker_row(row: &WorkerRow, layout: &WorkerColumns) -> Row<'static> {
 }
 
 /// Formats the details line for a row: the values that have no column of their own.
-fn details_of(row: &WorkerRow) -> String {
+fn details_line(row: &WorkerRow) -> String {
     if row.without_events {
         let worker = printable::name(&row.worker_id);
         return format!("{worker}: no KV events; `kvindex doctor` names the flag");

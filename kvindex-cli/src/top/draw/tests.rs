@@ -367,7 +367,7 @@ fn control_characters_are_escaped_at_any_screen_size() {
 fn pulls_are_shown_only_with_peer_tiers() {
     let text_of = |model: v1::ModelSchedule| {
         let mut board = board_with_traffic(2);
-        board.pulls = PullTotals::of(&[model]);
+        board.pulls = PullTotals::from_models(&[model]);
         as_text(&board, &View::new(Column::Worker, String::new()), 80).unwrap()
     };
     assert!(!text_of(v1::ModelSchedule::default()).contains("pull"));

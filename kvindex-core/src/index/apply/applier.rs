@@ -149,7 +149,11 @@ impl<'a> Applier<'a> {
         };
         let stream = &self.index.workers[self.origin.stream_number];
         let blocks = &self.index.blocks;
-        let up_to = |at: Position| blocks.tree().blocks(RunRange::of(at.run, 0..at.offset + 1));
+        let up_to = |at: Position| {
+            blocks
+                .tree()
+                .blocks(RunRange::new(at.run, 0..at.offset + 1))
+        };
         let owner = stream.owner(owner_number);
         on_change(ChangeEvent::Stored {
             stream: &stream.id,

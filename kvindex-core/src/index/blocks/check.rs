@@ -5,12 +5,13 @@ use super::{Blocks, OwnerBlocks, copies_term, orphan_term, unplaced_term};
 use crate::containers::Map;
 use crate::index::checksum::RunningSum;
 use crate::index::namespaces::increment;
+use crate::invariant::BrokenInvariant;
 use crate::tree::owner_set::OwnerNumber;
 
 impl Blocks {
     /// Returns an error that describes the first broken invariant. All closed owners must be
     /// released first.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), BrokenInvariant> {
         let in_runs = self.tree.check()?;
         self.hashes.check(&self.tree)?;
         let owners = || {
@@ -27,15 +28,22 @@ impl Blocks {
         }
         let entries: usize = owners().map(|(_, owner)| owner.len()).sum();
         if entries != self.entries {
-            return Err(format!("{entries} entries, counted {}", self.entries));
+            return Err(BrokenInvariant(format!(
+                "{entries} entries, counted {}",
+                self.entries
+            )));
         }
-        (held == in_runs)
-            .then_some(())
-            .ok_or_else(|| format!("owners hold {held} blocks, runs count {in_runs}"))
+        (held == in_runs).then_some(()).ok_or_else(|| {
+            BrokenInvariant(format!("owners hold {held} blocks, runs count {in_runs}"))
+        })
     }
 
     /// Checks one owner's invariants. Returns the number of positions that it holds.
-    fn check_owner(&self, owner_number: OwnerNumber, owner: &OwnerBlocks) -> Result<usize, String> {
+    fn check_owner(
+        &self,
+        owner_number: OwnerNumber,
+        owner: &OwnerBlocks,
+    ) -> Result<usize, BrokenInvariant> {
         let positions = self.hashes.check_owner(&self.tree, &owner.hashes)?;
         if !owner.orphans.is_consistent()
             || !owner
@@ -43,27 +51,27 @@ impl Blocks {
                 .iter()
                 .all(|it| owner.hashes.is_unplaced(it.block))
         {
-            return Err(format!(
+            return Err(BrokenInvariant(format!(
                 "{owner_number:?} has an orphan in an inconsistent state"
-            ));
+            )));
         }
         let mut uses = Map::default();
         let of_runs = self
             .tree
-            .runs_of(owner_number)
+            .owner_runs(owner_number)
             .map(|run| self.tree.run(run).namespace());
         for namespace in of_runs.chain(owner.orphans.iter().map(|orphan| orphan.namespace)) {
             increment(&mut uses, namespace);
         }
         if uses != owner.uses.counts {
-            return Err(format!(
+            return Err(BrokenInvariant(format!(
                 "{owner_number:?} counts its uses of namespaces wrongly"
-            ));
+            )));
         }
         if self.computed_digest(owner_number, owner) != owner.digest {
-            return Err(format!(
+            return Err(BrokenInvariant(format!(
                 "the running digest of {owner_number:?} is not that of its blocks"
-            ));
+            )));
         }
         Ok(positions)
     }

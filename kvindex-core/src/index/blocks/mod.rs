@@ -68,19 +68,19 @@ pub(crate) enum Removed {
 }
 
 fn placed_term(block: EngineBlockHash, namespace: u64, hash: SequenceHash) -> u64 {
-    checksum::of_pair(block.0, hash.0 ^ namespace)
+    checksum::hash_pair(block.0, hash.0 ^ namespace)
 }
 
 fn unplaced_term(block: EngineBlockHash) -> u64 {
-    checksum::of_pair(block.0, 1)
+    checksum::hash_pair(block.0, 1)
 }
 
 fn copies_term(block: EngineBlockHash, copies: u32) -> u64 {
-    checksum::of_pair(block.0, 2).wrapping_mul(copies.into())
+    checksum::hash_pair(block.0, 2).wrapping_mul(copies.into())
 }
 
 fn orphan_term(orphan: Orphan, namespaces: &Namespaces) -> u64 {
-    checksum::of_words([
+    checksum::hash_words([
         orphan.parent.0,
         orphan.block.0,
         orphan.local.0,

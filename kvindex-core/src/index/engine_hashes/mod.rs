@@ -16,6 +16,7 @@ pub(crate) use shared::HashDomain;
 use crate::containers::Map;
 use crate::containers::chunked_map::ChunkedMap;
 use crate::hash::EngineBlockHash;
+use crate::invariant::BrokenInvariant;
 use crate::tree::lengths::Path;
 use crate::tree::owner_set::{OwnerNumber, OwnerSet};
 use crate::tree::run::{Position, RunRange};
@@ -74,7 +75,7 @@ pub(crate) enum Holding {
 impl Holding {
     /// Returns the state of a held block, whose position may be unknown.
     #[inline]
-    fn of_held(position: Option<Position>) -> Self {
+    fn from_held_position(position: Option<Position>) -> Self {
         position.map_or(Self::Unplaced, Self::At)
     }
 
@@ -268,7 +269,7 @@ impl EngineHashes {
         is_wanted: impl Fn(u32) -> bool + Copy + 'a,
     ) -> impl Iterator<Item = (Position, &'a [EngineBlockHash])> + 'a {
         let runs = tree
-            .runs_of(owner.number)
+            .owner_runs(owner.number)
             .filter(move |run| owner.shared_count > 0 && is_wanted(*run));
         let shared = runs.flat_map(move |run| self.shared_ranges(tree, owner, run));
         let private = owner
@@ -585,7 +586,7 @@ impl EngineHashes {
         self.shared.heap_bytes() + self.with_private.heap_bytes()
     }
 
-    pub(crate) fn check(&self, tree: &PrefixTree) -> Result<(), String> {
+    pub(crate) fn check(&self, tree: &PrefixTree) -> Result<(), BrokenInvariant> {
         self.shared
             .check(|run| tree.get(run).map_or(0, |run| run.blocks().len()))
     }
@@ -596,21 +597,21 @@ impl EngineHashes {
         &self,
         tree: &PrefixTree,
         owner: &OwnerHashes,
-    ) -> Result<usize, String> {
+    ) -> Result<usize, BrokenInvariant> {
         let owner_number = owner.number;
         owner.private.check()?;
         if self.with_private.contains(owner_number) != (owner.private.len() > 0) {
-            return Err(format!(
+            return Err(BrokenInvariant(format!(
                 "{owner_number:?} is wrongly listed as having or lacking private hashes"
-            ));
+            )));
         }
         let is_stray = |(block, more): &(_, u32)| {
             *more == 0 || self.holding(tree, owner, *block) == Holding::Absent
         };
         if let Some((block, more)) = owner.extra_copies().find(is_stray) {
-            return Err(format!(
+            return Err(BrokenInvariant(format!(
                 "{more} additional copies of {block}, which is not held"
-            ));
+            )));
         }
         let mut hashes_at: Map<Position, usize> = Map::default();
         for (start, hashes) in self.ranges(tree, owner, |_| true) {
@@ -618,19 +619,21 @@ impl EngineHashes {
         }
         let held = hashes_at.values().sum::<usize>() + owner.unplaced_count();
         if held != owner.len() {
-            return Err(format!(
+            return Err(BrokenInvariant(format!(
                 "{owner_number:?} holds {held} blocks, counted {}",
                 owner.len()
-            ));
+            )));
         }
         for (at, hashes) in &hashes_at {
             if !tree.holds(*at, owner_number) {
-                return Err(format!(
+                return Err(BrokenInvariant(format!(
                     "{owner_number:?} holds {at:?}, but the run does not list it there"
-                ));
+                )));
             }
             if hashes - 1 != owner.aliases_at(*at) {
-                return Err(format!("wrong count of the {hashes} hashes at {at:?}"));
+                return Err(BrokenInvariant(format!(
+                    "wrong count of the {hashes} hashes at {at:?}"
+                )));
             }
         }
         Ok(hashes_at.len())

@@ -11,6 +11,7 @@ use super::Holding;
 use crate::containers::table::NumberTable;
 use crate::hash::EngineBlockHash;
 use crate::heap::vec_bytes;
+use crate::invariant::BrokenInvariant;
 use crate::tree::run::Position;
 
 const COLUMN_BITS: u32 = 12;
@@ -84,12 +85,12 @@ impl PrivateHashes {
     /// Returns whether a block is held, and where.
     pub(super) fn holding(&self, block: EngineBlockHash) -> Holding {
         match self.find(block) {
-            Some(number) => Holding::of_held(self.position_of(number)),
+            Some(number) => Holding::from_held_position(self.position_at(number)),
             None => Holding::Absent,
         }
     }
 
-    fn position_of(&self, number: u64) -> Option<Position> {
+    fn position_at(&self, number: u64) -> Option<Position> {
         let (column, at) = split(number);
         self.columns[column].position(at)
     }
@@ -153,7 +154,7 @@ impl PrivateHashes {
         let Some(number) = self.find(block) else {
             return Holding::Absent;
         };
-        let position = self.position_of(number);
+        let position = self.position_at(number);
         self.table
             .remove(block, number, |number| hash_at(&self.columns, number));
         self.without_position -= usize::from(position.is_none());
@@ -162,7 +163,7 @@ impl PrivateHashes {
         } else {
             self.mark_removed(number);
         }
-        Holding::of_held(position)
+        Holding::from_held_position(position)
     }
 
     /// Marks a hash as removed from its column. The table must no longer refer to it there.
@@ -180,7 +181,7 @@ impl PrivateHashes {
         let Some(number) = self.find(block) else {
             return;
         };
-        self.without_position -= usize::from(self.position_of(number).is_none());
+        self.without_position -= usize::from(self.position_at(number).is_none());
         let (column, at) = split(number);
         if at + 1 == self.columns[column].hashes.len() {
             self.columns[column].pop();
@@ -248,17 +249,17 @@ impl PrivateHashes {
     }
 
     /// Checks that table, columns, ranges and counts agree.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), BrokenInvariant> {
         let mut live = 0;
         let mut without_position = 0;
         for (block, position) in self.iter() {
             live += 1;
             without_position += usize::from(position.is_none());
-            if self.holding(block) != Holding::of_held(position) {
-                return Err(format!(
+            if self.holding(block) != Holding::from_held_position(position) {
+                return Err(BrokenInvariant(format!(
                     "{block} is at {position:?}, but is found at {:?}",
                     self.holding(block)
-                ));
+                )));
             }
         }
         let counted: usize = self.columns.iter().map(|column| column.live).sum();
@@ -271,11 +272,11 @@ impl PrivateHashes {
         if (live, live, without_position) != (self.len(), counted, self.without_position)
             || !self.columns.iter().all(ascending)
         {
-            return Err(format!(
+            return Err(BrokenInvariant(format!(
                 "{live} hashes, {without_position} without position; counted {}, {counted} and {}",
                 self.len(),
                 self.without_position
-            ));
+            )));
         }
         Ok(())
     }

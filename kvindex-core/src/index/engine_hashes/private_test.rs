@@ -56,13 +56,13 @@ proptest! {
                         model.insert(*b, Some(Position { run: position.run, offset: position.offset + i as u32 }));
                     }
                 }
-                6 => prop_assert_eq!(names.remove(block), model.remove(&block).map_or(Holding::Absent, Holding::of_held)),
+                6 => prop_assert_eq!(names.remove(block), model.remove(&block).map_or(Holding::Absent, Holding::from_held_position)),
                 _ => if at == 0 {
                     names.compact();
                 },
             }
             prop_assert_eq!(names.len(), model.len());
-            let expected = model.get(&block).copied().map_or(Holding::Absent, Holding::of_held);
+            let expected = model.get(&block).copied().map_or(Holding::Absent, Holding::from_held_position);
             prop_assert_eq!(names.holding(block), expected);
         }
         names.check().unwrap();

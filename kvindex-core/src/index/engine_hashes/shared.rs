@@ -19,6 +19,7 @@ use crate::containers::chunked::ChunkedVec;
 use crate::containers::table::{NUMBER_BITS, NumberTable};
 use crate::hash::EngineBlockHash;
 use crate::heap::{allocated, vec_bytes};
+use crate::invariant::BrokenInvariant;
 use crate::limits::MAX_RUN_BLOCKS;
 use crate::tree::owner_set::{OwnerNumber, OwnerSet};
 use crate::tree::run::Position;
@@ -76,7 +77,7 @@ fn key_at(runs: &ChunkedVec<RunHashes>, number: u64) -> (HashDomain, EngineBlock
 }
 
 impl HashDomain {
-    pub(crate) fn of(tenant: &str, model: &str) -> Self {
+    pub(crate) fn new(tenant: &str, model: &str) -> Self {
         Self(FixedState::with_seed(0).hash_one((tenant, model)) as u32)
     }
 }
@@ -282,13 +283,13 @@ impl SharedHashes {
     }
 
     /// Checks that the table contains the position of every shared hash, and nothing else.
-    pub(super) fn check(&self, len_of: impl Fn(u32) -> usize) -> Result<(), String> {
+    pub(super) fn check(&self, len_of: impl Fn(u32) -> usize) -> Result<(), BrokenInvariant> {
         let mut hashes = 0;
         for (number, run) in self.runs.iter() {
             if run.hashes.len() > len_of(number) || run.hashes.last() == Some(&NONE) {
-                return Err(format!(
+                return Err(BrokenInvariant(format!(
                     "run {number} has more hashes than blocks, or none for its last block"
-                ));
+                )));
             }
             for (offset, hash) in (0u32..).zip(&run.hashes).filter(|(_, hash)| **hash != NONE) {
                 hashes += 1;
@@ -298,27 +299,29 @@ impl SharedHashes {
                         offset,
                     })
                 {
-                    return Err(format!("{hash} of run {number} is not found"));
+                    return Err(BrokenInvariant(format!(
+                        "{hash} of run {number} is not found"
+                    )));
                 }
             }
         }
         self.check_bytes()?;
         (hashes == self.table.len())
             .then_some(())
-            .ok_or_else(|| "hashes without blocks".to_owned())
+            .ok_or_else(|| BrokenInvariant("hashes without blocks".to_owned()))
     }
 
-    fn check_bytes(&self) -> Result<(), String> {
+    fn check_bytes(&self) -> Result<(), BrokenInvariant> {
         let mut found: Map<HashDomain, usize> = Map::default();
         for (_, run) in self.runs.iter().filter(|(_, run)| run.heap_bytes() > 0) {
             *found.entry(run.domain).or_default() += run.heap_bytes();
         }
         let agree = found == self.domain_bytes && self.all_bytes == found.values().sum::<usize>();
         agree.then_some(()).ok_or_else(|| {
-            format!(
+            BrokenInvariant(format!(
                 "hashes take {found:?} bytes, counted {:?}",
                 self.domain_bytes
-            )
+            ))
         })
     }
 }

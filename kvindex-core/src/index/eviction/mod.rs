@@ -41,7 +41,7 @@ pub(crate) fn holdings(index: &Index, filter: impl Fn(&WorkerId) -> bool) -> Ten
         .filter(|stream| filter(&stream.id.worker))
     {
         let holding = tenants.entry(&stream.spec.tenant).or_default();
-        holding.entries += index.entries_of(stream);
+        holding.entries += index.stream_entry_count(stream);
         for owner in &stream.owners {
             if !owner.tier.announces_removals() {
                 holding.without_removals += index.blocks.owner(owner.number).len();

@@ -90,7 +90,7 @@ impl<'a> EvictionPlan<'a> {
         for stream in index
             .workers
             .iter()
-            .flat_map(|worker| index.workers.streams_of(worker))
+            .flat_map(|worker| index.workers.streams_for(worker))
         {
             let Ok(tenant) = tenants.binary_search(&&stream.spec.tenant) else {
                 continue;
@@ -222,11 +222,10 @@ impl<'a> EvictionPlan<'a> {
             let Some(tenant) = numbers.first().map(|number| self.owners[*number].tenant) else {
                 continue;
             };
-            let owner_numbers = Vec::from_iter(
-                numbers
-                    .iter()
-                    .map(|number| self.owners[*number].owner.number),
-            );
+            let owner_numbers: Vec<_> = numbers
+                .iter()
+                .map(|number| self.owners[*number].owner.number)
+                .collect();
             self.take_segment(range.start.run, offsets, tenant, &owner_numbers, rank);
         }
     }

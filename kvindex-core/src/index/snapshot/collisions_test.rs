@@ -26,7 +26,7 @@ struct Dice(u64);
 impl Dice {
     fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        (checksum::of_pair(self.0, 7) % limit as u64) as usize
+        (checksum::hash_pair(self.0, 7) % limit as u64) as usize
     }
 
     fn one_in(&mut self, count: usize) -> bool {
@@ -76,7 +76,7 @@ fn engine_hashes(dice: &mut Dice, worker: &str, prompt: &[LocalBlockHash]) -> Ve
     let mut wide = 1;
     let mut hashes = Vec::new();
     for (at, local) in prompt.iter().enumerate() {
-        wide = checksum::of_pair(wide, local.0);
+        wide = checksum::hash_pair(wide, local.0);
         let hash = match worker {
             "c" if dice.one_in(5) => narrow[dice.below(narrow.len())].0,
             "b" | "c" => narrow[at].0,
@@ -185,7 +185,7 @@ fn copy_in_pieces(dice: &mut Dice, source: &KvIndex, target: &KvIndex) {
 fn digest(index: &KvIndex) -> u64 {
     index
         .internal()
-        .digest_of(|worker| worker.as_str() != FOREIGN)
+        .filtered_digest(|worker| worker.as_str() != FOREIGN)
 }
 
 fn apply_to_both(original: &KvIndex, restored: &KvIndex, command: &Command) {
@@ -245,8 +245,8 @@ fn run_history(dice: &mut Dice) -> usize {
         restored.internal().check_structure().unwrap();
         for worker in WORKERS.map(worker_id) {
             assert_eq!(
-                original.internal().held_blocks_of(&worker),
-                restored.internal().held_blocks_of(&worker)
+                original.internal().worker_blocks(&worker),
+                restored.internal().worker_blocks(&worker)
             );
         }
         assert_eq!(digest(&original), digest(&restored));
@@ -296,7 +296,7 @@ fn both_prompts_of_a_real_collision_match_after_an_import() {
             .unwrap();
     }
     let duplicate = source.internal().check_invariants().unwrap_err();
-    assert!(duplicate.starts_with("duplicate block"), "{duplicate}");
+    assert!(duplicate.0.starts_with("duplicate block"), "{duplicate}");
 
     // The workers of each export.
     for order in ["a b", "a,b", "b,a"] {

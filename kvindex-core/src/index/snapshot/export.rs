@@ -44,7 +44,7 @@ pub(crate) fn export<'w>(
     };
     for worker in workers.into_iter().filter_map(|id| index.workers.get(id)) {
         let streams = exported_streams(index, worker, range).map(|stream| {
-            StreamRecord::of(
+            StreamRecord::from_stream(
                 stream,
                 stream
                     .owners
@@ -81,12 +81,12 @@ impl Export<'_> {
             owner: number,
             hashes,
         }));
-        OwnerRecord::of(owner, blocks.owner(owner.number), |namespace| {
-            self.number_of(namespace)
+        OwnerRecord::from_owner(owner, blocks.owner(owner.number), |namespace| {
+            self.intern_namespace(namespace)
         })
     }
 
-    fn number_of(&mut self, namespace: NamespaceId) -> u32 {
+    fn intern_namespace(&mut self, namespace: NamespaceId) -> u32 {
         *self.numbers.entry(namespace).or_insert_with(|| {
             self.snapshot
                 .namespaces
@@ -108,7 +108,7 @@ impl Export<'_> {
             .map(|held| held.range.indexes().end)
             .max()
             .unwrap_or(0);
-        let namespace = self.number_of(tree.run(number).namespace());
+        let namespace = self.intern_namespace(tree.run(number).namespace());
         let counts =
             [majority.len(), common_len, common.len(), own.len()].map(|count| count as u32);
         let snapshot = &mut self.snapshot;

@@ -135,7 +135,13 @@ impl Importer<'_> {
                 let namespaces = applier.index.blocks.namespaces_mut();
                 let all = self.snapshot.namespaces.iter();
                 self.namespaces = all
-                    .map(|it| namespaces.intern(NamespaceKey::of(it), it.block_size, it.scheme))
+                    .map(|it| {
+                        namespaces.intern(
+                            NamespaceKey::from_namespace(it),
+                            it.block_size,
+                            it.scheme,
+                        )
+                    })
                     .collect();
                 ImportStage::Register(0)
             }
@@ -172,7 +178,7 @@ impl Importer<'_> {
             let mut ranks = record.streams.iter().map(|imported| imported.dp_rank);
             self.range.contains(&stream.id) || ranks.any(|rank| rank == stream.id.dp_rank)
         };
-        let replaced = workers.streams_of(known).filter(is_replaced);
+        let replaced = workers.streams_for(known).filter(is_replaced);
         let replaced: Vec<StreamNumber> = replaced.map(|stream| stream.number).collect();
         if !is_same_registration || replaced.len() == known.streams.len() {
             return streams::unregister(applier, &record.spec.id);
@@ -273,7 +279,10 @@ fn extend_chain(
     let found = chain
         .first()
         .and_then(|first| blocks.tree().tracked_position(namespace, parent?, *first));
-    let mut located = Vec::from_iter(found.map(|at| (blocks.tree().equal_range(at, chain), true)));
+    let mut located: Vec<_> = found
+        .map(|at| (blocks.tree().equal_range(at, chain), true))
+        .into_iter()
+        .collect();
     let mut from = located.first().map_or(0, |(range, _)| range.len);
     while from < chain.len() {
         let previous = located.last().map(|(range, _)| range.last());

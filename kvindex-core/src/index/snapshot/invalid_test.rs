@@ -56,15 +56,17 @@ fn import(target: &KvIndex, piece: &[u8]) -> Result<Option<LostBlocks>, Snapshot
 fn assert_only_blocks_of_a_are_lost(target: &KvIndex, lost: &LostBlocks) {
     target.internal().check_invariants().unwrap();
     assert_eq!(lost.workers, [stream("a").worker].into());
-    assert_eq!(target.internal().held_blocks_of(&stream("a").worker), []);
+    assert_eq!(target.internal().worker_blocks(&stream("a").worker), []);
     let stamp = target.stream(&stream("a")).unwrap();
     assert_eq!(stamp.applied, Some(BatchSeq(1)));
     assert_eq!(stamp.coverage, Coverage::Incomplete);
-    let digest_of_b = target.internal().digest_of(|worker| worker.as_str() == "b");
+    let digest_of_b = target
+        .internal()
+        .filtered_digest(|worker| worker.as_str() == "b");
     assert_eq!(digest_of_b, index_with(&["b"], 1).internal().digest());
     store(target, "a", 2);
     assert_eq!(
-        target.internal().held_blocks_of(&stream("a").worker).len(),
+        target.internal().worker_blocks(&stream("a").worker).len(),
         3
     );
 }
@@ -124,7 +126,7 @@ fn count_of_copies_stops_at_the_largest_that_a_snapshot_holds() {
     store(&index, "a", 2);
     let restored = KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!(
-        restored.internal().held_blocks_of(&stream("a").worker)[0].copies,
+        restored.internal().worker_blocks(&stream("a").worker)[0].copies,
         u32::MAX
     );
     assert_eq!(restored.internal().digest(), index.internal().digest());

@@ -97,7 +97,7 @@ fn possible_ends(index: &Index, worker: &Worker, remaining: &StreamRange) -> Vec
     let mut ends: Vec<PieceEnd> = streams
         .map(|stream| PieceEnd {
             last: stream.id.clone(),
-            entries: index.entries_of(stream),
+            entries: index.stream_entry_count(stream),
         })
         .collect();
     let separate = if can_be_cut(index, worker) {
@@ -121,11 +121,11 @@ pub(super) fn exported_streams<'a>(
     range: &StreamRange,
 ) -> impl Iterator<Item = &'a Stream> {
     let is_whole = !can_be_cut(index, worker);
-    let streams = index.workers.streams_of(worker);
+    let streams = index.workers.streams_for(worker);
     streams.filter(move |stream| is_whole || range.contains(&stream.id))
 }
 
 fn can_be_cut(index: &Index, worker: &Worker) -> bool {
-    let mut streams = index.workers.streams_of(worker);
+    let mut streams = index.workers.streams_for(worker);
     !streams.any(|stream| stream.is_coupled)
 }

@@ -59,7 +59,7 @@ pub(crate) struct OwnerRecord {
 
 impl StreamRecord {
     /// Creates the record of a stream, with these records of its owners.
-    pub(crate) fn of(stream: &Stream, owners: Vec<OwnerRecord>) -> Self {
+    pub(crate) fn from_stream(stream: &Stream, owners: Vec<OwnerRecord>) -> Self {
         Self {
             dp_rank: stream.id.dp_rank,
             generation: stream.stamp.generation,
@@ -124,9 +124,9 @@ impl StreamRecord {
 }
 
 impl OwnerRecord {
-    /// Creates the record of an owner. `number_of` returns the number of a namespace in the
+    /// Creates the record of an owner. `intern_namespace` returns the number of a namespace in the
     /// snapshot.
-    pub(super) fn of(
+    pub(super) fn from_owner(
         owner: &Owner,
         held: &OwnerBlocks,
         mut number_of: impl FnMut(NamespaceId) -> u32,

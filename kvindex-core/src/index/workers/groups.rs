@@ -181,7 +181,7 @@ impl Groups {
             .map(|known| known.shape(count));
         let mut shapes: Vec<GroupShape> = configured
             .iter()
-            .map(GroupShape::of)
+            .map(GroupShape::from_spec)
             .chain(announced)
             .collect();
         shapes.sort_by_key(|shape| shape.group);
@@ -273,7 +273,7 @@ impl GroupShape {
         hash_blocks.max(1) as usize
     }
 
-    fn of(spec: &GroupSpec) -> Self {
+    fn from_spec(spec: &GroupSpec) -> Self {
         let required = required(Some(spec.kind), spec.sliding_window);
         let known = spec.kind != GroupKind::Other;
         Self {

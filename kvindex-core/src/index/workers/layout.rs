@@ -90,7 +90,7 @@ impl Lanes {
     }
 
     /// Returns the lane and the owners of each tier of a stream, fastest first.
-    pub(crate) fn of_tiers(self, stream: &Stream) -> impl Iterator<Item = (u64, &[Owner])> {
+    pub(crate) fn tier_lanes(self, stream: &Stream) -> impl Iterator<Item = (u64, &[Owner])> {
         let tiers = stream.owners.chunk_by(|one, next| one.tier == next.tier);
         tiers.enumerate().map(move |(position, owners)| {
             let lane = match self {
@@ -113,13 +113,13 @@ impl GroupOwners {
 
     /// Returns the lanes of the owners whose bit is set in `bits`.
     #[inline]
-    pub(crate) fn lanes_of(&self, bits: u64) -> u64 {
+    pub(crate) fn lanes_for_bits(&self, bits: u64) -> u64 {
         (self.word.bits & bits).rotate_left(self.rotation)
     }
 
     /// Returns the lanes of all owners.
     pub(crate) fn lanes(&self) -> u64 {
-        self.lanes_of(u64::MAX)
+        self.lanes_for_bits(u64::MAX)
     }
 }
 
@@ -160,7 +160,7 @@ impl LayoutGroup {
     #[inline]
     pub(crate) fn lanes_in(&self, set: &OwnerSet) -> u64 {
         self.owners.iter().fold(0, |lanes, owners| {
-            lanes | owners.lanes_of(set.bits(owners.word.index))
+            lanes | owners.lanes_for_bits(set.bits(owners.word.index))
         })
     }
 
@@ -179,7 +179,7 @@ impl LayoutGroup {
     }
 
     /// Returns true if the group's owners in `lanes` are exactly those of `other`.
-    fn has_owners_of(&self, other: &Self, lanes: u64) -> bool {
+    fn has_same_owners(&self, other: &Self, lanes: u64) -> bool {
         let mut found = 0;
         for owners in &self.owners {
             let word = owners.in_lanes(lanes);
@@ -221,7 +221,7 @@ impl LayoutWord {
 
     /// Builds the masks for a single stream. With [`Lanes::SixteenStreams`], the stream must use
     /// only standard tiers.
-    pub(crate) fn of(stream: &Stream, lanes: Lanes) -> Self {
+    pub(crate) fn from_stream(stream: &Stream, lanes: Lanes) -> Self {
         let to_group = |shape: GroupShape| {
             let is_announced_window =
                 shape.learned && matches!(shape.required, Required::Window(_));
@@ -230,11 +230,11 @@ impl LayoutWord {
         };
         let shapes = stream.groups.shapes(&stream.spec.groups);
         let mut groups: Vec<LayoutGroup> = shapes.into_iter().map(to_group).collect();
-        for (lane, owners) in lanes.of_tiers(stream) {
+        for (lane, owners) in lanes.tier_lanes(stream) {
             for owner in owners {
                 if let Ok(at) = groups.binary_search_by_key(&owner.group, |group| group.shape.group)
                 {
-                    groups[at].add_owner(owner.number, lane, stream.chunk_of(owner));
+                    groups[at].add_owner(owner.number, lane, stream.owner_chunk(owner));
                 }
             }
         }
@@ -257,7 +257,7 @@ impl LayoutWord {
         groups.fold(0, |lanes, group| lanes | group.lanes_in(set))
     }
 
-    fn has_layout_of(&self, other: &Self) -> bool {
+    fn has_same_layout(&self, other: &Self) -> bool {
         let key = |group: &LayoutGroup| (group.shape, group.may_be_drafter);
         let groups = self.groups.iter().map(key);
         self.block_size == other.block_size
@@ -279,7 +279,7 @@ impl LayoutWords {
     }
 
     /// Returns the layouts of the streams in one word.
-    pub(crate) fn of_word(&self, index: u32) -> &[LayoutWord] {
+    pub(crate) fn in_word(&self, index: u32) -> &[LayoutWord] {
         &self.0[self.range(index)]
     }
 
@@ -299,8 +299,9 @@ impl LayoutWords {
         self.position(own.streams).is_some_and(|at| {
             let shared = &self.0[at];
             let mut groups = shared.groups.iter().zip(&own.groups);
-            shared.has_layout_of(own)
-                && groups.all(|(group, own_group)| group.has_owners_of(own_group, own.streams.bits))
+            shared.has_same_layout(own)
+                && groups
+                    .all(|(group, own_group)| group.has_same_owners(own_group, own.streams.bits))
         })
     }
 
@@ -311,7 +312,7 @@ impl LayoutWords {
         }
         self.remove(own.streams);
         let range = self.range(own.streams.index);
-        let Some(at) = range.clone().find(|at| self.0[*at].has_layout_of(&own)) else {
+        let Some(at) = range.clone().find(|at| self.0[*at].has_same_layout(&own)) else {
             self.0.insert(range.end, own);
             return;
         };

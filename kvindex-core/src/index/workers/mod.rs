@@ -18,6 +18,7 @@ use crate::containers::slab::Slab;
 use crate::event::StreamHasher;
 use crate::heap::{allocated, btree_bytes, vec_bytes};
 use crate::ids::{DpRank, Generation, Group, Registration, StreamId, Tier, WorkerId};
+use crate::invariant::BrokenInvariant;
 use crate::limits::MAX_OWNERS_PER_STREAM;
 use crate::tree::owner_set::{OwnerNumber, StreamNumber, TIERS_PER_STREAM};
 use crate::worker::WorkerSpec;
@@ -120,7 +121,10 @@ impl Workers {
     }
 
     /// Returns a worker's streams in order of their ranks.
-    pub(crate) fn streams_of<'a>(&'a self, worker: &'a Worker) -> impl Iterator<Item = &'a Stream> {
+    pub(crate) fn streams_for<'a>(
+        &'a self,
+        worker: &'a Worker,
+    ) -> impl Iterator<Item = &'a Stream> {
         worker
             .streams
             .values()
@@ -153,7 +157,7 @@ impl Workers {
     }
 
     /// Returns the id of the stream or placeholder with this number.
-    pub(crate) fn id_of(&self, stream_number: StreamNumber) -> &StreamId {
+    pub(crate) fn stream_id(&self, stream_number: StreamNumber) -> &StreamId {
         self.ids[stream_number.0 as usize]
             .as_ref()
             .expect("no stream has this number")
@@ -179,7 +183,7 @@ impl Workers {
     }
 
     /// Checks that the masks of every stream are up to date.
-    pub(crate) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), BrokenInvariant> {
         let is_current = |stream: &Stream| {
             let model = self.models.get(&stream.spec.tenant, &stream.spec.model);
             stream.selection == stream.compute_selection()
@@ -187,7 +191,10 @@ impl Workers {
         };
         let outdated = self.streams().find(|stream| !is_current(stream));
         outdated.map_or(Ok(()), |stream| {
-            Err(format!("the masks of {} are outdated", stream.id))
+            Err(BrokenInvariant(format!(
+                "the masks of {} are outdated",
+                stream.id
+            )))
         })
     }
 }
@@ -197,7 +204,7 @@ impl Workers {
     /// Adds a worker, or replaces its description. A worker that is already registered keeps its
     /// registration number.
     pub(crate) fn register(&mut self, spec: WorkerSpec, registration: Registration) {
-        let spec_digest = checksum::of_record(&spec);
+        let spec_digest = checksum::hash_record(&spec);
         let spec = Arc::new(spec);
         let Some(worker) = self.by_id.get_mut(&spec.id) else {
             let placeholder = Some(self.assign_number(&spec, DpRank(0)));

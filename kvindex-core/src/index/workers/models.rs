@@ -106,11 +106,11 @@ impl Model {
     /// Returns true if the masks are consistent with the stream's [`Selection`] and groups.
     pub(super) fn describes(&self, stream: &Stream) -> bool {
         let Selection { rule, owners, .. } = stream.selection;
-        let word = self.word_of(stream.number);
+        let word = self.word_containing(stream.number);
         let bits = stream.number.word().bits;
-        let layouts = self.layouts.of_word(word.streams.index).iter();
+        let layouts = self.layouts.in_word(word.streams.index).iter();
         let with_layout = layouts.fold(0, |all, layout| all | layout.streams.bits);
-        let own_layout = || LayoutWord::of(stream, Lanes::SixteenStreams);
+        let own_layout = || LayoutWord::from_stream(stream, Lanes::SixteenStreams);
         word.owners & bits == owners
             && (word.alone & bits != 0) == (rule == MatchRule::Alone)
             && (word.by_layout & bits != 0) == (rule == MatchRule::Layout)
@@ -144,7 +144,7 @@ impl Model {
     }
 
     /// Returns the word of masks that contains the stream, which must belong to this model.
-    pub(crate) fn word_of(&self, stream_number: StreamNumber) -> &ModelWord {
+    pub(crate) fn word_containing(&self, stream_number: StreamNumber) -> &ModelWord {
         &self.words[self.word_number(stream_number)]
     }
 
@@ -153,7 +153,7 @@ impl Model {
             .partition_point(|word| word.streams.index < stream_number.word().index)
     }
 
-    fn order_of(&self, stream_number: StreamNumber, ids: &StreamIds) -> usize {
+    fn sorted_position(&self, stream_number: StreamNumber, ids: &StreamIds) -> usize {
         self.ordered
             .partition_point(|other| ids[other.0 as usize] < ids[stream_number.0 as usize])
     }
@@ -184,9 +184,10 @@ impl Model {
         {
             Some((_, streams)) => _ = streams.insert(stream_number.word()),
             None if selection.block_size == 0 => {}
-            None => self
-                .by_block_size
-                .push((selection.block_size, OwnerSet::of(stream_number.word()))),
+            None => self.by_block_size.push((
+                selection.block_size,
+                OwnerSet::from_word(stream_number.word()),
+            )),
         }
     }
 
@@ -227,7 +228,7 @@ impl Models {
             .or_default();
         model
             .ordered
-            .insert(model.order_of(stream_number, ids), stream_number);
+            .insert(model.sorted_position(stream_number, ids), stream_number);
         let at = model.word_number(stream_number);
         let streams = stream_number.word();
         match model
@@ -269,7 +270,9 @@ impl Models {
     ) {
         let model = self.model_mut(spec);
         model.set_selection(stream_number, Selection::default());
-        model.ordered.remove(model.order_of(stream_number, ids));
+        model
+            .ordered
+            .remove(model.sorted_position(stream_number, ids));
         let at = model.word_number(stream_number);
         model.words[at].streams.bits &= !stream_number.word().bits;
         if model.words[at].streams.bits == 0 {
@@ -313,7 +316,7 @@ impl Models {
     /// Updates the layout of a stream with [`MatchRule::Layout`] or `MatchRule::WholeChunks`. O(its
     /// groups and owners).
     pub(super) fn set_layout(&mut self, stream: &Stream) {
-        let own = LayoutWord::of(stream, Lanes::SixteenStreams);
+        let own = LayoutWord::from_stream(stream, Lanes::SixteenStreams);
         self.model_mut(&stream.spec).layouts.set(own);
     }
 

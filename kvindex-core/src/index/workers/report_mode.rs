@@ -76,7 +76,7 @@ pub(crate) struct FalseCopies {
 
 /// Returns the term of one counted copy in the running sum.
 fn term(group: Group, block: EngineBlockHash) -> u64 {
-    checksum::of_pair(block.0, group.0.into())
+    checksum::hash_pair(block.0, group.0.into())
 }
 
 impl ReportModeDetector {
@@ -95,7 +95,7 @@ impl ReportModeDetector {
             counted: _,
             counted_sum,
         } = self;
-        checksum::of_record(&(weight, suspected, certain, last, confirmed, counted_sum))
+        checksum::hash_record(&(weight, suspected, certain, last, confirmed, counted_sum))
     }
 
     /// Returns true if the engine may announce hits as copies.

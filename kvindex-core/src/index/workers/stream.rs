@@ -224,7 +224,7 @@ impl Stream {
     }
 
     /// Returns how an owner's tier groups blocks.
-    pub(crate) fn chunk_of(&self, owner: &Owner) -> Chunk {
+    pub(crate) fn owner_chunk(&self, owner: &Owner) -> Chunk {
         match (self.spec.offload_chunk, owner.block_size) {
             _ if owner.tier == Tier::Device => Chunk::Block,
             (Some(0 | 1), 0) => Chunk::Block,
@@ -280,7 +280,7 @@ impl Stream {
         }
         let mut rule = MatchRule::Blocks;
         for owner in &self.owners {
-            match self.chunk_of(owner) {
+            match self.owner_chunk(owner) {
                 Chunk::Block => {}
                 Chunk::AllListed(_) => rule = MatchRule::WholeChunks,
                 Chunk::LastListed(_) | Chunk::Tokens(_) | Chunk::Unclear => {

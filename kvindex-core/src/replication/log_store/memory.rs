@@ -25,7 +25,7 @@ struct MemoryLog {
 }
 
 impl MemoryLog {
-    fn first_of(&self, shard: ShardId, first: u64, last: u64) -> Option<(ShardId, u64)> {
+    fn first_key_in(&self, shard: ShardId, first: u64, last: u64) -> Option<(ShardId, u64)> {
         let (key, _) = self.entries.range((shard, first)..).next()?;
         (*key <= (shard, last)).then_some(*key)
     }
@@ -40,7 +40,7 @@ impl MemoryLog {
                 self.entries.insert((shard, index), record);
             }
             LogChange::Remove { shard, first, last } => {
-                while let Some(key) = self.first_of(shard, first, last) {
+                while let Some(key) = self.first_key_in(shard, first, last) {
                     self.entries.remove(&key);
                 }
             }

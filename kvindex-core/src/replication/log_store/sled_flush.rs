@@ -19,8 +19,13 @@ const STUCK_AFTER: Duration = Duration::from_millis(200);
 /// Number of attempts after which the disk is considered faulty.
 const MAX_ATTEMPTS: usize = 300;
 
+/// A flush of sled failed, or did not finish in time.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct FlushError(String);
+
 /// Flushes the database. Returns the number of flushed bytes.
-pub(super) fn flush(db: &Db) -> Result<usize, String> {
+pub(super) fn flush(db: &Db) -> Result<usize, FlushError> {
     let (sender, results) = sync_channel(MAX_ATTEMPTS + 1);
     spawn_flush(db, &sender)?;
     let mut running = 1;
@@ -29,23 +34,23 @@ pub(super) fn flush(db: &Db) -> Result<usize, String> {
             Ok(result) => {
                 // Wait for the other flush threads, because each holds a handle to the database.
                 wait(&results, running - 1)?;
-                return result.map_err(|error| error.to_string());
+                return result.map_err(|error| FlushError(error.to_string()));
             }
             Err(RecvTimeoutError::Disconnected) => {
-                return Err("a flush thread ended without a result".into());
+                return Err(FlushError("a flush thread ended without a result".into()));
             }
             Err(RecvTimeoutError::Timeout) => {
                 db.insert(KEY, vec![0; length])
-                    .map_err(|error| error.to_string())?;
+                    .map_err(|error| FlushError(error.to_string()))?;
                 spawn_flush(db, &sender)?;
                 running += 1;
             }
         }
     }
-    Err(format!(
+    Err(FlushError(format!(
         "the flush did not finish within {} s",
         STUCK_AFTER.as_secs_f64() * 300.0
-    ))
+    )))
 }
 
 /// Flushes until no unflushed bytes remain, then drops the database.
@@ -55,7 +60,7 @@ pub(super) fn close(db: Db) {
             Ok(0) => break,
             Ok(_) => {}
             Err(error) => {
-                tracing::error!(error, "cannot flush sled before closing it");
+                tracing::error!(%error, "cannot flush sled before closing it");
                 break;
             }
         }
@@ -63,7 +68,7 @@ pub(super) fn close(db: Db) {
     drop(db);
 }
 
-fn spawn_flush(db: &Db, sender: &SyncSender<sled::Result<usize>>) -> Result<(), String> {
+fn spawn_flush(db: &Db, sender: &SyncSender<sled::Result<usize>>) -> Result<(), FlushError> {
     let db = db.clone();
     let sender = sender.clone();
     let flush = move || {
@@ -74,9 +79,16 @@ fn spawn_flush(db: &Db, sender: &SyncSender<sled::Result<usize>>) -> Result<(), 
     let thread = thread::Builder::new()
         .name("sled-flush".into())
         .spawn(flush);
-    thread.map(drop).map_err(|error| error.to_string())
+    thread
+        .map(drop)
+        .map_err(|error| FlushError(error.to_string()))
 }
 
-fn wait(results: &Receiver<sled::Result<usize>>, running: usize) -> Result<(), String> {
-    (0..running).try_for_each(|_| results.recv().map(drop).map_err(|error| error.to_string()))
+fn wait(results: &Receiver<sled::Result<usize>>, running: usize) -> Result<(), FlushError> {
+    (0..running).try_for_each(|_| {
+        results
+            .recv()
+            .map(drop)
+            .map_err(|error| FlushError(error.to_string()))
+    })
 }

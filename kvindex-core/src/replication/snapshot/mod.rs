@@ -31,6 +31,7 @@ use super::state::{position, run_blocking};
 use super::wire::WirePosition;
 use super::{ShardId, entry};
 use crate::ids::StreamId;
+use crate::replication::machine::MachineError;
 use crate::sharded::StreamRange;
 use format::{Frame, SnapshotFileError, Writer};
 
@@ -308,7 +309,7 @@ impl Snapshots {
                 last: frame.last.clone(),
             };
             self.import_frame(&frame, &streams, own)
-                .map_err(SnapshotFileError::Rejected)
+                .map_err(|error| SnapshotFileError::Rejected(error.to_string()))
         };
         format::for_each_frame(self.shard, file, import).await?;
         self.machine.imported(
@@ -326,7 +327,7 @@ impl Snapshots {
         frame: &Frame,
         streams: &StreamRange,
         own: Option<LogId>,
-    ) -> Result<(), String> {
+    ) -> Result<(), MachineError> {
         for (at, entry) in frame
             .entries
             .iter()

@@ -8,6 +8,11 @@ use super::{Applied, ShardSnapshot, Snapshots};
 /// Value of `apply_limit` while the shard is not paused.
 pub(super) const NO_LIMIT: u64 = u64::MAX;
 
+/// A received snapshot did not replace the shard's state.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct ReplaceError(String);
+
 /// Guard that prevents the shard from applying entries beyond a limit until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ApplyPause<'a> {
@@ -62,24 +67,28 @@ impl ApplyPause<'_> {
 
     /// Replaces the whole state and the stored snapshot with a verified snapshot taken at the
     /// shard's current position. An error may leave only some of the workers replaced.
-    pub(crate) async fn replace_state(&self, snapshot: ShardSnapshot) -> Result<(), String> {
+    pub(crate) async fn replace_state(&self, snapshot: ShardSnapshot) -> Result<(), ReplaceError> {
         let snapshots = self.snapshots;
         // Wait for any running build. It contains the old state, so it must not be stored after
         // this snapshot.
         let _no_build = snapshots.build_lock.lock().await;
         let mut applied = snapshots.applied.lock().await;
         if applied.meta.last_log_id != snapshot.meta.last_log_id {
-            return Err("this node has passed the position of the received snapshot".into());
+            return Err(ReplaceError(
+                "this node has passed the position of the received snapshot".into(),
+            ));
         }
         snapshots
             .import_after(None, &mut applied, &snapshot.meta, &*snapshot.snapshot)
             .await
-            .map_err(|error| format!("cannot import the received snapshot: {error}"))?;
+            .map_err(|error| {
+                ReplaceError(format!("cannot import the received snapshot: {error}"))
+            })?;
         drop(applied);
         snapshots
             .commit(snapshot)
             .await
-            .map_err(|error| format!("cannot store the received snapshot: {error}"))
+            .map_err(|error| ReplaceError(format!("cannot store the received snapshot: {error}")))
     }
 }
 

@@ -141,7 +141,10 @@ fn alone(plan: &RoundPlan, moments: &Moments, paths: &[Vec<SequenceHash>]) -> Re
             index.feed(&next.command);
         }
     }
-    index.internal().check_invariants()
+    index
+        .internal()
+        .check_invariants()
+        .map_err(|error| error.to_string())
 }
 
 /// Applies the commands of a seed while other threads query.
@@ -184,7 +187,10 @@ fn round(seed: u64) -> Result<Proof, String> {
     for answers in results {
         proof += moments.explain(&answers?)?;
     }
-    index.internal().check_invariants()?;
+    index
+        .internal()
+        .check_invariants()
+        .map_err(|error| error.to_string())?;
     Ok(proof)
 }
 

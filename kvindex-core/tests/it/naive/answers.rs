@@ -266,8 +266,10 @@ impl<'a> View<'a> {
                 };
                 self.store_of(stream).any(|(_, held)| holds(held))
             };
-            let mut longest =
-                Vec::from_iter(all.into_iter().filter(|served| served.blocks == best));
+            let mut longest: Vec<_> = all
+                .into_iter()
+                .filter(|served| served.blocks == best)
+                .collect();
             for served in &mut longest {
                 served.continue_in_store(is_in_store);
             }
@@ -288,7 +290,7 @@ impl<'a> View<'a> {
         let shares = |writer: &&StreamView<'_>| {
             reader.store.is_some() && writer.store == reader.store && writer.model == reader.model
         };
-        let writers = Vec::from_iter(self.streams.iter().filter(shares));
+        let writers: Vec<_> = self.streams.iter().filter(shares).collect();
         writers.into_iter().filter_map(|writer| {
             let mut tiers = writer.tiers.iter();
             Some((writer, tiers.find(|held| *held.tier == Tier::External)?))

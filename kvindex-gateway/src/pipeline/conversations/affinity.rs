@@ -140,7 +140,10 @@ impl LastRoutes {
             // Remember three keys: the last for the next turn, the one before it for another
             // question about the same document, and that of the first turn for rollouts, which fork
             // there.
-            keys: Vec::from_iter(route_keys(2).chain([first_turn]).map(|key| key.hash)),
+            keys: route_keys(2)
+                .chain([first_turn])
+                .map(|key| key.hash)
+                .collect(),
             last: last.map(|(destination, key)| (destination, tokens_before(&key))),
             conversation,
             has_history: outline.has_history,

@@ -108,7 +108,7 @@ impl StoredResponses {
                     .map(|response| response.status()),
             )
         };
-        let calls = Vec::from_iter(engines.into_iter().map(ask));
+        let calls: Vec<_> = engines.into_iter().map(ask).collect();
         let search = async {
             let _permit = self.searches.acquire().await;
             let mut answers = stream::iter(calls).buffer_unordered(CALLS_PER_SEARCH);

@@ -122,7 +122,7 @@ impl InFlight {
         let is_direct = request.pair_caller.is_direct(plan);
         // A sidecar or proxy hides the prefill engine's response. With several prompts or choices,
         // vLLM reports the hit of only one, which may have reused the blocks of another.
-        let tells_hit = is_direct && request.demand.sequences == 1;
+        let reports_hit = is_direct && request.demand.sequences == 1;
         // Pulled tokens do not count as cached, because the engine computes them if the pull fails.
         let cached_tokens = first.scheduled.cached_tokens.min(matched.tokens);
         let uncached_tokens = matched.tokens - cached_tokens;
@@ -151,7 +151,7 @@ impl InFlight {
         let stage = |(target, work): (&RouteTarget, AttemptWork)| {
             Stage::new(&target.engine, target.rank, work, effort, &attempts)
         };
-        let mut stages = Vec::from_iter(plan.engines().zip([prompt, loaded]).map(stage));
+        let mut stages: Vec<_> = plan.engines().zip([prompt, loaded]).map(stage).collect();
         let called = if is_direct { 1 } else { stages.len() };
         for stage in &mut stages[..called] {
             stage.begin(&attempts);
@@ -164,7 +164,7 @@ impl InFlight {
             stages[0].load.set_blame_for_silence(Blame::Shared);
         }
         // Status 404 may also be about a stored response, or about a route that the engine lacks.
-        let tells_about_name =
+        let status_verifies_name =
             request.api.is_ok() && request.computes && !request.names_stored_response();
         reservations
             .shared
@@ -191,7 +191,7 @@ impl InFlight {
             key: request.key,
             status_rules: request.status_rules,
             api: request.api.ok(),
-            requested_name: if tells_about_name {
+            requested_name: if status_verifies_name {
                 request.requested_name.clone()
             } else {
                 None
@@ -212,7 +212,7 @@ impl InFlight {
             pull,
             prompt,
             effort,
-            usage_source: tells_hit.then(|| Arc::clone(&first.engine)),
+            usage_source: reports_hit.then(|| Arc::clone(&first.engine)),
             prefill_usage: None,
             awaits_id: request.api == Ok(Api::Responses),
             turn: TurnAttempt::along(route, matched),
@@ -245,7 +245,7 @@ impl InFlight {
     }
 
     fn end_with_error(&mut self, status: StatusCode) {
-        self.end(RequestEnd::of_engine_error(status, self.status_rules));
+        self.end(RequestEnd::from_engine_error(status, self.status_rules));
     }
 
     /// Learns from a status whether engines accept the request's API key.

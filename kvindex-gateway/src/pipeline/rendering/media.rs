@@ -82,7 +82,7 @@ impl Rendering {
             prefix,
             credit: outline
                 .has_history
-                .then(|| self.media_credits.of(job.scope)),
+                .then(|| self.media_credits.get_or_create(job.scope)),
         });
         let is_current = |known: &KnownMedia| known.prefix.render_time == RenderTime::Never;
         if !known.as_ref().is_some_and(is_current) && job.body_bytes <= MAX_MEDIA_REQUEST_BYTES {

@@ -65,7 +65,7 @@ impl Default for MediaCredits {
 
 impl MediaCredits {
     /// Returns a caller's credit, and creates it for a new caller.
-    pub(super) fn of(&self, scope: u64) -> Arc<MediaCredit> {
+    pub(super) fn get_or_create(&self, scope: u64) -> Arc<MediaCredit> {
         if let Some(credit) = self.by_scope.get(&scope) {
             return credit;
         }
@@ -129,7 +129,7 @@ mod tests {
     fn misses_until_pause(credits: &MediaCredits, scope: u64) -> u32 {
         let mut misses = 0;
         while !credits.is_paused(scope) {
-            credits.of(scope).record_miss();
+            credits.get_or_create(scope).record_miss();
             misses += 1;
         }
         misses
@@ -139,13 +139,13 @@ mod tests {
     async fn misses_pause_only_their_caller_and_only_for_a_while() {
         let credits = MediaCredits::default();
         assert_eq!(misses_until_pause(&credits, 1), FIRST_CREDITS);
-        credits.of(1).record_hit();
+        credits.get_or_create(1).record_hit();
         assert!(credits.is_paused(1) && !credits.is_paused(2));
 
         tokio::time::advance(PAUSE).await;
         assert!(!credits.is_paused(1));
         for _ in 0..1000 {
-            credits.of(1).record_hit();
+            credits.get_or_create(1).record_hit();
         }
         assert_eq!(misses_until_pause(&credits, 1), MAX_CREDITS);
     }

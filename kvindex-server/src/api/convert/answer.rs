@@ -580,12 +580,12 @@ fn served(report: &EngineReport) -> Option<v1::Served> {
         block_size: report
             .description
             .as_ref()
-            .and_then(|told| told.block_size)
+            .and_then(|engine_info| engine_info.block_size)
             .unwrap_or(0),
         cache_tokens: report
             .description
             .as_ref()
-            .and_then(|told| told.cache_tokens)
+            .and_then(|engine_info| engine_info.cache_tokens)
             .unwrap_or(0),
     })
 }

@@ -145,8 +145,8 @@ impl<'a> ValidatedQuery<'a> {
                 limits.candidates,
             ));
         }
-        let form = form_of(prompt, limits).map_err(|error| error.within("prompt"))?;
-        let items = items_of(prompt, &form).map_err(|error| error.within("prompt"))?;
+        let form = parse_prompt_form(prompt, limits).map_err(|error| error.within("prompt"))?;
+        let items = parse_items(prompt, &form).map_err(|error| error.within("prompt"))?;
         Ok(Self {
             prompt,
             tenant,
@@ -218,7 +218,10 @@ impl<'a> ValidatedQuery<'a> {
 ///
 /// # Errors
 /// Returns an error unless exactly one form is given, within its limits.
-fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<PromptForm<'a>, ApiError> {
+fn parse_prompt_form<'a>(
+    prompt: &'a v1::Prompt,
+    limits: &ApiLimits,
+) -> Result<PromptForm<'a>, ApiError> {
     if prompt.model.is_empty() {
         return Err(ApiError::invalid("model", "is required"));
     }
@@ -294,7 +297,7 @@ fn form_of<'a>(prompt: &'a v1::Prompt, limits: &ApiLimits) -> Result<PromptForm<
     Ok(form)
 }
 
-fn items_of<'a>(
+fn parse_items<'a>(
     prompt: &'a v1::Prompt,
     form: &PromptForm<'_>,
 ) -> Result<Vec<PromptItem<'a>>, ApiError> {

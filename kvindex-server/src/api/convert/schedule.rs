@@ -140,7 +140,7 @@ impl<'a> ValidatedSchedule<'a> {
         limits: &ApiLimits,
     ) -> Result<Self, ApiError> {
         v1::DeadlineAction::checked(message.at_deadline)
-            .map_err(|rule| ApiError::invalid("at_deadline", rule))?;
+            .map_err(|rule| ApiError::invalid("at_deadline", rule.to_string()))?;
         at_most("lease_ms", message.lease_ms, MAX_LEASE_MS)?;
         at_most("fallbacks", message.fallbacks, MAX_FALLBACKS)?;
         at_most("sequences", message.sequences, MAX_SEQUENCES)?;
@@ -164,7 +164,7 @@ impl<'a> ValidatedSchedule<'a> {
             prompt,
             id,
             policy: v1::SchedulePolicy::checked(message.policy)
-                .map_err(|rule| ApiError::invalid("policy", rule))?,
+                .map_err(|rule| ApiError::invalid("policy", rule.to_string()))?,
             candidates_id: candidates_id(&message.candidates_id)?,
         })
     }

@@ -271,7 +271,7 @@ async fn match_pods(
         let spec = &worker.spec;
         if spec.tenant == prompt.tenant
             && (prompt.model.is_empty() || spec.model == prompt.model)
-            && let Some(host) = host_of(worker).filter(|host| pods.contains_key(host))
+            && let Some(host) = worker_host(worker).filter(|host| pods.contains_key(host))
         {
             models
                 .entry(spec.model.clone())
@@ -294,7 +294,7 @@ async fn match_pods(
         async move { api.find(caller, &request, *arrived).await }
     };
     let mut answers = Vec::new();
-    for some in Vec::from_iter(models.keys()).chunks(CONCURRENT_MODELS) {
+    for some in models.keys().collect::<Vec<_>>().chunks(CONCURRENT_MODELS) {
         answers.extend(try_join_all(some.iter().copied().map(query)).await?);
     }
     for (answer, hosts) in answers.into_iter().zip(models.into_values()) {
@@ -322,9 +322,9 @@ async fn match_pods(
 }
 
 /// Returns the host that serves a worker's requests or, if that is unknown, publishes its events.
-fn host_of(worker: &WorkerDefinition) -> Option<Host> {
+fn worker_host(worker: &WorkerDefinition) -> Option<Host> {
     match worker.address() {
         Some(address) => Some(address.host),
-        None => Endpoint::host_of(&worker.streams.first()?.endpoint),
+        None => Endpoint::remote_host(&worker.streams.first()?.endpoint),
     }
 }

@@ -65,7 +65,7 @@ struct ConductorRankMatch {
 }
 
 impl ConductorRankMatch {
-    fn of(rank: &RankMatch) -> Self {
+    fn from_rank(rank: &RankMatch) -> Self {
         Self {
             gpu: rank.device,
             cpu: rank.host,
@@ -75,7 +75,7 @@ impl ConductorRankMatch {
 }
 
 impl ConductorInstanceMatch {
-    fn of(ranks: &RankMatches) -> Self {
+    fn from_ranks(ranks: &RankMatches) -> Self {
         let max_of = |tokens: fn(&RankMatch) -> u64| ranks.values().map(tokens).max().unwrap_or(0);
         // Keys are strings as in the conductor, although MessagePack also allows numbers.
         let each = || {
@@ -90,7 +90,7 @@ impl ConductorInstanceMatch {
             cpu: max_of(|rank| rank.host),
             disk: max_of(|rank| rank.matched),
             rank_matches: each()
-                .map(|(number, rank)| (number, ConductorRankMatch::of(rank)))
+                .map(|(number, rank)| (number, ConductorRankMatch::from_rank(rank)))
                 .collect(),
         }
     }
@@ -101,7 +101,7 @@ impl ConductorAnswer {
         let instances: BTreeMap<_, _> = result
             .instances
             .into_iter()
-            .map(|(name, ranks)| (name, ConductorInstanceMatch::of(&ranks)))
+            .map(|(name, ranks)| (name, ConductorInstanceMatch::from_ranks(&ranks)))
             .collect();
         let mut by_tenant = BTreeMap::new();
         let tenant = result.found.tenant;

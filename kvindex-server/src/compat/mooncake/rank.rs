@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Right;
 use crate::api::RequestContext;
 use crate::compat::body::{in_range, non_empty};
-use crate::compat::instances::{RankRegistration, engine_of, worker_id};
+use crate::compat::instances::{RankRegistration, parse_engine_kind, worker_id};
 use crate::compat::refusal::Refusal;
 
 #[derive(Deserialize)]
@@ -72,9 +72,9 @@ pub(in crate::compat) async fn register(
 ) -> Result<RegisterAnswer, Refusal> {
     if body.cache_group.is_some_and(|group| group != 0) {
         let message = "must be 0 or null: groups are read from the events";
-        return Err(Refusal::of_field("cache_group", "unsupported", message));
+        return Err(Refusal::for_field("cache_group", "unsupported", message));
     }
-    let engine = engine_of(&body.r#type)?;
+    let engine = parse_engine_kind(&body.r#type)?;
     let rank = RankRegistration {
         instance: non_empty("instance_id", &body.instance_id)?,
         tenant: &body.tenant_id,
@@ -143,7 +143,7 @@ fn check_endpoint_unused(ctx: &RequestContext, rank: &RankRegistration<'_>) -> R
                 "{:?} is already registered as worker {holder}",
                 rank.endpoint
             );
-            Err(Refusal::of_field(
+            Err(Refusal::for_field(
                 "endpoint",
                 "invalid_registration",
                 message,
@@ -161,7 +161,7 @@ fn hash_profile(body: HashProfileBody) -> Result<v1::HashProfile, Refusal> {
     ] {
         if let Some(other) = value.filter(|value| value != supported) {
             let message = format!("is {other:?}, must be {supported}");
-            return Err(Refusal::of_field(
+            return Err(Refusal::for_field(
                 &format!("hash_profile.{name}"),
                 "unsupported",
                 message,

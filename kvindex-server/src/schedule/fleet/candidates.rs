@@ -68,7 +68,7 @@ impl CandidateList {
             text: set.names.concat(),
             lengths: set.names.iter().map(String::len).collect(),
             dp_rank: set.dp_rank,
-            role: set.role.as_deref().map(|role| Role::of_label(Some(role))),
+            role: set.role.as_deref().map(|role| Role::from_label(Some(role))),
             group: set.pd_group.as_deref().map(Arc::from),
         };
         Self(sets.iter().map(convert).collect())
@@ -100,7 +100,7 @@ impl CandidateList {
         let mut seen = EngineSet::default();
         let mut positions = Vec::new();
         let mut other_names = Vec::new();
-        let mut other_places = Vec::new();
+        let mut other_positions = Vec::new();
         for set in &self.0 {
             for name in set.names() {
                 let Some(ranks) = NamedRanks::find(roster, name, set.dp_rank) else {
@@ -108,7 +108,7 @@ impl CandidateList {
                         name: name.to_owned(),
                         dp_rank: set.dp_rank.unwrap_or(0),
                     });
-                    other_places.push((positions.len(), set));
+                    other_positions.push((positions.len(), set));
                     positions.push(None);
                     continue;
                 };
@@ -126,7 +126,7 @@ impl CandidateList {
         } else {
             number_others(&other_names)?
         };
-        for (other, (position, set)) in others.iter().zip(other_places) {
+        for (other, (position, set)) in others.iter().zip(other_positions) {
             positions[position] = Some(NamedRanks::One(other.id));
             if !seen.contains(other.id) {
                 seen.insert(other.id);
@@ -141,7 +141,7 @@ impl CandidateList {
             edition: roster.edition,
             positions: positions.into_iter().flatten().collect(),
             others: others.into(),
-            ..ResolvedSet::of(candidates)
+            ..ResolvedSet::from_candidates(candidates)
         })
     }
 }
@@ -195,7 +195,7 @@ pub(crate) struct ResolvedSet {
 impl ResolvedSet {
     /// Creates a set without names, so nothing can be excluded by position. `candidates` must not
     /// contain duplicates.
-    pub(crate) fn of(candidates: Vec<Candidate>) -> Self {
+    pub(crate) fn from_candidates(candidates: Vec<Candidate>) -> Self {
         let decoding = candidates
             .iter()
             .filter(|candidate| candidate.role == Role::Decode);
@@ -235,7 +235,7 @@ impl ResolvedSet {
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        kvindex_scheduler::internal::heap_bytes_of(&self.candidates)
+        kvindex_scheduler::internal::candidates_heap_bytes(&self.candidates)
             + size_of_val(&self.positions[..])
             + size_of_val(&*self.others)
     }

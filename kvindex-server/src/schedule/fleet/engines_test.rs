@@ -147,12 +147,12 @@ async fn calls_share_their_candidates_and_equal_matches_are_one_group() {
         let fleet = rig.fleet();
         let offer = rig.prepare(later.clone()).offer;
         assert!(Arc::ptr_eq(&fleet, &rig.fleet()));
-        let groups = Vec::from_iter(
-            offer
-                .matches
-                .groups()
-                .map(|(cached, engines)| (cached, engines.len())),
-        );
+        let groups: Vec<_> = offer
+            .matches
+            .groups()
+            .map(|(cached, engines)| (cached, engines.len()))
+            .into_iter()
+            .collect();
         assert_eq!(groups, [(Cached::on_device(4), ENGINES)]);
 
         tokio::time::advance(Duration::from_secs(1)).await;

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn id_tells_where_one_name_ends() {
+    fn id_depends_on_name_boundaries() {
         let mut lists = KeptLists::default();
         let one = keep(&mut lists, "a", vec!["ab".into(), "c".into()]);
         let other = keep(&mut lists, "a", vec!["a".into(), "bc".into()]);

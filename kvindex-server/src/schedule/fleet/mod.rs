@@ -146,19 +146,21 @@ impl ModelFleet {
             Arc::new(self.roster.read_next(node, key, add_engine))
         };
         let stream_ids = || roster.engines.iter().map(|engine| &engine.stream);
-        let position_of = |stream: &StreamId| roster.position(roster.engine_of(stream)?);
+        let position_of = |stream: &StreamId| roster.position(roster.find_engine(stream)?);
         let streams = node.stream_conditions(&key.tenant, &key.model, stream_ids(), position_of);
-        let reports = Vec::from_iter(stream_ids().map(|stream| node.reports().get(&stream.worker)));
+        let reports: Vec<_> = stream_ids()
+            .map(|stream| node.reports().get(&stream.worker))
+            .collect();
         let registered_size = node
             .block_sizes(&key.tenant, &key.model)
             .into_iter()
             .flatten()
             .next();
         let mut next = Self {
-            block_size: told_block_size(&reports)
+            block_size: reported_block_size(&reports)
                 .or(registered_size)
                 .unwrap_or(DEFAULT_BLOCK_SIZE),
-            length_limit: told_length_limit(&reports),
+            length_limit: reported_length_limit(&reports),
             peers: self.peers.read_next(node, &roster.engines, &streams),
             roster,
             streams,
@@ -167,7 +169,7 @@ impl ModelFleet {
             ..Self::default()
         };
         next.sort_engines(node);
-        next.adapters = if next.has_reports_of(self) {
+        next.adapters = if next.has_same_reports(self) {
             Arc::clone(&self.adapters)
         } else {
             Arc::new(next.list_adapters())
@@ -226,7 +228,7 @@ impl ModelFleet {
         down
     }
 
-    fn has_reports_of(&self, other: &Self) -> bool {
+    fn has_same_reports(&self, other: &Self) -> bool {
         let address = |report: &Option<Arc<EngineReport>>| report.as_ref().map(Arc::as_ptr);
         let own = self.reports.iter().map(address);
         self.roster.edition == other.roster.edition && own.eq(other.reports.iter().map(address))
@@ -272,7 +274,9 @@ impl ModelFleet {
             .engines()
             .iter()
             .filter(|engine| self.get(engine.id).is_none());
-        let mut changes = Vec::from_iter(gone.map(|engine| EngineChange::Removed(engine.id)));
+        let mut changes: Vec<_> = gone
+            .map(|engine| EngineChange::Removed(engine.id))
+            .collect();
         for (position, engine) in self.engines().iter().enumerate() {
             let mut known_tokens = None;
             let mut known_host_tokens = None;
@@ -298,20 +302,20 @@ impl ModelFleet {
     }
 }
 
-fn told_length_limit(reports: &[Option<Arc<EngineReport>>]) -> LengthLimit {
+fn reported_length_limit(reports: &[Option<Arc<EngineReport>>]) -> LengthLimit {
     let mut longest = None;
     for report in reports {
         let models = report.as_ref().and_then(|report| report.models.as_ref());
-        let told = models.and_then(|models| models.longest_sequence);
-        if told.is_none() {
+        let reported = models.and_then(|models| models.longest_sequence);
+        if reported.is_none() {
             return LengthLimit(None);
         }
-        longest = longest.max(told);
+        longest = longest.max(reported);
     }
     LengthLimit(longest)
 }
 
-fn told_block_size(reports: &[Option<Arc<EngineReport>>]) -> Option<u32> {
+fn reported_block_size(reports: &[Option<Arc<EngineReport>>]) -> Option<u32> {
     let mut reports = reports.iter().flatten();
     reports.find_map(|report| report.description.as_ref()?.block_size)
 }

@@ -59,7 +59,10 @@ impl OtherEngines {
         claimant: &Claimant,
         names: &[EngineName],
     ) -> Result<Vec<Arc<OtherEngine>>, CandidateError> {
-        let known = Vec::from_iter(names.iter().filter_map(|name| self.touch(name, now)));
+        let known: Vec<_> = names
+            .iter()
+            .filter_map(|name| self.touch(name, now))
+            .collect();
         if known.len() == names.len() {
             return Ok(known);
         }
@@ -71,8 +74,9 @@ impl OtherEngines {
         let mut own_count = own().count();
         // The names of this call count as in use, because `known` holds their `Arc`s.
         let unused = own().filter(|entry| !entry.is_in_use(scheduler));
-        let mut spare =
-            Vec::from_iter(unused.map(|entry| (entry.used_at, Arc::clone(&entry.engine))));
+        let mut spare: Vec<_> = unused
+            .map(|entry| (entry.used_at, Arc::clone(&entry.engine)))
+            .collect();
         spare.sort_unstable_by_key(|(used_at, engine)| (*used_at, engine.id));
         let mut spare = spare.into_iter().map(|(_, engine)| engine);
 

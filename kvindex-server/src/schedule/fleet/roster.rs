@@ -91,7 +91,7 @@ impl Roster {
     ) -> Self {
         // Read the version before the workers, so that a change in between causes another refresh.
         let registry_version = Some(node.registry_version());
-        let numberings = Vec::from_iter(node.index().internal().stream_numberings());
+        let numberings: Vec<_> = node.index().internal().stream_numberings().collect();
 
         let shared_peers = node.workers_with_shared_peer_address();
 
@@ -102,7 +102,7 @@ impl Roster {
         for worker in node.workers_of_model(&key.tenant, &key.model) {
             let spec = &worker.definition.spec;
             next.always_splits |= spec.engine == EngineKind::Sglang;
-            for dp_rank in ranks_of(node, &worker) {
+            for dp_rank in worker_ranks(node, &worker) {
                 let stream = StreamId {
                     worker: spec.id.clone(),
                     dp_rank,
@@ -112,17 +112,20 @@ impl Roster {
                 let scrape_target = address
                     .clone()
                     .map(|address| ScrapeTarget::new(spec, address));
-                let mut peer = DefinedPeer::of(&worker.definition, dp_rank);
+                let mut peer = DefinedPeer::for_rank(&worker.definition, dp_rank);
                 if shared_peers.contains(&spec.id) {
                     peer = None;
                 }
                 next.engines.push(FleetEngine {
-                    id: self.engine_of(&stream).unwrap_or_else(&mut add_engine),
+                    id: self.find_engine(&stream).unwrap_or_else(&mut add_engine),
                     stream,
                     address,
                     scrape_target,
                     is_withdrawn: worker.drained || worker.definition.pod_unready,
-                    role: spec.role.as_deref().map(|role| Role::of_label(Some(role))),
+                    role: spec
+                        .role
+                        .as_deref()
+                        .map(|role| Role::from_label(Some(role))),
                     group: spec.pd_group.as_deref().map(Arc::from),
                     registration: worker.registration,
                     host_tokens: worker.definition.host_tier_tokens(),
@@ -161,7 +164,7 @@ impl Roster {
             .engines
             .iter()
             .map(|engine| engine.candidate(None, None));
-        self.all = Arc::new(ResolvedSet::of(candidates.collect()));
+        self.all = Arc::new(ResolvedSet::from_candidates(candidates.collect()));
     }
 
     /// Returns true if the workers and the stream numbering are unchanged since they were read.
@@ -189,7 +192,7 @@ impl Roster {
         Some(&self.engines[self.position(engine)?])
     }
 
-    pub(crate) fn engine_of(&self, stream: &StreamId) -> Option<EngineId> {
+    pub(crate) fn find_engine(&self, stream: &StreamId) -> Option<EngineId> {
         self.by_stream.get(stream).copied()
     }
 
@@ -231,13 +234,13 @@ impl Roster {
     fn translate(&self, numbering: &StreamNumbering) -> Vec<Option<EngineId>> {
         let streams = numbering.ids().iter();
         streams
-            .map(|stream| self.engine_of(stream.as_ref()?))
+            .map(|stream| self.find_engine(stream.as_ref()?))
             .collect()
     }
 }
 
 /// Returns the ranks that a worker is defined with or has pushed events for; at least one.
-fn ranks_of(node: &Node, worker: &RegisteredWorker) -> BTreeSet<DpRank> {
+fn worker_ranks(node: &Node, worker: &RegisteredWorker) -> BTreeSet<DpRank> {
     let definition = &worker.definition;
     let mut ranks = definition.ranks();
     if let Some(indexed) = node.index().worker_streams(&definition.spec.id) {

@@ -42,7 +42,7 @@ pub(crate) struct DefinedPeer {
 
 impl DefinedPeer {
     /// Returns a rank's peer tier; `None` if the worker must not pull.
-    pub(crate) fn of(worker: &WorkerDefinition, rank: DpRank) -> Option<Self> {
+    pub(crate) fn for_rank(worker: &WorkerDefinition, rank: DpRank) -> Option<Self> {
         let key = worker.pull_key().ok()?;
         Some(Self {
             key,

@@ -52,7 +52,7 @@ impl PullStatistics {
         }
     }
 
-    pub(crate) fn keep_engines_of(&mut self, fleet: &ModelFleet) {
+    pub(crate) fn retain_engines(&mut self, fleet: &ModelFleet) {
         self.sources
             .retain(|engine, _| fleet.get(*engine).is_some());
     }

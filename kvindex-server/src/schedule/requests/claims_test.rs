@@ -128,7 +128,10 @@ fn full_part_gives_up_discounted_then_announced_then_the_oldest_requests() {
     add_all(claims, &shared, Scheduled, 0..PART - 1);
     assert_eq!(add_all(claims, &shared, Announced, PART..PART + 2), 1);
     let discounted = (0..3).flat_map(|_| claims.review(|id| id.0 == PART - 2));
-    assert_eq!(Vec::from_iter(discounted), [Arc::new(shared.clone())]);
+    assert_eq!(
+        discounted.into_iter().collect::<Vec<_>>(),
+        [Arc::new(shared.clone())]
+    );
 
     for (new, replaced) in (2 * PART..).zip([PART - 2, PART, 0, 1]) {
         assert_eq!(

@@ -7,10 +7,10 @@
 //! all open requests.
 //!
 //! ```text
-//!  submit ──▶ Waiting ──▶ Assigned ──▶ Told ──▶ Sent ──▶ Prefilled ──▶ closed
-//!                │       (decision)  (a reply  (report)  (report)     (an end, or the lease)
-//!                ▼                    or poll)    ▲
-//!             Refused                             └── a report about an unknown request
+//!  submit ──▶ Waiting ──▶ Assigned ──▶ Delivered ──▶ Sent ──▶ Prefilled ──▶ closed
+//!                │       (decision)  (a reply       (report)  (report)     (an end, or the lease)
+//!                ▼                    or poll)         ▲
+//!             Refused                                  └── a report about an unknown request
 //! ```
 
 pub(super) mod claim_faults;
@@ -141,7 +141,7 @@ enum RequestStage {
     /// Engines are reserved, but no call has returned them yet.
     Assigned(Box<v1::ScheduleResponse>),
     /// The plan was returned to the caller. The response is kept in case the reply was lost.
-    Told(Box<v1::ScheduleResponse>),
+    Delivered(Box<v1::ScheduleResponse>),
     /// The request was shed, or all its engines are gone (`None`). The record is kept until the
     /// caller is notified.
     Refused(Option<Box<v1::ScheduleResponse>>),
@@ -179,7 +179,7 @@ impl OpenRequest {
     fn may_be_sent(&self) -> bool {
         matches!(
             self.stage,
-            RequestStage::Told(_) | RequestStage::Sent | RequestStage::Prefilled
+            RequestStage::Delivered(_) | RequestStage::Sent | RequestStage::Prefilled
         )
     }
 
@@ -319,7 +319,7 @@ impl OpenRequests {
             decisions.push(v1::WaitDecision {
                 number,
                 request_id: id.0,
-                response: self.tell(now, id).map(|response| *response),
+                response: self.deliver_decision(now, id).map(|response| *response),
             });
         }
         InterimReply {
@@ -408,8 +408,10 @@ impl OpenRequests {
                 response.wait_list_id = self.join_list(now, id, client);
                 SchedulerReply::Waiting(response)
             }
-            Some(RequestStage::Assigned(_) | RequestStage::Told(_) | RequestStage::Refused(_)) => {
-                let response = self.tell(now, id);
+            Some(
+                RequestStage::Assigned(_) | RequestStage::Delivered(_) | RequestStage::Refused(_),
+            ) => {
+                let response = self.deliver_decision(now, id);
                 if !is_listed {
                     self.close_if_refused(now, id);
                 }
@@ -420,14 +422,20 @@ impl OpenRequests {
 
     /// Returns the response for a decided request, and starts its lease. Returns `None` if its
     /// engines are gone.
-    fn tell(&mut self, now: Duration, id: RequestId) -> Option<Box<v1::ScheduleResponse>> {
+    fn deliver_decision(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+    ) -> Option<Box<v1::ScheduleResponse>> {
         let open = self.open.get_mut(&id)?;
         let response = match &open.stage {
-            RequestStage::Assigned(response) | RequestStage::Told(response) => response.clone(),
+            RequestStage::Assigned(response) | RequestStage::Delivered(response) => {
+                response.clone()
+            }
             RequestStage::Refused(response) => return response.clone(),
             RequestStage::Waiting(_) | RequestStage::Sent | RequestStage::Prefilled => return None,
         };
-        open.stage = RequestStage::Told(response.clone());
+        open.stage = RequestStage::Delivered(response.clone());
         let lifetime = match open.wait {
             // The response of the poll may be lost, and the next poll must still find the decision.
             Some(_) => open.lease.max(MAX_CALLER_SILENCE),
@@ -470,7 +478,7 @@ impl OpenRequests {
 
     /// Closes the list in which a request has an unacknowledged decision. The client would
     /// otherwise go on polling for a decision that no longer exists.
-    fn close_list_of(&mut self, now: Duration, id: RequestId) {
+    fn close_list_containing(&mut self, now: Duration, id: RequestId) {
         if let Some(client) = self.open.get(&id).and_then(OpenRequest::client) {
             self.close_list(now, client);
         }
@@ -582,7 +590,7 @@ impl OpenRequests {
                 if let Some(open) = self.open.get(&weaker) {
                     self.faults.record(ClaimFault::LedgerFull, &open.caller);
                 }
-                self.close_list_of(now, weaker);
+                self.close_list_containing(now, weaker);
                 self.close(now, weaker, Ending::Cancelled);
                 true
             }
@@ -665,7 +673,7 @@ impl OpenRequests {
             self.scheduler
                 .record_output(now, id, plausible.output_tokens);
         }
-        if let Some(ending) = ending_of(plausible.state) {
+        if let Some(ending) = ledger_ending(plausible.state) {
             if let Some(time) = plausible.per_token {
                 self.statistics.record_token_time(time);
             }
@@ -784,7 +792,7 @@ impl OpenRequests {
     }
 
     fn expire_request(&mut self, now: Duration, id: RequestId) {
-        self.close_list_of(now, id);
+        self.close_list_containing(now, id);
         if self.open.get(&id).is_some_and(OpenRequest::may_be_sent) {
             self.statistics.expired += 1;
             self.close(now, id, Ending::Expired);
@@ -795,7 +803,7 @@ impl OpenRequests {
 }
 
 /// Converts a reported state to the ledger's `Ending`; `None` if the request has not ended.
-fn ending_of(state: RequestState) -> Option<Ending> {
+fn ledger_ending(state: RequestState) -> Option<Ending> {
     match state {
         RequestState::Ended => Some(Ending::Served),
         RequestState::Cancelled => Some(Ending::Cancelled),

@@ -253,7 +253,10 @@ fn silent_callers_lose_their_place_and_their_reservation() {
     assert_eq!(rig.counts(), (1, 2));
     rig.run_for(TICK);
     assert_eq!(rig.counts(), (1, 0));
-    assert_eq!(Vec::from_iter(rig.all.ids()), [RequestId(1)]);
+    assert_eq!(
+        rig.all.ids().into_iter().collect::<Vec<_>>(),
+        [RequestId(1)]
+    );
     assert_eq!(rig.poll(&poll), None);
     rig.run_for(LEASE - MAX_CALLER_SILENCE);
     assert_eq!(rig.counts(), (0, 0));
@@ -290,7 +293,10 @@ fn request_that_has_left_gets_no_lease_and_may_be_submitted_again() {
         // A poll cannot give up the requests of another list.
         poll.left = [1, 2, 3].map(RequestId).into();
         assert_eq!(rig.poll(&poll), Some(Vec::new()));
-        assert_eq!(Vec::from_iter(rig.all.ids()), [1, 3].map(RequestId));
+        assert_eq!(
+            rig.all.ids().into_iter().collect::<Vec<_>>(),
+            [1, 3].map(RequestId)
+        );
         assert_eq!(rig.all.statistics.expired, 0);
         assert_ne!(rig.submit(2), SchedulerReply::Settled);
     }
@@ -312,7 +318,7 @@ fn request_belongs_to_the_list_of_its_last_submitter() {
 fn one_poll_keeps_all_requests_of_its_client() {
     let mut rig = Rig::new();
     rig.submit(1);
-    let polls = Vec::from_iter((2..100).map(|id| rig.enlist(id, client(id % 2))));
+    let polls: Vec<_> = (2..100).map(|id| rig.enlist(id, client(id % 2))).collect();
     for _ in 0..5 {
         rig.run_for(Duration::from_secs(1));
         rig.report(1, RequestState::Sent);
@@ -473,6 +479,6 @@ fn caller_of_discounted_requests_is_named_once() {
         warnings.extend(rig.all.faults.take_due_warnings(rig.now));
     }
     assert!(rig.all.faults.total(ClaimFault::Discounted) > 10);
-    let named = Vec::from_iter(warnings.iter().map(|warning| &warning.claimant));
+    let named: Vec<_> = warnings.iter().map(|warning| &warning.claimant).collect();
     assert_eq!(named, [&Claimant::default()]);
 }

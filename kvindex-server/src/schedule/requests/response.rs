@@ -72,8 +72,9 @@ impl ResponseDraft {
         let fleet = self.fleet.load();
         let puller = assignment.plan.first();
         let steps = assignment.plan.steps();
-        let plan =
-            Vec::from_iter(steps.filter_map(|step| self.describe_step(&fleet, puller, &step)));
+        let plan: Vec<_> = steps
+            .filter_map(|step| self.describe_step(&fleet, puller, &step))
+            .collect();
         let fallbacks = assignment
             .fallbacks
             .iter()

@@ -104,7 +104,9 @@ impl WaitList {
             acknowledged.push(oldest.remove());
         }
         let oldest = self.decided.iter().take(DECISIONS_PER_POLL);
-        let decided = Vec::from_iter(oldest.map(|(number, request)| (*number, *request)));
+        let decided: Vec<_> = oldest
+            .map(|(number, request)| (*number, *request))
+            .collect();
         let has_repeats = decided
             .first()
             .is_some_and(|(number, _)| *number <= self.last_returned);

@@ -29,14 +29,16 @@ fn invented(batch: u64, state: &str, worker: &str) -> Value {
             "plan": [{"kind": "serve", "worker_id": worker}], "prompt_tokens": 4_000_000, "lease_ms": 600_000});
         json!({"request": reservation, "state": state, "ttft_ms": 1e18, "token_ms": 1e18})
     };
-    json!({"reports": Vec::from_iter((1..=BATCH).map(report))})
+    json!({"reports": (1..=BATCH).map(report).collect::<Vec<_>>()})
 }
 
 /// Sends invented reports until a call gets status 429, and returns its body.
 async fn flood(node: &Guarded, state: &str, worker: &str) -> String {
     // The caller has saved nine batches, and earns one a second. They are prepared first, so that a
     // busy machine sends them faster than that.
-    let batches = Vec::from_iter((0..12).map(|batch| invented(batch, state, worker).to_string()));
+    let batches: Vec<_> = (0..12)
+        .map(|batch| invented(batch, state, worker).to_string())
+        .collect();
     wait::until("the reports are limited", async || {
         let send = |batch: &String| node.raw("router", "POST", "/v1/report", batch.clone());
         let responses = join_all(batches.iter().map(send)).await;

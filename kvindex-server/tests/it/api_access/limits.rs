@@ -125,7 +125,7 @@ async fn tokens_of_one_tenant_share_its_rate_limit() {
                 .unwrap();
             let results = answer["results"].as_array().unwrap();
             let errors = results.iter().map(|result| result["error"].clone());
-            Vec::from_iter(errors.filter(|error| !error.is_null()))
+            errors.filter(|error| !error.is_null()).collect::<Vec<_>>()
         };
         assert!(errors_in_batch("a1").await.is_empty());
         // Each second of a stall lets one query pass.

@@ -237,7 +237,7 @@ async fn unread_changes_of_a_watcher_count_toward_the_share() {
     let _unread = stalled.send_request(watch).await.unwrap();
     // Too few changes to overflow the watcher's buffer, so only the share of memory can drop one.
     for seq in 0..40_u64 {
-        let ids = Vec::from_iter(seq * 1000 + 1..=(seq + 1) * 1000);
+        let ids: Vec<_> = (seq * 1000 + 1..=(seq + 1) * 1000).collect();
         let event =
             json!({"type": "stored", "block_hashes": ids, "token_ids": ids, "block_size": 1});
         let batch = json!({"worker_id": "a/w", "generation": 1, "seq": seq, "events": [event]});

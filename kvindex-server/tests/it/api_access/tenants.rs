@@ -355,7 +355,10 @@ async fn tenants_get_only_the_states_of_their_own_engines() {
         let listed = node.call(Way::Grpc, token, "list_workers", request).await;
         let listed = listed.unwrap();
         let states = listed["engine_states"].as_array().unwrap();
-        Vec::from_iter(states.iter().map(|state| state["tenant"].clone()))
+        states
+            .iter()
+            .map(|state| state["tenant"].clone())
+            .collect::<Vec<_>>()
     };
     for tenant in ["a", "b"] {
         kvindex_testkit::wait::until("the tenant's engine has a state", async || {

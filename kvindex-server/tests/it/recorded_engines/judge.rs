@@ -28,7 +28,7 @@ pub(super) struct Pinned {
 /// Compares a case with the reference model, with its pinned differences, and with the
 /// documentation page. Every answer that differs must be marked.
 pub(super) fn check(case: &str, pinned: Pinned) {
-    let bar = Baseline::of(case).unwrap();
+    let bar = Baseline::for_case(case).unwrap();
     for cleared in [ClearPolicy::Device, ClearPolicy::AllTiers] {
         // For engines with one tier, both policies have the same result.
         let line = match cleared {

@@ -324,7 +324,10 @@ async fn endpoint_slices_contain_the_pods_of_a_service() {
     let params = ListParams::default().labels(&format!("kubernetes.io/service-name={name}"));
     let endpoints = wait::until("the last pod is an endpoint", async || {
         let listed = slices.list(&params).await.unwrap().items;
-        let endpoints = Vec::from_iter(listed.into_iter().flat_map(|slice| slice.endpoints));
+        let endpoints: Vec<_> = listed
+            .into_iter()
+            .flat_map(|slice| slice.endpoints)
+            .collect();
         wait::satisfies(endpoints, |endpoints| {
             endpoints
                 .iter()

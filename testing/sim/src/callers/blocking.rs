@@ -28,7 +28,7 @@ pub(super) async fn serve(
         lease_ms: LEASE_MS,
         ..request
     };
-    let nodes = Vec::from_iter(world.nodes().iter().map(|node| node.number));
+    let nodes: Vec<_> = world.nodes().iter().map(|node| node.number).collect();
     let any_node = |rng: &mut Rng| rng.pick(&nodes).copied().unwrap_or(1);
     let (patience, is_leaving) = draw_patience(&request, &mut rng);
     let began = Instant::now();

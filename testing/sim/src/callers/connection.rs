@@ -256,7 +256,7 @@ fn plant_bug(mutation: Mutation, call: &mut Call) {
             Mutation::StretchLease => request.lease_ms *= 10,
             Mutation::ForgetAge => request.age_ms = 0,
             Mutation::ShortestFirst if request.total_tokens == LONGER_TOKENS => {
-                request.request_priority = -1
+                request.request_priority = -1;
             }
             _ => return,
         }

@@ -41,11 +41,11 @@ struct Router {
 
 impl Router {
     fn start(world: &Arc<World>, rng: &mut Rng) -> Self {
-        let nodes = Vec::from_iter(world.nodes().iter().map(|node| node.number));
+        let nodes: Vec<_> = world.nodes().iter().map(|node| node.number).collect();
         let machine = rng.pick(&nodes).copied().unwrap_or(1);
         let connection = Connection::new(world, machine);
         let servers = nodes.iter().map(|node| address(*node).public);
-        let config = ClientConfig::of(servers).routing_timeout(ROUTING_TIMEOUT);
+        let config = ClientConfig::from_servers(servers).routing_timeout(ROUTING_TIMEOUT);
         let transport: Arc<dyn Transport> = Arc::clone(&connection) as _;
         let client = connect_through(config, &transport, Some(rng.next()));
         Self {

@@ -2,7 +2,7 @@
 //! notice it, and become equal again. The change drains a worker, because no invariant of the index
 //! depends on that.
 
-use kvindex_core::internal::replication::shard_of;
+use kvindex_core::internal::replication::worker_shard;
 use kvindex_core::replication::{Entry, LogPosition, ShardCommand, StateMachine};
 use kvindex_server::cluster::HostCommand;
 use kvindex_server::node::WorkerChange;
@@ -22,7 +22,7 @@ pub(super) async fn inject(mut fault: ActiveFault) {
             continue;
         };
         let worker = known.definition.spec.id.clone();
-        let shard = shard_of(&worker, fault.world.plan.shards);
+        let shard = worker_shard(&worker, fault.world.plan.shards);
         fault.log(node.number, format!("{worker} differs in {shard}"));
         let command = HostCommand::Worker(WorkerChange::Drain {
             worker,

@@ -94,7 +94,7 @@ impl Kind {
 }
 
 fn unknown_fault(text: &str) -> String {
-    let names = Vec::from_iter(Kind::VARIANTS.iter().map(|kind| kind.name()));
+    let names: Vec<_> = Kind::VARIANTS.iter().map(|kind| kind.name()).collect();
     format!(
         "unknown fault \"{text}\", must be one of {}",
         names.join(", ")

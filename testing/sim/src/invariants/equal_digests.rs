@@ -1,7 +1,7 @@
 //! Replicas that have applied a shard up to the same entry hold the same data of it, whether from
 //! the log or from a snapshot.
 
-use kvindex_core::internal::replication::shard_of;
+use kvindex_core::internal::replication::worker_shard;
 use kvindex_core::replication::{LogPosition, ShardId};
 use kvindex_server::node::RegisteredWorker;
 use std::collections::BTreeMap;
@@ -51,7 +51,7 @@ fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
     let registered: Vec<_> = replica
         .workers
         .iter()
-        .filter(|worker| shard_of(&worker.definition.spec.id, shards) == shard)
+        .filter(|worker| worker_shard(&worker.definition.spec.id, shards) == shard)
         // Only the fault `divergence` drains workers. The end of the run checks that the nodes have
         // repaired it.
         .map(|worker| RegisteredWorker {
@@ -64,10 +64,10 @@ fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
     for worker in index
         .workers()
         .iter()
-        .filter(|worker| shard_of(&worker.worker.id, shards) == shard)
+        .filter(|worker| worker_shard(&worker.worker.id, shards) == shard)
     {
         bytes.extend_from_slice(format!("{:?}", (&worker.worker, &worker.streams)).as_bytes());
-        for held in index.internal().held_blocks_of(&worker.worker.id) {
+        for held in index.internal().worker_blocks(&worker.worker.id) {
             bytes.extend_from_slice(&held.stream.dp_rank.0.to_le_bytes());
             bytes.extend_from_slice(held.tier.name().as_bytes());
             bytes.extend_from_slice(&held.group.0.to_le_bytes());

@@ -2,7 +2,7 @@
 //! register operations.
 
 use kvindex_core::ids::Generation;
-use kvindex_core::internal::replication::shard_of;
+use kvindex_core::internal::replication::worker_shard;
 use kvindex_core::replication::{LogPosition, ReadLevel, ShardCommand, ShardId};
 use kvindex_core::{BatchSeq, Command, KvIndex, StreamId};
 use kvindex_server::cluster::{HostCommand, NodeStateMachine};
@@ -111,7 +111,7 @@ pub(crate) fn acknowledgements(node: u64, commands: &[Command], shards: u16) -> 
             _ => return None,
         };
         Some(Acknowledged {
-            shard: shard_of(&stream.worker, shards),
+            shard: worker_shard(&stream.worker, shards),
             node,
             entry: digest(&[ShardCommand::Index(command.clone())]),
             progress: BTreeMap::from([(stream.clone(), position)]),

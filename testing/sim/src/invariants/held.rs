@@ -21,7 +21,7 @@ pub(super) fn by_stream(index: &KvIndex) -> BTreeMap<StreamId, Truth> {
 pub(crate) fn of(index: &KvIndex, stream: &StreamId) -> Truth {
     let blocks = index
         .internal()
-        .held_blocks_of(&stream.worker)
+        .worker_blocks(&stream.worker)
         .into_iter()
         .filter(|held| held.stream == *stream);
     blocks

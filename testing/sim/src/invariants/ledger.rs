@@ -3,7 +3,7 @@
 
 use kvindex_core::command::{Batch, Change, StreamEvents};
 use kvindex_core::ids::{Generation, Registration};
-use kvindex_core::internal::replication::{Versions, encode, shard_of};
+use kvindex_core::internal::replication::{Versions, encode, worker_shard};
 use kvindex_core::replication::{LogPosition, ShardCommand, ShardId};
 use kvindex_core::{BatchSeq, Command, EngineBlockHash, StreamHasher, StreamId, Tier, WorkerId};
 use kvindex_engines::workers::WorkerDefinition;
@@ -122,7 +122,7 @@ impl Ledger {
     }
 
     pub(crate) fn shard_of(&self, stream: &StreamId) -> ShardId {
-        shard_of(&stream.worker, self.shards)
+        worker_shard(&stream.worker, self.shards)
     }
 
     pub(crate) fn publish(&mut self, stream: &StreamId, publication: &Publication, truth: Truth) {
@@ -232,7 +232,10 @@ impl Ledger {
         for command in applied.commands {
             let resolved = match command {
                 ShardCommand::Index(command) => vec![command.clone()],
-                ShardCommand::Host(bytes) => self.resolve(HostCommand::from_bytes(bytes)?, at),
+                ShardCommand::Host(bytes) => self.resolve(
+                    HostCommand::from_bytes(bytes).map_err(|error| error.to_string())?,
+                    at,
+                ),
             };
             resolved
                 .iter()

@@ -145,7 +145,7 @@ impl StableScheduler {
     pub(crate) fn of(world: &World) -> Option<Self> {
         let all = world.network.all_running();
         let schedules = |running: &&Arc<Running>| running.services.schedules(DEFAULT_TENANT, MODEL);
-        let [scheduling] = Vec::from_iter(all.iter().filter(schedules))[..] else {
+        let [scheduling] = all.iter().filter(schedules).collect::<Vec<_>>()[..] else {
             return None;
         };
         let describe = |running: &Arc<Running>| {

@@ -121,7 +121,7 @@ pub fn compare(
         let outcomes = columns
             .iter()
             .map(|(_, routing, link_gbits)| site.measure(incident, *routing, *link_gbits));
-        Vec::from_iter(outcomes.map(|outcome| outcome.figures))
+        outcomes.map(|outcome| outcome.figures).collect::<Vec<_>>()
     });
     let mut results = Results::default();
     results.conditions.set("trace", trace.name.as_str());

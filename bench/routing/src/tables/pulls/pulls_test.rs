@@ -82,7 +82,7 @@ fn pulls_do_no_harm_in_generated_scenarios() {
 
 #[test]
 fn seeds_cover_slow_links_pairs_updates_and_missing_usage() {
-    let all = Vec::from_iter(drafts(0..27).map(|draft| Transfers::draw(&draft)));
+    let all: Vec<_> = drafts(0..27).map(|draft| Transfers::draw(&draft)).collect();
     assert!(all.iter().any(|transfers| transfers.link_gbits <= 25));
     assert!(all.iter().any(|transfers| transfers.link_gbits == 400));
     assert!(all.iter().any(|transfers| transfers.prefill_engines > 0));

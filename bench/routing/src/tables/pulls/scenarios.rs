@@ -107,7 +107,7 @@ pub fn compare(
     all.sort_by(|one, other| other.mean_ratio().total_cmp(&one.mean_ratio()));
     let mut results = Results::default();
     results.conditions.set("runs", runs);
-    summarise(&mut results, "all", &Vec::from_iter(&all));
+    summarise(&mut results, "all", &all.iter().collect::<Vec<_>>());
     let kinds = distinct(all.iter().map(|comparison| comparison.kind.as_str()));
     let features = all.iter().flat_map(|comparison| &comparison.features);
     for name in kinds
@@ -117,7 +117,7 @@ pub fn compare(
         let belongs = |comparison: &&PullComparison| {
             comparison.kind == name || comparison.features.iter().any(|feature| feature == name)
         };
-        let members = Vec::from_iter(all.iter().filter(belongs));
+        let members: Vec<_> = all.iter().filter(belongs).collect();
         summarise(&mut results, name.trim_start(), &members);
     }
     for comparison in all.iter().take(worst) {

@@ -103,7 +103,7 @@ impl<'a> Case<'a> {
 /// Returns an error if a request does not fit into the small cache, or if no cell is selected.
 pub fn compare(bench: &Bench, traces: &[Trace], options: &TraceOptions) -> anyhow::Result<Results> {
     let cells = Cell::all(bench, traces, CellOptions::default())?;
-    let mut cases = Vec::from_iter(cells.into_iter().flat_map(Case::all_of));
+    let mut cases: Vec<_> = cells.into_iter().flat_map(Case::all_of).collect();
     if !options.only.is_empty() {
         cases.retain(|case| options.only.iter().any(|text| case.name.ends_with(text)));
     }

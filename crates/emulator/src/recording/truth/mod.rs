@@ -284,7 +284,7 @@ impl Truth {
                 let size = self.header.engines.first().map(|e| e.hash_block_size());
                 out.insert(
                     size.ok_or("block_hashes without engines")?,
-                    fold_all(hashes)?,
+                    fold_all(hashes).map_err(|error| error.to_string())?,
                 );
             }
             Some(RawHashes::ByBlockSize(map)) => {
@@ -292,7 +292,7 @@ impl Truth {
                     let size = size
                         .parse()
                         .map_err(|_| format!("block_hashes: {size:?} is not a block size"))?;
-                    out.insert(size, fold_all(hashes)?);
+                    out.insert(size, fold_all(hashes).map_err(|error| error.to_string())?);
                 }
             }
         }

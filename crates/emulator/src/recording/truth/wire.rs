@@ -8,6 +8,11 @@ use super::{Answer, Lora, MmItem};
 use crate::recording::header::decode_hex;
 use crate::recording::tokens::PromptSpec;
 
+/// A recorded hash has an unknown form.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct InvalidHash(String);
+
 #[derive(Deserialize)]
 pub(super) struct RawCheckpoint {
     pub(super) checkpoint: u64,
@@ -54,13 +59,13 @@ pub(super) enum RawHash {
     Hex(String),
 }
 
-pub(super) fn fold_all(hashes: Vec<RawHash>) -> Result<Vec<u64>, String> {
+pub(super) fn fold_all(hashes: Vec<RawHash>) -> Result<Vec<u64>, InvalidHash> {
     hashes.into_iter().map(fold).collect()
 }
 
 /// Converts a hash to 64 bits. A byte string is reduced to its last eight bytes, as in vLLM's own
 /// integer form.
-fn fold(hash: RawHash) -> Result<u64, String> {
+fn fold(hash: RawHash) -> Result<u64, InvalidHash> {
     match hash {
         RawHash::Unsigned(value) => Ok(value),
         RawHash::Signed(value) => Ok(value.cast_unsigned()),
@@ -72,7 +77,11 @@ fn fold(hash: RawHash) -> Result<u64, String> {
                     .skip(bytes.len() - 8)
                     .fold(0, |value, &byte| value << 8 | u64::from(byte))
             })
-            .ok_or_else(|| format!("block_hashes: {text:?} is not 8 or more bytes in hexadecimal")),
+            .ok_or_else(|| {
+                InvalidHash(format!(
+                    "block_hashes: {text:?} is not 8 or more bytes in hexadecimal"
+                ))
+            }),
     }
 }
 
@@ -82,7 +91,7 @@ mod tests {
     use super::*;
 
     fn folded(json: &str) -> Result<u64, String> {
-        fold(serde_json::from_str(json).unwrap())
+        fold(serde_json::from_str(json).unwrap()).map_err(|error| error.0)
     }
 
     #[test]

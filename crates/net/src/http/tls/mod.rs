@@ -216,7 +216,7 @@ impl PeerTls {
     ) -> io::Result<client::TlsStream<TcpStream>> {
         let name = match &self.name {
             Some(name) => name.clone(),
-            None => name_of(address)
+            None => expected_name(address)
                 .ok_or_else(|| io::Error::other(format!("{address} has no host name to verify")))?,
         };
         let connector = TlsConnector::from(Arc::clone(&self.configs.current().client));
@@ -276,7 +276,7 @@ fn server_name(name: &str) -> Result<ServerName<'static>, TlsError> {
 
 /// Returns the name that the certificate of `address` must contain: the host without brackets,
 /// interface and trailing dot.
-fn name_of(address: &str) -> Option<ServerName<'static>> {
+fn expected_name(address: &str) -> Option<ServerName<'static>> {
     let host = HostPort::parse(address).ok()?.host;
     let text = host
         .ip()

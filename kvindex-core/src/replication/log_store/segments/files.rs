@@ -35,7 +35,7 @@ struct OpenSegments(BTreeMap<u64, Arc<File>>);
 impl OpenSegments {
     /// Closes the oldest file if the limit on open files is reached. The newest file, to which the
     /// log appends, is never closed.
-    fn make_room(&mut self) {
+    fn close_oldest_if_full(&mut self) {
         if self.0.len() >= MAX_OPEN_SEGMENTS {
             self.0.pop_first();
         }
@@ -83,7 +83,7 @@ impl SegmentFiles {
         let file = {
             let mut open = self.open.lock();
             open.0.remove(&segment);
-            open.make_room();
+            open.close_oldest_if_full();
             let mut options = File::options();
             options.read(true).append(true).create(true);
             let file = Arc::new(options.open(self.path(segment))?);
@@ -123,7 +123,7 @@ impl SegmentFiles {
         if let Some(file) = open.0.get(&segment) {
             return Ok(Arc::clone(file));
         }
-        open.make_room();
+        open.close_oldest_if_full();
         let path = self.path(segment);
         let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(gone(&path, &error)),

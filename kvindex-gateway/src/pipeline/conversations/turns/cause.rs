@@ -11,7 +11,7 @@ use kvindex_client::v1::{self, LossCause, PartEdit};
 use kvindex_engines::{Edit, PartChange, PartKind, RequestPart, Section, changes};
 
 use super::TokenCount;
-use super::keys::{bytes_of, dialogue, last_answer};
+use super::keys::{dialogue, last_answer, sum_bytes};
 
 /// Losses up to this size are normal, because the next prompt renders the end of the previous one
 /// differently.
@@ -95,8 +95,8 @@ impl TurnPair<'_> {
         };
         let found = changes(self.previous, self.next);
         if let Some(change) = self.change_to_blame(&found) {
-            loss.set_cause(cause_of(change.section));
-            loss.set_edit(edit_of(change.edit));
+            loss.set_cause(cause_for_section(change.section));
+            loss.set_edit(edit_to_proto(change.edit));
             loss.part = change.path.to_string();
             return Some(loss);
         }
@@ -132,7 +132,7 @@ impl TurnPair<'_> {
 
     /// Returns an estimate of the tokens in the first `bytes` of the previous request.
     fn tokens_before(&self, bytes: u64) -> u64 {
-        let share = bytes as f64 / bytes_of(self.previous).max(1) as f64;
+        let share = bytes as f64 / sum_bytes(self.previous).max(1) as f64;
         (self.previous_length.tokens() as f64 * share) as u64
     }
 
@@ -158,10 +158,10 @@ impl TurnPair<'_> {
             return false;
         }
         let end_bytes = if change.section == Section::Messages {
-            change.bytes_before + bytes_of(&change.previous)
+            change.bytes_before + sum_bytes(&change.previous)
         } else {
             // Templates print settings, tools and system prompt in any order.
-            bytes_of(self.previous) - bytes_of(dialogue(self.previous))
+            sum_bytes(self.previous) - sum_bytes(dialogue(self.previous))
         };
         self.reused.tokens() <= MAX_DENSITY * self.tokens_before(end_bytes) + MIN_LOST_TOKENS
     }
@@ -266,12 +266,12 @@ impl TurnPair<'_> {
         let Some(position) = first_thought.into_iter().chain(later_user).min() else {
             return false;
         };
-        let unchanged = self.tokens_before(bytes_of(&previous[..position]));
+        let unchanged = self.tokens_before(sum_bytes(&previous[..position]));
         self.reused.tokens() >= unchanged - unchanged / 4
     }
 }
 
-fn cause_of(section: Section) -> LossCause {
+fn cause_for_section(section: Section) -> LossCause {
     match section {
         Section::Settings => LossCause::SettingChanged,
         Section::Tools => LossCause::ToolsChanged,
@@ -280,7 +280,7 @@ fn cause_of(section: Section) -> LossCause {
     }
 }
 
-fn edit_of(edit: Edit) -> PartEdit {
+fn edit_to_proto(edit: Edit) -> PartEdit {
     match edit {
         Edit::Changed => PartEdit::Changed,
         Edit::Added => PartEdit::Added,

@@ -69,11 +69,11 @@ pub(super) fn last_answer(parts: &[RequestPart]) -> Option<Range<usize>> {
     Some(before.map_or(0, |position| position + 1)..end)
 }
 
-pub(super) fn bytes_of<'a>(parts: impl IntoIterator<Item = &'a RequestPart>) -> u64 {
+pub(super) fn sum_bytes<'a>(parts: impl IntoIterator<Item = &'a RequestPart>) -> u64 {
     parts.into_iter().map(|part| u64::from(part.bytes)).sum()
 }
 
-pub(super) fn section_of(
+pub(super) fn parts_in_section(
     parts: &[RequestPart],
     section: Section,
 ) -> impl Iterator<Item = &RequestPart> {
@@ -99,7 +99,7 @@ impl TurnScope {
         } else {
             // For a first turn without a session id, hash the system prompt too: many users send
             // the same first message, each with a system prompt of their own.
-            let system_parts = section_of(parts, Section::System).count();
+            let system_parts = parts_in_section(parts, Section::System).count();
             let start = parts.len() - messages.len() - system_parts;
             keys.push(self.key(KeyParts::Dialogue, &parts[start..]));
         }
@@ -139,18 +139,18 @@ impl TurnScope {
     fn keeps_messages(self, earlier: &[RequestPart], repeated: &[RequestPart]) -> bool {
         let kept = kept_parts(earlier, repeated, Section::Messages);
         let keeps_enough = kept.len() * MAX_MESSAGES_PER_KEPT >= dialogue(earlier).len();
-        keeps_enough && (self.has_session || bytes_of(&kept) >= MIN_KEPT_BYTES)
+        keeps_enough && (self.has_session || sum_bytes(&kept) >= MIN_KEPT_BYTES)
     }
 }
 
 /// Returns true if the system prompt has about the same length, or has kept half of its text.
 fn has_similar_system_prompt(earlier: &[RequestPart], repeated: &[RequestPart]) -> bool {
-    let old_bytes = bytes_of(section_of(earlier, Section::System));
-    let new_bytes = bytes_of(section_of(repeated, Section::System));
+    let old_bytes = sum_bytes(parts_in_section(earlier, Section::System));
+    let new_bytes = sum_bytes(parts_in_section(repeated, Section::System));
     if old_bytes.max(new_bytes) <= MAX_SYSTEM_GROWTH * old_bytes.min(new_bytes) {
         return true;
     }
-    2 * bytes_of(&kept_parts(earlier, repeated, Section::System)) > old_bytes
+    2 * sum_bytes(&kept_parts(earlier, repeated, Section::System)) > old_bytes
 }
 
 /// Returns the parts in a section of `earlier` that also appear in `repeated`, at any position.
@@ -159,9 +159,9 @@ fn kept_parts(
     repeated: &[RequestPart],
     section: Section,
 ) -> Vec<RequestPart> {
-    let hashes: HashSet<u64> = section_of(repeated, section)
+    let hashes: HashSet<u64> = parts_in_section(repeated, section)
         .map(|part| part.hash)
         .collect();
-    let kept = section_of(earlier, section).filter(|part| hashes.contains(&part.hash));
+    let kept = parts_in_section(earlier, section).filter(|part| hashes.contains(&part.hash));
     kept.copied().collect()
 }

@@ -30,7 +30,7 @@ use crate::pipeline::route::Route;
 use crate::records::TokenUsage;
 use crate::records::{Coverage, MatchedPart};
 use cause::{IndexAnswer, TurnLocation, TurnPair};
-use keys::{KeyParts, TurnScope, bytes_of, dialogue, last_answer};
+use keys::{KeyParts, TurnScope, dialogue, last_answer, sum_bytes};
 use memory::{SentTurn, TurnMemory};
 
 /// A number of tokens, and how reliable it is.
@@ -192,7 +192,7 @@ impl Turn {
         let sent = &self.certain_previous()?.sent;
         let bytes = changes(&sent.parts, &self.parts).first()?.bytes_before;
         let tokens =
-            sent.length().tokens().saturating_mul(bytes) / bytes_of(sent.parts.iter()).max(1);
+            sent.length().tokens().saturating_mul(bytes) / sum_bytes(sent.parts.iter()).max(1);
         (tokens > 0).then(|| (sent.destination.clone(), tokens))
     }
 }

@@ -93,7 +93,7 @@ impl Simulation {
 
     /// Returns a first turn that is not sent yet.
     fn conversation(&mut self) -> Conversation {
-        let tools = Vec::from_iter((0..5).map(|_| self.tool()));
+        let tools: Vec<_> = (0..5).map(|_| self.tool()).collect();
         let messages = [self.message("system"), self.message("user")];
         Conversation {
             request: json!({"tools": tools, "messages": messages}),
@@ -128,7 +128,7 @@ impl Simulation {
         let sender = TurnSender {
             caller: self.callers.identify(&conversation.headers, &body),
             session: SessionId::read(&conversation.headers, None),
-            client: ClientName::of_user_agent("agent/1.0"),
+            client: ClientName::from_user_agent("agent/1.0"),
         };
         let can_serve = |_: &str| conversation.is_engine_eligible;
         let turn = self

@@ -241,14 +241,14 @@ fn within(timeout: Duration) -> WaitLimit {
 
 #[tokio::test(start_paused = true)]
 async fn query_waits_for_a_slot_until_its_deadline() {
-    let queue = AdmissionQueue::new(1);
+    let queue = ConcurrencyLimiter::new(1);
     let running = queue.enter(&A, 1, within(MS)).await.unwrap();
     for (timeout, waited) in [(Some(40 * MS), 30 * MS), (None, DEFAULT_WAIT)] {
         let began = Instant::now();
         let limit = WaitLimit::new(began, timeout);
         assert_eq!(
             queue.enter(&A, 1, limit).await.unwrap_err(),
-            NotAdmitted::Overloaded
+            NoSlot::Overloaded
         );
         assert!(
             (waited..waited + 2 * MS).contains(&began.elapsed()),
@@ -266,7 +266,7 @@ async fn query_waits_for_a_slot_until_its_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn query_past_its_deadline_is_rejected() {
-    let queue = AdmissionQueue::new(1);
+    let queue = ConcurrencyLimiter::new(1);
     let limit = within(10 * MS);
     tokio::time::sleep(9 * MS).await;
     drop(
@@ -276,20 +276,17 @@ async fn query_past_its_deadline_is_rejected() {
             .expect("late, but no query is before it"),
     );
     tokio::time::sleep(MS).await;
-    assert_eq!(
-        queue.check(&A, limit).unwrap_err(),
-        NotAdmitted::DeadlinePassed
-    );
+    assert_eq!(queue.check(&A, limit).unwrap_err(), NoSlot::DeadlinePassed);
     assert_eq!(
         queue.enter(&A, 1, limit).await.unwrap_err(),
-        NotAdmitted::DeadlinePassed
+        NoSlot::DeadlinePassed
     );
     assert_eq!(queue.0.lock().running, 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_query_frees_its_queue_entry_and_slot() {
-    let queue = AdmissionQueue::new(1);
+    let queue = ConcurrencyLimiter::new(1);
     let running = queue.enter(&A, 1, within(MS)).await.unwrap();
     assert!(
         tokio::time::timeout(MS, queue.enter(&A, 7, within(40 * MS)))
@@ -309,7 +306,7 @@ async fn cancelled_query_frees_its_queue_entry_and_slot() {
 /// 60 queries at once, as from a socket that was not read for a while.
 #[tokio::test(start_paused = true)]
 async fn simultaneous_queries_are_received_before_one_runs() {
-    let queue = AdmissionQueue::new(1);
+    let queue = ConcurrencyLimiter::new(1);
     let asked = std::cell::Cell::new(0);
     let answers = futures_util::future::join_all((0..60).map(|_| async {
         asked.set(asked.get() + 1);
@@ -322,13 +319,17 @@ async fn simultaneous_queries_are_received_before_one_runs() {
 #[test]
 fn very_long_timeouts_are_accepted() {
     for timeout in [Duration::from_secs(99_999_999 * 3600), Duration::MAX] {
-        assert!(AdmissionQueue::new(1).check(&A, within(timeout)).is_ok());
+        assert!(
+            ConcurrencyLimiter::new(1)
+                .check(&A, within(timeout))
+                .is_ok()
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_account_gets_its_part_of_the_slots_at_once() {
-    let queue = AdmissionQueue::new(4);
+    let queue = ConcurrencyLimiter::new(4);
     let b = Account::Tenant("b".into());
     let fill = async |account| {
         let mut running = Vec::new();

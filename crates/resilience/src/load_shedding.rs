@@ -20,7 +20,7 @@ const LIGHT_FLOWS_PER_RESERVE: usize = 2;
 
 /// Tracks the memory of accepted requests for load shedding. All calls take O(log flows).
 #[derive(Debug)]
-pub struct Admission {
+pub struct LoadShedder {
     max_bytes: usize,
     accepted_bytes: usize,
     /// Total bytes by which individual flows exceed the common limit. They are not counted against
@@ -30,7 +30,7 @@ pub struct Admission {
     bytes_by_flow: BTreeMap<FlowId, usize>,
 }
 
-/// The bytes charged to one request in an [`Admission`].
+/// The bytes charged to one request in an [`LoadShedder`].
 #[derive(Debug)]
 #[must_use = "the bytes count until the charge is released"]
 pub struct Charge {
@@ -42,7 +42,7 @@ pub struct Charge {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Overloaded;
 
-impl Admission {
+impl LoadShedder {
     /// Creates a load shedder with a budget of `max_bytes`.
     #[must_use]
     pub fn new(max_bytes: usize) -> Self {
@@ -87,7 +87,7 @@ impl Admission {
         Ok(())
     }
 
-    /// Counts `bytes` for a request that has passed [`Admission::check`].
+    /// Counts `bytes` for a request that has passed [`LoadShedder::check`].
     pub fn charge(&mut self, flow: FlowId, bytes: usize) -> Charge {
         let mut charge = Charge { flow, bytes: 0 };
         self.resize(&mut charge, bytes);
@@ -135,52 +135,52 @@ mod tests {
     const BUDGET: usize = 6400;
 
     /// Accepts requests of 10 bytes until one is refused.
-    fn fill(admission: &mut Admission, flow: u64) -> Vec<Charge> {
+    fn fill(shedder: &mut LoadShedder, flow: u64) -> Vec<Charge> {
         let mut charges = Vec::new();
-        while admission.check(FlowId(flow), 10).is_ok() {
-            charges.push(admission.charge(FlowId(flow), 10));
+        while shedder.check(FlowId(flow), 10).is_ok() {
+            charges.push(shedder.charge(FlowId(flow), 10));
         }
         charges
     }
 
     #[test]
     fn heavy_flow_leaves_the_reserve_and_light_flows_leave_memory_for_arrivals() {
-        let mut admission = Admission::new(BUDGET);
-        let counts = [0, 1, 2, 3].map(|flow| fill(&mut admission, flow).len());
+        let mut shedder = LoadShedder::new(BUDGET);
+        let counts = [0, 1, 2, 3].map(|flow| fill(&mut shedder, flow).len());
         assert_eq!(counts, [600, 10, 10, 0]);
-        assert_eq!(admission.bytes_for_arrivals(), 200);
+        assert_eq!(shedder.bytes_for_arrivals(), 200);
     }
 
     #[test]
     fn flow_that_grows_beyond_the_budget_leaves_the_reserve() {
-        let mut admission = Admission::new(BUDGET);
-        let mut charge = admission.charge(FlowId(0), 10);
-        admission.resize(&mut charge, 2 * BUDGET);
-        let counts = [0, 1, 2, 3].map(|flow| fill(&mut admission, flow).len());
+        let mut shedder = LoadShedder::new(BUDGET);
+        let mut charge = shedder.charge(FlowId(0), 10);
+        shedder.resize(&mut charge, 2 * BUDGET);
+        let counts = [0, 1, 2, 3].map(|flow| fill(&mut shedder, flow).len());
         assert_eq!(counts, [0, 10, 10, 0]);
-        assert_eq!(admission.bytes_for_arrivals(), 200);
+        assert_eq!(shedder.bytes_for_arrivals(), 200);
     }
 
     #[test]
     fn request_of_any_size_is_refused_if_it_does_not_fit() {
-        let admission = Admission::new(BUDGET);
-        assert_eq!(admission.check(FlowId(0), 6200), Ok(()));
+        let shedder = LoadShedder::new(BUDGET);
+        assert_eq!(shedder.check(FlowId(0), 6200), Ok(()));
         for bytes in [6201, usize::MAX] {
-            assert_eq!(admission.check(FlowId(0), bytes), Err(Overloaded));
+            assert_eq!(shedder.check(FlowId(0), bytes), Err(Overloaded));
         }
     }
 
     #[test]
     fn released_charges_leave_nothing_behind() {
-        let mut admission = Admission::new(BUDGET);
-        let mut charges = Vec::from_iter((0..3).flat_map(|flow| fill(&mut admission, flow)));
+        let mut shedder = LoadShedder::new(BUDGET);
+        let mut charges: Vec<_> = (0..3).flat_map(|flow| fill(&mut shedder, flow)).collect();
         for (index, charge) in charges.iter_mut().enumerate() {
-            admission.resize(charge, index % 50);
+            shedder.resize(charge, index % 50);
         }
         for charge in charges {
-            admission.release(charge);
+            shedder.release(charge);
         }
-        assert_eq!((admission.accepted_bytes(), admission.excess_bytes), (0, 0));
-        assert!(admission.bytes_by_flow.is_empty());
+        assert_eq!((shedder.accepted_bytes(), shedder.excess_bytes), (0, 0));
+        assert!(shedder.bytes_by_flow.is_empty());
     }
 }

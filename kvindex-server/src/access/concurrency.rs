@@ -64,7 +64,7 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Why the concurrency limit refused a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NotAdmitted {
+pub(crate) enum NoSlot {
     /// The query would start too late.
     #[error(
         "this node is overloaded and would answer too late; ask another node, retry later, or allow more time \
@@ -108,9 +108,9 @@ impl WaitLimit {
         }
     }
 
-    fn check_deadline(&self, now: Instant) -> Result<(), NotAdmitted> {
+    fn check_deadline(&self, now: Instant) -> Result<(), NoSlot> {
         match self.deadline {
-            Some(deadline) if now >= deadline => Err(NotAdmitted::DeadlinePassed),
+            Some(deadline) if now >= deadline => Err(NoSlot::DeadlinePassed),
             _ => Ok(()),
         }
     }
@@ -123,9 +123,9 @@ pub(crate) fn units(queries: usize, bytes: usize) -> u64 {
 
 /// Limits the number of queries running at the same time.
 #[derive(Debug)]
-pub(crate) struct AdmissionQueue(Mutex<AccountQueues>);
+pub(crate) struct ConcurrencyLimiter(Mutex<AccountQueues>);
 
-impl AdmissionQueue {
+impl ConcurrencyLimiter {
     /// Creates a queue that runs up to `slots` queries of one account at the same time.
     pub(crate) fn new(slots: usize) -> Self {
         Self(Mutex::new(AccountQueues::new(slots)))
@@ -135,11 +135,11 @@ impl AdmissionQueue {
     ///
     /// # Errors
     /// Returns an error if the query would start too late, or if its timeout has passed.
-    pub(crate) fn check(&self, account: &Account, limit: WaitLimit) -> Result<(), NotAdmitted> {
+    pub(crate) fn check(&self, account: &Account, limit: WaitLimit) -> Result<(), NoSlot> {
         let now = Instant::now();
         limit.check_deadline(now)?;
         if self.0.lock().is_late(account, now, limit.latest_start) {
-            Err(NotAdmitted::Overloaded)
+            Err(NoSlot::Overloaded)
         } else {
             Ok(())
         }
@@ -154,7 +154,7 @@ impl AdmissionQueue {
         account: &Account,
         units: u64,
         limit: WaitLimit,
-    ) -> Result<QuerySlot<'_>, NotAdmitted> {
+    ) -> Result<QuerySlot<'_>, NoSlot> {
         let now = Instant::now();
         limit.check_deadline(now)?;
         let entry = self
@@ -163,7 +163,7 @@ impl AdmissionQueue {
             .change(account, |queue| queue.enter(now, limit.latest_start, units));
         let since = match entry {
             EnterOutcome::Runs => now,
-            EnterOutcome::Late => return Err(NotAdmitted::Overloaded),
+            EnterOutcome::Late => return Err(NoSlot::Overloaded),
             EnterOutcome::Waits(key, slot) => {
                 let mut waiting = QueuedQuery {
                     queues: &self.0,
@@ -173,7 +173,7 @@ impl AdmissionQueue {
                 };
                 match timeout_at(limit.latest_start, &mut waiting.slot).await {
                     Ok(Ok(since)) => since,
-                    Ok(Err(_)) | Err(_) => return Err(NotAdmitted::Overloaded),
+                    Ok(Err(_)) | Err(_) => return Err(NoSlot::Overloaded),
                 }
             }
         };
@@ -423,5 +423,5 @@ impl QueueState {
 }
 
 #[cfg(test)]
-#[path = "admission_test.rs"]
+#[path = "concurrency_test.rs"]
 mod tests;

@@ -12,11 +12,11 @@ use crate::request::RequestId;
 /// How long a queue position is saved. Clients back off for up to a minute.
 const RETURN_TIME: Duration = Duration::from_secs(120);
 /// Maximum number of saved queue positions. They take about 6 MiB.
-const MAX_PLACES: usize = 65_536;
+const MAX_POSITIONS: usize = 65_536;
 
 /// A saved queue position. Ordered by conversation, then by the start of the wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct SavedPosition {
     pub(super) conversation: Option<u64>,
     pub(super) since: Duration,
     pub(super) claimed_age: Duration,
@@ -27,25 +27,28 @@ pub(super) struct Place {
 
 /// Maps each saved queue position to its expiry.
 #[derive(Debug, Default)]
-pub(super) struct KeptPlaces(BTreeMap<Place, Duration>);
+pub(super) struct SavedPositions(BTreeMap<SavedPosition, Duration>);
 
-impl KeptPlaces {
-    pub(super) fn keep(&mut self, now: Duration, place: Place) {
-        if self.0.len() < MAX_PLACES {
+impl SavedPositions {
+    pub(super) fn keep(&mut self, now: Duration, place: SavedPosition) {
+        if self.0.len() < MAX_POSITIONS {
             self.0.insert(place, now + RETURN_TIME);
         }
     }
 
     /// Removes and returns a conversation's earliest saved queue position.
-    pub(super) fn take(&mut self, conversation: Option<u64>) -> Option<Place> {
-        let place = self.of(conversation).next()?;
+    pub(super) fn take(&mut self, conversation: Option<u64>) -> Option<SavedPosition> {
+        let place = self.in_conversation(conversation).next()?;
         self.0.remove(&place);
         Some(place)
     }
 
     /// Returns a conversation's saved queue positions, earliest first.
-    pub(super) fn of(&self, conversation: Option<u64>) -> impl Iterator<Item = Place> {
-        let lowest = Place {
+    pub(super) fn in_conversation(
+        &self,
+        conversation: Option<u64>,
+    ) -> impl Iterator<Item = SavedPosition> {
+        let lowest = SavedPosition {
             conversation,
             since: Duration::ZERO,
             claimed_age: Duration::ZERO,
