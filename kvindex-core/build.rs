@@ -1,8 +1,8 @@
 //! Sets the `cfg` flag of a test build from the environment variable `KVINDEX_TEST_BUILD`.
 //!
-//! Test builds change hash seeds or the log's format. They are not Cargo features, because
-//! `--all-features` or any crate of a dependency graph could switch a feature on. The simulation
-//! uses this script too.
+//! Test builds change hash seeds or the format of the replicated log. They are not Cargo features,
+//! because `--all-features` or any crate of a dependency graph could switch a feature on. The
+//! simulation uses this script too.
 
 use std::env;
 use std::process::ExitCode;
@@ -11,10 +11,11 @@ const VARIABLE: &str = "KVINDEX_TEST_BUILD";
 
 /// Accepted values of the environment variable, each with the `cfg` flag that it sets.
 const TEST_BUILDS: [(&str, &str); 2] = [
-    // Simulation build: fixed hash seeds, and a bug that the simulation can enable to check that it
-    // detects it.
+    // Simulation build: fixed hash seeds, and a deliberate bug that the simulation can enable to
+    // verify that its checks detect the bug.
     ("mutations", "kvindex_mutations"),
-    // Upgrade test build: adds a version 2 with a different entry format and different rules.
+    // Upgrade test build: adds a cluster version 2, whose log entries have a different format and
+    // are applied by different rules.
     ("next-version", "kvindex_next_version"),
 ];
 

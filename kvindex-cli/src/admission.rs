@@ -1,4 +1,5 @@
-//! Describes the state of admission by memory, for `hits` and `doctor`.
+//! Describes the state of admission control, which holds conversations back until they fit into an
+//! engine's KV cache. Used by `hits` and `doctor`.
 
 use kvindex_client::v1;
 

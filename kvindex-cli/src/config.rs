@@ -98,7 +98,8 @@ fn show(args: &ShowArgs, output: Output) -> anyhow::Result<()> {
     match output {
         Output::Json => {
             let shown = wanted.map(|Setting { key, value, origin }| {
-                // The values shown are valid in TOML and in JSON.
+                // Each value is formatted as TOML that is also valid JSON, so parse it to print it
+                // with its JSON type.
                 let value: serde_json::Value =
                     serde_json::from_str(value).unwrap_or_else(|_| json!(value));
                 (*key, json!({ "value": value, "origin": origin }))

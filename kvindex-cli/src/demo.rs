@@ -38,8 +38,9 @@ Next:
   kvindex match --text TEXT        see how much of a prompt it has cached
   kvindex bench HOST:PORT...     measure the router's TTFT on your engines";
 
-/// Plays the recording and compares the answers. Returns exit code 1 if an answer is wrong without
-/// being flagged as uncertain, or if more answers differ than in the reference model.
+/// Replays the recording, and compares the index's matches with those that the engines recorded.
+/// Returns exit code 1 if a match is wrong without being flagged as uncertain, or if the index gets
+/// more matches wrong than the reference implementation of the index does.
 pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
     let is_plain = args.recording.is_none() && !args.stay && args.listen.is_none();
     let nodes = args.nodes.unwrap_or(if is_plain { 3 } else { 1 });

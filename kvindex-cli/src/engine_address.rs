@@ -33,7 +33,8 @@ fn default_port(url: &str) -> Option<u16> {
     }
 }
 
-/// Formats the address for a worker definition, which includes the scheme only for `https`.
+/// Formats the address for a worker definition: `HOST:PORT` for HTTP, and a URL with its scheme for
+/// HTTPS.
 pub(crate) fn for_worker(address: &EngineAddress) -> String {
     if address.is_https {
         address.to_string()

@@ -4,8 +4,8 @@ use kvindex_client::v1;
 use kvindex_core::EngineKind;
 use kvindex_engines::engine_command;
 
-/// Placeholder for the model in the engine command. An engine reports its served model name, not
-/// the path that it loaded.
+/// Placeholder for the model in the suggested launch command. The real value is unknown, because an
+/// engine reports its served model name, not the path that it loaded.
 const MODEL: &str = "MODEL";
 
 /// Converts the API's engine kind, which defaults to vLLM.

@@ -76,7 +76,8 @@ pub(crate) fn usage(message: impl Into<String>) -> anyhow::Error {
     Failure::Usage(message.into()).into()
 }
 
-/// Returns an error if the node reports that the query cannot match.
+/// Returns an error if the node reports that the query cannot match any worker, for example because
+/// its model is unknown.
 pub(crate) fn check_no_match(no_match: Option<v1::NoMatch>) -> anyhow::Result<ExitCode> {
     no_match.map_or(Ok(ExitCode::SUCCESS), |no_match| {
         Err(Failure::NoMatch(no_match.message).into())

@@ -13,7 +13,8 @@ pub(crate) fn format(hash: u64) -> String {
 /// Parses a list of hashes. Also accepts the notations of the JSON API: decimal, or hexadecimal
 /// with a `0x` prefix.
 ///
-/// The notation is chosen for the whole list, because one decimal hash in 2,000 has 16 digits too.
+/// The notation is detected for the whole list, because a single hash is ambiguous: one decimal
+/// hash in 2,000 has 16 digits, like a hexadecimal one.
 pub(crate) fn parse_list(words: &[&str]) -> anyhow::Result<Vec<u64>> {
     let is_hexadecimal = words.iter().all(|word| word.len() == DIGITS);
     let parse_word = |word: &&str| {

@@ -281,8 +281,8 @@ fn hide_settings(command: Command) -> Command {
     })
 }
 
-/// Returns the list of commands in sections, which clap does not support, and the heading of the
-/// options.
+/// Returns the list of commands grouped into sections, followed by the `Options:` heading. clap
+/// cannot group commands itself.
 fn sections(command: &Command) -> String {
     let header = command.get_styles().get_header();
     let literal = command.get_styles().get_literal();

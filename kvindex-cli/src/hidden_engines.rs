@@ -2,8 +2,8 @@
 //! Kubernetes Service.
 //!
 //! kvindex treats one address as one engine. If a name resolves to several addresses, the first
-//! engine that accepts a connection receives all requests. Behind a load balancer, the matches
-//! describe an arbitrary engine.
+//! engine that accepts a connection receives all requests. Behind a load balancer, the index
+//! describes the cache of an arbitrary one of the engines.
 
 use futures_util::future::join_all;
 use kvindex_client::v1;
@@ -37,14 +37,15 @@ pub(crate) async fn check_names(workers: &[&v1::Worker]) -> Option<String> {
     })
 }
 
-/// Returns true if two addresses belong to the same IP family. A single host may have both an IPv4
-/// and an IPv6 address.
+/// Returns true if at least two addresses belong to the same IP family. One IPv4 and one IPv6
+/// address do not count, because they may belong to a single host.
 fn has_several_hosts(addresses: &[SocketAddr]) -> bool {
     let ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
     ipv4 > 1 || addresses.len() - ipv4 > 1
 }
 
-/// Returns a note about the models that have only one rank.
+/// Returns a note about the models that are served by only one engine with one data-parallel rank,
+/// because that address may hide several engines.
 pub(crate) fn check_ranks(workers: &[v1::Worker]) -> Option<String> {
     let mut ranks: BTreeMap<&str, usize> = BTreeMap::new();
     for worker in workers {

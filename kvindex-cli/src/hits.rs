@@ -51,8 +51,8 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
             minutes,
         };
         let hits = client.hits(request).await.map_err(failed)?;
-        // Ignore errors: the hit rate is still useful while the schedulers are unavailable, for
-        // example during an election.
+        // Ignore errors: the hit rate is still useful while the request schedulers' status is
+        // unavailable, for example during a leader election.
         let schedules = client.schedule_status(selection).await.unwrap_or_default();
         Ok((hits, schedules.models))
     })?;
@@ -189,8 +189,8 @@ fn curve(hits: &v1::ModelHits) -> comfy_table::Table {
     curve
 }
 
-/// Returns a table that groups requests by how much of their prompt was queried. The table is empty
-/// if all requests were matched.
+/// Returns a table that groups requests by how much of their prompt was looked up in the index. The
+/// table is empty if all requests are of the kind `Matched`.
 fn requests(hits: &v1::ModelHits) -> comfy_table::Table {
     let mut groups = table(&["requests", ">number", ">share", ">share of tokens"]);
     if hits

@@ -1,5 +1,6 @@
-//! Writes log lines to standard error, with a filter that can change at runtime, and exports call
-//! spans to a collector. Tracing is configured by the standard OpenTelemetry environment variables.
+//! Writes log lines to standard error, with a filter that can change at runtime, and exports the
+//! tracing spans of API calls to a collector. Tracing is configured by the standard OpenTelemetry
+//! environment variables.
 
 use anyhow::{Context, ensure};
 use kvindex_net::trace::CALL_TARGET;
@@ -23,8 +24,8 @@ use crate::failure;
 /// is not worth the cost.
 const DEFAULT_TRACED_SHARE: f64 = 0.01;
 
-/// Maximum number of lines queued for a slow reader: about 8 MB, or 16 s of access log at 1,000
-/// requests per second.
+/// Maximum number of lines queued while the process that reads the output is slow: about 8 MB, or
+/// 16 s of access log at 1,000 requests per second.
 const QUEUED_LINES: usize = 16_384;
 /// How long an exiting process waits for its last lines to be flushed.
 const FLUSH_TIME: Duration = Duration::from_secs(2);
@@ -55,8 +56,8 @@ impl QueuedOutput {
 }
 
 impl Drop for QueuedOutput {
-    /// Flushes the remaining lines on a separate thread. If the queue is full, the guard prints an
-    /// error, which would block this thread.
+    /// Flushes the remaining lines on a separate thread. If the queue is full, dropping
+    /// `flush_guard` prints an error, which would block this thread on the stalled output.
     fn drop(&mut self) {
         let flush_guard = self.flush_guard.take();
         let (flushing, flushed) = mpsc::sync_channel::<()>(0);
@@ -92,8 +93,8 @@ impl Logs {
         };
         let provider = provider(service);
         let traces = provider.as_ref().ok().cloned().flatten();
-        // Collect the layers in a `Vec`, because a `None` layer would enable the spans of all
-        // calls.
+        // Collect the layers in a `Vec` instead of making the tracing layer an `Option`, because a
+        // `None` layer would enable the spans of all calls.
         let mut layers = vec![lines];
         layers.extend(traces.as_ref().map(|traces| {
             let spans = tracing_opentelemetry::layer().with_tracer(traces.tracer("kvindex"));

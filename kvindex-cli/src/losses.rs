@@ -9,7 +9,8 @@ const TITLE: &str = "What broke the cache, largest loss first:";
 /// Indentation of the lines below a cause, as wide as its list number.
 const INDENT: &str = "   ";
 
-/// Returns the causes with their sources and remedies; `None` if no turn has lost its prefix.
+/// Formats the causes with their sources and remedies. Returns `None` if no conversation turn has
+/// lost its cached prefix.
 pub(crate) fn section(hits: &v1::ModelHits, width: usize) -> Option<String> {
     if hits.losses.is_empty() {
         return None;

@@ -1,4 +1,5 @@
-//! `kvindex picker`: `serve` runs the endpoint picker, `try` runs a demo of it behind Envoy.
+//! `kvindex picker`: `serve` runs the endpoint picker, which chooses an engine for each request of
+//! a Kubernetes gateway. `try` runs a demo of it behind Envoy.
 
 use anyhow::Context;
 use clap::{Args, Subcommand};

@@ -1,4 +1,5 @@
-//! `kvindex pool check`: compares a pool's settings with the keys that its engines really write.
+//! `kvindex pool check`: compares the configured settings of a pool (a Mooncake KV store shared by
+//! engines) with the keys that its engines really write.
 
 use clap::{Args, Subcommand};
 use kvindex_server::config::{Config, Flags, PoolConfig};
@@ -13,7 +14,8 @@ use crate::output::Output;
 use crate::prompt::PromptArgs;
 use crate::{failure, output};
 
-/// Time limit for a check. A master lists a million keys in about three seconds.
+/// Time limit for a check. A pool's master (Mooncake's metadata server) lists a million keys in
+/// about three seconds.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Args)]

@@ -1,5 +1,5 @@
-//! `kvindex prefixes`: lists the most queried prefixes with their holders, and the duplication of
-//! the caches.
+//! `kvindex prefixes`: lists the hot (most queried) prefixes with the streams (engine ranks) that
+//! cache them, and shows what share of the cached tokens are duplicates.
 
 use clap::Args;
 use kvindex_client::{Answer, Client, v1};
@@ -115,8 +115,8 @@ async fn list(args: &PrefixesArgs, client: &Client) -> anyhow::Result<PrefixList
     })
 }
 
-/// Returns the streams that hold a whole prefix; `None` if the node has not kept the prefix's
-/// blocks.
+/// Returns the streams that hold a whole prefix; `None` if the node has not kept the prefix's block
+/// hashes.
 async fn holders(
     client: &Client,
     server: &str,

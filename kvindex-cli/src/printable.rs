@@ -33,7 +33,7 @@ pub(crate) fn json(text: &str) -> Cow<'_, str> {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         if is_harmful(c) {
-            // Every harmful character fits in 16 bits.
+            // Four hex digits suffice, because every harmful character fits in 16 bits.
             escaped += &format!("\\u{:04x}", u32::from(c));
         } else {
             escaped.push(c);

@@ -127,7 +127,8 @@ pub(crate) enum PromptInput {
     Text(String),
     /// The JSON body of a request for an engine.
     Request(String),
-    /// The sequence hash of a hot prefix's last block.
+    /// Identifies a hot prefix (one of the node's most queried prefixes) by the sequence hash of
+    /// its last block. A sequence hash covers a block and all blocks before it.
     HotPrefix(u64),
     SequenceHashes(Vec<u64>),
     EngineHashes(Vec<u64>),
@@ -166,7 +167,8 @@ pub(crate) struct WithEstimate<'a, T> {
     pub(crate) estimate: Option<String>,
 }
 
-/// Converts prompts to request messages.
+/// Converts the user's input to the `v1::Prompt` message of a query, calling the node to tokenize
+/// text and requests.
 pub(crate) struct PromptConverter<'a> {
     args: &'a PromptArgs,
     /// The tenant's only model, fetched on first use.
@@ -192,7 +194,8 @@ impl PromptArgs {
             .await
     }
 
-    /// Returns the token IDs of a prompt for a pool's model.
+    /// Returns the token IDs of the prompt, tokenized for the model of `pool` (a shared KV store).
+    /// Used by `kvindex pool check`.
     pub(crate) async fn plain_tokens(
         self,
         pool: &PoolConfig,
@@ -383,8 +386,8 @@ impl PromptConverter<'_> {
         }))
     }
 
-    /// Returns `--model`, or else the tenant's only model. Used for prompts that the node does not
-    /// render.
+    /// Returns `--model`, or else the tenant's only model. Used for prompts given as token IDs or
+    /// hashes; for text and requests, the node determines the model.
     async fn model(&self) -> anyhow::Result<&str> {
         if let Some(model) = &self.args.model {
             return Ok(model);

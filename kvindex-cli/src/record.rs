@@ -24,7 +24,8 @@ use crate::{engine_address, failure, units};
 /// Longest time between Ctrl-C and the end of the recording.
 const POLL_TIME: Duration = Duration::from_millis(100);
 
-/// Time limit for a replay. An engine answers from its publisher thread, normally within 100 ms.
+/// Time limit for asking an engine to resend batches from its replay buffer. An engine answers from
+/// its publisher thread, normally within 100 ms.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments of `kvindex record`.
@@ -132,7 +133,8 @@ async fn describe_engine(args: &RecordArgs) -> anyhow::Result<WorkerDefinition> 
         ..Config::defaults()
     };
     let described = Engines::open(&config)?.complete(&stated, None).await;
-    // Remove the advice for an unresponsive engine, because it applies only to `register`.
+    // If the engine does not respond, the error suggests `--model` and `--endpoint`. Remove that
+    // advice, because it applies only to `register`.
     let without_flags = |message: &str| message.replace(", or give --model and --endpoint", "");
     described.map_err(|error| anyhow::anyhow!(without_flags(&error.message)))
 }

@@ -93,7 +93,8 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
     text
 }
 
-/// Returns an extra line describing the pool's match, or an empty string if the model has no pool.
+/// Returns an extra line describing the match in the model's pool (its shared KV store), or an
+/// empty string if the model has no pool.
 pub(crate) fn pool_line(pool: Option<&v1::PoolMatch>) -> String {
     let Some(v1::PoolMatch {
         pool_id,
@@ -118,7 +119,8 @@ pub(crate) fn pool_line(pool: Option<&v1::PoolMatch>) -> String {
     format!("\n{}", printable::name(&text))
 }
 
-/// Returns a remark if the pool changes what a worker can reuse.
+/// Returns a remark with the number of tokens that a worker can reuse when the pool is counted, or
+/// an empty string if the pool makes no difference.
 pub(crate) fn with_pool(worker: &v1::WorkerMatch) -> String {
     let changed = worker
         .with_pool_tokens
@@ -295,8 +297,8 @@ pub(crate) fn percentage(part: u64, whole: u64) -> String {
     }
 }
 
-/// Formats the block count of each tier. If the prefix formed by a tier and all faster tiers has a
-/// different length, that length is shown too.
+/// Formats the number of matched blocks on each cache tier. Appends `(prefix N)` if that number
+/// differs from N, the length of the prefix that this tier and all faster tiers hold together.
 pub(crate) fn tiers(worker: &v1::WorkerMatch) -> String {
     let tier = |tier: &v1::TierMatch| {
         if tier.blocks == tier.prefix_blocks {

@@ -39,7 +39,8 @@ impl KvTransferArgs {
         request.bootstrap_port = port_field(self.bootstrap_port);
     }
 
-    /// Returns the static worker with these flags for the engine at `address`.
+    /// Builds a worker entry, as in the configuration file, from these flags and the engine's
+    /// `address`.
     pub(crate) fn worker_at(&self, address: String) -> RawWorker {
         RawWorker {
             address: Some(address),

@@ -57,7 +57,8 @@ enum Listener {
     /// itself.
     NodeBehindTls,
     Router,
-    /// The admin port of a router or a picker, or a node's separate port for metrics.
+    /// The admin port of a router or of a gateway's endpoint picker, or a node's separate port for
+    /// metrics.
     MetricsPort,
     Engine,
     OtherHttp(StatusCode),
@@ -70,9 +71,9 @@ enum Listener {
     OtherTcp,
 }
 
-/// Returns a message that names the server at `addresses`, and the remedy. Returns `None` if one of
-/// them may be a node, or if nothing is known beyond the call's own error. `timeout` applies to
-/// each request.
+/// Returns a message that says what kind of server listens at the comma-separated `addresses`, and
+/// the remedy. Returns `None` if any address may belong to a node, or if the probes add nothing to
+/// the failed gRPC call's own error. `timeout` applies to each probe request.
 pub(crate) async fn describe(
     addresses: &str,
     scheme: Scheme,
@@ -87,8 +88,9 @@ pub(crate) async fn describe(
         let Some(listener) = probe.identify(authority).await else {
             continue;
         };
-        // Keep the original error for a possible proxy: a proxy in front of a node may forward only
-        // gRPC, and that error already describes any certificate problem.
+        // Keep the original error if the listener may be a proxy in front of a node. Such a proxy
+        // may forward only gRPC, which would mislead the HTTP probes, and the original error
+        // already describes any certificate problem.
         let may_be_proxy = matches!(
             listener,
             Listener::OtherHttp(_)
@@ -173,7 +175,8 @@ impl Probe {
             Ok(listener) => Some(listener),
             Err(_) if plain.is_some() => plain,
             Err(HttpError::Broken(_)) => Some(Listener::OtherTls),
-            // A node that is stopping closes its connections first, and then its port.
+            // A broken connection followed by a refused one may come from a node that is stopping,
+            // which closes its connections first and then its port. Leave the server unidentified.
             Err(HttpError::Unreachable(cause)) if cause.contains("refused") => None,
             Err(HttpError::Unreachable(_) | HttpError::TimedOut(_)) => Some(Listener::OtherTcp),
         }
@@ -193,7 +196,8 @@ impl Probe {
             return Ok(Listener::MetricsPort);
         }
         let models = self.page(origin, "/v1/models").await.unwrap_or_default();
-        // An engine with an API key still serves its metrics.
+        // Check the metrics too: an engine that requires an API key rejects `/v1/models`, but still
+        // serves its metrics.
         let has_engine_metrics = metrics.contains("vllm:") || metrics.contains("sglang:");
         if models.contains(r#""data""#) || has_engine_metrics {
             return Ok(Listener::Engine);

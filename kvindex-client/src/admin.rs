@@ -79,12 +79,13 @@ impl Client {
         self.admin(RetryRule::Always, call).await
     }
 
-    /// Converts a request or a text to the prompt for a query, with one of the model's engines.
+    /// Tokenizes a request or a text on one of the model's engines, and returns a prompt for use in
+    /// queries.
     ///
     /// It takes one round trip to a node, which waits for the engine. A node runs at most eight
     /// such calls of one account at once, and refuses the others. So a router must be able to
-    /// schedule a request without its token ids, and one with much traffic should ask the engines
-    /// itself.
+    /// schedule a request without its token ids, and a router with heavy traffic should call the
+    /// engines directly to tokenize.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, v1};
@@ -218,7 +219,8 @@ impl Client {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).unregister(request).await }
         };
-        // A retry of a call that took effect would return false.
+        // Retry only if the call was never sent: repeating a call that took effect would return
+        // false.
         Ok(self.admin(RetryRule::IfUnsent, call).await?.removed)
     }
 
@@ -244,7 +246,8 @@ impl Client {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).clear(request).await }
         };
-        // A retry would also remove blocks that were stored in the meantime.
+        // Retry only if the call was never sent: repeating it would also remove blocks that were
+        // stored in the meantime.
         Ok(self.admin(RetryRule::IfUnsent, call).await?.blocks)
     }
 
@@ -288,7 +291,8 @@ impl Client {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).drain(request).await }
         };
-        // A retry of a call that took effect would return false.
+        // Retry only if the call was never sent: repeating a call that took effect would return
+        // false.
         Ok(self.admin(RetryRule::IfUnsent, call).await?.changed)
     }
 
@@ -317,7 +321,7 @@ impl Client {
     ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, the worker is not registered, or
-    /// the batch is not the next one of its stream.
+    /// the batch is not the next in sequence for the worker's data-parallel rank.
     pub async fn publish(
         &self,
         request: v1::PublishRequest,

@@ -13,8 +13,8 @@ use crate::error::CallError;
 /// cause one.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The result of a query. A query *fails open*: if the index is down, the answer is `Unknown`, and
-/// no error.
+/// The result of a query. A query *fails open*: if the index is down, it returns `Unknown` instead
+/// of an error.
 ///
 /// ```
 /// use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
@@ -123,7 +123,8 @@ impl Answer {
                 message: error.message,
             });
         };
-        // Short prompts and new adapters are part of normal traffic.
+        // Do not warn about short prompts or unknown LoRA adapters, which are part of normal
+        // traffic.
         if let Some(no_match) = &response.no_match
             && !matches!(
                 no_match.reason(),

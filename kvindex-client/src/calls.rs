@@ -37,7 +37,8 @@ const LARGE_QUERY: usize = 65_536;
 pub(crate) enum QuerySize {
     Ordinary,
     /// The call may be slow at a healthy node. It is not hedged, and its timeout does not count
-    /// against the node, so that one user's long prompts cannot exclude the node for all.
+    /// against the node, so that one user's long prompts cannot make the client stop using that
+    /// node for every user.
     Large,
 }
 
@@ -197,9 +198,10 @@ impl Client {
                         .hedges_won
                         .fetch_add(u64::from(won), Ordering::Relaxed);
                     if won && !in_flight.is_empty() {
-                        // The cancelled call would have taken longer than this. Without this sample
-                        // the slowest calls are missing from the percentile, and hedges are sent
-                        // earlier and earlier.
+                        // The hedged call won, so the original call is cancelled. Record the time
+                        // so far as a lower bound of the original call's latency. Otherwise the
+                        // slowest calls would be missing from the 95th percentile that sets the
+                        // hedge delay, and hedges would be sent earlier and earlier.
                         balancer.record_latency(began.elapsed());
                     }
                     return Ok(answer);

@@ -34,8 +34,8 @@ pub(crate) struct ClientParts {
     pub(crate) wait_lists: Arc<WaitLists>,
     pub(crate) ids: Ids,
     pub(crate) prefill_speeds: PrefillSpeeds,
-    /// Whether the application has called `served`. If so, queries indicate that the node can
-    /// expect a report.
+    /// Whether the application has ever called `served`. If so, each query notifies the node to
+    /// expect a report of which worker served the request.
     pub(crate) has_routes: AtomicBool,
     tasks: Tasks,
 }
@@ -108,8 +108,8 @@ impl Client {
     }
 
     /// Waits until a background task of this client has ended or panicked, and returns the task's
-    /// name. The client then no longer follows its nodes or its token file. This is a bug; a server
-    /// should exit.
+    /// name. The client then no longer notices changes to its nodes or its token file. This is a
+    /// bug; a server that uses this client should exit.
     pub async fn failed_task(&self) -> &'static str {
         self.parts.tasks.failed().await.task
     }
@@ -130,8 +130,8 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// The wait always ends, because it adds no retries and ignores reports that are made after its
-    /// first poll. If no node answers, it takes about four times the [progress
+    /// The wait always ends, because it adds no retries and ignores reports that are made after
+    /// this future is first polled. If no node answers, it takes about four times the [progress
     /// timeout](crate::ClientConfig::progress_timeout).
     ///
     /// In a cluster, the node that accepts a report may have to pass it on to another one. A
@@ -140,8 +140,8 @@ impl Client {
     /// # Errors
     /// Returns an error if a report was lost since the previous flush returned, or since the client
     /// was created. This includes losses before the call, and losses of later reports during the
-    /// wait. The periodic renewal of an unchanged reservation is no report, but its failure counts
-    /// if it is sent together with one.
+    /// wait. The periodic renewal of an unchanged reservation does not count as a report, so a
+    /// failed renewal causes an error only if it was sent together with a report.
     ///
     /// # Cancel safety
     /// Dropping the future changes nothing: the reports are still sent, and the next flush returns

@@ -45,8 +45,8 @@ impl Client {
         .await
     }
 
-    /// Like [`Client::cluster_status`], and the node also checks which nodes are down. Takes a
-    /// second if one is.
+    /// Like [`Client::cluster_status`], but the answering node also checks which other nodes are
+    /// down. Takes a second if any is down.
     ///
     /// # Errors
     /// As for [`Client::cluster_status`].
@@ -88,10 +88,10 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no node is reachable, the node does not answer in time, there is no leader, or the
-    /// removal is rejected: the node never existed, it is the last voter, or too few of the
-    /// remaining voters respond. Also if the removal is accepted but not complete in time; the node
-    /// must then keep running.
+    /// If no node is reachable, the contacted node does not answer in time, there is no leader, or
+    /// the removal is rejected: node `node_id` never existed, it is the last voter, or too few of
+    /// the remaining voters respond. Also if the removal is accepted but not complete in time; node
+    /// `node_id` must then keep running.
     pub async fn remove_node(&self, node_id: u64) -> Result<(), CallError> {
         let request = v1::RemoveNodeRequest { node_id };
         let call = |channel| async move {
@@ -120,9 +120,9 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no node is reachable, the node does not answer in time, there is no leader, or the change
-    /// is rejected: the node does not exist, or too few nodes respond. Also if the change is not
-    /// complete in time.
+    /// If no node is reachable, the contacted node does not answer in time, there is no leader, or
+    /// the change is rejected: node `node_id` does not exist, or too few nodes respond. Also if the
+    /// change is not complete in time.
     pub async fn promote_node(&self, node_id: u64) -> Result<(), CallError> {
         self.set_voter(v1::SetVoterRequest {
             node_id,
@@ -165,8 +165,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// If no node is reachable, the node does not answer in time, the shard has no leader, or the
-    /// node is not a voter of the shard.
+    /// If no node is reachable, the contacted node does not answer in time, the shard has no
+    /// leader, or node `node_id` is not a voter of the shard.
     pub async fn hand_over(&self, shard: u32, node_id: u64) -> Result<(), CallError> {
         let request = v1::HandOverRequest { shard, node_id };
         let call =

@@ -18,8 +18,8 @@ pub const DEFAULT_ROUTING_TIMEOUT: Duration = Duration::from_millis(20);
 /// Default timeout of admin calls.
 pub const DEFAULT_ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Default timeout of progress reports. Two attempts and the time between renewals fit into a
-/// reservation's lease.
+/// Default timeout for reporting the progress of scheduled requests. A request's reservation
+/// expires after 3 s without a report, which must cover the 1 s between reports plus two attempts.
 const DEFAULT_PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Default interval of readiness probes.
@@ -140,8 +140,8 @@ impl ClientConfig {
     }
 
     /// Sets how long a node may take to accept the reports of [`Reservation`](crate::Reservation)s:
-    /// 500 ms by default. The reports then go to a second node. With more than a second, one frozen
-    /// node can make reservations expire.
+    /// 500 ms by default. After this timeout, the reports go to a second node. If it is longer than
+    /// a second, one frozen node can make reservations expire.
     #[must_use]
     pub fn progress_timeout(mut self, timeout: Duration) -> Self {
         self.progress_timeout = timeout.min(MAX_DURATION);

@@ -1,7 +1,8 @@
 //! Tracks the reports that the client sends in the background, so that a caller can wait for them.
 //!
-//! Each round of reports holds a numbered [`Delivery`] until its calls have ended. A
-//! flush notes the next number and waits for all smaller ones, so later reports cannot prolong it.
+//! Each round of reports (those that are sent together) holds a numbered [`Delivery`] until its
+//! calls have ended. A flush waits only for the deliveries that were numbered before it began, so
+//! later reports cannot prolong it.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +56,7 @@ impl Deliveries {
             number = state.next_number;
             state.next_number += 1;
             state.unfinished.insert(number);
-            // Skip the notification, because no pending flush waits for a new delivery.
+            // Skip the notification, because a pending flush waits only for earlier deliveries.
             false
         });
         Delivery {

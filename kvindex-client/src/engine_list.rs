@@ -75,7 +75,8 @@ pub struct EngineList(Arc<SharedList>);
 #[derive(Debug)]
 struct SharedList {
     sets: Vec<v1::CandidateSet>,
-    /// The position of each engine among the names of `sets`.
+    /// Maps each engine's position in the caller's list to its position in the concatenated names
+    /// of `sets`.
     positions: Vec<u32>,
     /// The list's id, once a node has returned it. It is derived from the content, so it never
     /// changes.
@@ -206,7 +207,8 @@ mod tests {
         }
     }
 
-    /// A call without candidates would mean all workers of the model.
+    /// An empty list is rejected, because a call without candidates would select all workers of the
+    /// model.
     #[test]
     fn list_is_never_empty() {
         assert!(EngineList::new([]).is_none());

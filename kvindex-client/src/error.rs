@@ -57,8 +57,8 @@ impl CallError {
     }
 
     pub(crate) fn from_status(status: &Status) -> Self {
-        // These codes indicate a transport failure if the status has a source. The node's own
-        // errors have no source.
+        // These codes indicate a transport failure if the status has an underlying error
+        // (`source()`). Errors that the node itself returns have none.
         let broken = matches!(
             status.code(),
             Code::Unavailable | Code::Unknown | Code::Cancelled
@@ -100,7 +100,8 @@ pub(crate) struct CallVerdict {
     pub(crate) text: String,
     /// True if the call was never sent and so had no effect.
     pub(crate) unsent: bool,
-    /// Latency to record for a refused call.
+    /// Minimum latency to record if an overloaded node refused the call, so that its quick refusals
+    /// do not make it look fast.
     pub(crate) penalty: Duration,
     /// Grace period: a timeout counts against the endpoint only if it has answered nothing for this
     /// long.

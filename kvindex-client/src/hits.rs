@@ -8,13 +8,13 @@ use crate::client::Client;
 use crate::error::CallError;
 
 impl Client {
-    /// Reports that a worker has served a request. `worker` is its match for that request, and
-    /// `cached_tokens` the response's `usage.prompt_tokens_details.cached_tokens`. Call it when the
-    /// response ends.
+    /// Reports that a worker has served a request. `worker` is that worker's entry in the answer to
+    /// the request's query. `cached_tokens` is `usage.prompt_tokens_details.cached_tokens` from the
+    /// engine's response. Call this when the response ends.
     ///
-    /// Returns at once. Only sampled queries are reported, in the background, and only those sent
-    /// after the first call of this function. A request of [`Client::schedule`] needs no such
-    /// report.
+    /// Returns at once. A report is sent in the background, but only if the node sampled the query
+    /// for its hit statistics, and the query was made after the first call of this function. A
+    /// request routed with [`Client::schedule`] needs no such report.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, PromptTokens};

@@ -1,4 +1,4 @@
-//! The random ids of a client, its requests and its transfers.
+//! Generates the random ids of a client, its requests and their KV-cache transfers between engines.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Mutex, PoisonError};

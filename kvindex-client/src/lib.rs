@@ -45,8 +45,9 @@
 //!   too long.
 //! - A [`Reservation`] stands for a request in flight. It reports the request's progress in the
 //!   background, and ends the request when it is dropped.
-//! - With [several nodes](ClientConfig::from_servers), the client prefers the fastest, tries another if a
-//!   call fails or is slow, and excludes failing nodes. [`Client::stats`] shows their state.
+//! - With [several nodes](ClientConfig::from_servers), the client prefers the fastest, tries
+//!   another if a call fails or is slow, and excludes failing nodes. [`Client::stats`] shows their
+//!   state.
 //!
 //! # Stability
 //!

@@ -1,16 +1,16 @@
 //! The timeout of `Schedule`. A request that is placed without the index may have to compute its
 //! whole prompt again, so the answer for a long prompt is worth a longer wait.
 //!
-//! For example, at 10,000 tokens a second a prompt of 8,000 tokens takes 800 ms, and its call may
-//! take 200 ms.
+//! For example, at 10,000 tokens a second, the prefill of 8,000 tokens takes 800 ms, so the
+//! `Schedule` call for that prompt may take 200 ms.
 
 use kvindex_proto::v1;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// The `Schedule` timeout as a fraction of the prompt's prefill time. A match usually saves more
-/// than half of the prefill time.
+/// The `Schedule` timeout as a fraction of the prompt's prefill time. The wait pays off, because a
+/// cache match usually saves more than half of the prefill time.
 const PREFILL_SHARE: f64 = 0.25;
 /// The longest timeout, unless the routing timeout is longer. It bounds the delay when a node has
 /// just frozen.

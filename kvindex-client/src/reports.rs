@@ -1,13 +1,14 @@
-//! Sends a client's reports: changes in batches, and the state of every open request once a second.
-//! The periodic reports renew the leases, and restore the state on a node that just took over a
-//! model.
+//! Sends a client's reports on its requests: state changes in batches, and the state of every open
+//! (in-flight) request once a second. These periodic reports, or *renewals*, keep each request's
+//! *reservation* (the scheduler's record of its load) from expiring, and restore the state on a
+//! node that just took over scheduling a model.
 //!
 //! A call costs the client and the node much more than each report in it. A busy client therefore
 //! sends a batch only every [`BUSY_PAUSE`], unless the changes are *pressing*, that is, likely to
 //! affect the scheduler's next decision.
 //!
-//! Each node counts the results that it receives. To avoid double counting, a report's result is
-//! removed before it is resent to another node.
+//! Each node adds the request results that it receives (such as served or failed) to its
+//! statistics. To avoid double counting, a report is resent to another node without its result.
 
 use kvindex_net::LogThrottle;
 use kvindex_proto::v1;
@@ -34,17 +35,18 @@ const BUSY_PAUSE: Duration = Duration::from_millis(25);
 /// Burst allowance: a client counts as busy only once it is this far ahead of one batch per
 /// [`BUSY_PAUSE`], so short bursts are not delayed.
 const FREE_BURST: Duration = Duration::from_secs(1);
-/// Total prompt tokens at which pending changes become pressing: about one engine step.
+/// Pending changes become pressing once their requests have this many prompt tokens in total: about
+/// what an engine computes in one step.
 const PRESSING_TOKENS: u64 = 2048;
 const BATCH: usize = 512;
-/// Backlog of unsent reports at which new reports without a reservation are dropped. Limits memory
+/// Once this many reports are unsent, new reports without a reservation are dropped. Limits memory
 /// to a few megabytes while a node is slow.
 const MAX_UNSENT: usize = 16_384;
 /// Number of nodes to try for a batch. If all fail, the next renewal or the lease expiry corrects
 /// the scheduler's state.
 const ATTEMPTS: usize = 2;
-/// Maximum number of cancellations kept for resending until a node responds. A frozen node has only
-/// a few hundred unread calls.
+/// Maximum number of cancellations kept for resending until a node responds. This is enough,
+/// because a frozen node holds only a few hundred unread `Schedule` calls that need cancelling.
 const MAX_UNANSWERED_CANCELLATIONS: usize = BATCH;
 
 /// When the state of an open request is sent.
@@ -52,8 +54,9 @@ const MAX_UNANSWERED_CANCELLATIONS: usize = BATCH;
 pub(crate) enum SendTime {
     /// Send the state with the next batch.
     Now,
-    /// Send the state with the next renewal. The node that chose the engine already knows it, and
-    /// if that node was a stand-in, the renewal updates the scheduling node.
+    /// Send the state with the next renewal, because the node that chose the engine already knows
+    /// it. If that node only substituted for the model's scheduling node, the renewal updates the
+    /// scheduling node.
     WithNextRenewal,
 }
 
@@ -116,7 +119,7 @@ struct ReportTable {
     unanswered_cancellations: Vec<v1::RequestReport>,
     /// The delivery that tracks the reports in `changed` and `ended`; `None` while both are empty.
     delivery: Option<Delivery>,
-    /// Sum of the prompt tokens of the changes since the last round.
+    /// Total prompt tokens of the requests whose state changed since reports were last sent.
     changed_tokens: u64,
     /// Number of this client's requests that wait in a node's queue.
     queued_requests: usize,
@@ -295,8 +298,9 @@ fn has_reservation(report: &v1::RequestReport) -> bool {
     request.is_some_and(|request| request.request_id != 0)
 }
 
-/// Strips a report down to the scheduler's state, which is safe to deliver to two nodes. Returns
-/// `None` if it has none.
+/// Removes the fields of a report that the statistics count, leaving only the state update for the
+/// scheduler, which is safe to deliver to two nodes. Returns `None` if the report has no such
+/// update.
 fn repeatable(mut report: v1::RequestReport) -> Option<v1::RequestReport> {
     if !has_reservation(&report) || report.state() == v1::RequestState::Unspecified {
         return None;
@@ -382,8 +386,8 @@ async fn send(
         };
         tracing::debug!(server = endpoint.server, %error, "reports not delivered");
         if !verdict.is_endpoint_failure() {
-            // A rate-limited batch is not lost to the statistics, because the limit applies only to
-            // the scheduler's state updates.
+            // Do not count a rate-limited batch as lost. The node still adds it to its statistics,
+            // because the limit applies only to the scheduler's state updates.
             let is_over_rate = matches!(
                 error,
                 CallError::Refused {

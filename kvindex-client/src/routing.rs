@@ -11,8 +11,9 @@ use crate::error::CallError;
 use crate::prompt::{PromptHashes, PromptTokens};
 
 impl Client {
-    /// Returns the length of the cached prefix of these tokens: in `workers` for the best 16, with
-    /// tiers and doubts, and in `lengths` for all workers.
+    /// Returns the length of the cached prefix of these tokens: in `lengths` for all workers, and
+    /// in `workers` for the best 16, with their cache tiers and doubts (reasons why a match may be
+    /// inexact).
     ///
     /// The call takes one round trip, sends 4 bytes for each token, and ends within the [routing
     /// timeout](crate::ClientConfig::routing_timeout). It reserves nothing, so cancelling it is
@@ -55,7 +56,8 @@ impl Client {
     }
 
     /// Like [`Client::match_tokens`], with all options of a query: candidates, role, group, labels,
-    /// tier, top k. Without `top_k`, every worker gets a full row, so set it for a large fleet.
+    /// tier, top k. Without `top_k`, the response has a detailed entry for every worker, so set it
+    /// for a large fleet.
     ///
     /// ```no_run
     /// use kvindex_client::{Client, PromptTokens, v1::MatchRequest};
@@ -138,7 +140,8 @@ fn best_and_lengths(request: v1::MatchRequest) -> v1::MatchRequest {
     }
 }
 
-/// Returns the age of an answer, or `None` if it is unknown.
+/// Returns how far behind the node's index may have been when it answered, or `None` if that is
+/// unknown.
 fn response_age(response: &v1::MatchResponse) -> Option<Duration> {
     age_of_freshness(response.freshness.as_ref())
 }

@@ -25,15 +25,16 @@ use crate::waiting::{WaitEnd, poll_timeout};
 
 /// The protocol's default for `queue_timeout_ms`.
 const DEFAULT_QUEUE_TIMEOUT_MS: u32 = 30_000;
-/// Number of times that nodes may lose a request before it stops waiting. Bounds how often its
-/// prompt is resent.
+/// Number of times that a queued request may be lost, for example in a failover, before it is
+/// resubmitted with a queue timeout of zero. Bounds how often its prompt is resent.
 const MAX_LOSSES: u32 = 3;
 /// A wait this long resets a request's loss count, so that the request survives a rolling restart.
 const STABLE_WAIT: Duration = Duration::from_secs(10);
-/// The interval at which a waiting request asks its caller for new engines.
+/// The interval at which the `new_engines` callback is called while a request waits.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest node stall that does not exclude the node. Calls for short prompts time out during such
-/// a stall, but calls for long prompts have longer timeouts and still succeed.
+/// Longest time that a node may stall before its timeouts count as failures. Calls for short
+/// prompts time out during such a stall, but the node is still useful: calls for long prompts have
+/// longer timeouts and succeed.
 const TOLERATED_PAUSE: Duration = Duration::from_millis(250);
 
 /// A callback that returns a waiting request's new engines, if they changed.
@@ -44,7 +45,8 @@ type EngineUpdates<'a> = &'a mut (dyn FnMut() -> Option<EngineSelection> + Send)
 #[non_exhaustive]
 pub enum ScheduleError {
     /// The node refused the request: it is `sheddable` and would wait long, its `at_deadline` is
-    /// `refuse`, or it is not admitted and cannot wait. Answer its client with status 429.
+    /// `refuse`, or `admission` finds no free KV-cache capacity for it and it cannot wait. Answer
+    /// its client with status 429.
     #[error("all engines are busy; try again in {} ms", retry_after.as_millis())]
     Shed {
         /// The time after which a new attempt may succeed.
@@ -112,7 +114,8 @@ impl From<&PromptHashes> for v1::ScheduleRequest {
 pub struct Reservation {
     client: Client,
     record: v1::RoutedRequest,
-    /// The source of the planned pull. Cleared when the plan changes.
+    /// The engine from which the plan pulls (copies) a cached prefix. Cleared when the plan
+    /// changes.
     pull: Option<v1::PullSource>,
     /// The report to send, except for its `request` field, which is filled from `record`.
     progress: v1::RequestReport,
@@ -129,18 +132,19 @@ impl Client {
     /// Returns the plan for a request, and reserves its engines. The response's `plan` is never
     /// empty.
     ///
-    /// Without prefill and decode engines, send the request to the
-    /// [`prompt_engine`](v1::ScheduleResponse::prompt_engine). If you set `accepts_pulls`, add the
-    /// [`kv_transfer_params`](Reservation::kv_transfer_params) to its body.
+    /// Without prefill/decode disaggregation, send the request to the
+    /// [`prompt_engine`](v1::ScheduleResponse::prompt_engine). If you set `accepts_pulls`, the plan
+    /// may include a *pull*, in which that engine copies a cached prefix from another engine, so
+    /// add the [`kv_transfer_params`](Reservation::kv_transfer_params) to the request's body.
     ///
     /// Pass a prompt, or a [`v1::ScheduleRequest`] for more options. The client sets its
     /// `request_id`, `client_id` and `lease_ms`, and ignores your values for them.
     ///
-    /// The call takes one round trip. The node may take a quarter of the prompt's prefill time to
-    /// answer, but at most 500 ms and at least the routing timeout. The request may then wait in
-    /// the queue for its `queue_timeout_ms`, 30 s by default, or for longer while `admission` holds
-    /// it. After a failover, the client submits it again with its age, so it keeps its deadline and
-    /// its position within its flow.
+    /// The call takes one round trip. Its timeout is a quarter of the prompt's prefill time, but at
+    /// most 500 ms and at least the routing timeout. The request may then wait in the queue for its
+    /// `queue_timeout_ms`, 30 s by default, or for longer if `admission` makes it wait for free
+    /// KV-cache capacity. After a failover, the client submits it again with its age, so it keeps
+    /// its deadline and its position within its flow (a group of requests with one fair share).
     ///
     /// ```no_run
     /// use kvindex_client::{Client, PromptTokens, ScheduleError, v1};
@@ -356,13 +360,13 @@ impl Client {
                 is_outdated = false;
             }
         };
-        // Box the future, because few requests wait.
+        // Box the future, so that only the few requests that wait pay for its size.
         let decided = tokio::time::timeout_at(arrived + time_limit, Box::pin(wait)).await;
         decided.unwrap_or(Err(CallError::TimedOut { after: time_limit }))
     }
 
-    /// Calls `Schedule`. While all nodes are known to be down, the call is a trial and gets only
-    /// the routing timeout.
+    /// Calls `Schedule`. While all nodes are known to be down, the call only tests whether one has
+    /// recovered, so it uses the short routing timeout instead of `timeout`.
     async fn submit(
         &self,
         request: &v1::ScheduleRequest,
@@ -440,8 +444,8 @@ impl Client {
 
 /// Returns the longest time that a node may take to decide on a request.
 fn longest_wait(request: &v1::ScheduleRequest) -> Duration {
-    // A request that admission holds keeps waiting past its deadline, unless the deadline action is
-    // `Refuse`.
+    // A request that admission control holds back until KV memory is free keeps waiting past its
+    // deadline, unless the deadline action is `Refuse`.
     let timeout_ms = if request.admission && request.at_deadline() != v1::DeadlineAction::Refuse {
         u32::MAX
     } else {
@@ -583,7 +587,7 @@ impl Reservation {
         }
     }
 
-    /// Reports that the prefill engine of a pair has just answered.
+    /// Reports that the prefill engine of a prefill/decode pair has just answered.
     ///
     /// ```no_run
     /// # fn example(mut reservation: kvindex_client::Reservation) {
@@ -625,9 +629,9 @@ impl Reservation {
         self.progress.prompt_tokens = Some(tokens);
     }
 
-    /// Sets the number of tokens that the request has generated so far, in all its answers. It is
-    /// one atomic store, so call it for each chunk of a stream. The number is reported once a
-    /// second.
+    /// Sets the number of tokens that the request has generated so far, across all its output
+    /// sequences. It is one atomic store, so call it for each chunk of a stream. The number is
+    /// reported once a second.
     ///
     /// ```no_run
     /// # fn example(reservation: kvindex_client::Reservation) {
@@ -639,8 +643,8 @@ impl Reservation {
         self.output_tokens.store(tokens, Ordering::Relaxed);
     }
 
-    /// Changes the record, for example because the request went to a fallback, or was sent without
-    /// its pull.
+    /// Changes the request's routing record, for example because the request went to a fallback
+    /// engine, or was sent without the planned pull.
     ///
     /// ```no_run
     /// # use kvindex_client::v1;
@@ -656,8 +660,8 @@ impl Reservation {
         let plan = self.record.plan.clone();
         change(&mut self.record);
         self.record.request_id = request_id;
-        // Drop the pull if the plan changed, because the new engine's weights may differ from the
-        // source's.
+        // Drop the pull if the plan changed, because the new engine's model weights may differ from
+        // those of the engine to pull from.
         if self.record.plan != plan {
             self.pull = None;
         }
@@ -682,7 +686,8 @@ impl Reservation {
             .fetch_max(output_tokens, Ordering::Relaxed);
     }
 
-    /// Ends a request that was not sent, or that the engine refused for the request's own fault.
+    /// Ends a request that was not sent, or that the engine rejected because of a problem with the
+    /// request itself.
     ///
     /// ```no_run
     /// # fn example(reservation: kvindex_client::Reservation, status: u16) {

@@ -91,8 +91,8 @@ pub struct EndpointStats {
     pub buckets: [u64; LATENCY_BOUNDS.len() + 1],
 }
 
-/// Whether calls are sent to an endpoint. Excluded endpoints are used if there is no other; broken
-/// ones only by admin calls.
+/// Whether calls are sent to an endpoint. An excluded endpoint is still used if there is no other,
+/// but a `Broken` one only for admin calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum EndpointState {

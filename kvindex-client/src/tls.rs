@@ -125,8 +125,9 @@ fn describe_by_text(texts: &str) -> Option<String> {
         .iter()
         .any(|end| texts.contains(end))
     {
-        // The reason may be lost: in TLS 1.3 a client certificate is rejected after the client
-        // considers itself connected, and HTTP drops the last alert.
+        // List the likely causes, because the real one may be lost: in TLS 1.3 a client certificate
+        // is rejected after the client considers itself connected, and the HTTP layer drops the
+        // final TLS alert.
         let why = "the node may have stopped, speak TLS (use https://), or demand another client certificate";
         return Some(format!("connection closed; {why}"));
     }

@@ -9,14 +9,14 @@ use crate::client::Client;
 use crate::error::CallError;
 
 impl Client {
-    /// Sends a report that no [`Reservation`](crate::Reservation) makes. Returns at once; a
-    /// background task sends it within a second. Use it for:
+    /// Sends a report that is not covered by a [`Reservation`](crate::Reservation). Returns at
+    /// once; a background task sends it within a second. Use it for:
     ///
     /// - the `result` of a request that your router has refused, or that had [several
-    ///   attempts](crate::Reservation::into_attempt), so that [`Client::traffic`] counts as your
-    ///   clients do;
-    /// - the route of a request that had no query, or whose query had only a prefix of the prompt,
-    ///   for [`Client::hits`].
+    ///   attempts](crate::Reservation::into_attempt), so that [`Client::traffic`] counts each
+    ///   request once, with the result that your client saw;
+    /// - the engine to which you sent a request without querying the index, or after querying only
+    ///   a prefix of the prompt, so that [`Client::hits`] includes it.
     ///
     /// A report is lost if no node accepts it, or if 16,384 others wait for a slow node. That is
     /// logged as a warning, and counts in

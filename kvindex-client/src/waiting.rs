@@ -23,18 +23,18 @@ use crate::reports::Reports;
 
 /// Longest time that a node holds a poll open before it responds.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time of failed polls after which a node is considered frozen. Busy machines pause for up to
-/// about a second.
+/// Total duration of failed polls after which a node is considered frozen. It allows for busy
+/// machines, which pause for up to about a second.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
-/// Maximum number of lost requests that are resubmitted concurrently. A whole queue at once would
-/// overload the next node.
+/// Maximum number of requests that are resubmitted concurrently after a node has lost its queue. A
+/// whole queue at once would overload the node that takes over.
 const CONCURRENT_RESUBMISSIONS: usize = 8;
-/// Maximum number of abandoned request ids to keep. The reservation of an older one ends when its
-/// lease expires.
+/// Maximum number of ids of abandoned requests to keep for cancelling them again. An engine
+/// reservation for an older request simply expires.
 const MAX_ABANDONED: usize = 4096;
 
-/// Returns the timeout of a poll. Its answer may be late by one interval, or by as much as any
-/// routing call.
+/// Returns the timeout of a poll: the interval for which the node may hold it open, plus a margin
+/// of one more interval or the routing timeout, whichever is longer.
 pub(crate) fn poll_timeout(routing_timeout: Duration) -> Duration {
     POLL_INTERVAL + POLL_INTERVAL.max(routing_timeout)
 }
@@ -362,7 +362,7 @@ impl Poller<'_> {
                     silence += 2 * POLL_INTERVAL;
                     silent.push(endpoint);
                 }
-                // The node is overloaded, or cannot reach the scheduling node.
+                // The polled node is overloaded, or cannot reach the node that schedules the model.
                 CallError::Refused { .. } => {
                     sleep_until(began + POLL_INTERVAL).await;
                     silence += began.elapsed().min(2 * POLL_INTERVAL);

@@ -176,12 +176,12 @@ fn is_transient(error: &CallError) -> bool {
 }
 
 impl Client {
-    /// Watches changes and continues at another node when one ends. Use this to maintain a copy of
-    /// the index's state. Starts with a [`Followed::Resync`], so that the copy is built in one
-    /// place.
+    /// Watches changes, and continues at another node when a watch ends. Use this to maintain a
+    /// copy of the index's state. The first item is a [`Followed::Resync`], so that the same code
+    /// can build the initial copy and rebuild it later.
     ///
     /// After a resync, some changes may be repeated, because nodes apply them at different times.
-    /// Compare the change's `worker_id`, `dp_rank`, `generation` and `seq`.
+    /// To detect a repeat, compare the change's `worker_id`, `dp_rank`, `generation` and `seq`.
     ///
     /// It returns at once: the first [`next`](ReconnectingWatcher::next) opens the watch, which
     /// then costs as much as [`watch`](Self::watch). After a failed or short watch, the next one

@@ -18,7 +18,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let stream = StreamId::new(worker, DpRank(0));
 
     // The engine caches two blocks of four tokens, with the engine hashes 11 and 12. Like vLLM
-    // since 0.17, it would show salts and images in its events, so the match has no doubts.
+    // since 0.17, it reports any salts and images in its events, so the index can treat the match
+    // as exact.
     let prompt: Vec<u32> = (100..112).collect();
     let hashes = vec![EngineBlockHash(11), EngineBlockHash(12)];
     let stored = BlockStored::new(hashes, prompt[..8].to_vec(), 4).with_carries_extra_keys(true);

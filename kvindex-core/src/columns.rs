@@ -10,8 +10,8 @@ use std::marker::PhantomData;
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
 use crate::inline_vec::InlineVec;
 
-/// Hashes of an event's blocks. Up to two are stored inline, which covers most events of a decoding
-/// engine.
+/// Hashes of an event's blocks. Up to two are stored inline, which covers most events of an engine
+/// in the decode phase.
 pub type Column<T> = InlineVec<T, 2>;
 
 /// A newtype of a 64-bit value.

@@ -1,5 +1,6 @@
-//! Changes of an index as values, for programs that need more control than
-//! [`KvIndex::apply_batch`](crate::KvIndex::apply_batch) gives.
+//! Changes to an index, expressed as values, for programs that need more control than
+//! [`KvIndex::apply_batch`](crate::KvIndex::apply_batch) gives. A *stream* is the event feed and
+//! cache of one engine rank. Its *generation* lasts from one engine start to the next.
 //!
 //! `apply_batch` infers restarts and lost batches from the batch numbers. If your program knows
 //! better, for example because it replays lost batches, it can say what has happened with a
@@ -54,12 +55,12 @@ use crate::worker::WorkerSpec;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Command {
-    /// Adds a worker under this registration number, or replaces the description of a known one,
-    /// which keeps its number and its blocks. A worker of another tenant or model than before
-    /// starts without blocks.
+    /// Adds a worker under this registration number. If the worker is already registered, replaces
+    /// its description, and keeps its registration number and its blocks. The blocks are dropped if
+    /// the tenant or model has changed.
     ///
-    /// A worker whose engine is too old is refused, and removed if it is known.
-    /// [`Outcome::unsupported_engine`](crate::Outcome::unsupported_engine) counts that, and
+    /// A worker whose engine is too old is refused, and is unregistered if it was registered
+    /// before. [`Outcome::unsupported_engine`](crate::Outcome::unsupported_engine) counts that, and
     /// [`WorkerSpec::validate`] returns the reason.
     Register(Box<WorkerSpec>, Registration),
     /// Removes a worker with all its blocks. No effect if the worker is unknown.
@@ -100,13 +101,13 @@ pub enum Command {
         /// Registration of the worker that the command was created for.
         registration: Registration,
     },
-    /// Evicts blocks of one owner from the index, to keep the index below its size limit. Matches
-    /// of the stream may then be too short, never too long.
+    /// Evicts blocks of one owner (a stream's tier and KV-cache group) from the index, to keep the
+    /// index below its size limit. Matches of the stream may then be too short, never too long.
     /// [`KvIndex::plan_eviction_to`](crate::KvIndex::plan_eviction_to) selects the blocks.
     Evict(EvictedBlocks),
     /// Removes all blocks of a stream whose engine has dropped them without an event. The index
-    /// cannot verify that, so the stream's coverage is incomplete until the engine announces a
-    /// cleared cache or restarts.
+    /// cannot verify that, so the stream's coverage is incomplete (the index may lack cached
+    /// blocks) until the engine announces a cleared cache or restarts.
     Clear {
         /// The stream to clear.
         stream: StreamId,
@@ -165,7 +166,8 @@ pub struct EvictedBlocks {
     pub tier: Tier,
     /// KV-cache group of the blocks.
     pub group: Group,
-    /// Engine hashes of the blocks, each one before its prefix. Unknown hashes are ignored.
+    /// Engine hashes of the blocks, with children listed before their parents. Unknown hashes are
+    /// ignored.
     #[serde(with = "crate::columns")]
     pub hashes: Vec<EngineBlockHash>,
     /// Milliseconds since the Unix epoch. Only reported by `explain`.
@@ -336,7 +338,8 @@ impl Change {
         Self::Cleared { tier }
     }
 
-    /// Returns the number of engine hashes and of local hashes.
+    /// Returns the number of engine hashes (the engine's own block ids) and of local hashes (hashes
+    /// of a block's content).
     fn hashes(&self) -> (usize, usize) {
         match self {
             Self::Stored(stored) => (stored.engine_hashes.len(), stored.local_hashes.len()),
@@ -392,14 +395,15 @@ pub enum Change {
 }
 
 /// A chain of stored blocks: one parent and two hash columns, 16 bytes per block. An empty chain
-/// announces only that a group exists, and its kind.
+/// announces only that a KV-cache group exists, and the group's kind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StoredChain {
     /// LoRA adapter name; `None` for the base model.
     pub lora: Option<Arc<str>>,
-    /// Tokens per hash block: the block size, or in a hybrid model a common divisor of all groups'
-    /// block sizes. 0 in placeholder events, which carry no block size.
+    /// Tokens per hash block, the unit that one local (content) hash covers. Equals the block size,
+    /// or in a hybrid model a common divisor of all groups' block sizes. 0 in the placeholder
+    /// events of offload tiers, which carry no tokens or block size.
     pub block_size: u32,
     /// Hash blocks per block, usually 1.
     pub hashes_per_block: u32,
@@ -420,14 +424,15 @@ pub struct StoredChain {
     #[serde(with = "crate::columns")]
     pub engine_hashes: Column<EngineBlockHash>,
     /// Local hashes of all hash blocks that the event's tokens cover: `hashes_per_block` per block
-    /// if the event lists every block. More if a hybrid model's group announced only some of the
-    /// blocks, without identifying them. Empty if the event does not show which tokens belong to
-    /// which block.
+    /// if the event lists every block. There are more hashes if a hybrid model's group announced
+    /// only some of the blocks, without stating their positions. Empty if the event does not show
+    /// which tokens belong to which block.
     #[serde(with = "crate::columns")]
     pub local_hashes: Column<LocalBlockHash>,
-    /// True if the engine has not announced the chain: `kvindex-ingest` inferred it from the store
-    /// that follows. It means that the engine holds at least one copy of each block, so it never
-    /// adds a further copy. Only a stream that has missed events applies it.
+    /// True if the engine has not announced the chain, and `kvindex-ingest` inferred it from the
+    /// store event that follows. Such a chain shows only that the engine holds at least one copy of
+    /// each block, so it never adds a further copy. The index applies it only to a stream that has
+    /// missed events.
     pub is_recovered: bool,
 }
 

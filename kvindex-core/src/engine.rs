@@ -3,7 +3,8 @@
 //!
 //! Usually, the [`EngineKind`] is all that you need. [`ClearPolicy`] matters for engines that
 //! offload blocks to host memory or disk, [`GroupSpec`] for some hybrid models, and
-//! [`HiddenIdentity`] if you want matches without [that doubt](crate::Doubt::HiddenIdentity).
+//! [`HiddenIdentity`] if you want matches without [the warning that equal tokens may hide different
+//! blocks](crate::Doubt::HiddenIdentity).
 
 use std::fmt;
 
@@ -55,9 +56,9 @@ impl fmt::Display for Release {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EventKeys {
-    /// The event shows the salts and items that its hashes cover.
+    /// The event shows the cache salts and multimodal items that its hashes cover.
     Carried,
-    /// The event has no field for them.
+    /// The event has no field for salts and multimodal items.
     Omitted,
 }
 
@@ -133,8 +134,8 @@ pub struct EngineProfile {
     pub version: Option<Release>,
     /// Which tiers an `AllBlocksCleared` event clears.
     pub cleared: ClearPolicy,
-    /// Tokens that one local hash covers in a hybrid model: the greatest common divisor of the
-    /// registered groups' block sizes. `None` if no groups were registered.
+    /// Tokens that the index hashes as one unit in a hybrid model: the greatest common divisor of
+    /// the block sizes of the registered KV-cache groups. `None` if no groups were registered.
     pub hash_block_size: Option<u32>,
 }
 
@@ -147,8 +148,8 @@ impl EngineProfile {
     }
 
     /// Returns true if requests can change block hashes in a way that events never show: SGLang's
-    /// `extra_key`, or with an adapter the path that it was loaded from (part of vLLM's hashes
-    /// since 0.31).
+    /// `extra_key`, or the path from which the request's LoRA adapter was loaded (part of vLLM's
+    /// hashes since 0.31).
     pub(crate) fn hides_identity(&self, adapter: Option<&str>) -> bool {
         match self.kind {
             // Nothing is known about the hashes of an `Other` engine.
@@ -162,7 +163,7 @@ impl EngineProfile {
         }
     }
 
-    /// Returns true if requests can make the engine announce cache hits (vLLM's
+    /// Returns true if requests can make the engine announce cache hits as store events (vLLM's
     /// `kv_cache_report_mode`, 0.26 and later).
     pub(crate) fn may_announce_hits(&self) -> bool {
         match self.kind {
@@ -173,8 +174,9 @@ impl EngineProfile {
         }
     }
 
-    /// Returns true if a group whose events state no kind may have a sliding window. vLLM states
-    /// kinds from 0.22 on. SGLang announces only pages of full attention.
+    /// Returns true if a KV-cache group whose events state no `GroupKind` may have a sliding
+    /// window. vLLM states kinds from 0.22 on. SGLang announces only the blocks of full-attention
+    /// layers.
     pub(crate) fn may_hide_windows(&self) -> bool {
         match self.kind {
             EngineKind::Vllm | EngineKind::Other => true,
@@ -202,9 +204,9 @@ impl EngineProfile {
         }
     }
 
-    /// Returns what the engine's block hashes cover besides tokens, according to its release and to
-    /// an event: whether it [carries extra keys](crate::BlockStored::carries_extra_keys), and the
-    /// number of its lookahead tokens.
+    /// Returns what the engine's block hashes cover besides tokens. This depends on the engine's
+    /// release and on two properties of an event: whether it [carries extra
+    /// keys](crate::BlockStored::carries_extra_keys), and its number of lookahead tokens.
     #[must_use]
     pub fn hash_scheme(&self, keys: EventKeys, lookahead: u8) -> HashScheme {
         match self.kind {
@@ -277,7 +279,8 @@ pub enum HiddenIdentity {
 
 named_values!(HiddenIdentity: Possible, Unused);
 
-/// Which blocks of a prefix a KV-cache group of a hybrid model needs to continue from its end.
+/// Which blocks of a prefix must be cached in a hybrid model's KV-cache group, so that the engine
+/// can continue from the end of that prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -292,8 +295,8 @@ pub enum GroupKind {
     /// speculative drafter (DFlash, vLLM 0.35 and later). Events announce them as sliding windows,
     /// so this kind must be registered.
     DrafterWindow,
-    /// A kind that this version does not know. Treated as [`Full`](Self::Full), so matches are
-    /// never too long.
+    /// A kind that this version of kvindex does not know. Treated as [`Full`](Self::Full), so
+    /// matches are never too long.
     Other,
 }
 

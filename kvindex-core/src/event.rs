@@ -1,5 +1,6 @@
 //! KV events as announced by engines: decoded, but not hashed yet. A [`StreamHasher`] replaces
-//! their token ids by hashes.
+//! their token ids by content hashes, called *local hashes*. A *stream* is the event feed and cache
+//! of one engine rank.
 
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ pub struct EventBatch {
     /// Wall clock of the engine's host, in milliseconds since the Unix epoch; 0 if unknown. Not
     /// used for ordering.
     pub engine_time_ms: u64,
-    /// Data-parallel rank stated in the batch; `None` in old versions.
+    /// Data-parallel rank stated in the batch; `None` with old engine versions.
     pub dp_rank: Option<DpRank>,
     /// The events, in order.
     pub events: Vec<KvEvent>,
@@ -124,7 +125,8 @@ pub struct BlockStored {
     pub lora_name: Option<String>,
     /// Engine-local number of the adapter, in versions that send no name (before vLLM 0.14).
     pub lora_id: Option<u64>,
-    /// Whether this engine's events can carry extra keys (vLLM 0.17 and later).
+    /// Whether this engine's events can carry extra keys: hash inputs besides tokens, such as salts
+    /// and images (vLLM 0.17 and later).
     pub carries_extra_keys: bool,
     /// Extra keys of each block; empty if no block has any.
     pub extra_keys: Vec<Vec<ExtraKey>>,
@@ -221,7 +223,8 @@ type Salts<'a> = BTreeMap<EngineBlockHash, &'a [ExtraKey]>;
 /// store chunks. All of them must be hashed in the same unit to form one chain. Like vLLM, the
 /// hasher uses the greatest common divisor of the groups' block sizes on the device. A batch need
 /// not show these sizes, so the hasher remembers them, and each stream needs its own.
-/// [`KvIndex::stream_hasher`](crate::KvIndex::stream_hasher) continues a stream of an index.
+/// [`KvIndex::stream_hasher`](crate::KvIndex::stream_hasher) returns a hasher with the sizes that
+/// an index has already seen for a stream.
 ///
 /// # Examples
 /// ```
@@ -247,7 +250,7 @@ pub struct StreamHasher {
 }
 
 impl StreamHasher {
-    /// Creates a hasher for the first batch of a generation.
+    /// Creates a hasher for a stream's first batch after an engine start.
     #[must_use]
     pub fn new(profile: EngineProfile) -> Self {
         Self {
@@ -329,8 +332,8 @@ impl EventBatch {
         })
     }
 
-    /// Collects the salts in the batch's events. Returns an empty map if no event needs to borrow a
-    /// salt from another.
+    /// Collects the salts in the batch's events, so that an event which omits its prompt's first
+    /// block can borrow the salt from another event. Returns an empty map if no event needs to.
     fn salts(&self) -> Salts<'_> {
         let mut salts = Salts::new();
         if self.stored().any(BlockStored::may_omit_salt) {
@@ -415,8 +418,8 @@ impl BlockStored {
         }
     }
 
-    /// Returns the adapter's name as used in the namespace; `lora_id:N` if the engine sends only a
-    /// number.
+    /// Returns the name under which the LoRA adapter's blocks are indexed; `lora_id:N` if the
+    /// engine sends only a number.
     fn lora(&self) -> Option<String> {
         self.lora_name
             .clone()
@@ -430,8 +433,9 @@ impl BlockStored {
         size > 0 && tokens.is_multiple_of(size) && tokens / size >= self.block_hashes.len()
     }
 
-    /// Returns the local hashes of all hash blocks that the tokens cover, `hashes_per_block` per
-    /// block. Empty if the event does not show which tokens or extra keys belong to which block.
+    /// Returns the local hashes of all hash blocks (the units in which tokens are hashed) of the
+    /// event, `hashes_per_block` per block. Empty if the event does not show which tokens or extra
+    /// keys belong to which block.
     fn local_hashes(
         &self,
         hashes_per_block: usize,
@@ -458,7 +462,8 @@ impl BlockStored {
     }
 
     /// Returns one local hash for each `hash_block_size` tokens. Empty if a block has an extra key
-    /// other than the salt, because only the salt's hash block is known: the first of the prompt.
+    /// other than the salt: the salt always belongs to the prompt's first hash block, but the hash
+    /// block of any other key is unknown.
     fn hash_all_tokens(
         &self,
         hash_block_size: usize,
@@ -485,8 +490,8 @@ impl BlockStored {
         hashes
     }
 
-    /// Returns the extra keys of the prompt's first block, if the event lists it and they consist
-    /// of a salt.
+    /// Returns the extra keys of the prompt's first block, if the event lists that block and its
+    /// only extra key is a salt.
     fn salt(&self) -> Option<&[ExtraKey]> {
         let keys = self.block_extra_keys(0);
         // Limit the salt's length: each event that borrows the salt hashes it again, and no query
@@ -496,7 +501,7 @@ impl BlockStored {
     }
 
     /// Returns true if the event starts a prompt and leaves out blocks. Only the first block
-    /// carries the salt.
+    /// carries the salt, so such an event may lack it.
     fn may_omit_salt(&self) -> bool {
         let listed_tokens = self
             .block_hashes
@@ -505,8 +510,8 @@ impl BlockStored {
         self.parent.is_none() && self.token_ids.len() > listed_tokens
     }
 
-    /// Returns the extra keys of block `i` without the adapter's name, which is part of the
-    /// namespace.
+    /// Returns the extra keys of block `i` without the LoRA adapter's name, because the index
+    /// already keeps each adapter's blocks in a separate namespace.
     fn block_extra_keys(&self, i: usize) -> &[ExtraKey] {
         let keys = self.extra_keys.get(i).map_or(&[][..], Vec::as_slice);
         match (&self.lora_name, keys) {

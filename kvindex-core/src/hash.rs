@@ -262,8 +262,9 @@ thread_local! {
     pub(crate) static SEQUENCE_HASH_MASK: std::cell::Cell<u64> = const { std::cell::Cell::new(u64::MAX) };
 }
 
-/// What an engine's block hashes cover besides tokens, as far as its events show it. Part of the
-/// namespace, so that blocks which are identified differently never match by accident.
+/// What an engine's block hashes cover besides tokens, as far as its events show it. Each scheme
+/// has its own namespace in the index, so that blocks which are identified differently never match
+/// by accident.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]

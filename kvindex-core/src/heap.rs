@@ -1,5 +1,5 @@
-//! Estimates of heap memory. The allocator's overhead is included, because it is significant with
-//! many small runs.
+//! Estimates of heap memory. The allocator's overhead is included, because it is significant when
+//! the index stores many short chains of blocks.
 
 /// Returns the bytes that an allocation of this size takes from the system: glibc adds 8, rounds up
 /// to 16, and takes at least 32.

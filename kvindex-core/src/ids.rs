@@ -146,8 +146,8 @@ number! {
     Registration(u64)
 }
 number! {
-    /// Number of an engine's cache, from one engine start to the next. A restart begins the next
-    /// generation with an empty cache.
+    /// Number of one lifetime of an engine's cache, which lasts from one engine start to the next.
+    /// A restart begins the next generation with an empty cache.
     Generation(u64)
 }
 number! {
@@ -216,7 +216,7 @@ pub enum Tier {
     /// A store that drops blocks without an event, such as a folder of files, an object store or a
     /// pool. Several workers may [share](crate::WorkerSpec::shared_store) it.
     External,
-    /// A medium that this version does not know, by its lower-case name.
+    /// A medium that this version of kvindex does not know, identified by its lower-case name.
     #[strum(transparent)]
     Other(String),
 }

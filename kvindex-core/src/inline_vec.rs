@@ -1,5 +1,5 @@
-//! The list type of commands. It wraps `SmallVec`, so that the version of that crate is not part of
-//! the API.
+//! The list type used inside index commands. It wraps `SmallVec`, so that the version of that crate
+//! is not part of the API.
 
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;

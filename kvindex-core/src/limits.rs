@@ -1,8 +1,8 @@
 //! The limits of an index, each with its reason.
 //!
 //! The constants are far above what engines and prompts need, and protect the index from malformed
-//! input. A name or a query that exceeds one gets an error. Blocks beyond the limits of block size,
-//! owners or namespaces are not stored, and are counted in
+//! input. A name or a query that exceeds one gets an error. Blocks that exceed the limit on block
+//! size, on (tier, group) pairs or on namespaces are not stored, and are counted in
 //! [`Outcome::refused`](crate::Outcome::refused).
 //!
 //! [`IndexLimits`] has the limits that you can choose. None of them bounds the total memory:
@@ -36,29 +36,32 @@ pub const MAX_PROMPT_TOKENS: usize = 4 << 20;
 /// Maximum number of data-parallel ranks of one worker.
 pub const MAX_DP_RANKS: u32 = 1024;
 
-/// Maximum number of blocks in one run of the index. Bounds the cost of editing a run's segments
-/// and of a binary search in it. A prompt of 100,000 tokens in 16-token blocks takes two runs.
+/// Maximum number of blocks in one run, a chain of consecutive blocks that the index stores
+/// together. Bounds the cost of updating which workers hold its blocks, and of a binary search in
+/// it. A prompt of 100,000 tokens in 16-token blocks takes two runs.
 pub const MAX_RUN_BLOCKS: usize = 4096;
 
-/// Maximum number of (tier, group) pairs of one stream. Engines choose tier names freely, so a
-/// limit is needed. The largest hybrid models have about a dozen groups on four tiers.
+/// Maximum number of (tier, KV-cache group) pairs of one stream (one engine rank). Engines choose
+/// tier names freely, so a limit is needed. The largest hybrid models have about a dozen groups on
+/// four tiers.
 pub const MAX_OWNERS_PER_STREAM: usize = 64;
 
-/// Maximum number of namespaces in which one worker has blocks at any time. Engines choose adapter
-/// names freely, so a limit is needed. It is per worker, so that no worker's blocks depend on what
-/// others store.
+/// Maximum number of namespaces (combinations of LoRA adapter, block size and hash scheme) in which
+/// one worker has blocks at any time. Engines choose adapter names freely, so a limit is needed. It
+/// is per worker, so that no worker's blocks depend on what others store.
 pub const MAX_NAMESPACES_PER_WORKER: usize = 1 << 14;
 
-/// Maximum number of block sizes and hash schemes in which one worker has blocks of one adapter. A
-/// query must hash its prompt once for each.
+/// Maximum number of combinations of block size and hash scheme that one worker may use for one
+/// LoRA adapter. A query must hash its prompt once for each combination.
 pub const MAX_HASHINGS_PER_WORKER: usize = 64;
 
-/// Maximum number of block sizes and hash schemes of all workers that a query by tokens searches.
+/// Maximum number of combinations of block size and hash scheme, across all workers, that a query
+/// by tokens searches.
 pub const MAX_HASHINGS_PER_QUERY: usize = 2 * MAX_HASHINGS_PER_WORKER;
 
-/// Number of panics after which a stream's events are ignored until its next generation. Each
-/// recovery copies the whole shard, so an engine that keeps causing panics would otherwise stop the
-/// ingest of the others.
+/// Number of panics that a stream's events may cause before the index ignores them until the engine
+/// restarts. Each recovery from a panic copies the whole shard, so an engine that keeps causing
+/// panics would otherwise stall the events of all other engines in that shard.
 pub const MAX_PANICS_PER_GENERATION: u8 = 3;
 
 /// Sizes of an index's bookkeeping. The defaults suit most programs. Replicas must use equal
@@ -78,8 +81,9 @@ pub const MAX_PANICS_PER_GENERATION: u8 = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct IndexLimits {
-    /// Maximum number of blocks per owner that wait for an unknown parent. Blocks beyond it keep
-    /// their engine hash, but are not linked when the parent arrives.
+    /// Maximum number of blocks that wait for an unknown parent, per tier and KV-cache group of a
+    /// stream. Blocks beyond the limit keep their engine hash, but are not linked when the parent
+    /// arrives.
     pub max_orphans_per_owner: usize,
     /// Number of removals kept in the journal for `explain`, 32 bytes each. Every shard has an
     /// equal share.

@@ -3,13 +3,15 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// A version of formats and rules. Each entry of a replicated log has one, and is applied by the
-/// rules of that version, so that an old and a new program get the same result. An index without
-/// replicas uses [`Version::NEWEST`].
+/// A cluster version, which selects the data formats and the rules for applying commands to the
+/// index. Each entry of a replicated log records its version, and is applied by that version's
+/// rules, so that an old and a new release get the same result. An index without replicas uses
+/// [`Version::NEWEST`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version(pub u8);
 
-// A leftover environment variable must not change the formats or the hash seeds of a release build.
+// Reject test options in a release build, so that a leftover `KVINDEX_TEST_BUILD` environment
+// variable cannot change its formats or hash seeds.
 #[cfg(all(any(kvindex_mutations, kvindex_next_version), not(debug_assertions)))]
 compile_error!("a test build needs debug assertions; unset KVINDEX_TEST_BUILD to build a release");
 

@@ -7,8 +7,8 @@
 //! - `engine`, `engine_version` and the policies determine how the index interprets the worker's
 //!   events. Set the first two if you know them, because the meaning of some events differs between
 //!   engines and releases.
-//! - `address`, `role`, `pd_group` and `labels` are for you. Queries can [filter](crate::Filter) by
-//!   them, and each [`WorkerMatch`](crate::WorkerMatch) returns them.
+//! - `address`, `role`, `pd_group` and `labels` are metadata for your application. Queries can
+//!   [filter](crate::Filter) by them, and each [`WorkerMatch`](crate::WorkerMatch) returns them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -64,7 +64,7 @@ pub struct WorkerSpec {
     pub service: Option<String>,
     /// `prefill`, `decode` or `aggregate`.
     pub role: Option<String>,
-    /// Name of the P/D group that the worker belongs to.
+    /// Name of the worker's group in prefill/decode (P/D) disaggregation.
     pub pd_group: Option<String>,
     /// Arbitrary labels that queries can filter by.
     pub labels: BTreeMap<String, String>,
@@ -87,9 +87,10 @@ pub struct WorkerSpec {
     /// Name of the store behind the worker's [external tier](crate::Tier::External), if other
     /// workers use it too.
     ///
-    /// Workers of one tenant and model that name the same store are matched with each other's
-    /// blocks on that tier. They must have the same weights and KV format. A block belongs to the
-    /// worker that wrote it, and is removed from the index when that worker restarts.
+    /// Workers of one tenant and model that name the same store share their blocks on that tier: a
+    /// block that one has written counts in the matches of all. They must have the same weights and
+    /// KV format. A block belongs to the worker that wrote it, and is removed from the index when
+    /// that worker restarts.
     #[serde(default)]
     pub shared_store: Option<String>,
 }
@@ -118,9 +119,10 @@ impl WorkerSpec {
         /// States which tiers the engine empties when it announces a cleared cache. The default is
         /// only the device.
         with_cleared(cleared: ClearPolicy),
-        /// With [`HiddenIdentity::Unused`], confirms that no request changes block hashes in a way
-        /// that events do not show. Matches then lose [that doubt](crate::Doubt::HiddenIdentity),
-        /// unless the query itself has such an input.
+        /// With [`HiddenIdentity::Unused`], declares that no request changes block hashes in a way
+        /// that events do not show. Matches are then no longer marked with [that
+        /// doubt](crate::Doubt::HiddenIdentity), unless the query itself has an input that events
+        /// do not show.
         with_hidden_identity(hidden_identity: HiddenIdentity),
         with_offload_chunk(offload_chunk: Option<u32>),
         with_shared_store(shared_store: Option<String>),

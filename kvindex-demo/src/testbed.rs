@@ -18,7 +18,8 @@ use tokio::net::TcpListener;
 use crate::engine::{Engine, EngineOptions};
 use kvindex_gateway::{GatewayOptions, Router, RouterOptions};
 
-/// Time limit for each step on a busy machine.
+/// Time limit for each operation of a test or demo, such as a registration. Long enough for a busy
+/// machine.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An engine of a [`Testbed`].
@@ -26,7 +27,7 @@ pub const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct EngineSpec {
     /// The worker id.
     pub id: &'static str,
-    /// The role; `None` for an engine that runs both stages.
+    /// The P/D role; `None` for an engine that runs both prefill and decode.
     pub role: Option<&'static str>,
     /// The P/D group.
     pub group: Option<&'static str>,
@@ -259,7 +260,8 @@ impl Testbed {
                 .list_workers(v1::ListWorkersRequest::default())
                 .await?;
             let streams = listed.workers.iter().flat_map(|worker| &worker.streams);
-            // A new engine is connected but has sent no events, so its stream is not live yet.
+            // Wait only for the connection, not for the `Live` state: a new engine has sent no
+            // events, so its stream is not live yet.
             let is_connecting = |stream: &&v1::WorkerStream| {
                 stream.trust.as_ref().is_none_or(|trust| {
                     trust.state() != TrustState::Live && trust.reason.contains("not connected")

@@ -1,8 +1,8 @@
 //! Bounds the memory and the time that requests take.
 //!
 //! Each connection and request holds a [`Lease`] on its bytes. A complete request is *accepted* if
-//! it passes load shedding ([`LoadShedder`]), and is refused otherwise. An accepted request is never
-//! ended to free memory.
+//! it passes load shedding ([`LoadShedder`]), and is refused otherwise. An accepted request is
+//! never ended to free memory.
 //!
 //! Unused connections and uploads share the memory that accepted requests leave free. When that
 //! runs out, the unused connections are evicted first, and then the lease with the largest product
@@ -35,14 +35,14 @@ pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a request at an engine that shows no progress at all. Longer than a pause to load
 /// new weights.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Keep-alive timeout between the requests of a connection. A load balancer must close first, or it
-/// may send a request just as the connection closes. Envoy's default of one hour is the longest of
-/// the common ones.
+/// Keep-alive timeout between the requests of a connection. It must exceed the idle timeout of a
+/// load balancer in front, which could otherwise send a request just as the connection closes.
+/// Envoy's default of one hour is the longest among common load balancers.
 const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(3900);
 /// Grace period for a new connection or stream to start its request, before it counts as unused.
 const START_TIME: Duration = Duration::from_millis(500);
-/// One scan of all leases selects victims worth `1 / SCANS_PER_BUDGET` of the budget. The selection
-/// stays valid for `SCAN_LIFETIME`.
+/// One scan of all leases selects enough of them for eviction to free `1 / SCANS_PER_BUDGET` of the
+/// budget. The selection stays valid for `SCAN_LIFETIME`.
 const SCANS_PER_BUDGET: usize = 64;
 const SCAN_LIFETIME: Duration = Duration::from_millis(100);
 /// New connections must leave `1 / HEADROOMS_PER_BUDGET` of the budget free for requests on the
@@ -105,7 +105,7 @@ pub(crate) struct Budget {
     /// The `retry-after` of a request that does not fit.
     retry_after: Duration,
     table: Mutex<LeaseTable>,
-    /// The sum of all [`KeptBytes`]. Their leases count them too.
+    /// The sum of all [`KeptBytes`]. These bytes are also included in the leases of their requests.
     kept_bytes: AtomicUsize,
     /// Set by [`Self::suspend_deadlines`].
     #[cfg(test)]
@@ -178,8 +178,9 @@ struct LeaseEntry {
     streams: usize,
     /// Number of open streams with an accepted request.
     accepted_streams: usize,
-    /// The load shedding charge, while the holder has an accepted request. A connection is charged
-    /// to the flow of its first accepted stream.
+    /// The bytes that the load shedder counts against a flow (a group of requests with one fair
+    /// share), while the holder has an accepted request. A connection is charged to the flow of its
+    /// first accepted stream.
     charge: Option<Charge>,
     signal: Arc<LeaseEndSignal>,
 }
@@ -242,8 +243,9 @@ impl Budget {
         self.table.lock().shedder.accepted_bytes()
     }
 
-    /// Creates a lease on `base` bytes that waits for its client. While the budget is full, all
-    /// leases are sorted once per 1/64 of the budget evicted.
+    /// Creates a lease on `base` bytes, initially waiting for its client. If the budget is full,
+    /// this evicts leases. Choosing them sorts all leases, once for each 1/64 of the budget that is
+    /// evicted.
     pub(crate) fn lease(self: &Arc<Self>, base: usize) -> Lease {
         self.insert_and_evict(base, None)
     }
@@ -384,7 +386,8 @@ impl LeaseTable {
         entry.base + entry.overhead + connection.map_or(0, |connection| connection.base)
     }
 
-    /// Charges a lease, and its connection unless another stream has done so.
+    /// Accepts a request: charges its lease's bytes to `flow`. For an HTTP/2 stream, also charges
+    /// the connection's bytes, unless they are already charged for another stream.
     fn accept(&mut self, id: u64, flow: FlowId, request_bytes: usize) {
         self.release(id);
         self.update(id, |entry| {
@@ -481,8 +484,8 @@ impl LeaseTable {
         true
     }
 
-    /// Returns the next victim of the last scan that has made no progress since. Scans again if
-    /// there is none.
+    /// Returns the next lease that the last scan selected for eviction, skipping leases that have
+    /// made progress since. Scans again if none is left.
     fn next_victim(&mut self, max_bytes: usize, now: Instant) -> Option<u64> {
         if let Some(scanned_at) = self.scanned_at.filter(|at| now - *at < SCAN_LIFETIME) {
             let still_waits =

@@ -7,17 +7,18 @@
 //! Each layer imports only those to its right: `router/`, `picker/` → `pipeline/` → `fleet/` →
 //! `records/`.
 //!
-//! Both fronts are thin, and follow these principles:
-//! - **They fail open.** Without a node, a request goes to its conversation's engine, on
-//!   which all replicas agree. If the list of workers cannot be refreshed, the last one is used.
-//! - **Nothing is silent.** Each request counts as matched, estimated or not understood, with a
-//!   reason.
+//! The picker and the router are both thin, and follow these principles:
+//! - **They fail open.** If no kvindex node answers, a request goes to its conversation's engine,
+//!   on which all picker or router replicas agree. If the list of workers cannot be refreshed, the
+//!   last one is used.
+//! - **Nothing is silent.** Each request is counted, with a reason, by how its prompt was looked up
+//!   in the index: matched, estimated or not understood.
 //! - **Replicas act as one.** A node's scheduler knows the requests of all of them, and chooses for
 //!   all.
 //! - **Callers are separate.** None can end the others' accepted requests (`budget.rs`), or see
 //!   their prompts (`pipeline/caller.rs`).
 //!
-//! Both need a multi-threaded tokio runtime.
+//! The picker and the router need a multi-threaded tokio runtime.
 
 mod block_buffer;
 mod budget;

@@ -111,8 +111,8 @@ pub(crate) fn not_forwarded() -> Refusal {
     Refusal::new(RefusalReason::OtherRoute, message)
 }
 
-/// Refuses a path that could lead to another route. A proxy in front of an engine may resolve the
-/// id `..%2f..%2fsleep`.
+/// Refuses a path that could lead to another route. For example, a proxy in front of an engine may
+/// resolve `..%2f..%2fsleep`, given as a path's `{id}`, to `/sleep`.
 pub(crate) fn check_plain(path: &str) -> Result<(), Refusal> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/_-.:".contains(&byte);
     let has_dot_segment = path.split('/').any(|segment| matches!(segment, "." | ".."));
@@ -123,8 +123,8 @@ pub(crate) fn check_plain(path: &str) -> Result<(), Refusal> {
     }
 }
 
-/// Refuses a picker's request unless its path ends with a listed route. A gateway may remove a
-/// prefix after the pick.
+/// Refuses a picker's request unless its path ends with a listed route. Only the end is compared,
+/// because a gateway may remove a prefix after the pick.
 pub(crate) fn check_for_picker(path_and_query: &str) -> Result<(), Refusal> {
     let path = path_and_query.split('?').next().unwrap_or_default();
     check_plain(path)?;

@@ -38,7 +38,7 @@ pub(crate) enum RefusalReason {
     SlowClient,
     BodyTooLarge,
     CompressedBody,
-    /// The request is sheddable, and would have to wait long.
+    /// The request has a negative priority (is *sheddable*), and would have to wait long.
     Saturated,
     /// No engine had enough free cache capacity for the conversation within the queue timeout.
     NotAdmitted,

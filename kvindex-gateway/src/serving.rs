@@ -55,11 +55,12 @@ pub(crate) async fn serve_until_failure(
 }
 
 /// Flushes the pending reports. Without them, a node counts finished requests as load until their
-/// leases expire.
+/// reservations expire.
 async fn flush_reports(client: &Client) {
     match timeout(FLUSH_TIMEOUT, client.flush()).await {
         Ok(Ok(())) => {}
-        // Do not warn: the reports may have been lost days ago.
+        // Do not warn: the error covers all reports since startup, so the loss may have happened
+        // days ago.
         Ok(Err(error)) => {
             tracing::info!(%error, "some reports since the start have reached no node");
         }

@@ -1,7 +1,7 @@
 //! Follows engines, and prints how much of each prompt they have cached.
 //!
 //! Each argument is the publisher and the replay socket of one engine. Each line of the input is a
-//! prompt, as token ids. An empty line ends its answer:
+//! prompt, as token ids. The output for each prompt ends with an empty line:
 //!
 //! ```text
 //! $ follow tcp://10.0.0.7:5557,tcp://10.0.0.7:6590
@@ -22,11 +22,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         fleet.add(engine.with_replay(replay)).await?;
     }
     if let Err(error) = fleet.wait_until_ready(Duration::from_secs(10)).await {
-        // These engines are still followed, and their matches say that they are not exact.
+        // Continue: engines that are not ready are still followed, and their matches are marked as
+        // not exact.
         eprintln!("{error}");
     }
 
-    // Reading blocks only the main thread. The streams run on the runtime's other threads.
+    // It is safe to block on stdin here, because the streams run on the runtime's other threads.
     for line in std::io::stdin().lines() {
         let token_ids: Vec<u32> = line?
             .split_whitespace()

@@ -1,5 +1,6 @@
-//! Builds index commands from sequencer actions. Consecutive batches of one stream share a command,
-//! because each command takes the index lock once.
+//! Builds index commands from the actions of the sequencer, which puts the batches of a stream (one
+//! engine rank's event feed) in order. Consecutive batches of one stream share a command, because
+//! each command takes the index lock once.
 
 use std::ops::RangeInclusive;
 
@@ -20,7 +21,8 @@ pub(crate) struct RegisteredStream<'a> {
     pub(crate) registration: Registration,
 }
 
-/// Commands of one proposal, in order.
+/// Collects, in order, the commands of one proposal: those that are submitted to the index
+/// together.
 #[derive(Debug, Default)]
 pub(crate) struct Batcher {
     commands: Vec<Command>,
@@ -83,7 +85,7 @@ impl Batcher {
         self.open = Some(size);
     }
 
-    /// Adds the start of a new generation.
+    /// Adds the start of a new generation, which marks an engine restart.
     pub(crate) fn new_generation(
         &mut self,
         stream: RegisteredStream<'_>,
@@ -99,7 +101,7 @@ impl Batcher {
         });
     }
 
-    /// Adds a gap.
+    /// Adds a gap: a range of batches that were lost.
     pub(crate) fn gap(
         &mut self,
         stream: RegisteredStream<'_>,

@@ -1,6 +1,7 @@
-//! Byte budget for all data that the streams buffer: backlogs, batches waiting for a replay, and
-//! commands in flight to the index. Over budget, the streams with the most buffered data drop their
-//! oldest batches. `zeromq/watchdog` keeps libzmq within the rest of the budget.
+//! Byte budget for all data that the streams (the event feeds of engine ranks) buffer: backlogs
+//! (received batches not yet known to be applied), batches waiting for a replay, and commands in
+//! flight to the index. When the budget is exceeded, the streams with the most buffered data drop
+//! their oldest batches. `zeromq/watchdog` keeps libzmq within the rest of the budget.
 //!
 //! Each stream modifies only its own backlog. The stream that finds the budget exceeded computes a
 //! maximum backlog size, the *level*, and wakes the streams above it.
@@ -80,7 +81,7 @@ impl Budget {
     }
 
     /// Returns true if commands in flight use more than half of the budget, in which case no stream
-    /// may propose more.
+    /// may submit more commands to the index.
     pub(crate) fn has_too_much_in_flight(&self) -> bool {
         *self.in_flight.borrow() > self.limit / 2
     }
@@ -172,7 +173,8 @@ impl BudgetShare {
         self.budget.total() >= self.budget.limit
     }
 
-    /// Returns the size at which the stream must propose its commands, in bytes.
+    /// Returns the size, in bytes, at which the stream must submit its collected commands to the
+    /// index.
     pub(crate) fn max_proposal_bytes(&self) -> usize {
         self.budget.max_proposal_bytes.load(Relaxed)
     }
@@ -240,7 +242,8 @@ mod tests {
 
     proptest! {
         #![proptest_config(kvindex_testkit::cases(256, 10_000))]
-        /// Half of the streams are led and wait for a replay, the others are on standby.
+        /// Half of the streams are active and buffer batches while they wait for a replay. The
+        /// others are on standby: they only buffer batches, and submit none to the index.
         #[test]
         fn largest_streams_drop_their_oldest_batches(
             received in prop::collection::vec((0usize..6, 0usize..60_000), 1..300),
@@ -280,8 +283,8 @@ mod tests {
                     prop_assert_eq!(&before, &after);
                     prop_assert_eq!(counters.backlog_dropped.get(), dropped);
                 }
-                // Only streams that are at most the excess below the largest one lose batches, and
-                // at most one too many.
+                // A stream may lose batches only if its size was within `excess` of the largest
+                // stream's, and it drops at most one batch more than necessary.
                 let most = before.iter().max().unwrap();
                 let excess = 60_000 + 256 + limit / HEADROOM;
                 for (before, after) in before.iter().zip(&after).filter(|(before, after)| before != after) {

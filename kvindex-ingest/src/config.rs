@@ -1,4 +1,5 @@
-//! Settings that all streams of an ingest share.
+//! Settings that all streams of an `Ingest` share. A stream is the KV event feed of one engine
+//! rank.
 
 use std::time::Duration;
 

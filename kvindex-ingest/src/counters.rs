@@ -8,10 +8,11 @@ use strum::VariantNames;
 
 use super::decode::{DecodeError, DecodeErrorKind, DecodedBatch};
 
-/// Totals over all streams of a process. Read them with [`Counter::get`].
+/// Totals over all streams (event feeds of engine ranks) of a process. Read them with
+/// [`Counter::get`].
 #[derive(Debug, Default)]
 pub struct IngestCounters {
-    /// Duration of each proposal.
+    /// Duration of each proposal, which submits a group of commands to the index.
     pub sink_durations: Durations,
     /// Batches received live.
     pub received: Counter,
@@ -23,11 +24,12 @@ pub struct IngestCounters {
     pub applied: Counter,
     /// Duplicate batches, ignored.
     pub duplicates: Counter,
-    /// Gaps recorded in the index.
+    /// Gaps (ranges of lost batches) recorded in the index.
     pub gaps: Counter,
     /// Batches lost in these gaps.
     pub gap_batches: Counter,
-    /// Missed prefixes that were inserted before a store.
+    /// Prefixes whose events were missed, and that were reconstructed and inserted before a
+    /// `BlockStored` event that continues them.
     pub recovered_prefixes: Counter,
     /// Replays requested.
     pub replays_requested: Counter,
@@ -46,7 +48,8 @@ pub struct IngestCounters {
     pub backlog_dropped_bytes: Counter,
     /// Batches too large for a log entry, recorded as lost.
     pub too_large: Counter,
-    /// Streams moved to standby because their commands were rejected.
+    /// Streams moved to standby (buffering batches without submitting them to the index) because
+    /// their commands were rejected.
     pub fallen_back: Counter,
     /// Streams reopened after a panic.
     pub reopened: Counter,
@@ -123,7 +126,8 @@ impl IngestCounters {
             .map(|(name, counter)| (*name, counter.get()))
     }
 
-    /// Counts the prefixes that were inserted into a batch.
+    /// Adds to `recovered_prefixes` the prefixes that were reconstructed after missed events and
+    /// inserted into a batch.
     pub fn count_recovered(&self, prefixes: usize) {
         self.recovered_prefixes.add(prefixes as u64);
     }

@@ -4,7 +4,8 @@ use std::io;
 
 use kvindex_core::{StreamId, WorkerId};
 
-/// Why an [`Ingest`](crate::Ingest) cannot be created, or cannot follow a stream.
+/// Why an [`Ingest`](crate::Ingest) cannot be created, or cannot follow (subscribe to) a stream,
+/// which is one engine rank's event feed.
 ///
 /// An engine that is down or sends bad messages causes no error. That shows in its
 /// [`StreamStatus`](crate::StreamStatus).

@@ -26,8 +26,10 @@ pub use crate::trust::evaluate::{
     ClusterDelay, EventSource, MAX_DELAY, NodeConditions, evaluate_trust,
 };
 
-/// The methods of an [`Ingest`] that only a cluster needs. Every node receives a stream, but only
-/// the leader of its shard proposes the events. The other nodes buffer them for a failover.
+/// The methods of an [`Ingest`] that only a cluster needs. Every node receives each stream (one
+/// engine rank's event feed), but only the leader of its shard *leads* it: that node proposes the
+/// events to the replicated log. The other nodes are on *standby*, and buffer the events for a
+/// failover.
 #[derive(Debug, Clone, Copy)]
 pub struct IngestInternals<'a>(pub(crate) &'a Ingest);
 
@@ -55,9 +57,8 @@ impl<'a> IngestInternals<'a> {
     }
 
     /// Proposes a stream's events from now on, beginning with the buffered ones. Returns false if
-    /// the stream is not followed. `resume` is the index's position. It must be read after all
-    /// commands of other leaders and of earlier proposals have either been applied or can no longer
-    /// be.
+    /// the stream is not followed. `resume` is the index's position in the stream. Read it only
+    /// once no command from another leader or from an earlier proposal can still be applied.
     pub fn lead(self, stream: &StreamId, resume: Option<Resume>) -> bool {
         self.0
             .orders(stream)
@@ -82,8 +83,9 @@ impl<'a> IngestInternals<'a> {
     }
 }
 
-/// Like [`Ingest::on_runtime`], but the streams report to `statuses`, and insert the prefixes that
-/// `recovery` sampled. Both may be created before the ingest.
+/// Like [`Ingest::on_runtime`], but the streams report to `statuses`, and use the queries that
+/// `recovery` sampled to restore prefixes whose events were missed. Both arguments may be created
+/// before the `Ingest`.
 ///
 /// # Errors
 /// See [`Ingest::on_runtime`].
@@ -106,7 +108,8 @@ pub fn ingest_in_environment(
     Ingest::in_environment(config, environment, statuses, recovery)
 }
 
-/// Returns a subscription whose commands apply only to one registration of its worker.
+/// Returns a subscription whose commands apply only to the given registration of its worker, and
+/// not to a worker that is registered again under the same id.
 #[must_use]
 pub fn with_registration(mut source: Subscription, registration: Registration) -> Subscription {
     source.registration = registration;

@@ -74,11 +74,11 @@
 //! # Engines that already run
 //!
 //! An engine announces a shared system prompt only once, and its replay socket keeps only recent
-//! batches. If those are not enough, a [`FleetIndex`] recovers the missed prefixes from your
-//! queries: the engine's next event below such a prefix proves that it is cached. That needs no
-//! setting for SGLang, or for vLLM from 0.29 on. If vLLM runs with `PYTHONHASHSEED` or another hash
-//! algorithm, call [`Engine::with_hash_profile`]. The engine stays rebuilding, because other blocks
-//! may still be missing.
+//! batches. If the replay no longer has that announcement, a [`FleetIndex`] recovers the missed
+//! prefix from your queries: when the engine next stores a block that extends the prefix, this
+//! proves that the prefix is cached. That needs no setting for SGLang, or for vLLM from 0.29 on. If
+//! vLLM runs with `PYTHONHASHSEED` or another hash algorithm, call [`Engine::with_hash_profile`].
+//! The engine's trust state stays `Rebuilding`, because other blocks may still be missing.
 //!
 //! # Concepts
 //!

@@ -1,22 +1,28 @@
-//! Limits of the ingest path. Limits of the index itself are in `kvindex_core::limits`.
+//! Limits of the ingest path. A *stream* receives one engine rank's event batches, combines them
+//! into *commands*, and *proposes* (submits) these to the index or its replicated log. The *byte
+//! budget* limits the memory of events that are not applied yet. Limits of the index itself are in
+//! `kvindex_core::limits`.
 
 /// Largest payload of one event batch in bytes. A 10-million-token prefill in one-token pages needs
 /// about 140 MB on the wire, but every engine splits it over many steps; 64 MiB is far above any
 /// single step.
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
-/// Largest ZeroMQ frame accepted from a socket, in bytes. Above the payload limit, so that an
-/// oversized payload is counted as such. libzmq reserves the announced size, but uses memory only
-/// for the bytes that arrive.
+/// Largest ZeroMQ frame accepted from a socket, in bytes. It exceeds the payload limit, so that an
+/// oversized payload is still received and can be counted as too large. libzmq reserves the size in
+/// the frame's header, but uses memory only for the bytes that arrive.
 pub(crate) const MAX_FRAME_BYTES: i64 = 4 * MAX_PAYLOAD_BYTES as i64;
 
-/// Digests of applied batches kept for each stream. An older duplicate is treated as a batch of a
-/// new generation, which is safe but costs a replay.
+/// Number of recently applied batches whose digests each stream keeps to recognize duplicates. A
+/// duplicate of an older batch is mistaken for an engine restart (a new generation), which is safe
+/// but costs a replay.
 pub(crate) const DIGEST_WINDOW: usize = 1024;
 
-/// How long a resumed stream holds earlier batches while it waits for the index's last applied
-/// batch, in milliseconds. Two subscriptions to one engine lag each other by far less. On timeout,
-/// the held batches belong to a new generation.
+/// A stream that resumes from the index's position may first receive batches numbered below the
+/// last applied batch. It holds them for up to this many milliseconds while it waits to receive the
+/// last applied batch again, which proves that the engine has not restarted. Two subscriptions to
+/// one engine lag each other by far less. On timeout, the engine counts as restarted, and the held
+/// batches start a new generation.
 pub(crate) const MAX_RESUME_WAIT_MS: u64 = 2_000;
 
 /// Maximum number of blocks in a command that combines several batches.
@@ -44,8 +50,8 @@ pub(crate) const MESSAGES_PER_ROUND: usize = 512;
 pub(crate) const MAX_ENDPOINT_BYTES: usize = 1024;
 
 /// Streams per ZeroMQ context. libzmq allows 1023 sockets per context, and a stream has up to ten:
-/// its subscription, a replay, and the previous replay while it closes, each with the ends of a
-/// monitor.
+/// its subscription, a replay, and the previous replay while it closes, each with a socket pair
+/// that monitors its connection.
 pub(crate) const MAX_STREAMS_PER_CONTEXT: usize = 100;
 
 /// Maximum number of file descriptors that a subscription or a replay uses. The socket and both

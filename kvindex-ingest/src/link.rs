@@ -1,5 +1,6 @@
-//! The interface between a stream's task and its engine. ZeroMQ implements it, and so does a
-//! simulation.
+//! The interface between an engine and the task that reads one of its event streams. ZeroMQ
+//! implements it, and so does a simulation. A *replay* asks the engine to resend its recent event
+//! batches.
 
 use std::io;
 use std::sync::Arc;
@@ -54,7 +55,8 @@ pub trait EngineLink: Send {
     /// Returns the next published message.
     fn next_message(&mut self) -> io::Result<LiveMessage>;
 
-    /// Returns true if a connection was closed because of the byte budget.
+    /// Returns true if a connection was closed to keep received messages within their memory limit
+    /// (the byte budget).
     fn was_cut(&self) -> bool;
 
     /// Requests the engine's buffered batches from `from` on. Replies to earlier requests are

@@ -1,6 +1,7 @@
 //! Checks whether an engine hashes its blocks as configured in its hash profile. With a wrong
-//! profile, queries by computed engine hashes never match, and nothing else reveals the cause. So
-//! the first blocks of each generation are hashed again from the content of their events.
+//! profile, queries that use engine hashes computed from it never match, and nothing else reveals
+//! the cause. So after each engine start, the hashes of the first blocks are recomputed from their
+//! events' content, and compared with the engine's.
 
 use kvindex_core::internal::mirror::{Comparison, Difference, HashProfile, ProfileRelease};
 use kvindex_core::{BlockStored, EventBatch, KvEvent, StreamId};
@@ -36,17 +37,19 @@ impl HashCheck {
     }
 }
 
-/// Blocks compared per event. One equal block is a match, because 64 equal bits are no coincidence.
-/// More may never arrive, because prompts that share their first block announce it only once.
+/// Number of blocks compared per event. A single equal hash confirms the profile, because 64 equal
+/// bits are no coincidence. Waiting for more could take forever, because a first block that many
+/// prompts share is announced only once.
 const BLOCKS_PER_EVENT: usize = 8;
 
-/// Number of events to compare per kind: plain, and keyed (with a salt, images or the like). The
-/// hash input of keyed events changed between releases, and a wrong SGLang format may show in only
-/// a few plain events.
+/// Number of events to compare per kind: plain, and keyed (with a salt, images or the like). One
+/// event is not enough: the hash input of keyed events changed between engine releases, and a wrong
+/// SGLang hash format may show in only a few plain events.
 const EVENTS_PER_KIND: usize = 64;
 
-/// Number of inconclusive differences that count as a mismatch if no block was equal before. It is
-/// low, so that a wrong profile is detected soon; an equal block later reverts the result.
+/// Number of inconclusive hash differences (which alone do not prove the profile wrong) that count
+/// as a mismatch if no hash has matched yet. It is low, so that a wrong profile is detected soon; a
+/// later matching hash reverts the result.
 const MISMATCH_THRESHOLD: usize = 4;
 
 /// State of the hash profile check for one stream.

@@ -1,4 +1,5 @@
-//! The read tick, which synchronizes when busy streams read their sockets and propose commands.
+//! The read tick, which synchronizes when busy streams (the event feeds of engine ranks) read their
+//! sockets and propose their events to the replicated log.
 //!
 //! An engine publishes a small batch for each step, about 30 a second. Applying one takes less time
 //! than the wake-ups and the log entry around it. So a stream with a new batch waits for the next
@@ -19,8 +20,8 @@ use crate::limits::QUEUED_MESSAGES;
 
 /// The longest time between two ticks, in milliseconds.
 const MAX_INTERVAL_MS: u64 = 50;
-/// Time that each further stream adds to the interval, in milliseconds. With less, a fleet of eight
-/// writes more log entries than one of 64.
+/// Time that each further stream adds to the interval, in milliseconds. With a smaller value, a
+/// fleet of eight streams would write more log entries than a fleet of 64.
 const INTERVAL_MS_PER_STREAM: u64 = 5;
 
 /// The tick of all streams of an [`Ingest`](crate::Ingest).
@@ -54,8 +55,8 @@ impl ReadTick {
     }
 }
 
-/// The rate of one stream's batches. At a high rate, they would fill the socket's queue between two
-/// ticks.
+/// Tracks the arrival rate of one stream's batches, to detect when they would fill the socket's
+/// queue between two ticks.
 #[derive(Debug, Default)]
 pub(crate) struct ArrivalRate {
     /// The time by which all batches so far would have been read, at one full socket queue per

@@ -1,4 +1,5 @@
-//! Starts and stops the streams' tasks, and passes orders to them.
+//! Starts and stops the task of each stream (one engine rank's event feed), and sends it orders: to
+//! apply events, to only buffer them, or to stop.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,7 +27,7 @@ use crate::zeromq::ZeroMq;
 /// Initial mode of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartMode {
-    /// Events go to the index, which is already at this position.
+    /// Events are applied to the index, continuing from its position in the stream, if it has one.
     Led(Option<Resume>),
     /// Events are only buffered, until [`lead`](crate::internal::IngestInternals::lead) is called.
     OnStandby,
@@ -213,7 +214,8 @@ impl Ingest {
     /// # Errors
     ///
     /// - [`IngestError::UnknownWorker`] if the worker is not registered in the index, and
-    ///   [`IngestError::WorkerDiffers`] if it is registered with other properties of its engine.
+    ///   [`IngestError::WorkerDiffers`] if its registered engine properties differ from the
+    ///   subscription's.
     /// - [`IngestError::AlreadyFollowed`] if this ingest follows the same rank of the worker
     ///   already.
     /// - [`IngestError::BadEndpoint`], [`IngestError::UnsupportedEndpoint`] or

@@ -1,4 +1,5 @@
-//! The receiver of a stream's commands: an index, or a replicated log in front of one.
+//! The receiver of the commands (index updates) built from a stream, which is one engine rank's
+//! event feed. The receiver is an index, or a replicated log in front of one.
 
 use futures_util::future::BoxFuture;
 use kvindex_core::ids::Generation;
@@ -12,7 +13,8 @@ use crate::subscription::Subscription;
 /// The error of a [`CommandSink`] that cannot confirm that it has applied a stream's commands.
 ///
 /// Some of the commands may have been applied. Receiving them again is safe for an index, because
-/// it applies each batch once for each generation and number.
+/// it skips repeated batches, which it identifies by generation (run of the engine) and sequence
+/// number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the sink rejected the stream's commands; unfollow the stream and follow it again")]
 pub struct Rejected;
@@ -116,9 +118,10 @@ pub trait CommandSink: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns the index that the commands are applied to, if this process has it. A resumed stream
-    /// reads its engine's block sizes from there. Without them, chunks of an offload tier may not
-    /// match until the engine's next store on the device.
+    /// Returns the index that the commands are applied to, if it is in this process. A resumed
+    /// stream reads its engine's block sizes from there. Without those sizes, chunks that the
+    /// engine offloads to another cache tier may not match queries until the engine next stores a
+    /// block on the device.
     fn index(&self) -> Option<&KvIndex> {
         None
     }
@@ -173,7 +176,8 @@ impl CommandSink for KvIndex {
             payload_digest,
             ..
         } = self.stream(stream)?;
-        // A generation without batches counts too: events of an older generation would be stale.
+        // Return a position even if no batch was applied since an engine restart. Otherwise the
+        // stream would begin at generation 0, and the index would treat its events as stale.
         let has_position = applied.is_some() || generation > Generation(0);
         has_position.then_some(Resume {
             generation,

@@ -1,5 +1,5 @@
-//! Current state of each stream, written by its task and read by queries. Reading it never waits
-//! for the receive path.
+//! Current state of each stream (one engine rank's event feed), written by its task and read by
+//! queries. Reading it never waits for the receive path.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
@@ -43,7 +43,7 @@ pub struct StreamStatus {
     /// True if no events are processed: the stream's task has panicked and is not reopened yet, or
     /// has not run for 3 s. The latter happens if the runtime's threads are blocked.
     pub halted: bool,
-    /// Whether the engine's block hashes match its hash profile.
+    /// Whether the engine's block hashes match the hash algorithm and seed configured for it.
     pub(crate) hash_check: HashCheck,
     /// Age of the oldest batch that is known to exist but is not applied yet, or `None` if the
     /// stream is not behind. While batches of unknown age are being fetched, this is the time since
@@ -54,8 +54,8 @@ pub struct StreamStatus {
     pub generation: Generation,
     /// Number of the next batch to apply.
     pub next: BatchSeq,
-    /// The value of `next` when the stream last caught up. A match that lacks an earlier batch was
-    /// computed while the stream was still catching up.
+    /// The value of `next` when the stream last caught up. If a query's match does not reflect all
+    /// batches below this number, it was computed while the stream was still catching up.
     pub(crate) caught_up_at: BatchSeq,
     /// Number of batches received since the subscription started, both live and replayed.
     pub received: u64,
@@ -64,8 +64,8 @@ pub struct StreamStatus {
     pub gaps: u64,
 }
 
-/// Receive status of a connected subscription. Shows which of several subscribers receive an
-/// engine's events.
+/// Receive status of a connected subscription. Comparing it across a cluster's nodes shows which of
+/// them receive an engine's events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reception {
     /// Age of the current connection.
@@ -204,7 +204,8 @@ impl SharedStatus {
             .store(progress.generation.0, Ordering::Relaxed);
         self.next.store(progress.next.0, Ordering::Relaxed);
         if self.phase() == SyncPhase::CaughtUp {
-            // Sequence numbers restart at 0 in a new generation.
+            // Lower `caught_up_at` if the engine has restarted, because its sequence numbers then
+            // begin at 0 again.
             self.caught_up_at
                 .fetch_min(progress.next.0, Ordering::Relaxed);
         } else {

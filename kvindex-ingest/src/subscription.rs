@@ -1,4 +1,4 @@
-//! Describes a stream to follow.
+//! Describes a stream (one engine rank's event feed) to subscribe to.
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::engine::EngineProfile;
@@ -41,7 +41,8 @@ pub struct Subscription {
     pub stream: StreamId,
     /// Tenant of the worker. DNS lookups are charged to this tenant.
     pub(crate) tenant: String,
-    /// Registration of the worker. Commands of the stream apply to this registration only.
+    /// Distinguishes this registration of the worker from others under the same id. The stream's
+    /// events apply to this registration only.
     pub(crate) registration: Registration,
     /// Engine properties that decoding and hashing depend on.
     pub(crate) profile: EngineProfile,

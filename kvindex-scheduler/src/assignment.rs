@@ -38,8 +38,10 @@ impl Submission {
 pub enum Decision {
     /// The request's engines are reserved.
     Assigned(Assignment),
-    /// The request is sheddable and would wait long, has reached a deadline at which it is refused,
-    /// or is not admitted and cannot wait. Nothing is reserved.
+    /// The request is refused, and nothing is reserved. This happens if it is sheddable (may be
+    /// dropped under load) and would wait long, if it has reached a deadline that requires refusal,
+    /// or if it may run only once its conversation fits into a cache, but does not fit and cannot
+    /// wait.
     #[non_exhaustive]
     Refused {
         /// Estimated time until the engines are less loaded.
@@ -51,12 +53,13 @@ pub enum Decision {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Assignment {
-    /// The steps that serve the request. The source of a pull is not reserved.
+    /// The steps that serve the request. If an engine pulls (fetches) a cached prefix from another
+    /// engine, that source is not reserved.
     pub plan: Plan<Target>,
     /// The next best engines, which are not reserved and pull nothing. Empty for a prefill/decode
     /// pair.
     pub fallbacks: Vec<EngineId>,
-    /// The longest match of any candidate, in tokens.
+    /// The longest match (cached prefix of the prompt) of any candidate engine, in tokens.
     pub best_match: u32,
     /// Why the engine that computes the prompt was chosen.
     pub reason: Reason,
@@ -70,8 +73,9 @@ pub struct Assignment {
 pub struct Target {
     /// The engine.
     pub engine: EngineId,
-    /// The engine's match, including prompts in flight and estimates, but excluding pulled tokens.
-    /// For the source of a pull, this is the prefix on its host tier.
+    /// How much of the prompt the engine has cached. This includes prefixes shared with its
+    /// requests in flight, and estimates where the index has no answer, but excludes pulled tokens.
+    /// For the source of a pull, this is the prefix on its host tier (CPU memory).
     pub cached: Cached,
     /// The engine's prefill backlog ahead of this request, in tokens.
     pub backlog_tokens: u64,
@@ -141,10 +145,10 @@ impl Assignment {
 #[strum(serialize_all = "snake_case")]
 #[non_exhaustive]
 pub enum Reason {
-    /// No engine has less to compute or load.
+    /// The engine has the best match: no other engine has less of the prompt to compute or load.
     BestMatch,
-    /// The engine with the best match has too much work or too many conversations, or the prefix
-    /// deserves another copy.
+    /// Another engine has a better match, but it has too much work or too many conversations, or
+    /// the prefix is popular enough to be cached on one more engine.
     BestMatchBusy,
     /// The conversation's previous turn was sent to this engine.
     SameConversation,

@@ -19,9 +19,10 @@ pub struct Offer {
     /// The matches reported by the index. They may include engines that are not candidates.
     pub matches: Matches,
     /// The engines whose caches may be missing from `matches`, such as those without KV events. For
-    /// these, the scheduler also counts the prompts that it sent there.
+    /// these, the scheduler also assumes that the prompts it sent there are cached.
     pub unseen_caches: EngineSet,
-    /// The prefixes that the request could pull. They may include engines that are not candidates.
+    /// The prefixes on the engines' host tiers, which the chosen engine could pull (fetch) instead
+    /// of computing them. They may be on engines that are not candidates.
     pub host_prefixes: HostPrefixes,
 }
 
@@ -60,8 +61,9 @@ impl Offer {
         self
     }
 
-    /// Sets how much of the prompt each engine has on its host tier. Set it only if you can carry
-    /// out a pull: without it, the plan has none. A request with an adapter never pulls.
+    /// Sets how much of the prompt each engine has on its host tier (CPU memory). Call this only if
+    /// you can carry out a pull: without these lengths, the scheduler plans no pull. A request with
+    /// a LoRA adapter never pulls.
     #[must_use]
     pub fn with_host_prefixes(mut self, prefixes: HostPrefixes) -> Self {
         self.host_prefixes = prefixes;
@@ -82,7 +84,7 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Returns an aggregate engine.
+    /// Creates a candidate with the aggregate role: the engine does both prefill and decode.
     #[must_use]
     pub fn new(engine: EngineId) -> Self {
         Self {

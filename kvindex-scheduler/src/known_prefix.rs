@@ -1,6 +1,7 @@
-//! Rules for prompts whose block hashes are known only for a prefix: when to render the prompt
-//! again, and which match shows that an engine holds the prefix. Shared by gateways, hit statistics
-//! and the routing benchmark.
+//! Rules for prompts whose block hashes are known only for a prefix: when to *render* the prompt
+//! again (have an engine apply the chat template and tokenize it), and how long a match must be to
+//! show that an engine holds the prefix. Shared by gateways, hit statistics and the routing
+//! benchmark.
 //!
 //! For example, a conversation grows by 5,000 tokens in each of 20 turns. Turns 1, 2, 4, 8 and 16
 //! are rendered: 155,000 of the 1,050,000 tokens that are sent. Turn 15 is matched by the 40,000
@@ -8,21 +9,21 @@
 
 use crate::prefix::TEMPLATE_BLOCKS;
 
-/// A prompt of this many tokens is long: an engine needs 6 ms or more to render it. A shorter one
-/// waits for its token ids even if its prefix is known.
+/// Length in tokens from which a prompt counts as long: an engine needs 6 ms or more to render it.
+/// A shorter prompt is rendered before it is routed, even if its prefix is known.
 pub const LONG_PROMPT_TOKENS: u32 = 2048;
 /// A prompt is rendered again when it is this many times as long as its known prefix. All
 /// renderings of a conversation then have at most twice the tokens of its last turn.
 const GROWTH: u64 = 2;
 /// Minimum share of the prompt, in percent, that a [`PartRelation::Other`] prefix must cover to be
-/// used for routing. Less than half, so that a prompt that grows without turns is rendered again
-/// before it would have to wait.
+/// used for routing. It is below half, so that a prompt that grows without new turns is rendered in
+/// the background when it doubles, before routing would have to wait for the rendering.
 const LEAST_PERCENT: u64 = 40;
 /// Minimum allowance for the tokens that a chat template appends to a prompt. Matters with small
 /// blocks.
 const TEMPLATE_TOKENS: u32 = 64;
-/// The end of a prefix is estimated from bytes of text, so it may be wrong by one in this many
-/// tokens.
+/// A prefix's length in tokens is estimated from its length in bytes, so it may be off by
+/// `1 / POSITION_ERROR` of that length.
 const POSITION_ERROR: u32 = 16;
 
 /// The leading part of a request that was rendered for an earlier request. Both lengths use the
@@ -35,7 +36,8 @@ pub struct RenderedPart {
     pub whole_length: u64,
     /// How the part relates to the request.
     pub relation: PartRelation,
-    /// Whether the part was missing from an engine that had served a request containing it.
+    /// Whether the part was not found in the cache of an engine that had served a request
+    /// containing it.
     pub was_missed: bool,
 }
 
@@ -47,16 +49,18 @@ pub enum PartRelation {
     /// A part that ends before the conversation's first turn does, such as a system prompt. Its
     /// match says nothing about that turn.
     Opening,
-    /// Anything else, such as a document before a new question, or the trunk of a branch.
+    /// Anything else, such as a document before a new question, or the history that branches of a
+    /// conversation share.
     Other,
 }
 
 /// When a long request with a known prefix is rendered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenderTime {
-    /// Before the choice, because the prefix does not indicate where the prompt is cached.
+    /// Before an engine is chosen, because the known prefix does not indicate where the prompt is
+    /// cached.
     Now,
-    /// After the choice, for the next turns.
+    /// After an engine is chosen, so that the conversation's next turns have a longer known prefix.
     Later,
     /// Not at all.
     Never,

@@ -57,8 +57,8 @@
 //! | every second; every 50 ms while requests wait | [`tick`](Scheduler::tick) |
 //! | after any of these, while requests wait | [`dispatch`](Scheduler::dispatch) |
 //!
-//! A request counts as load until you finish it. The scheduler has no leases, so finish a request
-//! also if its client leaves.
+//! A request counts as load until you finish it. Requests in flight never expire on their own, so
+//! finish a request even if its client disconnects.
 //!
 //! # Pulls
 //!

@@ -116,8 +116,8 @@ impl Cached {
         self.map(|tokens| tokens / 2)
     }
 
-    /// Returns the lengths after a pull. Pulled tokens count as on the GPU, because the pull's
-    /// price includes loading them.
+    /// Returns the lengths after `tokens` more are pulled (fetched) from another engine. Pulled
+    /// tokens count as being on the GPU, because the pull's estimated time includes loading them.
     pub(crate) fn with_pulled(self, tokens: u32) -> Self {
         self.map(|length| length.saturating_add(tokens))
     }

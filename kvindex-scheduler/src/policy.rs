@@ -48,7 +48,7 @@ impl Policy {
     }
 }
 
-/// A name is that of no [`Policy`].
+/// The error returned when a name does not match any [`Policy`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnknownPolicy;

@@ -9,8 +9,9 @@ const ANCHORS_PER_DOUBLING: usize = 4;
 /// Maximum number of trailing chat-template blocks in a prompt that the next turn does not repeat.
 pub(crate) const TEMPLATE_BLOCKS: u32 = 2;
 
-/// The prefix of a prompt. Common lengths are exact up to 128 blocks, and at most 1.6 % too short
-/// beyond. 100,000 tokens take 4 KiB.
+/// A sample of a prompt's block hashes. The common prefix length computed from two samples is exact
+/// up to 128 blocks, and at most 1.6 % too short beyond that. A prompt of 100,000 tokens takes
+/// 4 KiB.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Prefix {
     samples: Arc<[u64]>,
@@ -18,7 +19,8 @@ pub struct Prefix {
     pub(crate) scope: u64,
 }
 
-/// One of a few fixed lengths at which prompts are looked up in tables.
+/// A prompt's prefix at one of a few fixed lengths. Its hash serves as a table key, to find other
+/// prompts with the same prefix.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Anchor {
     pub(crate) tokens: u32,
@@ -40,8 +42,8 @@ impl Prefix {
         }
     }
 
-    /// Sets the scope, such as a hash of a credential. A prompt in flight counts as cached only
-    /// within its scope.
+    /// Sets the scope, such as a hash of a credential. A prompt in flight counts as cached only for
+    /// requests with the same scope.
     #[must_use]
     pub fn with_scope(self, scope: u64) -> Self {
         Self { scope, ..self }
@@ -115,7 +117,8 @@ fn blocks_covered(samples: usize) -> usize {
     length_after_steps(samples, SAMPLES_PER_DOUBLING)
 }
 
-/// Returns the length after `steps` steps, if the size of a step doubles with the length.
+/// Returns the length in blocks after `steps` steps. Steps start at one block and grow, so that the
+/// length doubles every `steps_per_doubling` steps after the first `steps_per_doubling`.
 fn length_after_steps(steps: usize, steps_per_doubling: usize) -> usize {
     let doublings = (steps / steps_per_doubling).saturating_sub(1);
     (steps - doublings * steps_per_doubling) << doublings

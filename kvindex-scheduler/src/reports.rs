@@ -57,8 +57,8 @@ impl EngineScrape {
         self
     }
 
-    /// Sets the counter of pulled tokens. It shows whether pulls arrive, and takes precedence over
-    /// callers' reports.
+    /// Sets the engine's counter of prompt tokens pulled (fetched) from other engines. It shows
+    /// whether pulls succeed, and takes precedence over the `cached_tokens` that callers report.
     #[must_use]
     pub fn with_pulled_tokens(mut self, tokens: impl Into<Option<u64>>) -> Self {
         self.pulled_tokens = tokens.into();
@@ -74,11 +74,13 @@ pub struct EngineLoad {
     pub requests: usize,
     /// Requests in the queue whose best engine this is.
     pub waiting_requests: usize,
-    /// Reserved requests that do not count, because the engine's metrics do not show them.
+    /// Requests that are assigned to this engine but do not count as load, because its metrics do
+    /// not show them.
     pub discounted_requests: usize,
     /// Requests of other clients, according to the engine's metrics.
     pub other_requests: u64,
-    /// Prompt tokens that were sent and are not computed yet, with an estimate for other clients.
+    /// Prompt tokens that were sent to the engine and are not computed yet, including an estimate
+    /// for the prompts of other clients.
     pub backlog_tokens: u64,
     /// The expected time to compute the prefill backlog.
     pub backlog: Duration,
@@ -102,7 +104,8 @@ pub struct EngineLoad {
 pub struct QueueLoad {
     /// Number of waiting requests.
     pub requests: usize,
-    /// Number of requests that wait for admission. Included in `requests`.
+    /// Number of requests that wait for admission, that is, for free KV cache capacity. Included in
+    /// `requests`.
     pub held_requests: usize,
     /// Prompt tokens to compute for the waiting requests.
     pub tokens: u64,
@@ -116,8 +119,8 @@ pub struct QueueLoad {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AdmissionLoad {
-    /// Conversations that have an open request, or had one within the `hold_time`. Short ones do
-    /// not count.
+    /// Number of conversations that have an open request, or had one within the `hold_time`.
+    /// Conversations with only short prompts are not counted.
     pub admitted: usize,
     /// Conversations that wait for free cache capacity.
     pub waiting: usize,

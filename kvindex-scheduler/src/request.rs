@@ -37,12 +37,13 @@ pub struct FlowId(pub u64);
 pub struct Request {
     /// Length of the whole prompt in tokens, or of all its prompts together. It may be an estimate.
     pub tokens: u32,
-    /// Length of the prefix that the index has answered for.
+    /// Number of leading prompt tokens that were looked up in the index, whether or not they
+    /// matched.
     pub known_tokens: u32,
     /// Block hashes of the known prefix, for comparison with other prompts.
     pub prefix: Prefix,
-    /// The number of answers that the engine generates: prompts × choices. It counts as that many
-    /// requests.
+    /// The number of answers that the engine generates: prompts × choices per prompt (`n`). Each
+    /// answer counts as one request in the engine's load.
     pub sequences: u32,
     /// The maximum number of tokens per answer, if the request has a limit.
     pub max_output_tokens: Option<u32>,
@@ -50,8 +51,8 @@ pub struct Request {
     pub conversation: Option<u64>,
     /// A hash of the LoRA adapter's name.
     pub adapter: Option<u64>,
-    /// Where the caller expects the rest of the prompt to be cached. Without `known_tokens`, the
-    /// scheduler's own record of the conversation takes precedence.
+    /// Where the caller expects the part of the prompt beyond `known_tokens` to be cached. If
+    /// `known_tokens` is 0, the scheduler's own record of the conversation takes precedence.
     pub hint: Option<Hint>,
     /// The priorities and flow that determine the request's queue position.
     pub precedence: Precedence,
@@ -105,7 +106,8 @@ impl Request {
         self.max_output_tokens.is_some_and(|limit| limit <= 1)
     }
 
-    /// Returns a streamed request whose whole prompt the index has answered for. It does not wait.
+    /// Creates a streamed request whose whole prompt was looked up in the index. The request does
+    /// not wait in the queue.
     #[must_use]
     pub fn matched(tokens: u32) -> Self {
         Self {
@@ -126,7 +128,7 @@ impl Request {
         }
     }
 
-    /// Sets the length of the prefix that the index has answered for.
+    /// Sets the number of leading prompt tokens that were looked up in the index.
     #[must_use]
     pub fn with_known_tokens(mut self, tokens: u32) -> Self {
         self.known_tokens = tokens;
@@ -141,8 +143,8 @@ impl Request {
         self
     }
 
-    /// Sets the number of answers: prompts × choices. The default is 1, and the scheduler counts 1
-    /// to 16,384.
+    /// Sets the number of answers: prompts × choices. The default is 1, and the scheduler clamps
+    /// the value to between 1 and 16,384.
     #[must_use]
     pub fn with_sequences(mut self, sequences: u32) -> Self {
         self.sequences = sequences;
@@ -171,7 +173,8 @@ impl Request {
         self
     }
 
-    /// Sets where the caller expects the part of the prompt that the index has not answered for.
+    /// Sets the engine that the caller expects to have cached the part of the prompt that was not
+    /// looked up in the index.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<Option<Hint>>) -> Self {
         self.hint = hint.into();
@@ -216,12 +219,12 @@ impl Request {
     /// conversations. That keeps the throughput up when conversations exceed the caches, but a new
     /// one may wait for minutes.
     ///
-    /// A turn whose context is still cached does not wait for free capacity, and neither does a
-    /// short request.
+    /// A request whose conversation is still cached does not wait for free capacity, and neither
+    /// does a short request.
     ///
-    /// A held request is never sent at its deadline: it keeps waiting, or is refused with
-    /// [`DeadlineAction::Refuse`] or a queue timeout of zero. If its conversation returns within
-    /// two minutes, it keeps its queue position.
+    /// A request that waits for free capacity (is *held*) is never sent at its deadline. It keeps
+    /// waiting, unless it has [`DeadlineAction::Refuse`] or a queue timeout of zero, in which case
+    /// it is refused. If its conversation returns within two minutes, it keeps its queue position.
     ///
     /// Admission requires [`Policy::Cost`], the engines'
     /// [capacities](crate::Scheduler::set_cache_tokens), and a
@@ -289,8 +292,8 @@ pub struct Precedence {
     pub crosses_flows: bool,
     /// Whether the request is refused if it would have to wait long.
     pub is_sheddable: bool,
-    /// Whether a higher priority is configured. That priority counts as competing for batch slots
-    /// even while it is idle.
+    /// Whether the operator has configured a class of traffic with a higher priority than this
+    /// request's. That class counts as competing for batch slots even while it is idle.
     #[serde(default)]
     pub is_outranked: bool,
 }
@@ -339,8 +342,9 @@ impl Precedence {
         self
     }
 
-    /// Sets whether a higher priority is configured. The request then waits for a batch slot while
-    /// its engine is full. Give it a long queue timeout, or it will fill the engine's own queue.
+    /// Sets whether a class of traffic with a higher priority is configured. The request then waits
+    /// for a batch slot while its engine is full. Give such requests a long queue timeout, or they
+    /// will be sent when it expires and fill the engine's own queue.
     #[must_use]
     pub fn with_outranked(mut self, is_outranked: bool) -> Self {
         self.is_outranked = is_outranked;
@@ -361,9 +365,11 @@ impl Precedence {
 pub enum Hint {
     /// The engine previously received this many leading tokens of the prompt.
     Sent(EngineId, u32),
-    /// Like `Sent`, but the scheduler's own record of the last turn adds nothing: the caller sent
-    /// the previous turn itself, or the record may belong to another branch.
+    /// Like `Sent`, but the scheduler's own record of the conversation's last turn adds no
+    /// information: either the caller sent that turn itself, or the record may belong to another
+    /// branch of the conversation.
     SentOnly(EngineId, u32),
-    /// The engine has nothing cached yet, but other schedulers will send the next turn there.
+    /// The engine has nothing of this conversation cached yet, but the conversation's hash selects
+    /// it, so other schedulers will also send the next turn there.
     Agreed(EngineId),
 }

@@ -1,4 +1,4 @@
-//! The size of a prefill. The estimate turns it into seconds.
+//! The size of a prefill. The `estimate` module converts it to seconds.
 
 use std::iter::Sum;
 use std::ops::{Add, Range, Sub};

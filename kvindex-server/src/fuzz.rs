@@ -41,7 +41,8 @@ pub fn event_batch(payload: &[u8]) -> bool {
     };
     assert!(count_changed_blocks(&decoded.batch) <= payload.len());
     let changes = StreamHasher::new(EngineProfile::default()).hash(&decoded.batch);
-    // All skipped events together add one change.
+    // If the decoder skipped any events, the hasher adds a single `Change::Unreadable` for all of
+    // them.
     let unreadable = usize::from(decoded.skipped.total() > 0);
     let events = &decoded.batch.events;
     let joined_removals = events.windows(2).filter(|pair| {
@@ -100,7 +101,8 @@ pub fn http_body(input: &[u8]) -> bool {
 
 /// Parses a query in the format of another indexer. The first byte selects the format, and whether
 /// the query is by hashes. The result must not be larger than the input, and must not change when
-/// it is written and parsed again. The conductor's format is checked as JSON and as MessagePack.
+/// it is written and parsed again. Mooncake's and kv-conductor's formats are checked as JSON and as
+/// MessagePack.
 ///
 /// # Panics
 /// Panics if the result changes, or if an invalid body is not refused as a client error.
@@ -124,14 +126,15 @@ pub fn dialect_body(input: &[u8]) -> bool {
     };
     let items = prompt.token_ids.len() + prompt.token_ids_le.len() + prompt.sequence_hashes.len();
     assert!(items <= body.len(), "{items} of {} bytes", body.len());
-    // Skip the round trip: the prompt's hashes are chained from the received ones, which are not
-    // kept.
+    // Skip the round trip: these formats send per-block hashes, which parsing chains into sequence
+    // hashes, so the original body cannot be rebuilt.
     if matches!(wire, WireFormat::Dynamo | WireFormat::KvConductorMsgPack) && by == QueryBy::Hashes
     {
         return true;
     }
     let prompt = unpack_tokens(prompt);
-    // Packed tokens are checked against the limit only when the query runs.
+    // Skip the round trip for a prompt above the token limit. Parsing accepts it as packed bytes,
+    // which are checked only when the query runs, but would refuse it as a list.
     if prompt.token_ids.len() > LIMITS.prompt_tokens {
         return true;
     }

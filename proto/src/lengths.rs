@@ -1,4 +1,5 @@
-//! Per-stream access to the match lengths in a response.
+//! Per-stream access to the match lengths in a response. A *stream* is one data-parallel rank of a
+//! worker, with its own cache.
 
 use crate::v1::{MatchLength, TierMatch, Trust, WorkerMatch};
 
@@ -10,7 +11,7 @@ pub struct StreamLength<'a> {
     pub worker_id: &'a str,
     /// The data-parallel rank.
     pub dp_rank: u32,
-    /// Generation of the engine's cache.
+    /// Generation of the engine's cache, which changes when the engine restarts.
     pub generation: u64,
     /// The match, which other streams may share.
     pub length: &'a MatchLength,
@@ -48,8 +49,9 @@ impl MatchLength {
 }
 
 impl StreamLength<'_> {
-    /// Returns the match as a row, as the client's `served` takes it. The row has no description of
-    /// the worker and no doubts, and of the tiers only a prefix on the device.
+    /// Converts the match to a `WorkerMatch`, which the `served` method of `kvindex-client` takes.
+    /// The result lacks the worker's description and `doubts`, and its `tiers` contain only the
+    /// prefix on the device.
     #[must_use]
     pub fn to_match(&self) -> WorkerMatch {
         let MatchLength {

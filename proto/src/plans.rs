@@ -1,4 +1,5 @@
-//! Finds the steps of a plan by their purpose.
+//! Finds the steps of a plan by their purpose. A *plan* lists the engines for a request, as steps:
+//! pull (fetch a cached prefix from another engine), prefill, decode or serve.
 
 use crate::v1::{
     PlanStep, PullSource, RequestState, ReservedStep, RoutedRequest, ScheduleDecision,
@@ -14,8 +15,8 @@ impl StepKind {
 }
 
 impl ScheduleResponse {
-    /// Returns the engine that computes the prompt, and so does the pull. `None` if there is no
-    /// plan.
+    /// Returns the engine that computes the prompt. The same engine performs the pull, if there is
+    /// one. `None` if there is no plan.
     #[must_use]
     pub fn prompt_engine(&self) -> Option<&ScheduledEngine> {
         let mut steps = self.plan.iter();
@@ -71,7 +72,8 @@ impl RequestState {
 }
 
 impl RoutedRequest {
-    /// Returns the step that computes the prompt; `None` while the request waits.
+    /// Returns the step that computes the prompt; `None` while the request waits in the scheduler's
+    /// queue.
     #[must_use]
     pub fn prompt_step(&self) -> Option<&ReservedStep> {
         prompt_step(&self.plan)

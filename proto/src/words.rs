@@ -27,8 +27,8 @@ macro_rules! words {
                     .map_or_else(|_| number.to_string(), |value| value.name().into())
             }
 
-            /// Returns the value of a request's field. The field's getter would turn an unknown one
-            /// into the default.
+            /// Converts the number in a request's field to the enum. Fails for an unknown number,
+            /// which the field's getter would silently turn into the default.
             ///
             /// # Errors
             /// Returns the accepted words if this version does not know the number.
@@ -117,7 +117,8 @@ impl WorkerMatch {
         self.trust.as_ref().map(Trust::state).unwrap_or_default()
     }
 
-    /// Returns the doubts as words, including those that this version does not know.
+    /// Returns the names of the doubts, the reasons why the match may be wrong. A doubt that this
+    /// version does not know is returned as its number.
     #[must_use]
     pub fn doubt_names(&self) -> Vec<String> {
         self.doubts.iter().copied().map(Doubt::word).collect()

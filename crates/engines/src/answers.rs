@@ -1,4 +1,5 @@
-//! Classifies the statuses, and validates the names, in an engine's responses.
+//! Classifies the HTTP statuses of an engine's responses, and validates the names that the
+//! responses contain.
 
 use http::StatusCode;
 use kvindex_core::limits::MAX_NAME_BYTES;

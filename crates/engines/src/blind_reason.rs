@@ -1,4 +1,5 @@
-//! The reasons why a gateway routes without a match. A node uses them to suggest a remedy.
+//! The reasons why a gateway routes a request *blind*, that is, without a prefix match from the
+//! index. A node uses them to suggest a remedy.
 
 use crate::prompt::PromptError;
 
@@ -14,9 +15,10 @@ pub enum BlindReason {
     StoredPrompt,
     /// The prompt has media.
     Multimodal,
-    /// The request is too large to be rendered.
+    /// The request is too large to be rendered (converted to token ids by an engine).
     TooLarge,
-    /// The request names a part of its cache key that kvindex cannot reproduce.
+    /// The request has a field that is part of the engine's cache key, and kvindex cannot reproduce
+    /// that part.
     HiddenIdentity,
     /// The engines cannot render requests of this API.
     NoRenderRoute,
@@ -32,7 +34,7 @@ pub enum BlindReason {
     TokenizerLate,
     /// The request did not wait for token ids, because the tokenizers are slow.
     TokenizerSkipped,
-    /// No engine has accepted the request's key yet.
+    /// No engine has accepted the request's API key yet.
     NewCredential,
     /// The render call was evicted to free memory for other prompts.
     Displaced,
@@ -40,7 +42,7 @@ pub enum BlindReason {
     IndexUnavailable,
     /// The index has no events of the engines.
     NotIndexed,
-    /// The event streams are not reliable.
+    /// The engines' KV event streams are not reliable.
     Suspect,
 }
 

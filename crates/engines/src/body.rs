@@ -22,8 +22,8 @@ const SAMPLING_EXTRA_ARGS: &str = "extra_args";
 /// SGLang's field for the data-parallel rank.
 const ROUTED_RANK: &str = "routed_dp_rank";
 
-/// Fields that clients must not set: they select an engine's peer or rank, or make the index count
-/// blocks twice.
+/// Fields that clients must not set: they select a host that the engine connects to or a
+/// data-parallel rank, or make the index count blocks twice.
 const RESERVED_FIELDS: [&str; 13] = [
     "kv_cache_report_mode",
     "ec_transfer_params",
@@ -40,8 +40,8 @@ const RESERVED_FIELDS: [&str; 13] = [
     "disagg_prefill_dp_rank",
 ];
 
-/// Fields for which vLLM may need the logits of the prompt's tokens, in which case it reads no
-/// blocks from a peer.
+/// Fields for which vLLM may need the logits of the prompt's tokens, in which case it reads no KV
+/// blocks from another engine.
 const UNCACHED_FIELDS: [&str; 4] = [
     "echo",
     "prompt_logprobs",
@@ -63,7 +63,7 @@ const FIELD_OVERHEAD: usize = 128;
 pub struct RequestBody {
     fields: BTreeMap<String, Bytes>,
     is_changed: bool,
-    /// One of the keys that were removed from [`TRANSFER`].
+    /// One of the disallowed keys that were removed from the client's [`TRANSFER`], if any.
     removed_transfer_key: Option<String>,
 }
 
@@ -101,7 +101,8 @@ impl RequestBody {
         let mut body = Self::split(text).map_err(BodyError::NoObject)?;
         body.remove_reserved(options)?;
         body.change_within(EXTRA_ARGS, |extra| extra.remove_reserved(options))?;
-        // SGLang's sampling parameters may be a list, and have no reserved options.
+        // Filter the sampling parameters only if they are an object. SGLang's may be a list, and
+        // have no reserved options.
         if body.has_object(SAMPLING) {
             body.change_within(SAMPLING, |sampling| {
                 sampling.remove_reserved(options)?;
@@ -181,8 +182,8 @@ impl RequestBody {
         self.removed_transfer_key.as_deref()
     }
 
-    /// Adds the keys of a transfer between two engines to the client's options in [`TRANSFER`].
-    /// They replace options with the same names.
+    /// Adds `keys`, which set up a KV transfer between two engines, to [`TRANSFER`]. They overwrite
+    /// any options of the same name that the client has set.
     pub fn add_transfer(&mut self, keys: &serde_json::Map<String, serde_json::Value>) {
         let mut transfer = self.transfer_options().unwrap_or_default();
         for (key, value) in keys {

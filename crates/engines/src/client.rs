@@ -17,7 +17,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Size of a connection's buffers.
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// A text is no [`EngineAddress`].
+/// The error returned when a string is not a valid [`EngineAddress`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("must be HOST:PORT or https://HOST:PORT, such as 10.0.0.7:8000")]
 pub struct InvalidEngineAddress;
@@ -170,11 +170,12 @@ impl EngineClient {
         Self::with_budget_and_trust(budget, ServerTrust::AnyCertificate)
     }
 
-    /// Creates a client that accepts the engines in `trust`, and has no limit on connections.
+    /// Creates a client that checks engine certificates against `trust`, and has no limit on
+    /// connections.
     ///
     /// If `trust` contains CAs, an engine's certificate must contain the host of its address, or
-    /// the shared name. Every call then uses TLS, even to an address without `https://`, so that a
-    /// registration cannot disable verification.
+    /// the name that `trust` sets for all engines. Every call then uses TLS, even to an address
+    /// without `https://`, so that a registration cannot disable verification.
     #[must_use]
     pub fn with_trust(trust: ServerTrust) -> Self {
         Self::with_budget_and_trust(ConnectionBudget::default(), trust)
@@ -211,7 +212,8 @@ impl EngineClient {
         self.send_for(NameOwner::Process, engine, call).await
     }
 
-    /// Like [`Self::send`], but resolves the engine's host name on behalf of `owner`.
+    /// Like [`Self::send`], but attributes the DNS lookup of the engine's host name to `owner`, so
+    /// that a slow name delays only that owner's lookups.
     pub(crate) async fn send_for(
         &self,
         owner: NameOwner,

@@ -5,7 +5,7 @@ use std::str::FromStr;
 /// Maximum length of a client name; longer ones are ignored. Known clients use up to 20 bytes.
 const MAX_NAME_BYTES: usize = 32;
 
-/// A text is no [`ClientName`].
+/// The error returned when a string is not a valid [`ClientName`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("must have at most {MAX_NAME_BYTES} letters, digits, dots, hyphens and underscores")]
 pub struct InvalidClientName;

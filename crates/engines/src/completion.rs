@@ -1,7 +1,8 @@
 //! Completes a worker's definition with the values that its engine reports.
 //!
-//! A rank whose events kvindex cannot subscribe to still serves requests, so it is kept without a
-//! stream until that changes.
+//! A *stream* is the KV event feed of one data-parallel rank. A rank still serves requests if
+//! kvindex cannot subscribe to its events, so it stays in the definition, without a stream until a
+//! subscription is possible.
 
 use kvindex_core::{DpRank, EngineKind};
 use std::collections::BTreeSet;
@@ -78,8 +79,9 @@ impl WorkerDefinition {
                 EngineField::Streams => completed.take_ranks(reported, &engine)?,
             }
         }
-        // Derive the rank routing even for explicitly configured streams, because no field sets it.
-        // Discovery has its own rules.
+        // Derive how requests select a rank even if the streams were configured explicitly, because
+        // no configuration field sets it. Skip discovered pods, for which discovery has its own
+        // rules.
         if self.spec.pod.is_none()
             && let Some(ranks) = &reported.ranks
             && ranks.iter().copied().map(DpRank).eq(completed.ranks())
@@ -111,8 +113,9 @@ impl WorkerDefinition {
         reported: &EngineDescription,
         engine: &EngineAddress,
     ) -> Result<(), FieldError> {
-        // Keep the known streams and ranks after a response in an unexpected format, or a failed
-        // scrape.
+        // If the engine's event sources are unknown (a response had an unexpected format), keep the
+        // existing streams. If its ranks are unknown (the metrics scrape failed), keep the existing
+        // ranks.
         let has_publishers = !self.streams.is_empty() || self.withheld_streams().next().is_some();
         if reported.events.is_none() && has_publishers {
             return Ok(());
@@ -132,8 +135,8 @@ impl WorkerDefinition {
     }
 
     fn take_transfer_report(&mut self, report: &TransferReport) {
-        // Keep the previous settings if the report is incomplete, so that one failed call does not
-        // remove a pair's connector.
+        // Keep the previous KV transfer settings if the engine's report is incomplete, so that one
+        // failed call does not remove the KV connector of a prefill/decode pair.
         if report.gap.is_some() && self.transfer.reported.is_some() {
             return;
         }

@@ -9,7 +9,8 @@ use crate::json::{for_each_field, for_each_item, item_at};
 
 /// vLLM's header that overrides the `priority` field.
 pub const VLLM_PRIORITY_HEADER: &str = "x-vllm-priority";
-/// Cap on a request's sequence count: the limit of `Schedule`, and vLLM's default limit for `n`.
+/// Cap on a request's sequence count. It equals the limit of the `Schedule` RPC, and vLLM's default
+/// limit for `n`.
 const MAX_SEQUENCES: u32 = 16_384;
 /// Maximum length of a JSON value that is parsed as a number. A 64-bit integer has up to 20 digits.
 const MAX_NUMBER_BYTES: usize = 32;
@@ -48,7 +49,8 @@ pub struct Demand {
     pub max_output_tokens: Option<u32>,
     /// The number of prompts, at least 1.
     pub prompts: u32,
-    /// The size of a list of prompts without its longest one; 0 for a single prompt.
+    /// For a list of prompts, the size of its JSON minus that of the longest prompt; 0 for a single
+    /// prompt.
     pub shorter_prompts_bytes: usize,
     /// Whether the answer must have the log probabilities of the prompt's tokens. Only the engine
     /// that computes the prompt has them.
@@ -159,7 +161,8 @@ impl Demand {
             .into_iter()
             .filter_map(|name| body.raw(name))
             .any(|json| json != "false");
-        // An embedding or a score ends with its prefill, like an answer of one token.
+        // An embedding or scoring request finishes with its prefill, so treat it as a request for
+        // one output token.
         let is_pooling = api.is_none() && prompts.is_some();
         let limit = LIMIT_FIELDS.into_iter().find_map(option);
         Self {
@@ -221,8 +224,8 @@ fn scores_prompt(api: Option<Api>, body: &RequestBody) -> bool {
         || has("return_logprob") && starts_in_prompt
 }
 
-/// Returns the JSON text of a sampling option. The generate calls nest these options in an object,
-/// or in one object per prompt.
+/// Returns the JSON text of a sampling option. The generate APIs of vLLM and SGLang nest these
+/// options in an object, or in one object per prompt.
 fn sampling_option<'a>(api: Option<Api>, body: &'a RequestBody, name: &str) -> Option<&'a str> {
     if !matches!(api, Some(Api::VllmGenerate | Api::SglangGenerate)) {
         return body.text(name);

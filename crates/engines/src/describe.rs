@@ -83,8 +83,8 @@ impl EngineDescription {
             .check_version(self.version.as_deref())
     }
 
-    /// Returns the publishers that listen on the host of `engine`. The others are on further
-    /// machines of the engine, or connect to a subscriber.
+    /// Returns the publishers that listen on the host of `engine`. This excludes publishers on the
+    /// engine's other machines, and those that connect to a subscriber instead of listening.
     pub fn local_publishers<'a>(
         &'a self,
         engine: &'a EngineAddress,
@@ -104,7 +104,8 @@ impl EngineDescription {
 pub struct ModelList {
     /// The names in the engine's order. There is at least one name of the base model.
     served: ServedModels,
-    /// Whether the cards have the field `parent`, which is null for the base model.
+    /// Whether the model cards (the entries of the list) have the field `parent`, which is set for
+    /// an adapter and null for the base model.
     marks_adapters: bool,
     /// The engine kind from the first card's `owned_by`, if present.
     owner: Option<EngineKind>,
@@ -255,7 +256,7 @@ pub enum DescribeError {
     /// The address probably belongs to another service.
     #[error("the response to GET {MODELS_PATH} lists no model")]
     NoModels,
-    /// The names exceed their limit.
+    /// The model and adapter names exceed their total size limit.
     #[error("the names in the response to GET {MODELS_PATH} exceed {} KiB", MAX_NAMES_BYTES >> 10)]
     TooManyNames,
 }
@@ -279,7 +280,8 @@ impl EngineReader {
     /// # Errors
     /// If the engine does not list a model, fails on a route that it serves, or takes more than
     /// [`DESCRIBE_TIMEOUT`]. A transient failure therefore never looks like a change of settings.
-    /// It can only leave out the values from `/metrics` and the support for rendering.
+    /// The exceptions are `/metrics` and the check for rendering support: if they fail, the
+    /// description is returned without their values.
     pub async fn describe(&self, engine: AskedEngine) -> Result<EngineDescription, DescribeError> {
         let questions = Questions(self.calls_to(engine));
         on_reader_thread(async move {
@@ -362,7 +364,8 @@ impl Questions {
             .json::<BTreeMap<u32, PublisherConfig>>("/kv_event_sources")
             .await?;
         description.events = publishers.and_then(event_sources::parse_vllm);
-        // Other servers have `/version` too.
+        // Other servers have `/version` too, so the route identifies vLLM only if the model list
+        // has no `owned_by`.
         let has_vllm_version = description.version.is_some() && description.models.owner.is_none();
         if has_vllm_version || description.events.is_some() {
             description.kind = Some(EngineKind::Vllm);
@@ -382,7 +385,7 @@ impl Questions {
     }
 
     /// Checks for the Messages render route by posting an empty request, which a working route
-    /// rejects as invalid. A GET would not distinguish it from a disabled one.
+    /// rejects as invalid. A GET could not distinguish a working route from a disabled one.
     async fn renders_messages(&self) -> Option<bool> {
         let call = EngineCall::post("/v1/messages/render", "");
         match self.0.json(call).await.ok()? {
@@ -408,7 +411,8 @@ impl Questions {
     }
 }
 
-/// SGLang's `/server_info`: its resolved command line, and more.
+/// The response of SGLang's `/server_info`: its resolved command-line arguments, and values such as
+/// its version and cache capacity.
 #[derive(Deserialize)]
 struct ServerInfo {
     version: Option<String>,
@@ -475,7 +479,8 @@ impl EngineDescription {
         }
     }
 
-    /// Copies the model path, version, context length and block size into the KV identity.
+    /// Copies the model path, version, context length and block size into the KV identity: the
+    /// properties that determine whether two engines can exchange KV blocks.
     fn complete_identity(&mut self) {
         let identity = &mut self.transfer.settings.identity;
         if self.kind != Some(EngineKind::Sglang)

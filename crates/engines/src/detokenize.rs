@@ -11,8 +11,8 @@ use crate::client::EngineCall;
 use crate::large_work;
 use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
 
-/// Maximum size of a response: twice the largest request that is rendered, for the template and for
-/// escapes.
+/// Maximum size of a response: twice the largest request that kvindex has an engine tokenize, to
+/// allow for the chat template's text and for JSON escapes.
 const MAX_RESPONSE_BYTES: usize = 2 * crate::MAX_RENDERED_BYTES;
 
 /// The error returned when detokenization fails. It never quotes the response, because the address
@@ -28,8 +28,8 @@ pub enum DetokenizeError {
     Failed(String),
 }
 
-/// Returns the text of token ids, with their special tokens. `reader` calls the engine, and meters
-/// its answer. This function has no time limit.
+/// Returns the text of token ids, with their special tokens. `reader` calls the engine, and counts
+/// the response against its CPU budget. This function has no time limit.
 ///
 /// # Errors
 /// If the engine lacks the route, refuses the ids, or fails.
@@ -38,8 +38,8 @@ pub async fn detokenize(
     reader: &EngineReader,
     engine: &AskedEngine,
 ) -> Result<String, DetokenizeError> {
-    // Omit `model`, so that both engines use their own. Only SGLang skips special tokens by
-    // default.
+    // Omit `model`, so that vLLM and SGLang use the model that they serve. Set
+    // `skip_special_tokens` for SGLang, which unlike vLLM skips them by default.
     let encode = || json!({"tokens": token_ids, "skip_special_tokens": false}).to_string();
     let body = large_work::run(size_of_val(token_ids), encode).await;
     let call = EngineCall::post("/detokenize", body).with_headers(engine.headers.clone());

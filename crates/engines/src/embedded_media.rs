@@ -1,8 +1,9 @@
 //! Checks whether a request embeds the bytes of its images, audio or video.
 //!
-//! Only embedded media are sent to an engine for rendering. A URL would be downloaded a second
-//! time, and its content may change while the request's text stays the same. The check accepts only
-//! known forms, because an unknown field might contain a URL.
+//! Only embedded media are sent to an engine for rendering (conversion to token ids). Media given
+//! by URL would be downloaded twice, for rendering and for inference, and may change while the
+//! request's text stays the same. The check accepts only known forms, because an unknown field
+//! might contain a URL.
 
 use crate::fields::CACHE_MARKER;
 use crate::json::for_each_field;

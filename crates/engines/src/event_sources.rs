@@ -128,8 +128,9 @@ pub(crate) fn parse_vllm(
         .then(|| sources.collect())
 }
 
-/// Reads SGLang's `--kv-events-config`, or else its summary. Rank n adds n to both ports. Returns
-/// `None` if the flag's text or the number of ranks is invalid.
+/// Reads SGLang's `--kv-events-config`, or else the summary in `/server_info`. Rank n adds n to the
+/// publisher port and to the replay port. Returns `None` if the flag's text or the number of ranks
+/// is invalid.
 pub(crate) fn parse_sglang(
     flag: Option<&str>,
     summary: Option<&EventSummary>,

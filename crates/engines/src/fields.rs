@@ -1,7 +1,8 @@
 //! The request fields that affect the prompt, across all APIs.
 
-/// Fields besides the text that select a cache or change the rendered prompt. Omitting one from
-/// this list makes estimates less accurate, but never makes a rendered prompt wrong.
+/// Fields besides the text that select a cache or change the prompt's tokens. If a field is missing
+/// from this list, prefixes estimated without a tokenizer are less accurate, but the token ids that
+/// an engine renders are still correct.
 pub(crate) const SETTINGS: [&str; 20] = [
     "model",
     "cache_salt",

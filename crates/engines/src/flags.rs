@@ -17,13 +17,14 @@ const SGLANG_EVENTS: &str = r#"--kv-events-config '{"publisher": "zmq", "endpoin
 pub enum EngineFlag {
     /// The engine keeps prefixes in its cache.
     PrefixCaching,
-    /// A page has more than one token.
+    /// A page (SGLang's term for a KV block) has more than one token.
     PageSize,
     /// `/metrics` reports the engine's load.
     Load,
     /// Responses contain `cached_tokens`.
     CachedTokens,
-    /// The engine renders Messages and Responses requests.
+    /// The engine can render Messages and Responses requests, that is, return their prompts' token
+    /// ids.
     Rendering,
     /// The engine publishes KV events.
     KvEvents,
@@ -34,8 +35,8 @@ pub enum EngineFlag {
 enum Spelling {
     /// The setting is off without these arguments.
     Add(&'static str),
-    /// The setting is on by default for most models. The others need this argument, or fail with
-    /// it.
+    /// The setting is on by default for most models. Other models either need this argument, or
+    /// fail if it is given.
     AddForSomeModels(&'static str),
     /// The setting is on by default, and this argument disables it.
     Remove(&'static str),

@@ -64,8 +64,8 @@ impl RequestForm {
     /// Reads a form. O(bytes).
     ///
     /// # Errors
-    /// If the form is invalid or ambiguous, or sets a reserved key that `options` lacks. The error
-    /// never repeats the form.
+    /// If the form is invalid or ambiguous, or sets a reserved key that `options` does not allow.
+    /// The error never quotes the form.
     pub fn parse(
         content_type: &str,
         body: &Bytes,

@@ -16,7 +16,7 @@
 //!    requests with the same prefix.
 //!
 //! These token ids end before the request's first image. [`MediaRequest`] and [`Renderer::media`]
-//! go on from there.
+//! render a request including its media.
 //!
 //! ```
 //! use kvindex_core::EngineKind;

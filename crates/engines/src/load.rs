@@ -1,7 +1,7 @@
 //! Maps the per-rank load in a scrape of an engine's metrics to a scheduler's ranks.
 //!
-//! A scrape corrects the scheduler's ledger, so one rank's load must never be attributed to
-//! another. For example, for an address with the ranks 4 and 5:
+//! A scrape corrects the scheduler's own count of the requests on each rank, so one rank's load
+//! must never be attributed to another. For example, for an address with the ranks 4 and 5:
 //!
 //! | the scrape has | the scheduler gets |
 //! |---|---|
@@ -50,8 +50,8 @@ impl ScrapedLoad {
         &self.0
     }
 
-    /// Merges the ranks into one total if there are more than `registered`, so that an engine
-    /// cannot inflate the size of this value.
+    /// Merges the loads into one total if the scrape has more ranks than are `registered` for the
+    /// engine, so that an engine cannot make this list arbitrarily long.
     pub fn limit_to(&mut self, registered: usize) {
         if self.0.len() > registered {
             let scrape = self.total();
@@ -59,8 +59,8 @@ impl ScrapedLoad {
         }
     }
 
-    /// Calls `record` with each scrape and its engines. `ranks` are all ranks behind the metrics
-    /// endpoint.
+    /// Calls `record` with each set of gauges and the scheduler ids of the ranks that it covers.
+    /// `ranks` are all ranks behind the metrics endpoint.
     pub fn for_each_scrape(
         &self,
         mut ranks: Vec<ScheduledRank>,

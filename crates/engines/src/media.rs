@@ -25,19 +25,20 @@ use crate::token_lists;
 
 /// Maximum size of a request that is rendered with its media: about 50 screenshots.
 pub const MAX_MEDIA_REQUEST_BYTES: usize = 32 << 20;
-/// Maximum size of a response besides its text's token ids: 600,000 placeholder tokens, each with a
-/// flag. An engine that does not support `mm_payload` also returns tensors, which can take 64 MB
-/// for one image.
+/// Maximum size of a render response, not counting the token ids of the prompt's text: enough for
+/// 600,000 placeholder tokens, each with a flag. An engine that does not support `mm_payload` also
+/// returns tensors, which can take 64 MB for one image.
 const MEDIA_RESPONSE_BYTES: usize = 8 << 20;
 /// Maximum response bytes per byte of text: one token id and a comma.
 const RESPONSE_BYTES_PER_BYTE: usize = 8;
-/// Maximum number of items in a response. A node accepts as many in a query.
+/// Maximum number of media items in a render response. A kvindex node has the same limit for a
+/// query.
 const MAX_ITEMS: usize = 4096;
-/// Maximum average number of items per token. Only a video and its audio overlap.
+/// Maximum average number of media items that cover one token. Only a video and its audio overlap.
 const MAX_OVERLAP: usize = 2;
 
-/// The reason why a request's media hashes are unavailable. Its match then ends before the first
-/// media item.
+/// The reason why a request's media hashes are unavailable. The prompt is then matched against the
+/// index only up to its first media item.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)] // the error texts are the documentation
 pub enum MediaError {
@@ -87,7 +88,7 @@ pub struct RenderedMedia {
 }
 
 impl MediaRequest {
-    /// Creates the call for `prompt`, which was read from `body`. O(bytes); see
+    /// Creates the render request for `prompt`, which was read from `body`. O(bytes); see
     /// [`large_work`](crate::large_work).
     ///
     /// # Errors

@@ -11,9 +11,10 @@
 //! tokens     0..100    100..1500   1500..2500   2500..2564
 //! ```
 //!
-//! Byte 4,448 is in the middle of the second text, and so at token 2,000. No position before byte
-//! 8,496 is beyond token 2,500. A template may reorder the parts of a message, so all media of one
-//! message form one span, with no position inside.
+//! Byte 4,448 is in the middle of the second text, so it maps to token 2,000. An offset before the
+//! end of image B (byte 8,496) maps at most to the start of that image (token 2,500). A template
+//! may reorder the parts of a message, so all media of one message form one *span*, and no offset
+//! maps into a span.
 
 use std::ops::Range;
 
@@ -30,7 +31,8 @@ pub(crate) struct MediaMap {
     tokens_per_media: usize,
 }
 
-/// A position in a prompt, in bytes of its outline and in tokens.
+/// A position in a prompt, both as a byte offset (in which each media item counts as `MEDIA_BYTES`)
+/// and as a token offset.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct MapPoint {
     pub(crate) bytes: usize,
@@ -51,8 +53,9 @@ impl MediaMap {
                 later_items = rest;
             }
         } else {
-            // The counts differ, for example for a video with audio. Items cannot be assigned to
-            // parts then, so use one span.
+            // The request has a different number of media parts than the engine reported items, for
+            // example for a video with audio. Items cannot be assigned to parts then, so use one
+            // span.
             spans.push(span_around(media, items));
         }
         let media_tokens: usize = items.iter().map(|item| item.length).sum();
@@ -77,8 +80,8 @@ impl MediaMap {
         let text_tokens = end.tokens.saturating_sub(start.tokens);
         let text_bytes = (end.bytes - start.bytes).max(1);
         let estimated = start.tokens + text_tokens * (bytes - start.bytes) / text_bytes;
-        // A template may shorten earlier turns, so even a counted length can reach into the next
-        // media.
+        // Cap the result at the start of the next media. A chat template may shorten earlier turns,
+        // so even `counted` can lie beyond it.
         counted.unwrap_or(estimated).min(end.tokens)
     }
 

@@ -1,9 +1,10 @@
-//! Remembers the block hashes of rendered prompts, so that a request with a known prefix needs no
-//! tokenizer.
+//! Remembers the block hashes of prompts that an engine has *rendered* (converted to token ids), so
+//! that a request with a known prefix needs no tokenizer.
 //!
-//! A prompt's hashes are stored once, under the key of its whole request, and the keys of its
-//! prefixes point to that entry. The engine does not report at which token a prefix ends, so that
-//! position is estimated from the bytes of text, unless a rendered request ended there.
+//! A *key* is a hash of a request's text from its start to some point. A prompt's block hashes are
+//! stored once, under the key of the whole request, and the keys of its prefixes point to that
+//! entry. The engine does not report at which token a prefix ends, so that position is estimated
+//! from the bytes of text, unless a rendered request ended there.
 //!
 //! A request with media is stored as two prompts: the text before the first media item, and the
 //! whole request. Only keys after a media item point to the second prompt, and these keys hash the
@@ -53,7 +54,7 @@ pub struct KnownPrefix {
     pub hashes: Vec<u64>,
     /// Tokens per block.
     pub block_size: u32,
-    /// Bytes of its text.
+    /// Length of the prefix's text in bytes.
     pub text_bytes: usize,
     /// Estimate of the whole prompt's tokens.
     pub total_tokens: u64,
@@ -123,7 +124,8 @@ impl Weighter<ScopedKey, Arc<RenderedPrompt>> for ByBytes {
     }
 }
 
-/// Rendered prompts in about 200 MiB. Prompts that are not used again are evicted first.
+/// A cache of rendered prompts that takes up to about 200 MiB. Prompts that are not used again are
+/// evicted first.
 ///
 /// Each call has a *scope*, such as a hash of the client's credential. Prompts of other scopes are
 /// never found.
@@ -211,7 +213,8 @@ impl BlockHashing {
 }
 
 impl PromptMemory {
-    /// Stores the hashes of a rendered request, in place of those of its earlier turns. O(tokens).
+    /// Stores the block hashes of a rendered request, and removes the entries for earlier turns of
+    /// the same conversation. O(tokens).
     pub fn remember(
         &self,
         scope: u64,
@@ -305,8 +308,8 @@ impl PromptMemory {
         }
     }
 
-    /// Returns the longest known prefix of a request that ends before its first media. O(keys +
-    /// blocks).
+    /// Returns the longest known prefix of a request, considering only the text before the first
+    /// media item. O(keys + blocks).
     #[must_use]
     pub fn recall(
         &self,
@@ -318,8 +321,9 @@ impl PromptMemory {
         self.recall_within(scope, outline, hashing, &lengths)
     }
 
-    /// Returns the longest known prefix of a request that includes its first media. No request
-    /// waits for media, so its render time is never [`RenderTime::Now`]. O(keys + blocks).
+    /// Returns the longest known prefix of a request, provided that the prefix includes the first
+    /// media item. Requests never wait for media to be rendered, so the render time is never
+    /// [`RenderTime::Now`]. O(keys + blocks).
     #[must_use]
     pub fn recall_media(
         &self,
@@ -331,7 +335,7 @@ impl PromptMemory {
         let lengths = outline.embedded.first()?.end.bytes..=end.bytes;
         let mut known = self.recall_within(scope, outline, hashing, &lengths)?;
         let has_new_media = outline.media_after(known.text_bytes) > 0;
-        // A short conversation is rendered in each turn, as it would be without its media.
+        // Render a short conversation in every new turn, like a short conversation without media.
         let is_short = end.estimated_tokens() < u64::from(LONG_PROMPT_TOKENS);
         let has_new_turn = outline.has_history && known.text_bytes < end.bytes;
         if has_new_media || is_short && has_new_turn || known.render_time == RenderTime::Now {
@@ -413,8 +417,9 @@ impl RenderedPrompt {
         known_bytes: usize,
         counted: Option<usize>,
     ) -> LengthEstimate {
-        // Prefer the exact token count. An estimate may include blocks of another branch, whose
-        // engine would then have the best match.
+        // Prefer the exact token count. An estimate may extend past the shared prefix, into blocks
+        // that only the remembered prompt has, and the engine that caches those blocks would then
+        // wrongly have the best match.
         let (part_size, whole_size) = match counted {
             Some(tokens) => (tokens, self.tokens.max(1)),
             None => (known_bytes, self.text_bytes),
@@ -583,7 +588,7 @@ mod tests {
 
     #[test]
     fn conversation_never_waits_and_is_rendered_when_it_has_doubled() {
-        // A short question ends close to the key before it.
+        // With a short question, the request ends only a few bytes after the previous prefix key.
         for question in ["Go on.".to_owned(), "q".repeat(500)] {
             let memory = PromptMemory::default();
             let answer = "a".repeat(4000);

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep_until};
 
 /// CPU share with no registered ranks, in thousandths of a core.
 const BASE_SHARE: u32 = 100;
-/// Number of ranks that raise the share by a thousandth of a core. Scraping one rank once a second
-/// takes a fifth of a thousandth.
+/// The CPU share grows by 0.1% of a core for every this many registered ranks. Scraping one rank
+/// once a second takes 0.02% of a core.
 const RANKS_PER_SHARE: usize = 4;
 /// Maximum CPU share, in thousandths of a core.
 const MAX_SHARE: u32 = 500;
@@ -26,7 +26,8 @@ const MAX_LARGE_ANSWERS: usize = 4;
 /// A CPU budget for reading the responses of a group of engines.
 #[derive(Debug)]
 pub struct ReadMeter {
-    /// The time at which the CPU share will have paid for all work charged so far.
+    /// The time until which the work charged so far uses up the CPU share. At a tenth of a core,
+    /// 1 ms of work advances it by 10 ms.
     paid_at: Mutex<Instant>,
     /// The allowed CPU share, in thousandths of a core.
     share: AtomicU32,

@@ -209,7 +209,8 @@ fn is_wanted(name: &[u8]) -> bool {
 pub struct PromptCounters {
     /// All prompt tokens.
     pub tokens: u64,
-    /// The part that the engine found in any of its caches, or received.
+    /// Prompt tokens that the engine found in any of its caches, or whose KV it received from
+    /// another engine.
     pub cached: u64,
 }
 
@@ -221,7 +222,8 @@ pub struct EngineMetrics {
     pub waiting: Option<u64>,
     /// Requests in prefill or decode.
     pub running: Option<u64>,
-    /// The load of each rank, where it is reliable enough to correct a scheduler.
+    /// The load of each rank, if reliable enough to correct the scheduler's own count of that
+    /// rank's requests.
     pub load: ScrapedLoad,
     /// Whether the gauges may keep their values after the last request has ended. SGLang's do, for
     /// up to 30 s.
@@ -232,7 +234,8 @@ pub struct EngineMetrics {
     pub progress: Option<u64>,
     /// The prompt tokens of all its requests.
     pub prompts: Option<PromptCounters>,
-    /// Counters of the engine's pulls from other engines; `None` without a peer tier.
+    /// Counters of the engine's pulls of KV blocks from other engines; `None` if the engine has no
+    /// peer tier, the cache tier that makes these pulls.
     pub pulls: Option<PullCounters>,
 }
 
@@ -364,7 +367,8 @@ fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
     let (tokens, cached) = if let Some(cached) = sum("vllm:prompt_tokens_cached_total") {
         (sum("vllm:prompt_tokens_total")?, cached)
     } else if let Some(local) = sum("vllm:prefix_cache_hits_total") {
-        // Older releases count only lookups.
+        // Older vLLM releases have no counter of cached prompt tokens, so use the prefix cache's
+        // queries and hits.
         let external = sum("vllm:external_prefix_cache_hits_total").unwrap_or(0);
         (
             sum("vllm:prefix_cache_queries_total")?,

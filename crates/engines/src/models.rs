@@ -34,8 +34,9 @@ pub struct EngineModel {
 pub struct ModelSelection<E> {
     /// The engines, in the order given.
     pub engines: Vec<E>,
-    /// The model's name in the index; `None` if the engines have none, or the request does not
-    /// choose among several. Some of `engines` may be indexed under another name.
+    /// The model's name in the index; `None` if no engine is indexed, or if the engines serve
+    /// several models and the request selects none of them. Some of `engines` may be indexed under
+    /// another name.
     pub model: Option<String>,
     /// The LoRA adapter, as the engines' events name it.
     pub adapter: Option<String>,
@@ -101,7 +102,8 @@ impl EngineModel {
                 .or(self.has_adapter(name).then_some(name)),
             // vLLM may load an adapter when a request first names it.
             EngineKind::Vllm => self.adapter_after_base(name).or(Some(name)),
-            // Assume an adapter. If that is wrong, the match can only be too short.
+            // Assume that the name is an adapter. If that is wrong, the index only reports too
+            // short a cached prefix.
             EngineKind::Other => Some(name),
             _ => Some(name),
         };
@@ -111,13 +113,13 @@ impl EngineModel {
 
 /// Returns the engines that serve `name`. O(engines × their names).
 ///
-/// An adapter selects the engines that list it. A name of a model also selects that model's engines
-/// whose names are not known. If no engine lists the name, and all have one model, all are
-/// selected: they know best what to answer.
+/// An adapter's name selects the engines that list it. A model's name also selects engines of that
+/// model that have not listed their names yet. If no engine lists the name and all serve the same
+/// model, all are selected, so that an engine decides how to respond.
 ///
 /// Engines that share a name may have different models in the index, for example a canary that was
-/// started with `--served-model-name canary m`. The selection then has the model of that name, or
-/// else the one with most engines.
+/// started with `--served-model-name canary m`. The selected model is then the one indexed under
+/// the requested name, or else the one with the most engines.
 ///
 /// # Errors
 /// If the engines have several models, all have listed their names, and none has this one.

@@ -6,7 +6,7 @@
 //! ones.
 //!
 //! The same pass lists the request's parts, each with a hash of its own (`parts.rs`). Each text is
-//! hashed once for both.
+//! hashed only once, and the result feeds both the prefix hashes and the part's hash.
 
 use kvindex_core::EngineKind;
 use std::sync::Arc;
@@ -33,15 +33,15 @@ static THOUGHT_END: Needle = Needle::new("/think");
 
 /// Long texts are hashed in pieces of this size.
 const PIECE_BYTES: usize = 4096;
-/// Minimum distance between two keys, in bytes. The distance is also at least the byte offset
-/// divided by `MAX_KEY_DENSITY`. So a request has fewer than 60,000 keys, plus at most as many
-/// after short messages.
+/// Minimum distance between two prefix keys, in bytes. The distance is also at least the byte
+/// offset divided by `MAX_KEY_DENSITY`. So a request has fewer than 60,000 such keys.
+/// `push_request_key` adds at most as many again, after short messages.
 const MIN_KEY_DISTANCE: usize = 64;
 const MAX_KEY_DENSITY: usize = 4096;
 /// An image counts as this much text: about 500 tokens.
 pub(crate) const MEDIA_BYTES: usize = 2048;
-/// Media beyond this number are not rendered. Each has a key, and real requests have a few hundred
-/// at most.
+/// Maximum number of media items per request that are sent to an engine for rendering. Each adds a
+/// prefix key, and real requests have a few hundred at most.
 const MAX_EMBEDDED_MEDIA: usize = 1024;
 /// Parts that are nested deeper count as media. A tool's result with text parts has depth 2.
 const MAX_DEPTH: usize = 4;
@@ -99,7 +99,8 @@ pub(crate) enum PromptForm {
 /// What a request shows about its prompt without a tokenizer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outline {
-    /// A key after each message and each piece, shortest first.
+    /// The prefix keys after each message and after each piece of a long text, shortest prefix
+    /// first.
     pub keys: Vec<PrefixKey>,
     /// The key of the whole request.
     pub end: PrefixKey,
@@ -113,11 +114,13 @@ pub struct Outline {
     /// The key before the last answer of the model, where the previous request ended. In a first
     /// turn, it is `end`.
     pub previous_turn: PrefixKey,
-    /// Its settings, tools, system prompts and messages; empty if it has more than 4,096.
+    /// The request's settings, tools, system prompts and messages; empty if there are more than
+    /// 4,096.
     pub parts: Arc<[RequestPart]>,
     /// The position of the first media item.
     pub(crate) media: Option<MediaPosition>,
-    /// The first media that the request does not contain, such as an image's URL.
+    /// The position of the first media item whose bytes are not in the request, such as an image
+    /// given by URL.
     pub(crate) linked_media: Option<MediaPosition>,
     /// The embedded media before `linked_media`.
     pub(crate) embedded: Vec<EmbeddedMedia>,
@@ -194,7 +197,8 @@ impl Outline {
         self.embedded.iter().filter(is_later).count()
     }
 
-    /// Returns the key at the end of the part that is rendered with its media.
+    /// Returns the key where rendering with media stops: before the first media item that is not
+    /// embedded, or else at the request's end.
     pub(crate) fn embedded_end(&self) -> PrefixKey {
         self.linked_media.map_or(self.end, |media| media.text_end)
     }
@@ -290,7 +294,8 @@ impl OutlineBuilder {
     fn add_system_prompt(&mut self, field: PartField<'_>) {
         self.is_in_system = true;
         let mut add = |part: &str| {
-            // Use depth 2, because depth 1 is where the parts of a message are counted.
+            // Use depth 2, because parts at depth 1 would be counted as parts of the current
+            // message.
             self.add_part(part, 2);
             self.list_part(field, part, PartKind::System);
         };
@@ -499,7 +504,8 @@ impl OutlineBuilder {
             return;
         }
         outline.linked_media = Some(position);
-        // A tool result is cut off as a whole, so drop any earlier media in the same result.
+        // Rendering stops before the whole tool result that contains a linked item, so drop any
+        // embedded media earlier in the same result.
         let is_kept = |media: &EmbeddedMedia| media.end.bytes <= position.text_end.bytes;
         outline.embedded.retain(is_kept);
     }

@@ -16,8 +16,9 @@ use crate::fields::{PROMPT_FIELDS, SETTINGS, SYSTEM_PROMPTS};
 /// Maximum number of parts; a request with more lists none. The longest agent conversations have
 /// about 1,000 messages.
 const MAX_PARTS: usize = 4096;
-/// Bytes of JSON that a request needs for each part beyond [`FREE_PARTS`]. Even the shortest real
-/// message is this long. Limits the list's memory to about the size of the request.
+/// A request may list [`FREE_PARTS`] parts, plus one for every this many bytes of its JSON. Even
+/// the shortest real message is this long. Limits the list's memory to about the size of the
+/// request.
 const MIN_PART_BYTES: usize = 24;
 const FREE_PARTS: usize = 64;
 
@@ -67,7 +68,7 @@ pub struct RequestPart {
     pub kind: PartKind,
     /// A hash of its content, without `cache_control` markers. It does not depend on other parts.
     pub hash: u64,
-    /// Bytes of its text.
+    /// Length of the part's text in bytes.
     pub bytes: u32,
     /// Start of the part's byte range in the JSON text of its field.
     json_start: u32,
@@ -95,7 +96,7 @@ pub struct PartChange {
     pub section: Section,
     /// The kind of change.
     pub edit: Edit,
-    /// The path in the next request; that of a removed part is from the previous request.
+    /// The part's path in the next request, or in the previous request if the part was removed.
     pub path: PartPath,
     /// The previous request's part at this position; `None` if its section ends before.
     pub previous: Option<RequestPart>,

@@ -1,7 +1,8 @@
 //! Builds the vLLM request parameters that name a peer, and opens an engine's connection to that
 //! peer.
 //!
-//! vLLM connects when a request first names a peer, and computes that request's prompt instead of
+//! A *peer* is another engine from which an engine may *pull* (fetch) a cached prefix. vLLM
+//! connects when a request first names a peer, and computes that request's prompt instead of
 //! waiting for the handshake. So the first pull between two engines would be lost, unless a
 //! one-token request precedes it. Source: `lookup` and `on_new_request` in vLLM's
 //! `kv_offload/tiering/p2p/manager.py`.
@@ -14,9 +15,9 @@ use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
 use crate::workers::PeerAddress;
 
 const RANK_HEADER: &str = "x-data-parallel-rank";
-/// The header from which llm-d's sidecar reads the source of a pull, because it replaces
-/// `kv_transfer_params`. The value is the source's HTTP address, from whose port the sidecar
-/// derives the rank and the port of the peer tier.
+/// The header that names the source of a pull for llm-d's sidecar. A header is needed because the
+/// sidecar overwrites `kv_transfer_params`. The value is the source's HTTP address. From its port,
+/// the sidecar derives the source's rank and the port that serves pulls.
 pub const SIDECAR_SOURCE_HEADER: &str = "x-kv-cache-source-host-port";
 
 /// Returns the keys of `kv_transfer_params` that make an engine pull from `source`. No other
@@ -48,8 +49,8 @@ pub struct ConnectingRequest<'a> {
 
 impl ConnectingRequest<'_> {
     /// Sends the request, and returns the status of its response. `reader` calls the engine, and
-    /// meters its answer. This function has no time limit. The handshake may end a little after the
-    /// response.
+    /// counts the response against its CPU budget. This function has no time limit. The engine's
+    /// handshake with the peer may finish shortly after the response.
     ///
     /// # Errors
     /// If there is no complete response. An HTTP error status is returned as `Ok`.

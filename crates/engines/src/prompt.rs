@@ -1,4 +1,5 @@
-//! Finds the prompt in a request of any API, and prepares the request for an engine to render.
+//! Finds the prompt in a request of any API, and prepares the request for an engine to *render*: to
+//! apply the chat template and return the token ids.
 
 use bytes::Bytes;
 use kvindex_core::EngineKind;
@@ -14,14 +15,14 @@ use crate::token_lists;
 
 /// Maximum size of a request that is rendered, without its media: two million tokens.
 pub const MAX_RENDERED_BYTES: usize = 8 << 20;
-/// SGLang's fields that separate an engine's cache, besides `model` and `cache_salt`. A query
-/// cannot name them.
+/// SGLang's fields that partition an engine's cache, as `model` and `cache_salt` do. An index query
+/// has no equivalent for them.
 pub const HIDDEN_FIELDS: [&str; 2] = ["extra_key", "lora_path"];
-/// The reason that a router reports when it skips matching a prompt, because a match would save too
-/// little.
+/// The reason that a router reports when it does not look up a prompt in the index, because even a
+/// cache hit would save too little.
 pub const TOO_SHORT: &str = "too_short";
 /// The media fields of SGLang's native API. The prompt text contains placeholders for the media,
-/// and a match ends there.
+/// and a prefix match ends at the first placeholder.
 const MEDIA_FIELDS: [&str; 3] = ["image_data", "audio_data", "video_data"];
 
 /// Why a request has no token ids for a query.
@@ -135,7 +136,8 @@ pub struct PromptRequest {
     pub cache_salt: Option<String>,
     /// The part of the request that the token ids cover; `None` if they cover all of it.
     pub partial: Option<PartialPrompt>,
-    /// Estimate of the tokens of a batch's other prompts.
+    /// If the request is a batch of prompts, the estimated tokens of all but the first;
+    /// otherwise 0.
     pub other_tokens: u64,
 }
 
@@ -143,8 +145,9 @@ impl PromptRequest {
     /// Reads a request for engines of one kind. O(bytes); see [`large_work`](crate::large_work).
     ///
     /// # Errors
-    /// [`PromptError::NoPrompt`]. For other errors the request still has an outline, so
-    /// [`Renderer::token_ids`](crate::Renderer::token_ids) returns them.
+    /// Returns only [`PromptError::NoPrompt`]. Other errors are deferred to
+    /// [`Renderer::token_ids`](crate::Renderer::token_ids), because the request's outline is still
+    /// usable.
     pub fn read(api: Api, body: &RequestBody, kind: EngineKind) -> Result<Self, PromptError> {
         let (field, json) = prompt_field(api, body).ok_or(PromptError::NoPrompt)?;
         let form = if matches!(api, Api::Chat | Api::Messages | Api::Responses) {
@@ -220,8 +223,8 @@ impl PromptRequest {
         }
     }
 
-    /// Returns a copy that does not keep the client's request in memory, which may be much larger
-    /// for its media. O(bytes).
+    /// Returns a copy that does not keep the client's request in memory. With media, that request
+    /// may be much larger than the prompt. O(bytes).
     #[must_use]
     pub fn detached(&self) -> Self {
         let mut copy = self.clone();
@@ -282,8 +285,8 @@ fn short_field<'a, T: Deserialize<'a>>(body: &'a RequestBody, name: &str) -> Opt
         .and_then(|_| body.get(name))
 }
 
-/// Returns true if a query would lack a part of the request's identity, and so match the blocks of
-/// other clients.
+/// Returns true if the request selects a partition of the cache that a query cannot express. The
+/// query would then match the blocks of other clients.
 fn has_hidden_identity(body: &RequestBody) -> bool {
     let has = |field| body.raw(field).is_some();
     HIDDEN_FIELDS.into_iter().any(has)
@@ -307,7 +310,7 @@ fn plain_source(
     let text = body.raw(field).ok_or(PromptError::NoPrompt)?;
     let prompt = text.slice_ref(prompt.as_bytes());
     let mut body = body.clone();
-    // The engine would render `messages` instead of the text.
+    // Remove `messages` too, because the engine would render them instead of the text.
     for unused in [field, "messages"].into_iter().chain(MEDIA_FIELDS) {
         body.remove(unused);
     }
@@ -378,8 +381,8 @@ pub(crate) fn pack(ids: &[u32]) -> Bytes {
         .into()
 }
 
-/// Rejects token ids that the engine will truncate, because its tokenizer decides which end is
-/// kept.
+/// Rejects token ids that the engine will truncate. The resulting prompt is unknown, because the
+/// engine's tokenizer decides which end is kept.
 pub(crate) fn unless_truncated(ids: Bytes, request: &PromptRequest) -> Result<Bytes, PromptError> {
     if request.max_tokens.is_some_and(|max| ids.len() / 4 > max) {
         Err(PromptError::Truncated)
@@ -393,8 +396,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Returns the token ids, the body to render, or the name of the error; then the name of the
-    /// part, if any.
+    /// Returns the token ids, the body to render, or the error's name, followed by the name of the
+    /// `PartialPrompt`, if any.
     fn read(api: Api, body: &str) -> String {
         let body = RequestBody::parse(&body.to_owned().into()).unwrap();
         let request = match PromptRequest::read(api, &body, EngineKind::Vllm) {

@@ -1,4 +1,5 @@
-//! vLLM's counters for the prefixes that it pulls from the host tiers of its peers.
+//! vLLM's counters for *pulls*, in which an engine fetches a cached prefix from the host memory of
+//! another engine, its *peer*.
 //!
 //! Sources: vLLM's `v1/metrics/loggers.py` and `v1/kv_offload/tiering/metrics.py`. The pulling
 //! engine exports the counters, and they do not identify the source. A pull from a dead or frozen
@@ -60,7 +61,7 @@ impl PullCounters {
     }
 
     /// Returns the increase since an `earlier` scrape. If a counter has fallen, the engine has
-    /// restarted, and all of this scrape is new.
+    /// restarted, so the current values are returned in full.
     #[must_use]
     pub fn since(self, earlier: Self) -> Self {
         self.checked_sub(earlier).unwrap_or(self)

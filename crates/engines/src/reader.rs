@@ -23,7 +23,8 @@ const LARGE_JSON_BYTES: usize = 128 << 10;
 /// Estimated time for receiving and parsing a byte of JSON with many small values.
 const JSON_BYTE_WORK: Duration = Duration::from_nanos(12);
 
-/// Estimated time for a byte that is not part of a body, such as one of an interim response.
+/// Estimated CPU time for receiving a byte outside the response body, for example in an interim
+/// (1xx) response.
 const OVERHEAD_BYTE_WORK: Duration = Duration::from_nanos(12);
 /// Estimated time for a TLS handshake, which a server can force on every call.
 const HANDSHAKE_WORK: Duration = Duration::from_micros(200);
@@ -60,14 +61,15 @@ pub struct AskedEngine {
     pub address: EngineAddress,
     /// Headers of each request, such as an API key.
     pub headers: HeaderMap,
-    /// The owner on whose behalf the engine's host name is resolved.
+    /// Whose DNS lookup limits apply to the engine's host name: a tenant's, or the process's own.
     pub owner: NameOwner,
-    /// The meter that is charged for reading the engine's responses.
+    /// The CPU budget that is charged for reading the engine's responses.
     pub meter: Arc<ReadMeter>,
 }
 
 impl EngineReader {
-    /// Creates a reader with the budget and the trust of [`EngineClient::with_budget_and_trust`].
+    /// Creates a reader with a connection budget and trusted certificates, like
+    /// [`EngineClient::with_budget_and_trust`].
     #[must_use]
     pub fn with_budget_and_trust(budget: ConnectionBudget, trust: ServerTrust) -> Self {
         Self {
@@ -75,7 +77,8 @@ impl EngineReader {
         }
     }
 
-    /// Creates a reader that accepts the engines in `trust`, like [`EngineClient::with_trust`].
+    /// Creates a reader that checks engine certificates against `trust`, like
+    /// [`EngineClient::with_trust`].
     #[must_use]
     pub fn with_trust(trust: ServerTrust) -> Self {
         Self {

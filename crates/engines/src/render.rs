@@ -24,8 +24,8 @@ use crate::token_lists;
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// Time after which a missing route is tried again: the engine may have restarted with other flags.
 const MISSING_ROUTE_TIME: Duration = Duration::from_secs(60);
-/// Cooldown before media are sent again to an engine that responded with tensors. Each attempt
-/// costs the engine a response of many megabytes.
+/// Cooldown before media are sent again to an engine that returned the media's tensors instead of
+/// only their hashes. Each attempt costs the engine a response of many megabytes.
 const TENSOR_SENDER_TIME: Duration = Duration::from_secs(600);
 /// Capacity of each of the caches `missing_routes` and `tensor_senders`.
 const MAX_MISSING_ROUTES: usize = 16_384;
@@ -45,7 +45,8 @@ pub struct Renderer {
 enum RenderTarget<'a> {
     /// Responses are read in the caller's task.
     Trusted(&'a EngineAddress),
-    /// Responses are read on the reader thread, and charged to the engine's meter.
+    /// Responses are read on the `EngineReader`'s own thread, and charged to the CPU budget for
+    /// that engine.
     Metered(&'a EngineReader, &'a AskedEngine),
 }
 
@@ -87,8 +88,8 @@ impl Renderer {
             .await
     }
 
-    /// Like [`Self::token_ids`], for an engine that a tenant may control: `reader` calls it, and
-    /// meters its answers.
+    /// Like [`Self::token_ids`], for an engine that a tenant may control: `reader` calls the
+    /// engine, and counts its responses against a CPU budget.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::token_ids`].
@@ -121,8 +122,8 @@ impl Renderer {
             .await
     }
 
-    /// Like [`Self::media`], for an engine that a tenant may control: `reader` calls it, and meters
-    /// its answers.
+    /// Like [`Self::media`], for an engine that a tenant may control: `reader` calls the engine,
+    /// and counts its responses against a CPU budget.
     ///
     /// # Errors
     /// Returns the same errors as [`Self::media`].
@@ -234,7 +235,8 @@ impl Renderer {
                 Err(PromptError::NoRenderRoute) => {
                     self.record_missing(engine.address(), request.api);
                 }
-                // A proxy may allow only the routes that it knows.
+                // Fall back to `/tokenize`, because a proxy in front of the engine may reject
+                // routes that it does not know.
                 Err(PromptError::Rejected(403 | 404)) if has_tokenize => {}
                 result => return result,
             }
@@ -258,8 +260,9 @@ impl Renderer {
         result
     }
 
-    /// Repeats a `failed` call with the body `{}`, and returns true if the route is missing. A
-    /// server that lacks the route may close the connection before it has read a long body.
+    /// Repeats a `failed` call with the body `{}`, and returns true if the route is missing. With a
+    /// long body, a missing route can look like a network failure, because the server may close the
+    /// connection before it has read the body.
     async fn lacks_route(&self, engine: RenderTarget<'_>, failed: EngineCall) -> bool {
         let empty = EngineCall {
             body: "{}".into(),
@@ -452,7 +455,8 @@ mod tests {
 
     #[tokio::test]
     async fn missing_route_is_found_although_the_server_reads_no_body() {
-        // Use a bare server, because a scripted engine reads every body.
+        // Use a bare server, which responds without reading the request body. A `ScriptedEngine`
+        // always reads the body.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let engine = EngineAddress::parse(&listener.local_addr().unwrap().to_string()).unwrap();
         tokio::spawn(axum::serve(listener, axum::Router::new()).into_future());

@@ -54,12 +54,12 @@ pub enum ResponseEvent {
     FirstToken,
     /// The engine has sent a part of its answer.
     Output {
-        /// The number of a stream's events, each of which has about one token; 0 if the body is no
-        /// stream.
+        /// The number of server-sent events, each of which carries about one token; 0 if the
+        /// response is not streamed.
         tokens: u64,
     },
-    /// The engine's counts so far. They replace earlier ones, and never come before the first
-    /// token.
+    /// The token counts that the engine has reported so far. They replace earlier ones, and never
+    /// come before the first token.
     Usage(ResponseUsage),
     /// A stream sent its final event. Other bodies end only with their connection.
     End,
@@ -90,8 +90,8 @@ enum EventKind {
     LastError,
 }
 
-/// The format of a response body. It is detected from the first bytes, because a proxy need not
-/// pass the `content-type` to a picker.
+/// The format of a response body. It is detected from the first bytes, because the `content-type`
+/// may be unavailable when kvindex runs as a proxy's endpoint picker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum BodyFormat {
     /// Too few bytes have arrived to decide. They are buffered in `start`.

@@ -10,9 +10,9 @@
 //! ```
 //!
 //! The lists then replace their markers in the parsed value. If a marker is missing there, the
-//! message is invalid or has a list in an unexpected place. The parser then gets the original, so
-//! results and errors are always the parser's own. docs/decisions/0086-token-ids-in-json.md has the
-//! measurements.
+//! message is invalid or has a list in an unexpected place. In that case the original message is
+//! parsed instead, so results and errors are always the same as without this optimization.
+//! docs/decisions/0086-token-ids-in-json.md has the measurements.
 
 use memchr::memmem;
 

@@ -2,8 +2,9 @@
 //!
 //! vLLM's KV connectors read two kinds of keys from this one object. Options, such as
 //! `lmcache.skip_save`, say how their request uses the cache. Other keys name a peer, pin blocks or
-//! replace the prompt. Each connector invents its own, so only the options can be listed. A prefix
-//! also covers keys that a later connector adds, so an operator can deny keys.
+//! replace the prompt, and clients must not set them. Each connector invents such keys, so this
+//! module uses an allowlist of options. A pattern such as `lmcache.*` also allows keys that are
+//! added later, so an operator can deny keys too.
 
 /// The options of LMCache, and of vLLM's offloading and Mooncake store connectors.
 const KNOWN_OPTIONS: [&str; 4] = [
@@ -39,7 +40,8 @@ impl TransferOptions {
         }
     }
 
-    /// Returns these options without the `denied` keys, which have the form of the listed ones.
+    /// Returns these options without the `denied` keys. As for allowed keys, a trailing `*` matches
+    /// any suffix.
     #[must_use]
     pub fn without(mut self, denied: Vec<String>) -> Self {
         self.denied.extend(denied);

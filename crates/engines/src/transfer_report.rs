@@ -1,5 +1,5 @@
-//! Reads an engine's KV transfer settings: its connectors, its peer tier, its weights and its KV
-//! format.
+//! Reads an engine's KV transfer settings: its connectors, its peer tier (the `p2p` tier through
+//! which engines pull KV from each other), its weights and its KV format.
 //!
 //! | source | reports |
 //! |---|---|
@@ -40,7 +40,8 @@ const MAX_UNKNOWN_RANKS: usize = 64;
 pub struct TransferReport {
     /// The settings that the engine reported.
     pub settings: TransferSettings,
-    /// Whether the engine's metrics show a connector, also one that only offloads to the host.
+    /// Whether the engine's metrics show any KV connector, even one that only offloads to host
+    /// memory.
     pub shows_connector: bool,
     /// The first call that failed, if any. `settings` may then lack facts that the engine usually
     /// reports.
@@ -60,8 +61,8 @@ pub enum ReportGap {
 }
 
 impl TransferReport {
-    /// Returns true if the report belongs in this worker's definition. Engines without transfers
-    /// add nothing to the log.
+    /// Returns true if the report should be stored in this worker's definition. It is omitted for
+    /// an engine that transfers no KV, so that it adds nothing to the replicated log.
     #[must_use]
     pub fn concerns(&self, worker: &WorkerDefinition) -> bool {
         let facts = &worker.transfer;

@@ -24,7 +24,7 @@ use crate::needle::Needle;
 
 /// Maximum bytes of a string that are kept for comparison. No key of interest is longer.
 const MAX_KEY_BYTES: usize = 32;
-/// Every object with counts has one of these keys.
+/// Every object with token counts is the value of one of these keys.
 static USAGE_KEYS: [Needle; 2] = [Needle::new(r#"usage""#), Needle::new(r#"meta_info""#)];
 
 /// A JSON object or list on the path to the token counts.

@@ -31,7 +31,7 @@ const WEIGHT_FLAGS: [(KvProperty, &[&str]); 4] = [
     ),
 ];
 /// Flags whose single value usually comes from a Secret, or from a pod field that discovery does
-/// not read.
+/// not read. An unknown word after one of them is taken as its value, not as further flags.
 const OPAQUE_FLAGS: [&str; 3] = ["--api-key", "--hf-token", "--host"];
 /// The default ports of the engines' HTTP servers.
 pub(crate) const VLLM_PORT: u16 = 8000;
@@ -61,9 +61,9 @@ pub(crate) struct EngineFlags {
     /// The engine's P/D role according to SGLang's `--disaggregation-mode`, or the `kv_role` of
     /// vLLM's connector.
     pub(crate) stage: Option<Role>,
-    /// vLLM's connectors and weights, which it reports only in development mode. `None` for SGLang,
-    /// which always reports them, or if the engine may receive flags that the command line does not
-    /// show.
+    /// vLLM's KV connectors and weight settings, which vLLM itself reports only in development
+    /// mode. `None` for SGLang, which always reports them, or if the engine may receive flags that
+    /// the command line does not show.
     pub(crate) transfer: Option<Box<TransferSettings>>,
     /// Settings that could not be read, one sentence each.
     pub(crate) notes: Vec<String>,
@@ -110,8 +110,8 @@ pub(crate) struct RankLayout {
 
 impl EngineFlags {
     /// Parses a container's command and arguments. Returns `None` if they do not start an engine.
-    /// `group_index` is the pod's index in its group of a LeaderWorkerSet; it stands in for a node
-    /// rank that is unknown.
+    /// `group_index` is the pod's index in its LeaderWorkerSet group; it is used if the value of
+    /// `--node-rank` cannot be read.
     pub(crate) fn parse(
         arguments: Vec<String>,
         mut variables: Variables,
@@ -195,8 +195,9 @@ impl FlagList {
         Self(words)
     }
 
-    /// Returns the command that most likely starts the engine. A script may contain one for the
-    /// leader and one for followers, behind a condition that cannot be evaluated.
+    /// Returns the command that most likely starts the engine. A script may contain one command for
+    /// the leader pod and one for the follower pods, and choose between them with a condition that
+    /// discovery cannot evaluate.
     fn find_engine_command(commands: Vec<ShellCommand>, group_index: Option<u32>) -> Option<Self> {
         let is_follower = group_index.is_some_and(|index| index > 0);
         let lines = commands
@@ -306,7 +307,8 @@ impl FlagList {
                 shown(file)
             ));
         }
-        // After a flag, an unknown word is probably its value.
+        // Look for a word whose value is unknown, such as an unresolved variable, because it may
+        // expand to flags. Skip one that follows a flag: it is probably that flag's value.
         let pair = self
             .0
             .windows(2)
@@ -316,7 +318,7 @@ impl FlagList {
 
     /// Returns false only if every absent flag is certain to have its default value. This is
     /// stricter than [`Self::hidden_flags`], because a wrongly assumed default would let engines
-    /// with different weights pull from each other.
+    /// with different weights pull KV blocks from each other.
     fn may_hide_flags(&self) -> bool {
         let may_be_flags = |pair: &[String]| {
             pair[1].starts_with(UNKNOWN) && !OPAQUE_FLAGS.contains(&pair[0].as_str())
@@ -345,7 +347,8 @@ impl FlagList {
                 several => several.concat().join(" "),
             };
             if value.contains(UNKNOWN) {
-                // Discard the properties read so far, so that the engine needs a weights label.
+                // The value is unknown. Discard the properties read so far, so that the engine
+                // takes part in KV pulls only if the operator labels its weights.
                 settings.identity = KvIdentity::default();
                 break;
             }
@@ -402,8 +405,8 @@ impl FlagList {
     }
 
     fn model_path(&self) -> Option<&str> {
-        // A leading absolute path is the model if the entry point of vLLM's image precedes it.
-        // Otherwise it is a program.
+        // An absolute path as the first word is the model if the container uses the entry point of
+        // vLLM's image, `vllm serve`. Otherwise it is a program.
         let first_word = self.0.first().filter(|word| word.starts_with('/'));
         self.value(&["--model", "--model-path"])
             .or(self.model_argument())
@@ -413,7 +416,8 @@ impl FlagList {
     /// Returns the model if it is given as a positional argument.
     fn model_argument(&self) -> Option<&str> {
         let Some(serve) = self.0.iter().position(|word| word == "serve") else {
-            // The entry point of vLLM's image is `vllm serve`.
+            // Without `serve`, the first word may be the model, because the entry point of vLLM's
+            // image is already `vllm serve`.
             let first = self.0.first()?;
             return (first.contains('/') && !first.starts_with(['/', '.', '-']))
                 .then_some(first.as_str());
@@ -556,7 +560,7 @@ impl FlagList {
             .filter(|ranks| *ranks > 1);
         let total = attention.or(number(&["--dp-size", "--data-parallel-size", "--dp"]));
         let stages = number(&["--pp-size", "--pipeline-parallel-size", "--pp"]).unwrap_or(1);
-        // Only the nodes of the first pipeline stage publish.
+        // Count only the machines of the first pipeline stage, because only they publish KV events.
         let nodes = number(&["--nnodes"]).map(|nodes| (nodes / stages.max(1)).max(1));
         let node = if self.has(&["--node-rank"]) {
             number(&["--node-rank"]).or(group_index)

@@ -33,7 +33,8 @@ pub struct DiscoveryConfig {
     pub pod_selector: Option<Selector>,
     /// Selects Services whose pods are engines too.
     pub service_selector: Option<Selector>,
-    /// Limits how long a lost watch event goes unnoticed.
+    /// Interval at which each watch is resumed. It limits how long a lost watch event goes
+    /// unnoticed.
     pub resync: Duration,
     /// How an engine's ports are identified.
     pub ports: PortSettings,
@@ -79,20 +80,21 @@ impl Default for DiscoveryConfig {
 /// Timers of discovery. Tests shorten them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiscoveryTimers {
-    /// Interval at which workers are reconciled even without a change in Kubernetes: a worker may
-    /// have been unregistered by hand, or the leader may have changed.
+    /// Interval at which the registered workers are reconciled with the pods even without a change
+    /// in Kubernetes: a worker may have been unregistered by hand, or another kvindex node may have
+    /// become the leader.
     pub reconcile: Duration,
-    /// Time after which a watch counts as healthy even without an event. A server that permits list
-    /// but not watch rejects the request earlier.
+    /// Time after which a watch counts as healthy even without an event. If the API server permits
+    /// `list` but not `watch`, its rejection arrives within this time.
     pub healthy_after: Duration,
-    /// Time for which a watch must fail before the failure is reported. Connections break, tokens
-    /// are renewed, and an API server that has just started denies all requests until it has loaded
-    /// the roles.
+    /// Time for which a watch must fail before the failure is reported. Brief failures are normal:
+    /// connections break, tokens are renewed, and an API server that has just started denies all
+    /// requests until it has loaded the roles.
     pub grace: Duration,
     /// Shortest pause before a watch is restarted.
     pub min_backoff: Duration,
-    /// Shortest pause between two searches for a pod's ranks. It grows to a quarter of the time
-    /// since the pod became ready.
+    /// Shortest pause between two scans of a pod's event ports, which find the data-parallel ranks
+    /// that it runs. The pause grows to a quarter of the time since the pod became ready.
     pub min_search_interval: Duration,
 }
 

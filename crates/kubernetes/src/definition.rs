@@ -1,6 +1,7 @@
 //! Converts a pod into a worker definition, or returns the reason why the pod is not an engine.
-//! Labels take precedence, then the settings that the engine reports, then its command line. A
-//! follower takes its description and its address from its leader.
+//! Labels take precedence, then the settings that the engine reports, then its command line. In an
+//! engine that spans several pods, a *follower* receives its requests through another pod, its
+//! *leader*, and takes its description and its address from that pod.
 
 use kvindex_scheduler::Role;
 use std::collections::BTreeMap;
@@ -81,7 +82,8 @@ impl FoundEngine {
         if first == 0 {
             return;
         }
-        // Only the server of rank 0 reaches the ranks of other pods.
+        // Drop the ranks that run in other pods, because only the server of rank 0 can forward
+        // requests to them.
         self.definition.unseen_ranks.clear();
         let shifted = |endpoint: &str| {
             Some(
@@ -93,7 +95,8 @@ impl FoundEngine {
             )
         };
         for stream in &mut self.definition.streams {
-            // The probe found a publisher on this port, so the endpoint is valid.
+            // The caller found `first` by probing the pod's ports for event publishers, so the
+            // shifted endpoint is valid.
             let Some(endpoint) = shifted(&stream.endpoint) else {
                 continue;
             };
@@ -217,7 +220,8 @@ pub(super) fn define_engine<'a>(
             pod_uid: pod.pod.uid.clone(),
         },
         is_follower: pod.is_follower(),
-        // Without event ports, there is no way to search for a different first rank.
+        // Treat the first rank as known if the engine has no event ports, because a different one
+        // could be found only by probing those ports.
         is_first_rank_known: is_first_known || base.is_none(),
         base,
     })

@@ -57,14 +57,14 @@ struct RankSearch {
     /// First rank assumed so far.
     first: u32,
     ranks: u32,
-    /// Ranks that may run in the pod: all of the deployment except those on another engine's
-    /// endpoints.
+    /// Ranks that may run in the pod: all ranks of the deployment, except those whose endpoint
+    /// belongs to another engine.
     candidates: Vec<u32>,
 }
 
 impl DpRanks {
-    /// Applies the first rank found for each engine by this node, or by the node that ran discovery
-    /// before. `known` must be sorted by worker id.
+    /// Renumbers each engine's ranks to start at the rank that a search has found, either on this
+    /// node or on the node that ran discovery before. `known` must be sorted by worker id.
     pub fn assign(
         &mut self,
         engines: &mut BTreeMap<WorkerId, FoundEngine>,
@@ -214,8 +214,8 @@ impl DpRanks {
 }
 
 impl RankSearch {
-    /// Returns the first rank and the state of its port. The rank changes only if exactly one
-    /// position fits.
+    /// Returns the first rank and the state of its port. The assumed rank changes only if the
+    /// search finds exactly one range of `ranks` consecutive publishers.
     async fn run(self) -> (u32, PortState) {
         let port = self.probe(self.first).await;
         if port != PortState::Closed {

@@ -22,8 +22,8 @@ use crate::config::{DiscoveryConfig, PortRef};
 /// Maximum bytes of the pod's name within a worker id. With a namespace of 63 bytes the id stays
 /// below 256 bytes.
 const MAX_POD_NAME: usize = 170;
-/// Seconds by which this machine's clock may be ahead of the API server's, as `kvindex doctor`
-/// allows between nodes.
+/// Seconds by which this machine's clock may be ahead of the API server's. `kvindex doctor`
+/// tolerates the same skew between kvindex nodes.
 const CLOCK_MARGIN_SECONDS: i64 = 5;
 /// Port of the routing sidecar in decode pods of llm-d and KServe.
 const SIDECAR_PORT: u16 = 8000;
@@ -56,7 +56,8 @@ impl<'a> EnginePod<'a> {
             return found;
         };
         let reason = match found {
-            // The kubelet has killed the container by now, unless its node is lost.
+            // The grace period has ended, so the kubelet has killed the container, unless its
+            // Kubernetes node is lost. Either way, treat the engine as gone.
             Ok(_) if now >= deleted_by.saturating_add(CLOCK_MARGIN_SECONDS) => {
                 "the pod is being deleted, and its grace period has ended"
             }
@@ -88,15 +89,16 @@ impl<'a> EnginePod<'a> {
             declared_port,
             config,
         };
-        // The operator's label overrides a guess from the program's name.
+        // Skip a container whose program looks like a non-engine, such as a router, unless it also
+        // starts an engine or the operator has labelled the pod as one.
         let has_engine_label = pod.label(&config.labels.engine).is_some();
         if let Some((container, port)) = declared_publisher(pod, config)?
             && (container.other_program.is_none() || starts_engine(container) || has_engine_label)
         {
             return Ok(with(container, Some(port)));
         }
-        // Require some sign of an engine before calling a pod. A broad selector also matches other
-        // applications, which must not receive the API key.
+        // Require some sign of an engine before sending HTTP requests to a pod. A broad selector
+        // also matches other applications, which must not receive the engines' API key.
         let unknown = || {
             pod.containers
                 .iter()
@@ -198,7 +200,8 @@ impl<'a> EnginePod<'a> {
             _ => VLLM_PORT,
         };
         match self.container.ports.as_slice() {
-            // The workers of a LeaderWorkerSet rarely have a server.
+            // No port is declared. Assume the default, except for the worker pods of a
+            // LeaderWorkerSet, which rarely run a server.
             [] => (self.pod.group_index().unwrap_or(0) == 0).then_some(default),
             [only] => Some(only.number),
             ports => ports

@@ -1,6 +1,6 @@
 //! Derives the workers to register from the observed objects, with a reason for every pod that is
-//! not an engine. This is a pure function: equal objects and answers of engines give equal workers
-//! on every node.
+//! not an engine. This is a pure function: given the same objects and the same reports from
+//! engines, every node derives the same workers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -125,7 +125,8 @@ impl EvaluatedPod {
 }
 
 /// Assigns each rank of a multi-pod engine to exactly one worker: the worker of its own pod if the
-/// rank publishes events, and otherwise the leader's.
+/// rank publishes events, and otherwise the worker of the leader, the pod that receives the
+/// engine's requests.
 fn divide_ranks(evaluated: &mut [EvaluatedPod]) {
     let mut followers = BTreeMap::<String, Vec<WorkerDefinition>>::new();
     for pod in evaluated.iter_mut() {
@@ -237,7 +238,8 @@ fn candidate(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<WorkerDefini
         address: Some(address),
         ..RawWorker::default()
     };
-    // Clear `from_engine`, because discovery fills in the missing fields, not the poller.
+    // Clear `from_engine`, the set of fields that the node's engine poller would fill with the
+    // engine's reported values. Discovery fills them in itself.
     Some(WorkerDefinition {
         from_engine: BTreeSet::new(),
         ..raw.check(GapPolicy::default()).ok()?

@@ -1,9 +1,9 @@
 //! The settings that engines in pods reported to the node's poller: model, version, ranks and event
 //! ports.
 //!
-//! A report stays valid until the next one, however many calls fail. Until a node receives an
-//! engine's first report, it uses the values in the registered worker. This prevents a worker from
-//! falling back to its command line and losing its blocks.
+//! An engine's report stays valid until its next one, however many polls fail. Until a kvindex node
+//! receives an engine's first report, it uses the values in the registered worker. Otherwise the
+//! worker would be redefined from the pod's command line, and could lose its indexed blocks.
 
 use std::collections::BTreeMap;
 
@@ -76,8 +76,8 @@ impl EngineFacts {
         }
     }
 
-    /// Returns true if the server was identified as vLLM or SGLang. A router may list their models,
-    /// but reports no version.
+    /// Returns true if the server was identified as vLLM or SGLang. The version is required because
+    /// a router in front of such engines may list the same models, but reports no version.
     pub(crate) fn show_engine(&self) -> bool {
         self.kind.is_some() && self.version.is_some()
     }

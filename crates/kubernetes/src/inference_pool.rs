@@ -18,8 +18,8 @@ use std::net::IpAddr;
 use crate::labels::LLM_D_LABEL;
 use crate::proxies::{self, PROXY_ROLE};
 
-/// The role labels of llm-d and InferNex. These and the group label apply only if a pod has no
-/// worker, or its worker has no role or group.
+/// The role labels of llm-d and InferNex. These and the group label apply only if the pod is not
+/// registered in the index as a worker, or its registration has no role or P/D group.
 const ROLE_LABELS: [&str; 2] = [LLM_D_LABEL, proxies::ROLE_LABEL];
 const GROUP_LABEL: &str = "openfuyao.com/pdGroupID";
 /// The annotations of llm-d and the Gateway API that list, separated by commas, the pool's target

@@ -1,5 +1,5 @@
-//! Finds the leader of a follower: the pod whose HTTP server passes requests to the follower's
-//! ranks.
+//! Finds the leader of a follower. In an engine that spans several pods, a *follower* is a pod
+//! whose ranks receive their requests through the HTTP server of another pod, its *leader*.
 //!
 //! A wrong leader would send requests to another engine's cache, so a match is accepted only if it
 //! identifies exactly one pod.
@@ -37,7 +37,8 @@ enum LeaderSign<'a> {
     Address(IpAddr),
     /// The first part of the leader's DNS name.
     HostName(&'a str),
-    /// The coordinator on both command lines, such as the name of a Service.
+    /// The rendezvous host that both the leader's and the follower's command line name, such as a
+    /// Service.
     Coordinator(&'a str),
     /// The model's names and the number of ranks.
     Engine(&'a [String], Option<u32>),
@@ -62,7 +63,7 @@ impl<'a> Leaders<'a> {
         leaders
     }
 
-    /// Returns the follower's leader, or a message that explains why none was found.
+    /// Returns the follower's leader.
     pub(super) fn find_leader(
         &self,
         follower: &EnginePod<'a>,

@@ -1,4 +1,4 @@
-//! Finds the masters of the Mooncake store that InferNex's chart installs.
+//! Finds the masters (metadata servers) of the Mooncake store that InferNex's chart installs.
 
 use futures_util::future::BoxFuture;
 use kvindex_net::{Host, HostPort};

@@ -1,5 +1,5 @@
-//! Finds existing labels that resemble a selector term without matches: other values of its key, or
-//! the most similar key.
+//! For a selector term that matches nothing, finds similar existing labels: other values of its
+//! key, or the most similar key.
 
 use std::collections::BTreeMap;
 

@@ -147,8 +147,9 @@ pub struct KubeObjects {
     pub(crate) services: Vec<std::sync::Arc<KubeService>>,
     /// EndpointSlices of all Services of the namespace.
     pub(crate) slices: Vec<std::sync::Arc<Slice>>,
-    /// When the objects were read, in seconds since the epoch. Needed because a pod on a lost node
-    /// ends without any change to its object.
+    /// When the objects were read, in seconds since the epoch. Used to detect that a deleted pod's
+    /// grace period has ended, because the object of a pod on a lost Kubernetes node no longer
+    /// changes.
     pub(crate) read_at: i64,
 }
 

@@ -27,8 +27,8 @@ pub struct ReconcilePlan {
     pub unregister: Vec<WorkerDefinition>,
     /// Workers to register, or to update with a new definition.
     pub register: Vec<WorkerDefinition>,
-    /// Number of workers that have no engine but stay registered, because the watches are not
-    /// current or the settings have not found any engine yet.
+    /// Number of workers whose engine was not found but that stay registered, because the
+    /// Kubernetes watches are not current or the discovery settings have not found any engine yet.
     pub kept: usize,
     /// Workers that another source registered under the id of a discovered engine. They are not
     /// changed.
@@ -47,16 +47,17 @@ impl ReconcilePlan {
 pub enum SettingsState {
     /// The settings are new, and have not found an engine yet.
     Untried,
-    /// The settings have found an engine, or have been in use for long enough.
+    /// The settings have found an engine, or have been in use long enough for an empty result to be
+    /// trusted.
     Tried,
 }
 
 /// Compares the discovered engines with the registered workers.
 ///
-/// A worker is unregistered only if the watches that show its absence are current: the pod watch if
-/// its pod is gone, also the Service watches if its pod is no longer selected. While the settings
-/// are untried and find no engine, only workers whose pods have ended are unregistered, because the
-/// selector may be wrong.
+/// A worker is unregistered only if the watches that show its absence are current. If its pod is
+/// gone, that is the pod watch. If its pod still runs but is no longer selected, the Service
+/// watches must be current too. While new settings have not found any engine, only workers whose
+/// pods have ended are unregistered, because the selector may be wrong.
 pub fn plan(
     found: &Evaluation,
     known: &[KnownWorker],

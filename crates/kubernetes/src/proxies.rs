@@ -1,5 +1,6 @@
-//! Finds the proxies of InferNex's P/D groups. Its decode pods have no sidecar: each group has one
-//! more pod, which calls both engines of a pair.
+//! Finds the proxies of InferNex's prefill/decode (P/D) groups. InferNex's decode pods have no
+//! routing sidecar. Instead, each group has a proxy pod, which sends a request to both the prefill
+//! and the decode engine.
 
 use std::collections::BTreeMap;
 

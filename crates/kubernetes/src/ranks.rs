@@ -1,8 +1,9 @@
 //! Decides which data-parallel ranks a pod has, and on which ports they publish events, if they do.
 //!
-//! For example, an engine has 8 ranks in two pods. With `--data-parallel-size-local 4`, the leader
-//! runs the ranks 0 to 3 and may publish for those, but its server reaches all 8. With
-//! `--data-parallel-hybrid-lb` as well, it reaches only its own.
+//! For example, an engine has 8 ranks in two pods: a *leader*, which serves HTTP, and a *follower*.
+//! With `--data-parallel-size-local 4`, the leader runs the ranks 0 to 3 and may publish their
+//! events, but its server forwards requests to all 8. With `--data-parallel-hybrid-lb` as well, the
+//! server reaches only the ranks of its own pod.
 
 use kvindex_core::limits::MAX_DP_RANKS;
 use kvindex_engines::workers::RankRouting;
@@ -45,8 +46,9 @@ pub(super) fn pod_ranks(pod: &EnginePod<'_>, facts: &EngineFacts) -> Result<PodR
             reason: format!("the engine has {end} ranks, the limit is {MAX_DP_RANKS}"),
         });
     }
-    // The flags are more reliable in two cases: a server's metrics may number its ranks from 0, and
-    // a server with a port for each rank reports only the first.
+    // The flags are more reliable than the engine's report in two cases: a server's metrics may
+    // renumber its ranks from 0, and a server with a port for each rank reports only its first
+    // rank.
     let flags_know_better =
         layout.first.is_some() && !layout.reaches_all || layout.routing == RankRouting::PortPerRank;
     let all = match (&facts.ranks, layout.total) {
@@ -74,15 +76,16 @@ fn local_count(
         0 => facts.ranks.as_ref().map(Vec::len),
         publishers => Some(publishers),
     };
-    // Take the smaller count, because either may include the ranks of other pods: InferNex's label
-    // does, and so does a leader's report.
+    // Take the smaller of the counts from the pod's `dp_size` label and from the engine's report,
+    // because either may include the ranks of other pods: InferNex's label does, and so does a
+    // leader's report.
     let bounds = [labelled_count(pod)?, reported.map(|ranks| ranks as u32)];
     let count = bounds.into_iter().flatten().min().or(layout.total);
     Ok(count.unwrap_or(1).max(1))
 }
 
-/// Returns the event ports of `count` ranks. Uses the ports that the engine reported, unless the
-/// declared port contradicts them.
+/// Returns the event ports of `count` ranks. Uses the ports that the engine reported, unless they
+/// contradict the *declared port*: the pod's event port that `discovery.port` selects.
 fn event_ports(
     pod: &EnginePod<'_>,
     facts: &EngineFacts,
@@ -98,8 +101,8 @@ fn event_ports(
     } else {
         vec![first_rank(pod, first)?]
     };
-    // A leader also lists the ranks of its followers, and a server with a port for each rank lists
-    // only the first.
+    // Trim or extend the list to `count` ranks. A leader also reports the ranks of its followers,
+    // and a server with a port for each rank reports only its first rank.
     streams.truncate(count);
     while streams.len() < count {
         streams.push(streams[streams.len() - 1].plus(1));
@@ -133,8 +136,9 @@ fn first_rank(pod: &EnginePod<'_>, rank: u32) -> Result<RankPorts, String> {
     let replay =
         declared_replay_port(pod).or(events.as_ref().ok().and_then(|events| events.replay));
     match (pod.declared_port, events) {
-        // The script has subtracted the first rank from the ports, so that all pods publish on the
-        // declared one.
+        // The declared port is that of the pod's first rank, not of rank 0. An engine adds the rank
+        // to its configured ports, and the pod's start script has subtracted it beforehand, so that
+        // all pods publish on the declared port.
         (Some(port), Ok(events))
             if u32::from(port) == at_rank(events.publish, None).publish && rank > 0 =>
         {

@@ -16,8 +16,8 @@ const FREE_LABELS: [&str; 3] = [
 ];
 
 /// Returns the value of a serving platform's role label. llm-d also uses `decode` for engines that
-/// run both stages, so that value is accepted only if a prefill pod exists for the model of
-/// `server`.
+/// run both prefill and decode, so that value is accepted only if a prefill pod exists for the
+/// model of `server`.
 pub(super) fn from_platform_labels<'a>(
     label: impl Fn(&str) -> Option<&'a str>,
     server: &EnginePod<'_>,
@@ -33,8 +33,9 @@ pub(super) fn from_platform_labels<'a>(
     llm_d.or_else(|| free.find(is_one_stage))
 }
 
-/// Derives the role from a pod's command line. A vLLM connector may also be a producer or consumer
-/// for a store, so its role is accepted only if another pod has the opposite role.
+/// Derives the role from a pod's command line. vLLM's `kv_producer` and `kv_consumer` may also
+/// refer to a KV store, so they count as prefill and decode only if another pod has the opposite
+/// role.
 pub(super) fn from_flags(pod: &EnginePod<'_>, stages: &Stages<'_>) -> Option<Role> {
     let flags = pod.flags()?;
     let is_paired = stages.producers.has_one_for(pod) && stages.consumers.has_one_for(pod);

@@ -22,14 +22,15 @@ const SILENT_AFTER: Duration = Duration::from_secs(60);
 pub enum EngineState {
     /// The pod is not ready, or has been ready for less than `SILENT_AFTER`.
     Loading,
-    /// Events have been applied.
+    /// The index has applied KV events from the engine.
     Emitting,
     /// The pod is ready, but no events have arrived.
     Silent,
-    /// No events are expected: the engine has no stream, or is a decode engine, whose prefix cache
-    /// is usually off.
+    /// No events are expected: the engine has no known event endpoint, or is a decode engine, whose
+    /// prefix cache is usually off.
     WithoutEvents,
-    /// A decode engine that reports blocks: its prefix cache is on, so answers will list it.
+    /// A decode engine that reports blocks: its prefix cache is on, so it will appear in query
+    /// results.
     EmittingDecode,
 }
 

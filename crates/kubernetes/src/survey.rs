@@ -1,5 +1,5 @@
-//! Explains what discovery finds in a cluster: the verdict on every pod, and existing labels that
-//! resemble the terms of a selector without matches. Needs no running node.
+//! Explains what discovery finds in a cluster: the verdict on every pod and, for each selector term
+//! that matches nothing, similar existing labels. Needs no running node.
 
 use futures_util::future::BoxFuture;
 use std::fmt::Write;
@@ -16,7 +16,8 @@ use super::verdict::{PodReport, Selection};
 use crate::config::DiscoveryConfig;
 use crate::selector::Selector;
 
-/// What a running node does if its settings match no engine.
+/// A note for the user on what a running kvindex node does if its discovery settings match no
+/// engine.
 pub const NO_ENGINES_NOTE: &str = "a node also asks the pods that --explain names; if none is an engine, it keeps its workers for one \
      discovery.resync, then unregisters them";
 

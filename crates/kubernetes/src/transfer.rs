@@ -27,8 +27,9 @@ pub(crate) fn has_weights_label(pod: &Pod) -> bool {
     text.is_some_and(|text| !text.is_empty())
 }
 
-/// Copies the pod's transfer labels into `worker`. `server` serves the pod's requests. An invalid
-/// port or connector only adds a note, because the engine can serve requests without it.
+/// Copies the pod's transfer labels into `worker`, falling back to those of `server`, the pod that
+/// serves its requests. An invalid port or connector only adds a note, because the engine can serve
+/// requests without it.
 pub(super) fn state_labels(
     pod: &EnginePod<'_>,
     server: &EnginePod<'_>,
@@ -54,8 +55,9 @@ pub(super) fn state_labels(
         }
         connector => worker.connector = connector,
     }
-    // Set a follower's peer host explicitly. Its ranks listen in its own pod, but its address and
-    // reported settings come from its leader.
+    // For a follower pod of a multi-pod engine, explicitly set the host from which other engines
+    // pull KV. Its ranks listen in its own pod, but its address and reported settings come from the
+    // leader pod, which serves its requests.
     if pod.is_follower() && (worker.peer_port > 0 || has_peer_tier(pod)) {
         let own = flag_settings(pod).and_then(|settings| settings.peer_host.clone());
         let host = own.or_else(|| pod.ip().map(|ip| ip.to_string()));

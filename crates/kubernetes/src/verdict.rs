@@ -61,9 +61,10 @@ pub enum Verdict {
         /// The part that the pod runs.
         reason: String,
     },
-    /// The pod is the proxy that calls the pairs of a P/D group.
+    /// The pod is the proxy that forwards requests to the prefill and decode engines of a P/D
+    /// group.
     Proxy {
-        /// The group.
+        /// A sentence that names the P/D group.
         reason: String,
     },
     /// The pod is selected but not running yet.
@@ -163,9 +164,9 @@ pub struct Selection {
     pub selected: usize,
     /// Engines among them.
     pub engines: usize,
-    /// Pods among them that may become engines once they run.
+    /// Selected pods that may become engines once they run.
     pub starting: usize,
-    /// Pods among them that are being deleted or have ended.
+    /// Selected pods that are being deleted or have ended.
     pub ended: usize,
     /// Services that the service selector matches.
     pub services: Vec<ServiceReport>,

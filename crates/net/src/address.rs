@@ -115,7 +115,8 @@ impl HostPort {
         let (host, port) = split(text)?;
         match port {
             Some(port) => Ok(Self { host, port }),
-            // `fd00::7:9590` is an address whose last group looks like a port.
+            // Without brackets, `fd00::7:9590` parses as an IPv6 address with no port. Its last
+            // group may be meant as the port, so ask for brackets.
             None if matches!(host, Host::Ip(IpAddr::V6(_))) && !text.starts_with('[') => {
                 Err(AddressError::Unbracketed)
             }

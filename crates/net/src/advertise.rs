@@ -51,8 +51,9 @@ impl IpFamily {
     }
 }
 
-/// Addresses reserved for documentation. No packet is sent to them; the kernel only selects the
-/// source address.
+/// Targets for finding this machine's source address, taken from the ranges reserved for
+/// documentation. No packet is sent: connecting a UDP socket only makes the kernel select a source
+/// address.
 const ROUTE_PROBE_TARGETS: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1)), 9),
     SocketAddr::new(

@@ -41,8 +41,8 @@ impl DialError {
     }
 }
 
-/// Connects to `host:port` with the socket options of a peer link. Resolves the name each time,
-/// because a pod that moved has a new address.
+/// Connects to `host:port` with the socket options for links between kvindex nodes. Resolves the
+/// name each time, because a pod that moved has a new address.
 pub async fn dial(address: &str, timeout: Duration) -> Result<TcpStream, DialError> {
     let deadline = Instant::now() + timeout;
     let address =

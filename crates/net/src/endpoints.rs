@@ -1,9 +1,9 @@
 //! ZeroMQ endpoints of engines: which side binds, and the ports of data-parallel ranks.
 //!
 //! An engine's publisher binds an endpoint that contains `*` or `::`, and *connects* to any other
-//! TCP address. kvindex does the opposite: it connects to an endpoint with a host, and binds one
-//! without a host of its own (`*`, `0.0.0.0`, `[::]`), to which the engine connects. `bind+tcp://`
-//! binds one address of this machine.
+//! TCP address. kvindex takes the opposite side. It connects to an endpoint that names a host. It
+//! binds an endpoint with a wildcard host (`*`, `0.0.0.0`, `[::]`), and waits for the engine to
+//! connect. With `bind+tcp://`, it binds one specific address of this machine.
 //!
 //! Engines always bind their replay socket, so kvindex always connects to it.
 
@@ -20,7 +20,7 @@ const BIND: &str = "bind+";
 #[error("{0}")]
 pub struct InvalidEndpoint(String);
 
-/// A checked endpoint of a stream.
+/// A validated ZeroMQ endpoint for an engine's KV events.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Endpoint {
     /// `tcp://host:port` to connect to. The host is a name, an IPv4 address or a bracketed IPv6

@@ -92,7 +92,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn settled_waits_until_two_reads_agree() {
         let reads = AtomicU32::new(0);
-        // 1, 2, 3, 3, 3, …
+        // Successive reads return 1, 2, 3, 3, 3, …
         let mut watcher =
             FileWatcher::new(0, move || reads.fetch_add(1, Ordering::Relaxed).min(2) + 1);
         let start = Instant::now();

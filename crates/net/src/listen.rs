@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use tokio::net::TcpListener;
 
 /// Maximum number of connections that wait to be accepted. A batch job opens thousands at once, and
-/// one that does not fit repeats its SYN only after 1 s. It is also Linux's default limit,
-/// `net.core.somaxconn`.
+/// a connection that does not fit repeats its SYN only after 1 s. The value equals Linux's default
+/// limit, `net.core.somaxconn`.
 const BACKLOG: i32 = 4096;
 
 /// Listens on `address`. `[::]` also accepts IPv4, regardless of the system's default. Without IPv6

@@ -3,8 +3,9 @@
 //! limit until its thread returns, even if all callers have given up. Concurrent callers for one
 //! name share a lookup, which runs on a thread outside any runtime.
 //!
-//! Slow names may use half of each limit, and slow and new names together three quarters. So a name
-//! that resolved quickly last time does not wait behind lookups that hang.
+//! Names that resolved slowly last time may use half of each limit. Together with names that were
+//! not looked up before, they may use three quarters. So a name that resolved quickly last time
+//! does not wait behind lookups that hang.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;

@@ -2,10 +2,10 @@
 //! updated at the end of every call.
 //!
 //! A refused connection shows that the host is up and the path works; a timeout shows neither.
-//! Therefore only timeouts block a path. It then stays blocked for 15 seconds even if calls succeed
-//! again, because a path that fails every few seconds is worse than none. After that, one call is
-//! let through as a probe. Heartbeats, votes and log entries are never held back: the cluster
-//! depends on them, and the state is derived from them.
+//! Therefore only timeouts block a path. It then stays blocked for a *hold time* of 15 seconds even
+//! if calls succeed again, because a path that fails every few seconds is worse than none. After
+//! that, one call is let through as a probe. Raft's heartbeats, votes and log entries are always
+//! sent: the cluster depends on them, and the path's state is derived from their results.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -49,7 +49,8 @@ impl CallOutcome {
     }
 }
 
-/// Duration from which a call counts as slow. Even a flushed log entry takes much less.
+/// Duration from which a call counts as slow. Even a call that flushes a Raft log entry to disk
+/// takes much less.
 const SLOW_CALL: Duration = Duration::from_millis(500);
 /// Consecutive bad calls after which a path is limited. One or two may be accidents.
 const BAD_CALLS_TO_LIMIT: u64 = 3;
@@ -57,8 +58,8 @@ const BAD_CALLS_TO_LIMIT: u64 = 3;
 const GOOD_CALLS_TO_RECOVER: u64 = 3;
 /// Consecutive bad calls, the last one without a response, after which a path may be blocked.
 const BAD_CALLS_TO_BLOCK: u64 = 5;
-/// Minimum time without a good call before a path is blocked. Many calls that fail together are one
-/// event.
+/// Minimum time without a good call before a path is blocked, so that a single burst of
+/// simultaneous failures does not block it.
 const BLOCK_AFTER_MS: u64 = 2_000;
 /// Time for which a path stays blocked.
 const HOLD_MS: u64 = 15_000;

@@ -104,7 +104,8 @@ mod tests {
         for _ in 0..2 {
             let refused = TcpStream::connect(port.address()).unwrap_err();
             assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
-            // Linux chooses among about 7,000 ports, so it would choose a free one several times.
+            // Linux chooses among about 7,000 ports, so 30,000 binds would get this port several
+            // times if it were not reserved.
             for _ in 0..30_000 {
                 assert_ne!(
                     TcpListener::bind("127.0.0.1:0")

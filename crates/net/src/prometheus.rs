@@ -1,4 +1,5 @@
-//! Parses scrapes in Prometheus' text format from engines, pool masters and kvindex itself.
+//! Parses scrapes in Prometheus' text format from engines, the master servers of Mooncake pools,
+//! and kvindex itself.
 
 /// One line of a scrape, such as `requests_total{method="get"} 3`. Labels and value are parsed on
 /// demand, because most lines are not needed.

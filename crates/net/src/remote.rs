@@ -11,9 +11,9 @@ const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(30);
 /// Interval between TCP keep-alive probes.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Maximum number of unsent bytes that the kernel buffers for a peer link. Heartbeats are sent
-/// after them: next to eight 1 MiB parts on a 1 Gbit/s link, the median heartbeat took 45 ms
-/// without this limit and 8 ms with it.
+/// Maximum number of unsent bytes that the kernel buffers for a peer link. Heartbeats queue behind
+/// these bytes: while eight 1 MiB parts were being sent on a 1 Gbit/s link, the median heartbeat
+/// took 45 ms without this limit and 8 ms with it.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
 
 /// The other end of a connection.
@@ -52,10 +52,10 @@ impl Remote {
             Self::Client => Http2Settings {
                 stream_window: 1 << 20,
                 connection_window: 1 << 20,
-                // A prompt of 100,000 tokens takes 7 such frames instead of 25 of the default size,
-                // and each has a fixed cost. Larger frames gain nothing. An unauthenticated client
-                // can make the server buffer six: the current one, and five of an unfinished
-                // header.
+                // A prompt of 100,000 tokens takes 7 frames of this size instead of 25 of the
+                // default size, and each frame has a fixed cost. Larger frames gain nothing. An
+                // unauthenticated client can make the server buffer six frames: the current one,
+                // and five of an unfinished header.
                 max_frame: 64 << 10,
                 max_streams: 200,
                 ping_interval: Duration::from_secs(20),

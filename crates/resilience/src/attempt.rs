@@ -47,14 +47,15 @@ impl Failure {
     }
 }
 
-/// Whether an attempt's errors and silence can be attributed to its engine.
+/// Whether an attempt's errors and *silence* (lack of progress) can be attributed to its engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Blame {
     /// The gateway calls the engine itself.
     #[default]
     Own,
-    /// Something else may be the cause, such as the other engine of a pair behind a sidecar or
-    /// proxy. Only a probe is evidence then.
+    /// Something else may be the cause, such as the other engine of a prefill/decode pair behind a
+    /// sidecar or proxy. Only a probe, the gateway's own test request, then counts as evidence
+    /// against the engine.
     Shared,
 }
 
@@ -81,8 +82,8 @@ pub struct AttemptWork {
     pub blame: Blame,
 }
 
-/// The state of an attempt that has not ended. The caller keeps it, so that output needs no call to
-/// this crate.
+/// The state of an attempt that has not ended. The caller stores and updates it, so that it need
+/// not call this crate for each piece of output.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OpenAttempt {
     /// What the engine has to do.
@@ -155,7 +156,8 @@ pub enum Outcome {
 /// not streamed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricsView {
-    /// The metrics are recent, and either include step counters or show no requests.
+    /// The metrics are recent, and either include *step counters*, which change whenever the engine
+    /// computes, or show no requests.
     ShowsWork,
     /// The scrape has no step counters or returns an error, or the engine's host refuses the
     /// connection.

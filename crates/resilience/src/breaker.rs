@@ -1,5 +1,8 @@
 //! The circuit breaker of one engine. While it is closed, the engine serves. While it is open, the
-//! engine is ejected. While it is half-open, the engine gets one *trial* request at a time.
+//! engine is ejected. While it is half-open, the engine gets one *trial* request at a time. A
+//! *probe* is the gateway's own test request. An engine is *silent* if requests wait there and it
+//! makes no progress. An error is *confirmed* if another engine then serves the request, and *lone*
+//! if the request is not retried.
 //!
 //! | from | event | to |
 //! | --- | --- | --- |
@@ -64,7 +67,8 @@ pub(crate) struct Breaker {
     pub(crate) probing: Probing,
     pub(crate) run: Run,
     pub(crate) successes: Successes,
-    /// The flows whose requests have failed or were refused since the last success.
+    /// The flows (groups of requests with one fair share) whose requests have failed or were
+    /// refused since the last success.
     pub(crate) failed_flows: Flows,
     /// The flows whose requests were rejected without a retry since the last success. Their clients
     /// may be at fault, so they do not limit the retries of other requests.
@@ -72,7 +76,7 @@ pub(crate) struct Breaker {
     pub(crate) error_at: Option<Duration>,
     pub(crate) worked_at: Option<Duration>,
     /// Send time of the oldest request for which the engine was generating a response at the last
-    /// tick.
+    /// tick, the gateway's once-per-second check of all engines.
     pub(crate) answering_since: Option<Duration>,
     pub(crate) silence: Silence,
 }
@@ -201,8 +205,8 @@ impl Breaker {
         self.probing.is_wanted = true;
     }
 
-    /// Ejects the engine unless its breaker is open. The pauses before a trial are 0, 1, 3, 7, 15
-    /// and 30 s.
+    /// Ejects the engine unless its breaker is open. With each consecutive ejection, the pause
+    /// before a trial grows: 0, 1, 3, 7, 15, then 30 s.
     pub(crate) fn eject(&mut self, now: Duration, reason: EjectionReason) {
         if matches!(self.state, BreakerState::Open { .. }) {
             return;
@@ -226,8 +230,8 @@ impl Breaker {
         else {
             return;
         };
-        // Delay the trial while requests wait at the silent engine. They already test it, and a
-        // trial would restart their deadline.
+        // Delay the trial while requests still wait at the silent engine. They already test it, and
+        // a trial would reset the silence timers that decide when these requests are abandoned.
         let is_before_deadline = self.silence.in_minority <= rules.abandon_after + TICK
             || self.silence.may_be_prefill(rules);
         let is_being_tested = self.silence.is_silent(rules)

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// The result of a probe: a completion of two tokens, without a client's credential.
+/// The result of a probe, the gateway's own test request: a completion of two tokens, sent without
+/// a client's credential.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Probe {
     /// The engine has generated the tokens.
@@ -39,7 +40,8 @@ pub enum Presence {
 pub enum EjectionReason {
     /// The engine fails probes, or requests that its peers serve.
     Errors,
-    /// The engine is silent while a peer makes progress.
+    /// The engine makes no progress on its waiting requests, while another engine of its model
+    /// does.
     Stalled,
 }
 
@@ -51,11 +53,11 @@ pub enum Condition {
     /// The engine is being tested after an ejection. It receives one request at a time, unless it
     /// is generating a response.
     HalfOpen,
-    /// The engine is silent, and probes are inconclusive. New requests go to its peers, to test
-    /// whether those work.
+    /// The engine makes no progress, and probes are inconclusive. New requests go to its peers, to
+    /// test whether the peers make progress.
     Avoided,
-    /// The engine is ejected. The cause may also be the network, so at most half of the engines are
-    /// excluded.
+    /// The engine is ejected: its circuit breaker is open. The cause may also be the network, so at
+    /// most half of the engines are excluded from routing.
     Open {
         /// The time of the ejection.
         since: Duration,

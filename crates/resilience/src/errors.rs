@@ -17,8 +17,9 @@ const CONFIRMED_ERRORS: u32 = 3;
 /// Number of consecutive lone errors that indicate a fault. They are weaker evidence, so more are
 /// needed.
 const LONE_ERRORS: u32 = 10;
-/// The time for which a served request protects an engine from the errors of another flow. It
-/// covers a user's pause between two turns.
+/// For this long after an engine has served a request of one flow (a group of requests with one
+/// fair share), errors from a single other flow do not count against the engine. This time covers a
+/// user's pause between two turns.
 const PROTECTION_TIME: Duration = Duration::from_secs(30);
 
 /// A set of flows that only distinguishes none, exactly one, and several.
@@ -97,8 +98,9 @@ impl Run {
     /// single flow are ignored while the engine serves another flow.
     ///
     /// A response can take minutes, so one that is still being generated also counts in the
-    /// engine's favour. It outweighs confirmed errors, which cost only a retry. If its request is
-    /// older than all errors, it also outweighs a single flow's lone errors.
+    /// engine's favour. Meanwhile, confirmed errors are ignored, because they cost only a retry.
+    /// Lone errors are ignored too if they come from a single flow, and the response's request was
+    /// sent before the first error.
     pub(crate) fn evidence(
         &self,
         now: Duration,

@@ -22,7 +22,8 @@ pub struct History {
     pub(crate) unsettled: Option<UnsettledError>,
 }
 
-/// One attempt, or the two attempts of a pair behind a sidecar or proxy.
+/// One attempt, or the two attempts at the engines of a prefill/decode pair behind a sidecar or
+/// proxy.
 #[derive(Debug)]
 struct Call {
     engines: Vec<EngineKey>,

@@ -1,4 +1,5 @@
 //! Load shedding: accepts a request only if the requests in flight leave enough memory for it.
+//! Memory is counted per *flow*, a group of requests with one fair share.
 //!
 //! | part of the budget | who may use it | by default |
 //! |---|---|---|
@@ -23,14 +24,15 @@ const LIGHT_FLOWS_PER_RESERVE: usize = 2;
 pub struct LoadShedder {
     max_bytes: usize,
     accepted_bytes: usize,
-    /// Total bytes by which individual flows exceed the common limit. They are not counted against
-    /// the reserve, which must stay available to other flows.
+    /// Total bytes by which single flows exceed `common_limit` on their own, which happens when
+    /// their charges grow. These bytes are not counted against the reserve, which must stay
+    /// available to other flows.
     excess_bytes: usize,
     /// Bytes charged to each flow. Flows without bytes have no entry.
     bytes_by_flow: BTreeMap<FlowId, usize>,
 }
 
-/// The bytes charged to one request in an [`LoadShedder`].
+/// The bytes charged to one request in a [`LoadShedder`].
 #[derive(Debug)]
 #[must_use = "the bytes count until the charge is released"]
 pub struct Charge {

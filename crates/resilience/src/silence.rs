@@ -1,8 +1,8 @@
 //! Detects that an engine makes no progress, and decides what happens to its requests.
 //!
-//! An engine has *worked* if it sent output or served a probe, or if its step counters changed. It
-//! is *silent* once requests have waited there without any work for [`Rules::stall`] plus their
-//! prefill time.
+//! An engine has *worked* if it sent output or served a probe (the gateway's own test request), or
+//! if the step counters in its metrics changed. It is *silent* once requests have waited there
+//! without any work for [`Rules::stall`] plus their prefill time.
 //!
 //! The prefill time is an estimate. Exceeding it is enough to divert new requests, which is
 //! reversible. Waiting requests move to other engines only after [`PREFILL_MARGIN`] times as long.
@@ -19,9 +19,9 @@ const DOUBLING_POSITION: f64 = 32_768.0;
 const STEP_TOKENS: u32 = 16_384;
 /// The time that a cached token adds to the steps of a slow engine.
 const TIME_PER_CACHED_TOKEN: Duration = Duration::from_micros(50);
-/// Safety factor on the estimated prefill time before requests move to other engines. The
-/// estimate's error grows with the prompt, so no fixed margin covers it. An engine that is four
-/// times slower needs over a quarter of an hour for 150,000 tokens.
+/// Safety factor on the estimated prefill time before requests move to other engines. It is a
+/// factor because the estimate's error grows with the prompt: an engine that is four times slower
+/// than estimated needs over a quarter of an hour for 150,000 tokens.
 const PREFILL_MARGIN: u32 = 4;
 
 /// What the caller has seen of an engine, for [`Breakers::tick`](crate::Breakers::tick).
@@ -62,8 +62,8 @@ pub enum Verdict {
 }
 
 impl Hang {
-    /// Returns the verdict for an attempt. Attempts that would lose no generated tokens leave
-    /// first.
+    /// Returns the verdict for an attempt. Attempts without generated tokens move to another engine
+    /// at once. The others stay until partly generated responses are abandoned too.
     #[must_use]
     pub fn verdict(self, attempt: &OpenAttempt) -> Verdict {
         let is_whole = attempt.work.form == ResponseForm::Whole;
@@ -89,14 +89,14 @@ pub(crate) struct Silence {
     prefill_time: Duration,
     /// The time for which the engine has been silent while a peer worked.
     pub(crate) alone: Duration,
-    /// The part of `alone` since a majority of the engines was last silent.
+    /// The part of `alone` that has passed since the last time that most engines were silent.
     pub(crate) in_minority: Duration,
     /// Whether most engines have been silent at some time during this silence.
     pub(crate) is_part_of_pause: bool,
     /// The result of the last probe.
     pub(crate) probe: Option<Probe>,
-    /// The blame of the waiting requests: [`Blame::Own`] if any of them has it, and `None` if no
-    /// request waits.
+    /// Whether the waiting requests attribute the silence to this engine: [`Blame::Own`] if any of
+    /// them does, and `None` if no request waits.
     pub(crate) waiting: Option<Blame>,
 }
 
@@ -186,8 +186,8 @@ fn prefill_time(attempt: &OpenAttempt, metrics: MetricsView) -> Duration {
     let cached = count(attempt.work.cached_tokens);
     let total = cached.saturating_add(uncached);
     if metrics == MetricsView::HidesWork {
-        // Assume that nothing is cached. The match may be wrong, and the metrics would not show the
-        // extra computation.
+        // Assume that nothing is cached. `cached_tokens` is only a prediction, and if it is wrong,
+        // the metrics would not show the extra computation.
         return TIME_PER_TOKEN * total + attention_time(total, total);
     }
     // The metrics show progress after each step, so allow for attention only in the last step,

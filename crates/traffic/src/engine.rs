@@ -24,8 +24,8 @@ pub struct EngineSums {
 }
 
 impl EngineSums {
-    /// Adds the request counts of `other`. Skips its tokens, because every node already counts all
-    /// of them.
+    /// Adds the request counts of `other`, such as another kvindex node's sums. Skips its tokens:
+    /// every node receives the engine's own token counters in full, so they would be counted twice.
     pub fn add_requests(&mut self, other: &Self) {
         self.requests += other.requests;
         self.errors += other.errors;

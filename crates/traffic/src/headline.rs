@@ -7,10 +7,10 @@ use crate::steps::STEP_MS;
 /// Stands for a value that was not measured.
 pub const NOT_MEASURED: &str = "-";
 
-/// The plot of errors reaches at least this share, so that one error in thousands does not look
-/// like an outage.
+/// Minimum top of the error plot's scale, so that one error in thousands does not look like an
+/// outage.
 pub const MIN_ERROR_SCALE: f64 = 0.05;
-/// The plot of waiting requests reaches at least this count.
+/// Minimum top of the scale in the plot of waiting requests.
 pub const MIN_WAITING_SCALE: f64 = 4.0;
 
 /// One figure at the top of a screen.
@@ -22,7 +22,8 @@ pub struct Headline {
     pub value: String,
     /// The basis of the value, or why there is none.
     pub note: String,
-    /// The height of each step from 0 to 1, oldest first; `None` where nothing was measured.
+    /// The plot's height for each 10 s time step, from 0 to 1, oldest first; `None` where nothing
+    /// was measured.
     pub plot: Vec<Option<f64>>,
     /// The value at the top of the plot, such as `100 %`; empty if the plot has no data.
     pub scale: String,
@@ -210,7 +211,7 @@ fn waiting(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline
     }
 }
 
-/// Returns a share of 0 to 1 as a percentage. Only 0 is `0 %`.
+/// Formats a share of 0 to 1 as a percentage. A nonzero share is never rounded to `0 %`.
 #[must_use]
 pub fn share_text(share: Option<f64>) -> String {
     let Some(percent) = share.map(|share| share * 100.0) else {

@@ -195,8 +195,8 @@ impl TrafficLog {
     /// Adds another node's log of the same model.
     ///
     /// Each request and each query reaches one node, so these are summed. Engine tokens are not,
-    /// because every node receives all scrapes. Only one node holds the queue, so the number of
-    /// waiting requests is the maximum over the nodes.
+    /// because every node receives all engines' metrics. Only one node holds the scheduler's queue,
+    /// so the number of waiting requests is the maximum over the nodes.
     pub fn add_node(&mut self, other: &Self, window: Window) {
         for (step, theirs) in other.steps.within(window) {
             let ours = self.steps.at(step);
@@ -237,8 +237,9 @@ impl TrafficLog {
             with_usage += counts.requests.with_usage;
             served += counts.requests.served();
         }
-        // Require usage from at least half of the served requests. Streams include it only on
-        // request, and the few other responses are not representative.
+        // Use the responses' hit rate only if at least half of the served requests reported their
+        // token usage. Streamed responses report it only if the client asks, and the few other
+        // responses are not representative.
         let by_responses = if measured.prompt > 0 && 2 * with_usage >= served {
             HitRateOrigin::Responses
         } else {

@@ -1,16 +1,16 @@
-//! Chooses between the two sources of a hit rate, for `Traffic` and for `Hits`.
+//! Chooses between the two sources of a hit rate, for the `Traffic` and `Hits` RPCs.
 //!
 //! The engines' counters need no sampling and include every request, so they are preferred. But
 //! they may describe only some of the engines, or lack the last second. Then the requests that
 //! routers have reported give the better figure.
 
-/// Difference between the two hit rates that sampling does not explain.
+/// Largest difference between the two hit rates that is attributed to sampling.
 pub const MAX_DIFFERENCE: f64 = 0.03;
 /// The smallest share of tokens that rounds to 1 %.
 pub const MIN_SHOWN_SHARE: f64 = 0.005;
-/// Maximum share of the reported tokens that the engines' counters may lack and still be preferred
-/// to incomplete reports. Above it, the counters cover only a few engines, or only the first of a
-/// few requests.
+/// If some routers' reports lack a count of cached tokens, the engines' counters are preferred
+/// unless they miss more than this share of the reported tokens. Counters that miss more cover only
+/// a few engines, or only the first of a few requests.
 const MAX_UNREAD_SHARE: f64 = 0.5;
 
 /// A comparison of the engines' counters with the routers' reports for the same period.
@@ -22,7 +22,8 @@ pub struct SourceComparison {
     pub reported_tokens: f64,
     /// The share of the reported tokens whose responses did not include a count of cached tokens.
     pub unmeasured_share: f64,
-    /// How far the engines' hit rate lies outside of what the reports allow.
+    /// How far the engines' hit rate lies outside the range that the reports allow, given that
+    /// unmeasured tokens may or may not have been cached.
     pub difference: f64,
 }
 
@@ -34,8 +35,8 @@ impl SourceComparison {
         self.difference - MAX_DIFFERENCE - self.unread_share()
     }
 
-    /// Returns true if the engines' hit rate is to be shown: they have counted enough, or
-    /// contradict the reports.
+    /// Returns true if the hit rate from the engines' counters should be shown: the counters cover
+    /// enough of the reported tokens, or they contradict the reports.
     #[must_use]
     pub fn prefers_counters(self) -> bool {
         let max_unread = if self.unmeasured_share < MIN_SHOWN_SHARE {

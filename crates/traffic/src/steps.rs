@@ -6,8 +6,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Length of a step: short enough to see a change soon, and long enough for a median.
 pub const STEP_MS: u64 = 10_000;
-/// How long counts are kept. With one point for each step, a plot fits into a tile; Prometheus has
-/// the longer history.
+/// How long counts are kept. With one point for each step, a plot of this period fits into a
+/// dashboard tile; Prometheus has the longer history.
 pub const MAX_MINUTES: u32 = 10;
 
 const STEPS_PER_MINUTE: u64 = 60_000 / STEP_MS;

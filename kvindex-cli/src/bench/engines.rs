@@ -1,4 +1,5 @@
-//! Checks that round robin can serve the engines of a comparison, and reads their sizes.
+//! Checks that the engines given to `kvindex bench` can be used with round-robin routing, and reads
+//! their rank counts, cache sizes and context limits.
 
 use anyhow::Context;
 use kvindex_client::v1;

@@ -122,8 +122,8 @@ pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode>
     }
 }
 
-/// Returns the cluster's status if any node is down. Returns `None` if the token lacks permission
-/// to read the status.
+/// Returns the cluster's status if any node is down. Returns `None` otherwise, or if the status
+/// cannot be read, for example because the access token lacks permission.
 pub(crate) async fn outage(client: &kvindex_client::Client) -> Option<v1::ClusterStatusResponse> {
     client
         .probe_cluster(Digests::Skip)

@@ -1,5 +1,6 @@
-//! Predicts the effect of a change on each shard: how many voters remain, and whether enough of
-//! them respond. The node makes the actual decision.
+//! Predicts the effect of a membership or leadership change on each shard: how many Raft voters
+//! remain, and whether enough of them respond. This is only a preview; the server decides whether
+//! to accept the change.
 
 use anyhow::anyhow;
 use serde::Serialize;
@@ -39,7 +40,7 @@ pub(super) struct ShardPlan {
     voters: usize,
     /// Number of voters after the change.
     voters_after: usize,
-    /// Number of voters after the change that currently respond.
+    /// Number of currently responding nodes among those that will be voters after the change.
     answering_after: usize,
     /// Quorum size after the change.
     quorum_after: usize,
@@ -58,8 +59,9 @@ impl Plan {
     }
 
     fn removal(node: u64, view: &ClusterView) -> anyhow::Result<Self> {
-        // Accept an unlisted id, because the command may be a retry. Only the node can distinguish
-        // a removed id from one that never existed.
+        // Accept an id that the cluster does not list, because the command may be a retry of an
+        // earlier removal. Only the server can distinguish a removed id from one that never
+        // existed.
         let address = node_address(node, view).unwrap_or("not listed");
         let mut after = voters(view);
         after.remove(&node);
@@ -257,7 +259,7 @@ impl Plan {
     }
 }
 
-/// Returns the nodes that are to be voters, according to the cluster's directory.
+/// Returns the nodes that the cluster's node list designates as voters.
 fn voters(view: &ClusterView) -> BTreeSet<u64> {
     view.queried
         .nodes

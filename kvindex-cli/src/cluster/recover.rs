@@ -40,8 +40,8 @@ pub(super) fn run(args: &RecoverArgs, format: Output) -> anyhow::Result<ExitCode
     }
     let runtime = tokio::runtime::Runtime::new()?;
     let _context = runtime.enter();
-    // Enable logging, because some problems, such as a discarded torn write, are reported only
-    // there.
+    // Enable logging, because some problems, such as a discarded torn write, are reported only in
+    // log messages.
     let warnings = LogConfig {
         filter: "warn".into(),
         ..LogConfig::default()

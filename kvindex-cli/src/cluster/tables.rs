@@ -97,7 +97,8 @@ fn shards(response: &v1::ClusterStatusResponse) -> String {
     lines(&rows)
 }
 
-/// Returns the role of this node in the shard, and the reason if it is stopped.
+/// Returns the queried node's Raft role in the shard. If its replica of the shard is stopped,
+/// appends the reason.
 fn role(shard: &v1::ShardState) -> String {
     if shard.stopped.is_empty() {
         shard.role().to_string()

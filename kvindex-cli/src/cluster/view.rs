@@ -83,7 +83,7 @@ impl ClusterView {
         view
     }
 
-    /// Returns the node's entry in the cluster's directory.
+    /// Returns the node's entry in the cluster's node list.
     pub(super) fn node(&self, node: u64) -> Option<&v1::ClusterNode> {
         self.queried
             .nodes

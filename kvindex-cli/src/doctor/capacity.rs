@@ -8,7 +8,8 @@ use kvindex_server::preflight::Finding;
 const CHECK: &str = "index size";
 const MIB: u64 = 1 << 20;
 
-/// Fleet size at which `docs/sizing.md` recommends more than the default three shards.
+/// Number of event streams (one per engine rank) at which `docs/sizing.md` recommends more than the
+/// default three shards.
 const STREAMS_PER_THREE_SHARDS: u64 = 1000;
 const ENTRIES_PER_THREE_SHARDS: u64 = 100_000_000;
 
@@ -66,7 +67,8 @@ pub(super) fn check_shards(listed: &v1::ListWorkersResponse, shards: usize) -> O
     Some(Finding::warning("shards", what, next))
 }
 
-/// Returns the number of index entries that a worker needs when its device and host tiers are full.
+/// Returns the number of index entries (one per cached block and rank) that a worker needs when its
+/// GPU and host memory caches are full.
 fn entries_when_full(worker: &v1::Worker) -> Option<u64> {
     let served = worker.served.as_ref()?;
     let transfer = worker.transfer.as_ref();

@@ -29,7 +29,8 @@ const NODE_CHECK: &str = "node";
 const SERVING_CHECK: &str = "serving";
 /// Name of the check that a model's engines pull prefixes from each other.
 const PULLS_CHECK: &str = "pulls";
-/// Name of the check of a model whose routers use admission by memory.
+/// Name of the check for models whose routers hold conversations back until they fit into a KV
+/// cache (admission control).
 const ADMISSION_CHECK: &str = "admission";
 
 /// Check a node's configuration, machine, network and engines for problems.

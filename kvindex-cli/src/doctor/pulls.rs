@@ -1,4 +1,5 @@
-//! Reports for each model whether its engines pull prefixes from each other, and if not, why.
+//! Reports for each model whether its engines pull (copy) cached prefixes from each other, and if
+//! not, why.
 
 use kvindex_client::v1;
 use kvindex_server::preflight::Finding;
@@ -7,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::PULLS_CHECK;
 use super::workers::{first_difference, named};
 
-/// The flag that gives vLLM a host tier of 64 GiB, which its peers can read.
+/// The flag that gives vLLM a host tier (a KV cache in CPU memory) of 64 GiB, which other engines
+/// can read.
 const PEER_TIER_FLAG: &str = r#"--kv-transfer-config '{"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": 68719476736, "self_describing_kv_events": true, "secondary_tiers": [{"type": "p2p", "host": "ENGINE_IP", "port": 5710}]}}'"#;
 
 const LIKELY_CAUSES: &str = "give all engines the same hash seed (PYTHONHASHSEED); check that they reach each other's \
     p2p port, and that each tier's \"host\" is the peer_host in `kvindex workers --output json`; the engines' logs name the cause";
 
-/// An engine with a peer tier.
+/// An engine with a peer tier: a cache tier that other engines can pull from.
 #[derive(Debug, Clone, Copy)]
 struct PeerEngine<'a> {
     id: &'a str,
@@ -80,8 +82,8 @@ fn check_pulling_engines(subject: &str, engines: &str, pulls: v1::ModelPulls) ->
     }
 }
 
-/// Returns the findings about engines that the node cannot connect to their peers, one for each
-/// cause.
+/// Returns one finding for each reason why the node could not set up connections between engines
+/// and their peers.
 fn check_connections(problems: &[v1::PullProblem]) -> Vec<Finding> {
     let mut affected: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
     for problem in problems {
@@ -158,7 +160,9 @@ fn check_model(
     findings
 }
 
-/// Returns the finding for a group of engines whose pull key differs from that of `reference`.
+/// Returns the finding for a group of engines whose pull key differs from that of `reference`. The
+/// key identifies an engine's weights and KV format, so only engines with equal keys may pull from
+/// each other.
 fn difference(subject: &str, reference: PeerEngine<'_>, group: &[PeerEngine<'_>]) -> Finding {
     let cause = first_difference(reference.transfer, group[0].transfer);
     let cause = cause.unwrap_or_else(|| "their keys differ".to_owned());

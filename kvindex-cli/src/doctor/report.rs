@@ -12,14 +12,15 @@ use crate::wrap::wrapped;
 const MAX_WIDTH: usize = 100;
 /// Width of the label column: the longest label plus two spaces.
 const MARGIN: usize = 9;
-/// Maximum number of findings shown per check and remedy. A fleet may produce one for every stream.
+/// Maximum number of findings shown per check and remedy. A fleet may produce the same finding for
+/// every engine rank.
 const MAX_ALIKE: usize = 3;
 
 /// Which findings are shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Detail {
-    /// Show failures and warnings, whether engines can serve, and the state of pulls and admission
-    /// where they are enabled.
+    /// Show failures, warnings and whether engines can serve. Also show the state of prefix pulls
+    /// between engines and of admission control, if these are enabled.
     Problems,
     All,
 }

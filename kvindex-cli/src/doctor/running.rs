@@ -1,5 +1,5 @@
-//! Checks a running node: its cluster, its engines, the trust state and hashes of its streams,
-//! their hit rate, and its clock.
+//! Checks a running node: its cluster, its engines, the trust state and hashes of its streams (one
+//! KV event feed per engine rank), the cache hit rate, and the node's clock.
 
 use http::Response;
 use kvindex_client::v1::{self, TrustState};
@@ -21,16 +21,18 @@ use crate::{engine_flags, hidden_engines};
 /// but does not affect query results.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-/// Size limit of the response to a probe, which is a few lines.
+/// Size limit of the response from the node's `/readyz` or `/healthz`, which is only a few lines.
 const MAX_PROBE_BYTES: usize = 1 << 20;
 
 /// The `cause` of the `Hits` finding for conversations that do not fit in the engines' caches.
 const EVICTED_CAUSE: &str = "evicted";
 
-/// The `cause` of the `Hits` finding that duplicates a problem already reported for the workers.
+/// The `cause` of the `Hits` finding for blocks whose parent the index lacks. It is skipped,
+/// because the same problem is already reported for the workers.
 const UNPLACED_CAUSE: &str = "unplaced_blocks";
 
-/// Advice for a node that is not ready. The node's own reason names the remedy.
+/// Generic advice for a node that is not ready. The specific remedy is part of the reason that the
+/// node reports.
 const NOT_READY: &str =
     "`kvindex cluster status` shows the nodes; in Kubernetes, also look for Pending pods";
 
@@ -59,7 +61,8 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
     if let Some(listed) = &listed {
         let what = format!("{} responds", server.server);
         findings.push(Finding::ok(NODE_CHECK, what));
-        // A node that is not ready may not know the workers yet.
+        // A node that is not ready may not know the workers yet, so skip the serving check if it
+        // lists none.
         let is_unready = findings
             .iter()
             .any(|finding| finding.check == "cluster" && has_failed(finding));
@@ -270,7 +273,8 @@ async fn hits(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Findin
 /// share a finding.
 fn engines(workers: &[v1::Worker], findings: &mut Vec<Finding>) {
     let mut affected: BTreeMap<_, Vec<&str>> = BTreeMap::new();
-    // A terminating pod needs no action, and its engine may already have stopped answering.
+    // Skip terminating pods: they need no action, and their engines may already have stopped
+    // answering.
     for worker in workers.iter().filter(|worker| !worker.pod_terminating) {
         let problems = worker
             .problems
@@ -344,7 +348,7 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 Finding::ok("streams", format!("{subject} is live"))
             }
             TrustState::Live => Finding::warning("streams", what, "correct the engine's settings that the message names"),
-            // A connected stream proves that KV events are enabled.
+            // A connected stream proves that KV events are enabled, so do not advise enabling them.
             TrustState::Pending if serving::is_connected(stream) => {
                 Finding::warning("streams", what, "send a request to the engine; an idle engine publishes no events")
             }

@@ -19,8 +19,8 @@ const FIRST_CALL_TIME: Duration = Duration::from_secs(4);
 /// Interval between status requests while waiting for the node's first poll of an engine.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Window over which an engine's errors are counted. Even an ejected engine receives a request at
-/// least twice a minute.
+/// Window over which an engine's errors are counted. Even an engine that routers have ejected for
+/// failing receives a request at least twice a minute, so its errors still appear in the window.
 const RECENT_MINUTES: u32 = 3;
 /// Minimum number of errors for an engine to be reported. Fewer may be due to chance.
 const MIN_ERRORS: u64 = 3;
@@ -95,7 +95,8 @@ async fn ask(client: &Client, listed: &v1::ListWorkersResponse) -> Vec<Finding> 
         let statuses = match statuses(client).await {
             Ok(statuses) => statuses,
             Err(error) => {
-                // The worker list alone can prove that no engine serves, but not that one does.
+                // The worker list alone can prove that no engine can serve, but not that any engine
+                // can, so keep only the failed findings.
                 let mut proven = findings(workers, awaited, &Statuses::new());
                 proven.retain(has_failed);
                 let what = format!("the node does not report the state of its engines: {error}");
@@ -262,7 +263,8 @@ fn is_unreachable(worker: &v1::Worker, status: EngineStatus) -> bool {
         let streams = worker.streams.iter();
         streams.filter(|stream| stream.endpoint.is_some())
     };
-    // Ignore the streams here, because a frozen engine keeps its connections open.
+    // The engine answered earlier and no longer does. Ignore its event streams, because a frozen
+    // engine keeps their connections open.
     if status == EngineStatus::Unreachable && worker.served.is_some() {
         return true;
     }

@@ -1,5 +1,5 @@
-//! Checks that shared KV stores are named, and that the engines sharing a store have the same
-//! weights and KV format.
+//! Checks that each external KV cache store that engines share has a name (`--shared-store`), and
+//! that its engines have the same weights and KV format.
 
 use kvindex_client::v1;
 use kvindex_server::preflight::Finding;
@@ -69,8 +69,8 @@ mod tests {
     use super::*;
     use kvindex_server::preflight::CheckStatus;
 
-    /// Returns the findings about engines with a file tier, each given as its store's name and its
-    /// KV cache type.
+    /// Returns the findings about engines that offload KV blocks to files. Each item of `engines`
+    /// is (store name, KV cache type).
     fn findings(engines: &[(&str, &str)]) -> Vec<Finding> {
         let worker = |(number, (name, cache_type)): (usize, &(&str, &str))| v1::Worker {
             worker_id: format!("w{number}"),

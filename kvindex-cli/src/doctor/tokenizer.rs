@@ -10,7 +10,7 @@ use kvindex_traffic::{time_text, whole_percent};
 use std::time::Instant;
 
 const CHECK: &str = "tokenizer";
-/// Minimum mean prompt length for a model to be measured.
+/// A model's tokenization time is measured only if its mean prompt has at least this many tokens.
 const MIN_PROMPT_TOKENS: u32 = 2000;
 /// Length of the short text used to measure the call overhead, which is subtracted from the result.
 const SHORT_TOKENS: u32 = 8;

@@ -1,4 +1,5 @@
-//! Draws a worker's match as a bar across the prompt, with a letter and a colour for each tier.
+//! Draws a worker's match (its cached prefix) as a bar across the prompt, with a letter and a
+//! colour for each cache tier.
 
 use kvindex_client::v1;
 
@@ -19,8 +20,8 @@ pub(super) fn letter(tier: &str) -> (char, Colour) {
     }
 }
 
-/// Draws a match as a bar of `cells` characters, which represents the whole prompt. Each part shows
-/// the slowest tier that is needed to match up to there.
+/// Draws a match as a bar of `cells` characters, which represents the whole prompt. Each cell shows
+/// the slowest cache tier that the match needs to reach that position.
 pub(super) fn bar(
     matched: &v1::WorkerMatch,
     prompt_tokens: u64,

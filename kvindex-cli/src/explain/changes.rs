@@ -1,6 +1,6 @@
-//! Compares the fields of two requests, without a node or an engine. Requests are split into the
-//! same parts, in the same order, as for `kvindex hits`. A changed part is then narrowed down to
-//! the first text that differs.
+//! Compares the fields of two requests, without a node or an engine. Requests are split into parts
+//! (settings, tools, system prompt, messages) in the same way and order as for `kvindex hits`. A
+//! changed part is then narrowed down to the first text that differs.
 
 use anyhow::anyhow;
 use kvindex_core::EngineKind;
@@ -13,8 +13,9 @@ use super::json::{Json, field_path};
 use super::quote::{self, CONTEXT_CHARS, common_prefix};
 use crate::printable;
 
-/// Note printed for a changed billing line. Its cost depends on the engine, which this comparison
-/// does not contact.
+/// Note printed for a change in the billing line that Claude Code adds to the system prompt. The
+/// cost of that change depends on the engine. This offline comparison does not know the engine, so
+/// the note covers both vLLM and SGLang.
 const BILLING_NOTE: &str =
     "vLLM removes this line. SGLang keeps it, and computes all after it again.";
 /// Maximum number of characters printed for a tool name. The APIs allow 64.
@@ -113,7 +114,8 @@ impl FieldChange {
     fn new(change: &PartChange, old: Option<&Json>, new: Option<&Json>) -> Self {
         let mut edit = change.edit;
         let field_of = |part: Option<RequestPart>| part.map(|part| part.path.field());
-        // A different setting now occupies this position, so report it as added.
+        // The two requests have different settings at this position in their lists of parts, so
+        // report the current one as added, not changed.
         if edit == Edit::Changed && field_of(change.previous) != field_of(change.next) {
             edit = Edit::Added;
         }
@@ -236,7 +238,7 @@ fn without_marker(fields: &[(String, Json)]) -> Vec<&(String, Json)> {
         .collect::<Vec<_>>()
 }
 
-/// Compares two values without their cache markers.
+/// Compares two values, ignoring their prompt caching markers (`cache_control` fields).
 fn is_equal(old: &Json, new: &Json) -> bool {
     match (old, new) {
         (Json::List(old), Json::List(new)) => {

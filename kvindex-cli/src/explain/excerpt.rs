@@ -136,8 +136,8 @@ fn place_text(place: &Place) -> String {
     )
 }
 
-/// Finds the text of `tokens` by decoding three prefixes of the prompt. A slice from the middle
-/// could start inside a character, or lose a space.
+/// Finds the text of `tokens` by decoding three prefixes of the prompt. The range is not decoded on
+/// its own, because it could start inside a character, or lose a space.
 async fn decode(
     converter: &PromptConverter<'_>,
     prompt: &v1::Prompt,

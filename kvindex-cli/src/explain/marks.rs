@@ -21,7 +21,7 @@ use super::quote::{common_prefix, common_suffix};
 
 /// Request settings that chat templates render as text, in addition to the prompt fields.
 const PRINTED_SETTINGS: [&str; 2] = ["tools", "documents"];
-/// Additional free-text fields, besides those of prompts and messages.
+/// Names of free-text fields that `has_prompt` and `has_message_text` do not cover.
 const FURTHER_TEXT_FIELDS: [&str; 2] = ["description", "refusal"];
 /// Suffixes of the opening and closing marks.
 const BEGIN: char = 'b';
@@ -54,9 +54,10 @@ pub(super) struct Place {
 enum Scope {
     /// Mark free text and the arguments of tool calls.
     Messages,
-    /// Mark free text and names.
+    /// Mark free text and the `name` fields of tool definitions.
     Tools,
-    /// Mark only free text, because `tool_choice` refers to a tool by name.
+    /// Mark only free text. Names stay unmarked, because the request's `tool_choice` refers to a
+    /// tool by name.
     ToolsWithChoice,
     /// Mark all strings.
     Arguments,
@@ -143,9 +144,9 @@ impl MarkedRequest {
         Some(Self { json, marker })
     }
 
-    /// Returns where the `bytes` of `prompt` come from. `prompt` may end anywhere after them, and
-    /// `copy` is the rendered copy. Returns `None` if the marks have changed the prompt before the
-    /// end of `bytes`.
+    /// Returns the location in the request that produced the range `bytes` of `prompt`. `prompt`
+    /// may be truncated anywhere after that range, and `copy` is the rendered text of the marked
+    /// request. Returns `None` if the marks have changed the prompt before the end of `bytes`.
     pub(super) fn locate(&self, prompt: &str, copy: &str, bytes: &Range<usize>) -> Option<Place> {
         let spans = self.spans(prompt, copy, bytes.end)?;
         let is_text = |gap: Range<usize>| prompt.get(gap).is_some_and(|gap| !gap.trim().is_empty());
@@ -277,7 +278,8 @@ impl Marker {
     /// templates trim it.
     fn enclose(&mut self, text: &mut String, path: &str) {
         let mut kept = text.as_str();
-        // Skip the billing line, because vLLM would not remove it if a mark preceded it.
+        // Start the mark after Claude Code's billing line. vLLM removes that line from the prompt,
+        // but would keep it if a mark preceded it.
         if kept.starts_with(BILLING_LINE) {
             kept = kept.split_once('\n').map_or("", |(_, rest)| rest);
         }

@@ -1,4 +1,5 @@
-//! `kvindex explain`: shows where each worker's match ends, and why.
+//! `kvindex explain`: shows where each worker's match (the prefix of the prompt that it has cached)
+//! ends, and why.
 
 mod bar;
 mod changes;
@@ -89,7 +90,9 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
         let converter = args.prompt.converter(&client, &args.server);
         let QueryPrompt { prompt, estimate } = converter.message_with_warning(input).await?;
         let response = explain(args, &client, prompt.clone()).await?;
-        // A hash that resolved to a hot prefix was expanded to all of the prefix's blocks.
+        // If the user gave a single hash that names a frequently queried prefix, the converter has
+        // expanded it to all of that prefix's blocks. If it was not expanded and no worker knows
+        // its block, report the hash as unresolved.
         if let Some(hash) = single_hash
             && prompt.sequence_hashes == [hash]
             && is_first_block_unknown(&response)
@@ -110,8 +113,8 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
             },
             missing_block: block.as_ref(),
         })?,
-        // Still print the workers for an unknown adapter: their reasons show whether the prompt is
-        // cached under another one.
+        // Print nothing if the query cannot match, unless the cause is an unknown LoRA adapter. In
+        // that case, the workers' reasons show whether the prompt is cached under another adapter.
         Output::Table
             if response
                 .no_match
@@ -128,8 +131,9 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
     failure::check_no_match(response.no_match)
 }
 
-/// Returns true if no worker holds the prompt's first block and none is known to have lost it. A
-/// hash from the middle of a prompt gives the same result, so "never stored" could be wrong.
+/// Returns true if no worker holds the prompt's first block and none is known to have lost it. This
+/// also happens if the user queries only the hash of a block from the middle of a cached prompt, so
+/// reporting "never stored" could be wrong.
 fn is_first_block_unknown(response: &v1::ExplainResponse) -> bool {
     use v1::EndReason::{BeforeJournal, LostInGap, NeverStored, NoEvents};
     let is_unknown = |worker: &v1::WorkerExplanation| {
@@ -143,8 +147,8 @@ fn is_first_block_unknown(response: &v1::ExplainResponse) -> bool {
     can_match && response.workers.iter().all(is_unknown)
 }
 
-/// Returns the worker with the longest match. Ties go to the most recent removal, which is the most
-/// informative.
+/// Returns the worker with the longest match. A tie goes to the worker whose missing block was
+/// removed most recently, because its explanation is the most informative.
 fn best_worker(response: &v1::ExplainResponse) -> Option<&v1::WorkerExplanation> {
     response.workers.iter().max_by_key(|worker| {
         let matched = worker.matched.as_ref();

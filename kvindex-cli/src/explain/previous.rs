@@ -30,13 +30,14 @@ struct Comparison {
 struct PromptComparison {
     previous_tokens: usize,
     tokens: usize,
-    /// Length of the common prefix, which is also the position of the first difference. 0 if the
-    /// requests use different caches.
+    /// Length of the common prefix, which is also the position of the first difference. 0 if
+    /// `has_other_cache` is set.
     common_tokens: usize,
     /// Number of tokens from the first difference to the end of the shorter prompt. An unchanged
     /// request would have found them cached.
     lost_tokens: usize,
-    /// Whether the model, the adapter or the cache salt differs.
+    /// Whether the model, the LoRA adapter or the cache salt differs, so that the requests cannot
+    /// share cached blocks.
     has_other_cache: bool,
     /// The first differing token of the current request.
     difference: Option<Excerpt>,

@@ -1,5 +1,5 @@
-//! `explain --prompts`: sums up, over many prompts, what the best worker has cached and why the
-//! rest is missing.
+//! `explain --prompts`: sums up, over many prompts, how much the worker with the longest cached
+//! prefix holds of each, and why the rest is missing.
 
 use kvindex_client::v1;
 use kvindex_core::hash::{HashScheme, ItemForm};
@@ -15,20 +15,22 @@ use crate::tables::{cell, lines, percentage, table};
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Summary {
     pub(super) prompts: u64,
-    /// Prompts that cannot match.
+    /// Number of prompts that cannot match any worker, for example because they are shorter than
+    /// one block.
     pub(super) no_match: u64,
     tokens: u64,
     cached_tokens: u64,
     /// Missing tokens, grouped by the reason for each prompt's first missing block. All later
     /// blocks are attributed to the same reason.
     missing_tokens: BTreeMap<MissingReason, u64>,
-    /// Tokens in prefix blocks shared with an earlier prompt. A prompt that was already sent
-    /// matches its own cached blocks, so only this count shows how much it could reuse.
+    /// Tokens in prefix blocks shared with an earlier prompt in the file. `cached_tokens` cannot
+    /// show this reuse between prompts, because a prompt that was already sent to an engine matches
+    /// its own cached blocks.
     repeated_tokens: u64,
     #[serde(skip)]
     seen_blocks: HashSet<SequenceHash>,
-    /// Maps each position at which prompts diverge from all earlier prompts to their total tokens
-    /// after that position, and their line numbers.
+    /// Groups prompts by the token position at which they diverge from all earlier prompts. Each
+    /// value is (total tokens after that position, line numbers of the prompts).
     #[serde(skip)]
     new_from: BTreeMap<u64, (u64, Vec<u64>)>,
 }

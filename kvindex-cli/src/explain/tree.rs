@@ -52,7 +52,8 @@ fn branches(workers: &[v1::WorkerExplanation]) -> Vec<Branch<'_>> {
     let mut branches: Vec<Branch<'_>> = Vec::new();
     for worker in sorted {
         let depth = match_length(worker);
-        // Workers are sorted by depth, so only the last branches can have the same depth.
+        // Workers are sorted by match length (`depth`), so only the last branches can have the same
+        // length as this worker.
         let same = branches
             .iter_mut()
             .rev()
@@ -200,7 +201,8 @@ impl Tree<'_> {
         }
     }
 
-    /// Adds the names of the workers, where their branch leaves the trunk, and their trust state.
+    /// Adds the line at which a branch leaves the trunk, with the names of its workers and their
+    /// trust state. A long list of names wraps onto further lines.
     fn names(&self, branch: &Branch<'_>, matched: &v1::WorkerMatch, lines: &mut Vec<String>) {
         let named = branch
             .iter()

@@ -86,7 +86,7 @@ impl Announcer {
     pub(super) async fn run(mut self, client: Client, fleet: Arc<Fleet>, stdout: NonBlocking) {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            // The router already logs an unresponsive node.
+            // Ignore the error, because the router already logs when the node does not respond.
             let Ok(listed) = client.list_workers(v1::ListWorkersRequest::default()).await else {
                 continue;
             };
@@ -139,7 +139,8 @@ impl Announcer {
     }
 
     /// Returns a line listing the engines that have never been ready, if that set changed since the
-    /// last poll. This keeps a mistyped address on the last line once all other engines are ready.
+    /// last poll. Once all other engines are ready, the last line of the output thus shows any
+    /// mistyped address.
     fn waiting_line(&mut self, listed: &v1::ListWorkersResponse) -> Option<String> {
         let unregistered = listed.awaited_workers.iter();
         let unregistered = unregistered.map(|worker| worker.worker_id.as_str());
@@ -177,8 +178,9 @@ impl Announcer {
             self.explained.insert((setup.engine, flag));
             lines.push(format!("  {}\n    {}", label(flag, kind), flag.gain()));
         }
-        // Also list the flags that the engine does not report. It must restart anyway, and this
-        // avoids a second restart for a forgotten flag.
+        // Also list the flags whose state the engine never reports, because they may be missing
+        // too. The engine must restart anyway, and this avoids a second restart for a forgotten
+        // flag.
         for flag in EngineFlag::ALL {
             if flag.is_never_reported(kind) {
                 let label = label(flag, kind);
@@ -204,7 +206,7 @@ fn label(flag: EngineFlag, kind: EngineKind) -> String {
 
 /// Prints a line of text. The router keeps running even if its output is closed or full.
 pub(super) fn print(mut stdout: NonBlocking, text: &str) {
-    // Writing to the queue cannot fail.
+    // Ignore the result: `stdout` only queues the line, which cannot fail.
     let _ = stdout.write_all(format!("{text}\n").as_bytes());
 }
 

@@ -1,7 +1,8 @@
 //! An in-process transport that carries the router's calls to its embedded node without a socket.
 //!
-//! The calls are the same encoded messages, and pass the same guard and handlers as those of other
-//! clients. They run in the caller's task, which saves a quarter of a short request's CPU time.
+//! The calls use the same encoded messages, and pass through the same access checks and handlers as
+//! those of other clients. They run in the caller's task, which saves a quarter of the CPU time for
+//! routing a short request.
 
 use futures_util::FutureExt;
 use kvindex_client::http::{Request, Version};
@@ -20,7 +21,8 @@ use crate::connect;
 /// Placeholder URL, used only to identify the node in logs and errors.
 const NODE_URL: &str = "http://127.0.0.1";
 
-/// The node sees the router as a client on its own machine.
+/// The connection details attached to each call, so that the node treats the router as a client on
+/// its own machine.
 const CONNECTION: ConnectionInfo = ConnectionInfo {
     client: std::net::IpAddr::V4(Ipv4Addr::LOCALHOST),
     is_loopback: true,

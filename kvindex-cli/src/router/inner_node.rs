@@ -54,8 +54,8 @@ impl InnerNodeArgs {
         self.engines.iter().chain(&self.worker_urls)
     }
 
-    /// Rejects `--config` and makes the node ignore the environment. Either could point it at a
-    /// real node's data directory and engines.
+    /// Rejects `--config` and makes the embedded node ignore environment variables. Either could
+    /// make this temporary node use a production node's data directory and engines.
     pub(super) fn make_temporary(&mut self) -> anyhow::Result<()> {
         if self.config.is_some() {
             return Err(failure::usage(
@@ -104,8 +104,8 @@ impl InnerNodeArgs {
             }
             flags.add_engine(self.transfer.worker_at(engine_address::for_worker(engine)));
         }
-        // Subtract the router's budget, because the index's default cap is derived from the
-        // available memory.
+        // Subtract the router's memory budget from the memory available to the node, because the
+        // index's default size limit is derived from that value.
         let mut memory = MemoryLimit::for_current_process();
         memory.bytes = memory.bytes.saturating_sub(gateway.memory_budget as u64);
         ConfigSource {
@@ -142,8 +142,8 @@ impl InnerNode {
         check_credentials(&config, gateway)?;
         share_descriptors(&mut config, gateway.memory_budget);
         if has_default_connections {
-            // The default limit is sized for a node that serves many routers, so lower it without a
-            // warning.
+            // The default connection limit is sized for a node that serves many routers, so lower
+            // it to fit the remaining file descriptors, without a warning.
             let connections = DescriptorBudget::from_config(&config).public_connections;
             config.net.max_connections = connections;
             source.flags.set(CONNECTIONS_KEY, connections.to_string());
@@ -264,7 +264,8 @@ fn share_descriptors(config: &mut Config, memory_budget_bytes: usize) {
 /// prints this address.
 fn point_at(gateway: &mut GatewayArgs, config: &Config, mut address: SocketAddr) {
     if address.ip().is_unspecified() {
-        // A node on `[::]` accepts IPv4 too.
+        // Use the IPv4 loopback address for any wildcard, because a node on `[::]` accepts IPv4
+        // too.
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     let scheme = if config.tls.public.is_some() {

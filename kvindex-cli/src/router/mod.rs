@@ -31,9 +31,9 @@ use crate::{connect, failure, units};
 pub(crate) use embedded::EmbeddedRouter;
 use serving::RouterServeArgs;
 
-/// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is
-/// current. Readiness does not show the lag: a node stays ready while it is cut off from its
-/// cluster.
+/// Maximum time by which a node's copy of the index may lag behind its cluster. The gateway (router
+/// or picker) uses a node with more lag only if no other node is up to date. A readiness check is
+/// not enough, because a node stays ready while it is cut off from its cluster.
 const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
 
 /// Flags that picker and router share.
@@ -130,7 +130,8 @@ pub(crate) struct GatewayArgs {
     server: ServerArgs,
 }
 
-/// The priority of `--sheddable`: the highest one that is sheddable.
+/// The priority that `--sheddable` assigns: the highest one at which a request is refused instead
+/// of waiting long.
 const SHEDDABLE_PRIORITY: i32 = -1;
 
 /// A value of `--objective`.

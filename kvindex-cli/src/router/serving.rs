@@ -32,7 +32,8 @@ const QUIET_NODE: &str = "openraft=error,kube_runtime=error,kube_client=off,kvin
 
 #[derive(Debug, Args)]
 pub(super) struct RouterServeArgs {
-    // Must precede `gateway`, which removes --server from the parsed arguments.
+    // Must precede the `gateway` field, because parsing that field removes `--server` from clap's
+    // matches.
     #[command(flatten)]
     server_source: ServerSource,
     #[command(flatten)]
@@ -93,7 +94,8 @@ pub(super) struct RouterServeArgs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ServerSource {
     Flag,
-    /// The value comes from `KVINDEX_SERVER`, which may be set for other commands.
+    /// The value comes from `KVINDEX_SERVER`. The variable may be meant for other commands, so
+    /// unlike the flag it is not an error together with an embedded node.
     Environment,
     Default,
 }
@@ -260,7 +262,7 @@ pub(super) fn run(
     let url_of_commands = args.gateway.server.url();
     let address = ports.clients.local_addr()?;
     let (node, node_runtime) = InnerNode::start(&args.node, &mut args.gateway, &log, address)?;
-    // Read the key again, because the node's configuration may have set the key file.
+    // Read the engines' API key again, because the node's configuration may have set the key file.
     options.gateway.probe_key = args.gateway.probe_key()?;
     let served = runtime.block_on(async {
         let client = node.connect(&args.gateway)?;
@@ -315,9 +317,9 @@ async fn ending<T>(half: impl Future<Output = T>, other_half: &Notify) -> T {
     result
 }
 
-/// Waits for both halves. The node outlasts the router, whose open responses still need it. If the
-/// node fails, the router finishes its open responses, and the process exits with the node's error,
-/// so that its supervisor restarts it.
+/// Waits for the router and the embedded node to stop. The node stops last, because the router's
+/// open responses still need it. If the node fails, the router finishes its open responses, and the
+/// process exits with the node's error, so that its supervisor restarts it.
 async fn both(
     router: impl Future<Output = anyhow::Result<()>>,
     node: impl Future<Output = anyhow::Result<()>>,

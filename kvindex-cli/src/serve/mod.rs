@@ -55,8 +55,8 @@ impl ConfigSource {
 
 /// Builds the tokio runtime for a node.
 pub(crate) fn runtime(config: &Config) -> anyhow::Result<Runtime> {
-    // Use one thread per concurrent query. An extra thread would take over all sockets, and then
-    // wait for a core while queries run.
+    // Use exactly as many threads as queries may run at once. An extra thread would end up polling
+    // all sockets, and delay their I/O while it waits for a CPU core that the queries occupy.
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.access.running_queries)
         .enable_all()

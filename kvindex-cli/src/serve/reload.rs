@@ -37,10 +37,11 @@ impl<'a> Reload<'a> {
         loop {
             tokio::select! {
                 Some(()) = hang_up.recv() => seen = read().or(seen),
-                // Wait until the file is stable. A partly written file may be valid, and would
-                // unregister the missing workers.
+                // Wait until the file stops changing. A partly written file may be valid, and
+                // loading it would unregister the workers that are not written yet.
                 now = watcher.changed_and_stable() => {
-                    // The file is being replaced, or was loaded already on SIGHUP.
+                    // Skip the reload if the file is missing because it is being replaced, or if
+                    // this content was already loaded on SIGHUP.
                     if now.is_none() || now == seen {
                         continue;
                     }

@@ -1,5 +1,5 @@
-//! Builds the screen's content from two samples of the node: counts from the later sample, and
-//! rates from the difference between them.
+//! Builds the content of `kvindex top`'s screen from two samples (polls of the node's state):
+//! counts from the later sample, and rates from the difference between them.
 
 use kvindex_client::v1::{self, TrustState};
 use serde::{Serialize, Serializer};
@@ -19,10 +19,11 @@ pub(super) struct Dashboard {
     pub(super) workers: Vec<WorkerRow>,
     pub(super) shards: Vec<ShardRow>,
     pub(super) hot: Vec<HotRow>,
-    /// The engines that are being scheduled, longest backlog first.
+    /// The engines known to the scheduler, longest prefill backlog first.
     pub(super) schedule: Vec<ScheduleRow>,
     pub(super) queues: QueueTotals,
-    /// Pull statistics, or `None` if no engine has a peer tier.
+    /// Statistics of pulls (an engine fetching a cached prefix from a peer), or `None` if no engine
+    /// has the peer-to-peer tier that pulls need.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) pulls: Option<PullTotals>,
     /// Data that is missing, and why.
@@ -62,7 +63,8 @@ pub(super) struct WorkerRow {
     pub(super) tenant: String,
     pub(super) engine: String,
     pub(super) events_from: String,
-    /// Whether the engine lacks KV events, and therefore has no trust state.
+    /// Whether the engine publishes no KV events, and therefore has no trust state (how reliably
+    /// the index reflects its cache).
     pub(super) without_events: bool,
     #[serde(serialize_with = "serialize_trust")]
     pub(super) trust: TrustState,
@@ -278,9 +280,9 @@ fn node_line(
             .filter(|shard| shard.leader == cluster.node_id)
             .count();
     }
-    // Use the larger of two query rates. The node's own rate covers the last minute, but omits
-    // tenants that never had a block in the index. The call rate includes those tenants, but counts
-    // a batch as one query.
+    // Use the larger of two query rates. The rate reported with the hot prefixes covers the last
+    // minute, but omits tenants that never had a block in the index. The call rate from the metrics
+    // includes those tenants, but counts a batch of queries as one.
     line.queries_per_s = now.hot.as_ref().map(|hot| hot.queries_per_s);
     let Ok(page) = &now.page else { return line };
     line.version = page.version.clone();
@@ -328,7 +330,8 @@ fn hot_rows(now: &Sample) -> Vec<HotRow> {
         .collect()
 }
 
-/// Generation and next sequence number, by worker ID and rank.
+/// Maps (worker ID, rank) to the stream's generation, which changes when the engine restarts, and
+/// the sequence number of its next event batch.
 type StreamPositions<'a> = BTreeMap<(&'a str, u32), (u64, u64)>;
 
 fn applied(sample: &Sample) -> StreamPositions<'_> {

@@ -44,7 +44,8 @@ pub(super) fn handle_key(key: KeyEvent, view: &mut View) -> KeyOutcome {
         return KeyOutcome::Continue;
     }
     match key.code {
-        // Closes only the help.
+        // While the help is open, these keys only close it, instead of quitting or clearing the
+        // filter.
         KeyCode::Char('q') | KeyCode::Esc if view.help => view.help = false,
         KeyCode::Char('q') => return KeyOutcome::Quit,
         KeyCode::Esc => view.filter.clear(),

@@ -152,8 +152,8 @@ async fn join_pending<T>(
     }
 }
 
-/// Starts a thread that reads keys and resizes, because reading blocks. It ends when the receiver
-/// is dropped.
+/// Starts a thread that reads key and resize events, because reading them is a blocking call. The
+/// thread ends when the receiver is dropped.
 fn spawn_input_thread() -> mpsc::Receiver<Event> {
     let (send, receive) = mpsc::channel(KEY_QUEUE_LEN);
     std::thread::spawn(move || {

@@ -3,7 +3,7 @@
 use kvindex_net::metric_samples;
 use std::collections::BTreeMap;
 
-/// Methods that answer queries. Queries on streams are not counted as calls.
+/// API methods that answer queries. Queries sent over a streaming RPC are not counted as calls.
 const METHODS: [&str; 3] = ["match", "match_batch", "schedule"];
 
 /// The values from one metrics scrape.

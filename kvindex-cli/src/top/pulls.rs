@@ -1,4 +1,5 @@
-//! Aggregates pull statistics across all models, and formats them for the screen.
+//! Aggregates pull statistics across all models, and formats them for the screen. In a *pull*, an
+//! engine fetches a cached prefix from another engine (the *source*) instead of computing it.
 
 use kvindex_client::v1;
 use kvindex_traffic::time_text;
@@ -23,7 +24,8 @@ pub(super) struct PullTotals {
 }
 
 impl PullTotals {
-    /// Sums the pulls of all models. Returns `None` if no model has engines with a peer tier.
+    /// Sums the pulls of all models. Returns `None` if no model has engines with the peer-to-peer
+    /// cache tier that pulls need.
     pub(super) fn from_models(models: &[v1::ModelSchedule]) -> Option<Self> {
         let all: Vec<_> = models
             .iter()
@@ -50,7 +52,8 @@ impl PullTotals {
                 totals.in_cooldown.push(engine.worker_id.clone());
             }
         }
-        // A worker's ranks are adjacent, so `dedup` needs no sort.
+        // A worker is listed once per data-parallel rank. These entries are adjacent, so `dedup`
+        // needs no sort.
         totals.in_cooldown.dedup();
         Some(totals)
     }

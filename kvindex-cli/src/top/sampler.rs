@@ -14,7 +14,8 @@ use crate::{connect, failure};
 /// Time limit for a metrics scrape. After a timeout, the sample has no metrics.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Size limit of a metrics scrape, which takes a few hundred bytes per stream.
+/// Size limit of a metrics scrape, which takes a few hundred bytes for each engine's KV event
+/// stream.
 const MAX_PAGE_BYTES: usize = 64 << 20;
 
 /// Number of hot prefixes to request. The screen shows fewer.

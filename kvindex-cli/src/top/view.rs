@@ -51,7 +51,8 @@ impl Column {
     }
 }
 
-/// Returns a rank by trust state; 0 is fully trusted.
+/// Returns a sort key for the row's trust state: how reliable the index's view of that cache is. 0
+/// is fully trusted.
 fn trust_rank(row: &WorkerRow) -> u8 {
     match row.trust {
         TrustState::Live if row.reason.is_empty() => 0,

@@ -137,7 +137,8 @@ fn registration(worker: &v1::Worker) -> v1::RegisterRequest {
     let streams = worker.streams.into_iter().filter_map(|stream| {
         Some(v1::StreamSource {
             dp_rank: stream.dp_rank,
-            // Skip pushed streams, which have no endpoint and are not part of the registration.
+            // Skip streams whose events are pushed with the `Publish` call. They have no endpoint,
+            // and are not part of the registration.
             endpoint: stream.endpoint?,
             replay_endpoint: stream.replay_endpoint.unwrap_or_default(),
             topic: stream.topic,
@@ -172,7 +173,8 @@ fn registration(worker: &v1::Worker) -> v1::RegisterRequest {
         weights: weights.unwrap_or_default(),
         shared_store: transfer.shared_store,
         by_tenant: worker.by_tenant,
-        // `streams` replaces these.
+        // The endpoint, topic and rank count fields stay unset, because `streams` already describes
+        // each rank.
         endpoint: String::new(),
         replay_endpoint: String::new(),
         topic: String::new(),
@@ -187,8 +189,9 @@ fn registration(worker: &v1::Worker) -> v1::RegisterRequest {
 /// engine restart.
 fn leave_to_engine(request: &mut v1::RegisterRequest, engine_fields: &[String]) {
     let is_from_engine = |field: EngineField| engine_fields.contains(&field.to_string());
-    // A node queries the engine only if the model or the id is empty. If the model was set
-    // explicitly, the id must have been the default, so clear the id instead.
+    // A node asks the engine for its settings only if the request's model or worker id is empty, so
+    // clear one of them. If the engine reported fields but not the model, the id must have been the
+    // default, and can be cleared.
     if is_from_engine(EngineField::Model) {
         request.model.clear();
     } else if engine_fields.is_empty() {

@@ -110,7 +110,8 @@ impl Breaker {
                 self.pause = (self.pause * 2).min(MAX_PAUSE);
                 self.open(now);
             }
-            // The breaker is below its thresholds, or the call began before it opened.
+            // No state change: either the breaker is closed and below its failure thresholds, or it
+            // is already open and this call began earlier.
             BreakerState::Closed | BreakerState::Open { .. } => return false,
         }
         true

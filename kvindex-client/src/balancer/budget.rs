@@ -3,7 +3,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Cost of an extra call. An ordinary call adds a fraction of it.
+/// Cost of an extra call (a retry or a hedged call), in budget units. Each ordinary call adds a
+/// fraction of this to the budget.
 const CALL_COST: u64 = 1_000;
 
 /// The budget's capacity and initial balance, in extra calls. It starts full, so that a client with

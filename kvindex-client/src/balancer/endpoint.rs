@@ -21,8 +21,8 @@ pub(crate) type CallChannel = InterceptedService<NodeChannel, CallHeaders>;
 /// Unanswered probes in a row that exclude an endpoint. A single one may be lost on a busy machine.
 const MAX_FAILED_PROBES: u32 = 2;
 
-/// Successful probes in a row that close the breaker when no trial call was made: a client with
-/// only admin calls may never make one.
+/// Number of consecutive successful readiness probes that close the circuit breaker. Normally a
+/// trial call closes it, but a client with only admin calls may never make one.
 const PROBES_TO_RECOVER: u32 = 4;
 
 /// How long an endpoint with stale answers is excluded.
@@ -64,7 +64,7 @@ pub(crate) enum Timing {
 pub(crate) struct Endpoint {
     /// The address as configured.
     pub(crate) server: String,
-    /// The resolved address, if each address is an endpoint.
+    /// The resolved IP address. Set only if each address of the host name is a separate endpoint.
     pub(crate) address: Option<SocketAddr>,
     pub(crate) channel: NodeChannel,
     bearer: Bearer,
@@ -200,7 +200,9 @@ impl Endpoint {
                     // Latencies from before the failure are outdated.
                     state.mean.reset();
                 }
-                // An overloaded node refuses calls quickly. It must not look like the fastest one.
+                // Record at least `verdict.penalty` (the call's timeout) as an overloaded node's
+                // latency. Such a node refuses calls quickly, and would otherwise look like the
+                // fastest one.
                 let penalty = if verdict.outcome == CallOutcome::Overloaded {
                     verdict.penalty
                 } else {
@@ -299,8 +301,8 @@ impl EndpointInner {
         match (&self.not_ready, self.behind_until) {
             _ if self.breaker.remaining_pause(now).is_some() => EndpointHealth::Open,
             (Some(_), _) => EndpointHealth::NotReady,
-            // `HalfOpen` takes precedence over `Behind`, because staleness from before the failure
-            // is outdated.
+            // `HalfOpen` takes precedence over `Behind`, because stale answers from before the
+            // breaker opened say nothing about the node now.
             _ if !self.breaker.is_closed() => EndpointHealth::HalfOpen,
             (None, Some(until)) if now < until => EndpointHealth::Behind,
             (None, _) => EndpointHealth::Good,

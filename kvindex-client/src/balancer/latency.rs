@@ -1,4 +1,5 @@
-//! Recent response times: to choose between two endpoints, and to decide when to hedge.
+//! Recent response times: to choose between two endpoints, and to decide when to hedge (send a slow
+//! call to a second endpoint too).
 
 use std::time::Duration;
 
@@ -53,7 +54,8 @@ impl PeakEwma {
     pub(crate) fn expected(&self, now: Instant) -> f64 {
         match self.last {
             None => INITIAL_LATENCY.as_secs_f64(),
-            // Decays to zero, below the latency of any other endpoint.
+            // The estimate decays towards zero, so it eventually falls below that of any endpoint
+            // in use.
             Some((mean, at)) => mean * decay(at, now),
         }
     }

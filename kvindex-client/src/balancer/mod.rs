@@ -1,4 +1,5 @@
-//! The endpoints of a client: selection, and budgets for extra calls.
+//! Chooses the endpoint (node) for each call of a client, and holds the budgets for retries and
+//! hedged calls.
 
 mod breaker;
 mod budget;
@@ -28,7 +29,9 @@ use crate::stats::ClientStats;
 /// Retries per hundred calls, as in gRPC and Finagle clients.
 const RETRY_PERCENT: u64 = 10;
 
-/// Hedged calls per hundred calls. With a delay of the 95th percentile, five are expected.
+/// Hedged calls allowed per hundred calls. A call is hedged (also sent to a second node) once it
+/// takes longer than the 95th percentile of recent response times, so five per hundred are
+/// expected.
 const HEDGE_PERCENT: u64 = 5;
 
 /// Minimum delay of a hedged call. Below it, latency differences are noise.
@@ -114,8 +117,9 @@ impl Balancer {
         self.endpoints.store(Arc::new(endpoints));
     }
 
-    /// Returns the endpoint for a routing call. Prefers an endpoint that is due for a trial: if the
-    /// trial fails, the call is retried at another one.
+    /// Returns the endpoint for a routing call. Prefers an endpoint whose circuit breaker is
+    /// half-open, so that the call tests its recovery. If that fails, the call is retried at
+    /// another endpoint.
     pub(crate) fn first(&self) -> Option<Arc<Endpoint>> {
         let now = Instant::now();
         let due = self
@@ -129,8 +133,8 @@ impl Balancer {
 
     /// Returns an endpoint of the best available health, no worse than `worst` and not in `tried`.
     ///
-    /// Draws two endpoints and returns the one with the lower cost. If all clients chose the
-    /// overall best one, they would overload it together.
+    /// Draws two endpoints at random and returns the one that is expected to answer sooner. If all
+    /// clients chose the overall best one, they would overload it together.
     pub(crate) fn pick(
         &self,
         worst: EndpointHealth,
@@ -159,7 +163,7 @@ impl Balancer {
         }))
     }
 
-    /// Returns true if every endpoint is excluded, or has failed its probes.
+    /// Returns true if every endpoint is not ready, has an open breaker, or has failed its probes.
     pub(crate) fn are_all_down(&self) -> bool {
         let now = Instant::now();
         let is_down = |endpoint: &Arc<Endpoint>| {
@@ -213,7 +217,7 @@ impl Balancer {
         recent.p95().unwrap_or(unknown).max(MIN_HEDGE_DELAY)
     }
 
-    /// Returns the call statistics, leaving the report counters at 0.
+    /// Returns the call statistics, leaving `open_reservations` and `lost_reports` at 0.
     pub(crate) fn stats(&self) -> ClientStats {
         let counted = |count: &AtomicU64| count.load(Ordering::Relaxed);
         ClientStats {

@@ -1,5 +1,5 @@
-//! Sends readiness probes over the same connection as the calls: the result of another port or a
-//! proxy may differ.
+//! Sends readiness probes over the same connection as the calls, because a probe through another
+//! port or a proxy could give a different result.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ const READY: &str = "/readyz";
 /// Timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Probes until aborted. A single node is only probed while calls to it fail: there is no other
-/// node to choose, and one-off commands should not send extra requests.
+/// Probes until aborted. If the client has only one node, that node is probed only while calls to
+/// it fail: there is no other node to choose, and one-off commands should not send extra requests.
 pub(super) async fn run(balancer: Arc<Balancer>, interval: Duration) {
     loop {
         let endpoints = balancer.endpoints();
@@ -58,8 +58,8 @@ async fn request_readiness(endpoint: &Endpoint) -> Result<ProbeAnswer, StdError>
     let request = http::Request::get(READY).body(Body::empty())?;
     poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;
     let response = GrpcService::<Body>::call(&mut channel, request).await?;
-    // Another status may come from a proxy that does not forward this path. It does not exclude the
-    // node.
+    // Only status 503 excludes the node. Any other error status may come from a proxy that does not
+    // forward this path.
     let is_not_ready = response.status() == http::StatusCode::SERVICE_UNAVAILABLE;
     Ok(if is_not_ready {
         ProbeAnswer::NotReady

@@ -1,9 +1,9 @@
 //! Seeds of the index's hash tables.
 //!
-//! Engines choose the keys, so each table has an unpredictable seed. The seed also changes a
-//! table's size and order, and a failed test must be repeatable. So in a build with debug
-//! assertions, the environment variable `TEST_SEED` determines all seeds if it is set.
-//! `.cargo/config.toml` sets it for the tests. A release build never reads it.
+//! Engines choose the keys and could force collisions, so each table has an unpredictable seed. But
+//! the seed also changes a table's size and order, and a failed test must be repeatable. So in a
+//! build with debug assertions, the environment variable `TEST_SEED` determines all seeds if it is
+//! set. `.cargo/config.toml` sets it for the tests. A release build never reads it.
 
 /// Builds the hashers of maps and sets.
 #[cfg(not(debug_assertions))]
@@ -12,14 +12,14 @@ pub(crate) type MapState = foldhash::fast::RandomState;
 #[cfg(debug_assertions)]
 pub(crate) type MapState = repeatable::State<foldhash::fast::SeedableRandomState>;
 
-/// Builds the hashers of number tables.
+/// Builds the hashers of `NumberTable`, the index's compact hash table.
 #[cfg(all(not(kvindex_mutations), not(debug_assertions)))]
 pub(crate) type TableState = foldhash::quality::RandomState;
-/// Builds the hashers of number tables.
+/// Builds the hashers of `NumberTable`, the index's compact hash table.
 #[cfg(all(not(kvindex_mutations), debug_assertions))]
 pub(crate) type TableState = repeatable::State<foldhash::quality::SeedableRandomState>;
-/// Builds the hashers of number tables. The seed is fixed, because a simulation must be
-/// reproducible regardless of earlier runs on its thread.
+/// Builds the hashers of `NumberTable` in the simulation build. The seed is fixed, because a
+/// simulation must be reproducible regardless of earlier runs on its thread.
 #[cfg(kvindex_mutations)]
 pub(crate) type TableState = foldhash::quality::FixedState;
 
@@ -37,7 +37,7 @@ mod repeatable {
 
     thread_local! {
         /// Number of tables that this thread has created. Each test has its own thread, so other
-        /// tests do not count.
+        /// tests do not affect its seeds.
         static TABLES: Cell<u64> = const { Cell::new(0) };
     }
 

@@ -7,8 +7,8 @@
 //! without rehashing where possible: it adds a slot to each bucket, from four up to eight.
 //!
 //! The table consists of parts of about 4,000 numbers. Parts are split one at a time (linear
-//! hashing), so no operation moves more than two parts. Hashes are randomly seeded, because engines
-//! choose the keys, so nothing may depend on the order of the table.
+//! hashing), so no operation moves more than two parts. Engines choose the keys and could force
+//! collisions, so hashes are randomly seeded. Nothing may depend on the order of the table.
 
 use std::hash::{BuildHasher, Hash};
 
@@ -183,8 +183,8 @@ impl Part {
     #[inline(always)]
     fn vacancy(&self, hash: u64) -> Option<usize> {
         let buckets = self.bucket_pair(hash);
-        // Buckets fill from their first slot, so the first free slot of both is usually in the
-        // emptier one.
+        // Buckets fill from their first slot, so taking the lowest free slot across the two buckets
+        // usually selects the emptier bucket.
         let free = self.match_tag(buckets[0], EMPTY) >> 1 | self.match_tag(buckets[1], EMPTY);
         let bit = (free != 0).then(|| free.trailing_zeros() as usize)?;
         Some(buckets[bit & 1] * self.width + bit / 8)
@@ -532,7 +532,7 @@ mod tests {
         assert!(most < 5 * PART_LEN, "{most} moved by one of {NUMBERS}");
     }
 
-    /// Regression test: at 4,096 numbers, every other change split or merged the table.
+    /// Regression test: at 4,096 numbers, every second change split or merged the table.
     #[test]
     fn table_of_nearly_constant_size_is_not_rebuilt() {
         kvindex_testkit::print_seed();

@@ -1,4 +1,5 @@
-//! Hash functions for the terms of a digest. The results are the same on every machine.
+//! Hash functions for the terms that add up to a digest, the checksum by which replicas compare
+//! their indexes. The results are the same on every machine.
 
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;

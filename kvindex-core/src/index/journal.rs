@@ -1,5 +1,6 @@
 //! Bounded log of blocks that owners no longer hold, with causes. Used only by `explain`; not in
-//! snapshots or digests.
+//! snapshots or digests. An *owner* is one tier and KV-cache group of a *stream*, the event feed
+//! and cache of one engine rank.
 
 use std::collections::VecDeque;
 
@@ -69,7 +70,7 @@ impl Removal {
     }
 }
 
-/// Lost batches or a new generation of a stream.
+/// Lost event batches of a stream, or an engine restart (a new generation).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Incident {
     Gap {
@@ -89,8 +90,9 @@ const MAX_FREED_SCHEMES: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Journal {
     removals: VecDeque<Removal>,
-    /// Block sizes and hash schemes of freed namespaces, newest last. Needed to look up their
-    /// blocks in the journal.
+    /// Block sizes and hash schemes of namespaces that were freed because they had no blocks left,
+    /// newest last. `explain` must hash a prompt in the same way to find their removed blocks in
+    /// the journal.
     freed_schemes: VecDeque<(u32, HashScheme)>,
     max: usize,
     /// Tiers with their removal counts, indexed by tier number. Stored here because the owner may
@@ -102,8 +104,8 @@ pub(crate) struct Journal {
 
 impl Journal {
     pub(crate) fn new(limits: &IndexLimits) -> Self {
-        // A count of 1 reserves the numbers of the standard tiers, however many other names engines
-        // use.
+        // Start each standard tier with a removal count of 1, so that its number is never reused
+        // for another tier name.
         let tiers = [Tier::Device, Tier::Host, Tier::Disk, Tier::External].map(|tier| (tier, 1));
         Self {
             removals: VecDeque::new(),

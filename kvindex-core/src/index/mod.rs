@@ -1,12 +1,15 @@
 //! The index of one shard: a plain value that commands modify. It reads no clock, socket, random
-//! source or other shard, so replicas that apply the same commands return the same results.
+//! source or other shard, so replicas that apply the same commands return the same results. An
+//! *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one engine
+//! rank.
 //!
 //! From the bottom up, each module imports only earlier ones:
 //!
 //! 1. `engine_hashes/`, `namespaces.rs`, `blocks/`: the blocks of each owner, on top of the prefix
 //!    tree.
 //! 2. `workers/`: workers, their streams and owners, and the masks by which queries select them.
-//! 3. This file: `Index`, which combines the blocks, the workers and the journal (`journal.rs`).
+//! 3. This file: `Index`, which combines the blocks, the workers and the journal of recent removals
+//!    (`journal.rs`).
 //! 4. Operations on an index: `apply/` (commands), `eviction/`, `snapshot/`, `digest.rs`,
 //!    `usage.rs` and `recovery.rs`.
 
@@ -58,7 +61,8 @@ pub(crate) struct Index {
 pub struct WorkerStreams {
     /// The worker's description.
     pub worker: Arc<WorkerSpec>,
-    /// Streams by dp rank, each with its stamp and number of held blocks.
+    /// Streams by dp rank, each with its stamp (how far its events are applied) and number of held
+    /// blocks.
     pub streams: Vec<(DpRank, StreamStamp, usize)>,
 }
 
@@ -160,7 +164,8 @@ impl Index {
         })
     }
 
-    /// Returns all workers, ordered by id. O(workers + owners).
+    /// Returns all workers with their streams, ordered by id. O(workers + owners), because it adds
+    /// up the block counts of each stream's owners.
     pub(crate) fn all_worker_streams(&self) -> impl Iterator<Item = WorkerStreams> {
         self.workers
             .iter()

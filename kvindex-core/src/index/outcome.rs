@@ -1,4 +1,5 @@
-//! Result of applying a command: counts for metrics, and change events for subscribers.
+//! Result of applying a command: counts for metrics, and change events for subscribers. An *owner*
+//! is one tier and KV-cache group of a *stream*, the event feed and cache of one engine rank.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +17,10 @@ pub struct Outcome {
     /// Batches ignored because they had been applied before.
     pub duplicates: u64,
     /// Jumps in the batch numbers that no [`Command::Gap`](crate::Command::Gap) announced. Each is
-    /// treated as one.
+    /// treated as a gap.
     pub jumps: u64,
-    /// Commands ignored because they belong to an older generation.
+    /// Commands ignored because they belong to an older generation, that is, to the cache from
+    /// before an engine restart.
     pub stale: u64,
     /// Commands ignored because their worker is not registered.
     pub unknown_worker: u64,
@@ -40,14 +42,14 @@ pub struct Outcome {
     /// Blocks stored below an unknown parent. They are kept by engine hash until the parent is
     /// stored.
     pub orphaned: u64,
-    /// Blocks placed later: their parent was stored, or the stream stored the same engine hash with
-    /// a known position.
+    /// Blocks whose position in a prompt became known after they were stored: their parent arrived,
+    /// or the stream stored the same engine hash with a known position.
     pub joined: u64,
-    /// Blocks with an unknown parent that cannot wait for it, because the owner has too many
-    /// orphans.
+    /// Blocks with an unknown parent that cannot wait for it, because too many of the owner's
+    /// blocks are already waiting.
     pub unjoinable: u64,
-    /// Blocks not stored because a limit is exceeded: of namespaces, owners, the block size, or
-    /// panics of the stream.
+    /// Blocks not stored because of a limit on namespaces, on owners, on the block size, or on the
+    /// number of panics that the stream has caused.
     pub refused: u64,
     /// Blocks dropped by cleared caches, new generations, lost batches and unregistered workers.
     pub dropped: u64,
@@ -97,7 +99,8 @@ pub enum ChangeEvent<'a> {
         namespace: &'a Namespace,
         /// Sequence hashes of the blocks, first to last.
         blocks: &'a [SequenceHash],
-        /// Sequence hashes of some of the blocks directly before them, first to last; may be empty.
+        /// Sequence hashes of some of the blocks that directly precede `blocks` in the prompt,
+        /// first to last; may be empty.
         before: &'a [SequenceHash],
     },
     /// An owner no longer holds a block.

@@ -1,9 +1,11 @@
-//! Recovery from a panic in the middle of a command or of an import.
+//! Recovery from a panic in the middle of a command or of a snapshot import.
 //!
-//! All workers of a shard share runs and engine hashes, and a panic can leave these partly updated.
-//! They cannot be repaired in place, so the index is replaced. Only registrations and stream
-//! positions are copied directly, because plain assignments update them. Other workers' blocks are
-//! copied through a snapshot, which is validated before import.
+//! All workers of a shard share the prefix tree and the engine hashes, and a panic can leave these
+//! partly updated. They cannot be repaired in place, so the index is replaced. Only registrations
+//! and stream positions (the last applied batch of each engine rank) are copied directly, because
+//! they are updated by plain assignments, which a panic cannot leave half done. The blocks of
+//! workers that did not cause the panic are copied through a snapshot, which is validated before
+//! import.
 
 use super::Index;
 use super::apply::apply_at_once;
@@ -13,7 +15,7 @@ use super::workers::stream::Coverage;
 use crate::command::{Change, Command};
 use crate::version::Version;
 
-/// A command that panicked, and the version under whose rules it was applied.
+/// A command that panicked, and the cluster version, which selected the rules for applying it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FailedCommand<'a> {
     pub(crate) command: &'a Command,

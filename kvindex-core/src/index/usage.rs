@@ -1,5 +1,6 @@
-//! Counts and memory use of an index. O(workers + owners + namespaces): the sizes of runs and
-//! engine hashes are updated with every change.
+//! Counts and memory use of an index. An *owner* is one tier and KV-cache group of an engine rank.
+//! Computing the figures reads no blocks, because every change updates running byte totals, so it
+//! takes O(workers + owners + namespaces).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,8 @@ pub struct IndexStats {
     pub runs: usize,
     /// Blocks that wait for an unknown parent.
     pub orphans: usize,
-    /// Namespaces in use.
+    /// Namespaces in use: distinct combinations of tenant, model, LoRA adapter, block size and hash
+    /// scheme.
     pub namespaces: usize,
     /// Memory in bytes, accurate to a few per cent.
     pub bytes: usize,
@@ -35,7 +37,8 @@ pub struct Usage {
     /// Total memory in bytes; the same as [`IndexStats::bytes`]. The sum of `overhead` and
     /// the tenants' bytes.
     pub bytes: usize,
-    /// Bytes that belong to no tenant: the journal, and unused capacity of tables.
+    /// Bytes that belong to no tenant: the journal of recent removals, and unused capacity of
+    /// tables.
     pub overhead: usize,
     /// Memory use by tenant, ordered by name.
     pub tenants: Vec<TenantUsage>,
@@ -48,7 +51,7 @@ pub struct TenantUsage {
     pub tenant: String,
     /// (Block, owner) entries of its workers.
     pub entries: usize,
-    /// Bytes of the runs in its namespaces, and of its workers' data.
+    /// Bytes of the tenant's block chains, and of its workers' data.
     pub bytes: usize,
 }
 

@@ -1,5 +1,5 @@
-//! Checks whether an engine hashes as a profile predicts, by recomputing the hashes of a stored
-//! event.
+//! Checks whether an engine hashes as its hash profile (algorithm, seed and release) predicts, by
+//! recomputing the hashes of a `BlockStored` event.
 
 use super::vllm::{Key, mirror_hash};
 use super::{Digest, HashProfile, KeyForm, MirrorPrompt, SglangFormat, SglangProfile, VllmProfile};
@@ -15,8 +15,9 @@ pub struct Comparison {
     pub equal: usize,
     /// First block with an unexpected hash.
     pub difference: Option<Difference>,
-    /// Whether the hashes cover more than tokens (salt, images, lookahead). If so, equal hashes
-    /// also confirm the release and the event format.
+    /// Whether the hashes cover more than tokens (salt, images, lookahead). The encoding of these
+    /// inputs varies, so equal hashes then also confirm the profile's engine release and event
+    /// format.
     pub keyed: bool,
 }
 
@@ -35,9 +36,9 @@ pub struct Difference {
 /// Whether a profile was made for the engine's release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProfileRelease {
-    /// The engine's release is known, and the profile is for that one.
+    /// The engine's release is known, and the profile was made for that release.
     Known,
-    /// The profile assumes a release.
+    /// The engine's release is unknown, so the profile assumes one.
     Assumed,
 }
 
@@ -46,8 +47,8 @@ impl HashProfile {
     ///
     /// Returns `None` if the event does not show everything that the hashes cover. This is the case
     /// if it has a parent, lacks tokens, is not for device memory, belongs to a group that keeps
-    /// only some blocks, or uses an adapter of which the engine hashes more than it announces.
-    /// Events of SGLang with EAGLE are not compared either.
+    /// only some blocks, or uses a LoRA adapter whose hash input includes data that the event
+    /// omits. Events of SGLang with EAGLE are not compared either.
     #[must_use]
     pub fn compare(
         &self,
@@ -133,9 +134,10 @@ impl VllmProfile {
         })
     }
 
-    /// Retries a block with smaller hash blocks, as hybrid models use, and returns the digest that
-    /// matches `announced`. Such a block has the hash of its last hash block, whose size can be any
-    /// divisor of the block size. A matching 64-bit hash is sufficient evidence.
+    /// Recomputes a block's hash in smaller units (*hash blocks*), as hybrid models do, and returns
+    /// the digest that matches `announced`. Such a block has the hash of its last unit. The unit
+    /// can be any divisor of the block size, so each is tried; a matching 64-bit hash is sufficient
+    /// evidence for the right one.
     fn in_smaller_hash_blocks(
         &self,
         parent: Digest,
@@ -177,7 +179,8 @@ impl VllmProfile {
         }
         for key in shown {
             keys.push(match key {
-                // Without tags, an adapter's name, an item and a salt are encoded alike.
+                // Before vLLM 0.31, keys have no type tag, so an adapter's name, an item and a salt
+                // are encoded alike. Any text can therefore be hashed as a salt.
                 ExtraKey::Text(text) => Key::Salt(text),
                 ExtraKey::Item { identifier, offset } => Key::Item {
                     identifier,
@@ -222,8 +225,9 @@ impl SglangProfile {
             .take_while(|(expected, announced)| expected == announced)
             .count();
         let difference = pairs().nth(equal).map(|(expected, announced)| {
-            // In the Dynamo format, the hash may cover an extra key that is not announced. The
-            // difference is still conclusive if the hash matches the default format.
+            // In SGLang's Dynamo event format, the hash may cover an extra key that is not
+            // announced, so a difference usually proves nothing. It does prove the profile wrong if
+            // the announced hash is that of the default format.
             let plain = hashes(&Self {
                 format: SglangFormat::Default,
                 ..*self

@@ -60,15 +60,15 @@ pub enum HashProfile {
 pub struct MirrorPrompt<'a> {
     /// Token ids. 64 bits wide, because SGLang's placeholders for images can exceed 32 bits.
     pub tokens: &'a [u64],
-    /// LoRA adapter. For SGLang, only whether it is set matters: the adapter's name is then
-    /// registered for the extra key.
+    /// LoRA adapter. For SGLang its fields are ignored: setting it only states that `extra_key` is
+    /// the id of an adapter that the engine knows.
     pub lora: Option<MirrorLora<'a>>,
     /// Cache salt of the request. An empty one counts as none, as in the engines.
     pub cache_salt: Option<&'a str>,
     /// Multimodal items, sorted by offset, without overlaps (vLLM).
     pub items: &'a [MirrorItem<'a>],
-    /// For a prompt given as embeddings: SHA-256 of each block's slice of the tensor, or before
-    /// vLLM 0.17 the slice itself (vLLM 0.12 and later).
+    /// For a prompt given as embeddings (vLLM 0.12 and later), one value per block: the SHA-256 of
+    /// the block's slice of the tensor, or before vLLM 0.17 the slice itself.
     pub prompt_embeds: &'a [&'a [u8]],
     /// SGLang's extra key: the adapter's id, or a namespace chosen by the client.
     pub extra_key: Option<&'a str>,
@@ -148,7 +148,7 @@ impl HashProfile {
     ///
     /// # Errors
     /// Returns an error if the block size is 0, if items are out of order or exceed the prompt, or
-    /// if a field of the adapter is missing that the release hashes.
+    /// if the LoRA adapter lacks a field that the release hashes.
     pub fn block_hashes(
         &self,
         prompt: &MirrorPrompt<'_>,

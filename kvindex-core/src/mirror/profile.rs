@@ -141,7 +141,8 @@ fn check_none_hash(algorithm: VllmAlgorithm, hex: &str) -> Result<Digest, Mirror
     let digest = Digest::from_hex("none_hash", hex)?;
     let has = digest.as_bytes().len();
     let needs = if algorithm.is_xxhash() { 16 } else { 32 };
-    // Before 0.29, an engine without a seed used 32 random bytes with every algorithm.
+    // Before 0.29, an engine without a seed used 32 random bytes with every algorithm, so accept
+    // that length for xxhash too.
     if has == needs || has == 32 {
         return Ok(digest);
     }

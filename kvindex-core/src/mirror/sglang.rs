@@ -20,8 +20,8 @@ use crate::hash::EngineBlockHash;
     strum::VariantArray,
 )]
 pub enum SglangFormat {
-    /// The page hash. Since 0.5.23, combined with the extra key if a LoRA name is registered for
-    /// it.
+    /// Events carry the page hash. Since 0.5.23, it is combined with the request's `extra_key` if a
+    /// LoRA name is registered for that key.
     #[default]
     #[strum(serialize = "sglang")]
     Default,
@@ -80,7 +80,7 @@ impl SglangProfile {
         let extra_key = non_empty(prompt.extra_key);
         match self.format {
             SglangFormat::Dynamo => namespace_seed(extra_key, non_empty(prompt.cache_salt)),
-            // The page hashes already cover the salt.
+            // Omit the salt, because the page hashes already cover it.
             SglangFormat::Default if prompt.lora.is_some() => namespace_seed(extra_key, None),
             SglangFormat::Default => namespace_seed(None, None),
         }
@@ -118,8 +118,9 @@ fn page_digest(parent: Option<&[u8; 32]>, words: impl Iterator<Item = u64> + Clo
     hasher.finalize().into()
 }
 
-/// Returns the seed of a namespace. Returns `None` if there is neither an extra key nor a salt;
-/// page hashes are then published unchanged.
+/// Returns the seed that is mixed into the published hashes of requests with this extra key and
+/// salt (SGLang's *namespace*). Returns `None` if there is neither an extra key nor a salt; page
+/// hashes are then published unchanged.
 fn namespace_seed(extra_key: Option<&str>, salt: Option<&str>) -> Option<[u8; 32]> {
     if extra_key.is_none() && salt.is_none() {
         return None;

@@ -19,7 +19,8 @@ pub(super) enum Value<'a> {
 pub(super) enum Object {
     /// A literal in the engine's source: always the same object.
     Literal,
-    /// One object for all equal strings of this kind.
+    /// One object for all equal strings that are marked `Shared`, such as an image identifier that
+    /// occurs twice.
     Shared,
     /// A separate object.
     Own,

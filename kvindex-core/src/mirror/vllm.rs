@@ -103,7 +103,7 @@ impl KeyForm {
     }
 }
 
-/// How pickle writes an item that occurs twice in a block.
+/// How pickle writes the identifier of a multimodal item that occurs twice in a block.
 ///
 /// Pickle writes a string that is the *same object* as an earlier one as a back reference, but an
 /// *equal* string as a copy. A block that contains the same image twice therefore has two possible

@@ -1,4 +1,5 @@
-//! The answer to a query: the length of every stream's match, and a description of the best ones.
+//! The answer to a query: the length of every stream's match, and a description of the best ones. A
+//! *stream* is the event feed and cache of one engine rank.
 
 use smallvec::SmallVec;
 use std::cmp::Reverse;
@@ -68,7 +69,8 @@ pub struct WorkerMatch {
     pub matched_tokens: usize,
     /// The part of the match on each tier, fastest tier first.
     pub tiers: Vec<TierMatch>,
-    /// Generation, last applied batch and coverage of the stream.
+    /// The stream's generation (which changes when the engine restarts), last applied batch and
+    /// coverage (whether batches or blocks were lost).
     pub stream: StreamStamp,
     /// Properties of the engine's events that make the match uncertain; empty if there are none.
     pub doubts: Doubts,
@@ -85,16 +87,16 @@ pub struct TierMatch {
     /// Tier that holds the blocks.
     pub tier: Tier,
     /// Number of matched blocks on this tier. A block with copies on several tiers counts on each.
-    /// Of the blocks that other workers have written to a [shared
-    /// store](crate::WorkerSpec::shared_store), only those count that make the match longer.
+    /// Blocks that other workers have written to a [shared store](crate::WorkerSpec::shared_store)
+    /// count only if they make the match longer.
     pub blocks: usize,
     /// Length of the longest prefix on this tier and all faster ones together, in blocks.
     pub prefix_blocks: usize,
 }
 
 impl TierMatch {
-    /// Creates the part of a match that has `blocks` blocks on `tier`, and `prefix_blocks` with the
-    /// faster tiers.
+    /// Creates the part of a match that has `blocks` blocks on `tier`. `prefix_blocks` is the
+    /// length of the prefix on this tier and all faster ones together.
     #[must_use]
     pub fn new(tier: Tier, blocks: usize, prefix_blocks: usize) -> Self {
         Self {
@@ -108,8 +110,8 @@ impl TierMatch {
 /// The length of the match of every stream that a query selects, whatever its
 /// [`top_k`](crate::Query::with_top_k) is.
 ///
-/// Use it to score all engines by a rule of your own. Lengths have no doubts, so they do not show
-/// whether a match is exact.
+/// Use it to score all engines by a rule of your own. Lengths omit the doubts (reasons why a match
+/// may be wrong), so they do not show whether a match is exact.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -131,8 +133,8 @@ pub struct Lengths {
     /// stream ids.
     pub(super) shards: SmallVec<[(usize, Arc<StreamIds>); 8]>,
     pub(super) min_blocks: usize,
-    /// One stamp per stream, in the order of [`Self::iter`]; `None` unless the query requested
-    /// stamps.
+    /// The state (*stamp*) of each stream, in the order of [`Self::iter`]; `None` unless the query
+    /// requested stamps.
     pub(super) stamps: Option<Vec<LengthStamp>>,
 }
 
@@ -161,8 +163,9 @@ pub struct StampedLength<'a> {
     pub stamp: StreamStamp,
 }
 
-/// A prefix length shared by a set of tiers of up to sixteen streams. A tier's length includes the
-/// faster tiers, so the last tier's length is the stream's whole match.
+/// A prefix length shared by all (stream, tier) pairs in the bit mask `tiers`, which covers up to
+/// sixteen streams. A tier's length includes the faster tiers, so the slowest tier's length is the
+/// stream's whole match.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Length {
     pub(super) tiers: Word,
@@ -171,12 +174,15 @@ pub(super) struct Length {
     pub(super) found_by: FoundBy,
 }
 
-/// The source of a [`Length`], as an index into the shard's [`Measured`](super::measure::Measured).
+/// How a [`Length`] was found, with an index into one of the lists in
+/// [`Measured`](super::measure::Measured), the query's intermediate results for one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FoundBy {
-    /// Measured by the tree, along the path of the search with this index.
+    /// Read directly from the prefix tree. Holds the index of the search (the prompt's lookup in
+    /// one namespace) that found it.
     Search(u32),
-    /// Computed by the layout match with this index in `by_layout`.
+    /// Computed from the stream's layout (its KV-cache groups and chunk sizes). Holds the index of
+    /// that match in `by_layout`.
     Layout(u32),
     /// Extended by a shared store. Holds the index of the stream's original match in
     /// `before_store`.

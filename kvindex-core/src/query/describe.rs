@@ -1,4 +1,5 @@
-//! Step 3 of a query: describes a selected stream. [`Survivor::read`] copies the data out of the
+//! The last step of a query, after all matches are measured and the best are selected: describes
+//! the match of a selected stream (one engine rank). [`Survivor::read`] copies the data out of the
 //! index, and [`Survivor::into_match`] builds the `WorkerMatch` from it without holding a lock.
 
 use std::cmp::Reverse;
@@ -33,7 +34,7 @@ pub(super) struct Survivor {
     block_size: u32,
     blocks: usize,
     tiers: TierCounts,
-    /// Doubts that apply unconditionally.
+    /// Doubts (reasons why the match may be wrong) that apply whichever tiers the match uses.
     doubts: Doubts,
     /// Doubts that apply if slower tiers made the match longer.
     doubts_beyond_device: Doubts,
@@ -42,7 +43,7 @@ pub(super) struct Survivor {
 #[derive(Debug)]
 enum TierCounts {
     /// (Matched blocks on the tier, prefix length including faster tiers) for each standard tier;
-    /// `None` where the stream has no owner.
+    /// `None` where the stream has no owner (a holder of blocks) on that tier.
     Standard([Option<(u32, u32)>; TIERS_PER_STREAM as usize]),
     Listed(Vec<TierMatch>),
 }
@@ -63,8 +64,9 @@ impl TierCounts {
 }
 
 impl Survivor {
-    /// Copies the details of a stream whose match is `length` out of the index. O(segments) if the
-    /// stream has several tiers.
+    /// Copies the details of a stream whose match is `length` out of the index. If the stream has
+    /// several tiers, this visits each segment (blocks with the same holders) of the matched
+    /// prefix.
     pub(super) fn read(
         index: &Index,
         model: &Model,
@@ -105,8 +107,8 @@ impl Survivor {
         let has_chunks = masks.whole_chunks & stream_number.word().bits != 0;
         let scheme = match length.found_by {
             FoundBy::Search(_) if length.blocks == 0 => None,
-            // The length is correct, but the per-tier counts need a layout match, because slower
-            // tiers count only whole chunks.
+            // The length is correct, but the per-tier counts need a second match that takes the
+            // tiers' chunk sizes into account, because slower tiers count only whole chunks.
             FoundBy::Search(_) if has_chunks => {
                 let searches = &mut measured.searches.all;
                 let found = match_alone(index, hashed, searches, stream, ChunkGuess::Cautious);
@@ -156,8 +158,8 @@ impl Survivor {
         }
     }
 
-    /// Copies this stream's result from a layout match. Returns the hash scheme of the matched
-    /// blocks, if any.
+    /// Copies this stream's result from `found`, a match that accounts for KV-cache groups and
+    /// chunk sizes. Returns the hash scheme of the matched blocks, if any.
     fn set_hit(
         &mut self,
         found: &LayoutMatch,
@@ -259,8 +261,9 @@ impl Survivor {
                 self.doubts_beyond_device.insert(Doubt::HiddenIdentity);
             }
         }
-        // In an ordinary model, a block with an unknown parent cannot extend a match, so it causes
-        // no doubt.
+        // Blocks without a known position might extend the match, so they cause a doubt. In a
+        // non-hybrid model, ignore those that wait for an unknown parent, because they cannot
+        // extend a match.
         let has_unplaced = |owner: &Owner| {
             held(owner).hashes.unplaced_count()
                 > if is_hybrid {
@@ -310,8 +313,8 @@ impl Survivor {
     }
 }
 
-/// Appends a stamp to `out` for each measured stream that matches at least `min_blocks` blocks.
-/// O(streams).
+/// Appends a stamp (stream state, block size and tokens on the device) to `out` for each measured
+/// stream that matches at least `min_blocks` blocks. O(streams).
 pub(super) fn stamp_lengths(
     index: &Index,
     Measured {

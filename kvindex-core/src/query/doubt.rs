@@ -32,8 +32,9 @@ pub enum Doubt {
     /// distinguishes them by the order of events, which is not reliable. The match may be too long
     /// or too short.
     RepeatedReports,
-    /// It is unknown which blocks one of the model's KV-cache groups needs. The index assumes all,
-    /// or all in the sliding window. The match may be too short.
+    /// It is unknown which blocks one of the model's KV-cache groups needs. The index assumes that
+    /// the group needs every block, or every block in its sliding window. The match may be too
+    /// short.
     UnknownGroups,
     /// The engine announced blocks without their position in a prompt. The match may be too short.
     /// Only for queries by tokens or sequence hashes.
@@ -50,10 +51,10 @@ pub enum Doubt {
     /// The match needs blocks on the [external tier](crate::Tier::External), which does not
     /// announce removals. The match may be too long.
     ExternalStore,
-    /// The index has missed events, and has recovered prefixes on the assumption that the model has
-    /// full attention. The events of vLLM before 0.22 do not show that. If the model has only a
-    /// sliding window, the match may be too long. Registered [groups](crate::WorkerSpec::groups)
-    /// settle the question.
+    /// The index has missed events, and has inferred cached prefixes from later events on the
+    /// assumption that the model has full attention. The events of vLLM before 0.22 do not show the
+    /// kind of attention. If the model has only a sliding window, the match may be too long.
+    /// Registered [groups](crate::WorkerSpec::groups) state the kind, so no assumption is needed.
     AssumedFullAttention,
 }
 

@@ -1,5 +1,7 @@
-//! Searches other namespaces for a prompt's blocks: those of other LoRA adapters, and the prompt's
-//! own without its salt and images. `explain` reports the difference.
+//! Searches for a prompt's tokens where the query itself cannot match them: in the namespaces
+//! (separate sets of blocks) of other LoRA adapters, and in the query's own namespace with the salt
+//! and images left out. If a match is longer there, `explain` reports how those blocks differ from
+//! the query.
 
 use super::hashed::{HashedQuery, query_namespaces};
 use super::prompt::{BlockHashing, Prompt, Query};
@@ -60,8 +62,8 @@ pub(super) fn other_namespaces<'r>(index: &'r Index, query: &Query<'_>) -> Vec<O
     others.take(MAX_OTHER_NAMESPACES).collect()
 }
 
-/// Returns, for each stream, a description of the first other namespace in which it holds more
-/// tokens than its match; `None` if there is none.
+/// Returns, for each stream (engine rank), a description of the first other namespace in which it
+/// has a longer match than in the query's namespace; `None` if there is none.
 pub(super) fn longer_match_elsewhere(
     index: &Index,
     hashed: &HashedQuery<'_>,

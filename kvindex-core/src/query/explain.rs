@@ -1,5 +1,5 @@
 //! `explain`: where each match ends, and why. The reasons come from a journal of limited size, so
-//! older ones may be missing.
+//! older ones may be missing. A *stream* is the event feed and cache of one engine rank.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -103,7 +103,8 @@ pub enum Reason {
         /// Last lost batch.
         last: BatchSeq,
     },
-    /// The same tokens are held in another namespace.
+    /// The stream holds the same tokens, but in another namespace: with a different LoRA adapter,
+    /// or without the query's salt or images.
     OtherNamespace {
         /// How the other namespace differs, such as `with LoRA adapter a`.
         what: String,
@@ -113,8 +114,8 @@ pub enum Reason {
         /// When the restart was recorded.
         at_ms: u64,
     },
-    /// The groups that need every block hold this one, but another KV-cache group lacks the blocks
-    /// that it needs to continue from any later position.
+    /// The KV-cache groups that need every block hold this block, but another group lacks the
+    /// blocks that it needs for any longer match.
     GroupLacks {
         /// Group that lacks blocks.
         group: Group,
@@ -177,8 +178,9 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Adds the hashings that `explain` needs: those of the shard's freed namespaces, to search the
-/// journal, and those of other namespaces that may hold the same tokens. Returns these other
+/// Adds to `hashed` the further ways of hashing the prompt (block size and hash scheme) that
+/// `explain` needs: those of the shard's emptied and freed namespaces, to find their removed blocks
+/// in the journal, and those of other namespaces that may hold the same tokens. Returns these other
 /// namespaces.
 pub(crate) fn select_hashings<'r>(
     index: &'r Index,
@@ -401,7 +403,7 @@ impl Explainer<'_, '_> {
     }
 }
 
-/// Returns the last gap in the stream's current generation.
+/// Returns the stream's most recent loss of batches since its engine last restarted.
 fn last_gap(stream: &Stream) -> Option<Reason> {
     let current_generation = stream
         .incidents

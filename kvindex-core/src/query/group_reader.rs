@@ -1,5 +1,7 @@
 //! Step 1 of [`hybrid`](super::hybrid): reads which blocks of a prompt one KV-cache group holds,
-//! and which of them it can use if its tiers store chunks.
+//! and which of them it can use if its tiers store chunks. A *hash block* is the unit in which the
+//! prompt is hashed, and a block spans one or more of them. A *lane* is a mask bit that stands for
+//! one tier of one stream (engine rank). An *owner* holds one group's blocks on such a tier.
 
 use smallvec::{SmallVec, smallvec};
 
@@ -13,8 +15,8 @@ use crate::index::workers::stream::Chunk;
 use crate::tree::owner_set::OwnerSet;
 use crate::visits;
 
-/// A segment of a path: its end in the prompt, in blocks, and its owners; `None` for blocks that
-/// are not in the tree.
+/// A segment of a prompt's path through the prefix tree, in which all blocks have the same owners:
+/// its end in the prompt, in blocks, and these owners; `None` for blocks that are not in the tree.
 pub(super) type PathSegment<'a> = (usize, Option<&'a OwnerSet>);
 
 /// The path of a prompt through one namespace.
@@ -111,7 +113,7 @@ impl Chunking {
     }
 }
 
-/// Reads the blocks of one group, for all lanes of a word.
+/// Reads the blocks of one group, for all lanes of one 64-bit mask at once.
 pub(super) struct GroupReader<'a> {
     pub(super) group: &'a LayoutGroup,
     pub(super) lanes: Lanes,
@@ -174,7 +176,7 @@ impl GroupReader<'_> {
         match self.source {
             HeldSource::Paths([path]) => self.read_path(path, extent),
             HeldSource::Paths(paths) => {
-                // Another path may have a block that is missing on this one.
+                // Do not stop at a missing block, because another path may have it.
                 let extent = Extent {
                     stop_at_missing: None,
                     ..extent
@@ -234,7 +236,8 @@ impl GroupReader<'_> {
         extent: Extent,
         mut holders: impl FnMut(P, u64) -> u64,
     ) -> HeldRanges {
-        // The distance between the hash blocks that both matter and can be held on this path.
+        // Only every `stride`-th hash block needs reading: it must end both at a multiple of the
+        // granularity and at a block boundary of this path.
         let stride = lcm(extent.granularity, scale);
         let mut held = HeldRanges::new();
         let mut lanes = self.selected;

@@ -10,7 +10,8 @@ use crate::index::Index;
 use crate::limits::MAX_HASHINGS_PER_QUERY;
 use crate::tree::run::NamespaceId;
 
-/// Minimum cost of hashing a block or an item's key, in bytes. Shorter inputs take as long.
+/// Minimum cost of hashing a block or a multimodal item's key, counted in hashed bytes. Shorter
+/// inputs take just as long to hash.
 const MIN_HASHED_BYTES: usize = 64;
 
 /// Estimated cost of a query, known before its prompt is hashed.
@@ -21,7 +22,8 @@ pub struct QueryCost {
     pub hashed_bytes: usize,
     /// Number of block hashes that the query computes and keeps in memory.
     pub blocks: usize,
-    /// Number of streams that are matched or described one by one, at most.
+    /// Upper bound on the number of streams (engine ranks) that the query must match individually
+    /// or describe in its result.
     pub streams: usize,
 }
 
@@ -38,7 +40,8 @@ pub(crate) struct HashedQuery<'q> {
 #[derive(Debug)]
 struct HashedPrompt<'q> {
     hashing: BlockHashing,
-    /// Whether the prompt's own namespaces use this hashing, or used it before they were removed.
+    /// Whether the prompt's own namespaces (those of the query's tenant, model and adapter) use
+    /// this hashing, or used it before they were removed.
     is_own: bool,
     /// The prompt's sequence hashes; `None` until [`HashedQuery::hash`] is called.
     hashes: Option<Cow<'q, [SequenceHash]>>,
@@ -79,7 +82,7 @@ impl<'q> HashedQuery<'q> {
         Ok(())
     }
 
-    /// Returns the cost of hashing. O(items).
+    /// Estimates the cost of hashing the prompt. O(multimodal items).
     pub(crate) fn cost(&self) -> QueryCost {
         let mut cost = QueryCost::default();
         let Prompt::Tokens { tokens, items, .. } = self.query.prompt else {

@@ -1,5 +1,6 @@
-//! The longest cached prefix of a prompt: its hashes, where other chains branch off, and how many
-//! streams hold how much of it. Used for statistics about frequently requested prefixes.
+//! The longest cached prefix of a prompt: its hashes, where other cached prompts branch off, and
+//! how many streams (engine ranks) hold how much of it. Used for statistics about frequently
+//! requested prefixes.
 
 use super::answer::FoundBy;
 use super::hashed::HashedQuery;
@@ -24,7 +25,7 @@ pub(super) struct FoundPrefixes {
     longest: Option<(usize, BlockHashing)>,
     /// Lengths of matches, each with the number of streams.
     lengths: Vec<(usize, u32)>,
-    /// Lengths at which a run ends.
+    /// Lengths at which a run (a chain of blocks that the tree stores together) ends.
     run_ends: Vec<usize>,
 }
 

@@ -1,7 +1,9 @@
 //! Records which [lanes](crate::index::workers::layout::Lanes) hold which part of a prompt, as a
-//! list of ranges with constant lanes. The cost depends on the number of changes along the prompt,
-//! not on blocks × lanes. For example, if lane 0 holds hash blocks 0 to 99 and lane 1 holds 90 to
-//! 99, there are two ranges: `0..90` with lane 0, and `90..100` with both.
+//! list of ranges with constant lanes. A lane is a mask bit for one tier of one engine rank, and a
+//! *hash block* is the unit in which the prompt is hashed. The cost depends on the number of
+//! changes along the prompt, not on blocks × lanes. For example, if lane 0 holds hash blocks 0 to
+//! 99 and lane 1 holds 90 to 99, there are two ranges: `0..90` with lane 0, and `90..100` with
+//! both.
 
 use std::ops::Range;
 

@@ -1,6 +1,7 @@
-//! The hit of a stream: the longest prefix that all its KV-cache groups can serve, by the rule of
-//! vLLM's KV cache coordinator. Full attention needs every block, a sliding window the blocks in
-//! the window, and a Mamba group the state at the end. A block counts on whichever tier it is held.
+//! The hit of a stream (one engine rank): the longest prefix that all its KV-cache groups can
+//! serve, by the rule of vLLM's KV cache coordinator. Full attention needs every block, a sliding
+//! window the blocks in the window, and a Mamba group the state at the end. A block counts on
+//! whichever tier it is held.
 //!
 //! Lengths are measured in hash blocks. Their size, vLLM's `hash_block_size`, is a common divisor
 //! of the block sizes. A block counts as held at its last hash block. For example, with hash blocks
@@ -31,10 +32,11 @@
 //!
 //! # Cost
 //!
-//! Each `x` above is one bit of a word, a [lane](Lanes), so every step handles all tiers of sixteen
-//! streams at once. A row is stored as [`HeldRanges`], so steps 2 to 4 take time only where a row
-//! changes. Step 1 reads each segment of the tree once for each group, and only up to the longest
-//! length that the groups before it serve.
+//! Each `x` above is one bit of a 64-bit word. That bit, a [lane](Lanes), stands for one tier of
+//! one stream, so every step handles all tiers of sixteen streams at once. A row is stored as
+//! [`HeldRanges`], so steps 2 to 4 take time only where a row changes. Step 1 reads each segment
+//! (blocks with the same holders) of the prompt's path through the tree once for each group, and
+//! only up to the longest length that the earlier groups serve.
 
 use super::group_reader::{ChunkGuess, GroupReader, HeldSource};
 use super::held_ranges::{HeldRanges, lcm, round_down};
@@ -47,12 +49,13 @@ pub(super) struct PromptScale {
     /// Tokens per hash block; not 0.
     pub(super) hash_block_size: u32,
     pub(super) prompt_tokens: usize,
-    /// Whether the request ends after `prompt_tokens`. Hashes do not show the tokens after the last
-    /// whole block.
+    /// Whether the request is known to end after `prompt_tokens`. False for a query by hashes,
+    /// which omits the tokens after the last whole block.
     pub(super) is_whole_request: bool,
 }
 
-/// Matches one prompt against streams that have the same layout.
+/// Matches one prompt against streams that have the same layout: the same KV-cache groups and block
+/// sizes.
 #[derive(Clone, Copy)]
 pub(super) struct Matcher<'a> {
     pub(super) word: &'a LayoutWord,
@@ -140,8 +143,8 @@ impl Matcher<'_> {
         hits
     }
 
-    /// Returns a group in which no lane serves the next length after `matched` hash blocks;
-    /// preferably one that needs every block.
+    /// Returns a group that prevents a match longer than `matched` hash blocks: none of its lanes
+    /// serves the next possible length. Prefers a group that needs every block.
     pub(super) fn first_lacking(&self, matched: usize) -> Option<GroupShape> {
         let step = self.step();
         let next = (matched / step).checked_add(1)?.checked_mul(step)?;
@@ -186,14 +189,16 @@ impl Matcher<'_> {
         shapes.min_by_key(precedence)
     }
 
-    /// Returns the selected lanes that have an owner, and the slower lanes of their streams.
+    /// Returns the selected lanes whose tier is in use, and the lanes of the same streams' slower
+    /// tiers.
     fn lanes_with_owners(&self) -> u64 {
         let owners = self.word.groups.iter().flat_map(|group| &group.owners);
         let lanes = owners.fold(0, |lanes, owners| lanes | owners.lanes());
         self.word.lanes.add_up_tiers(lanes & self.selected)
     }
 
-    /// Returns true if the group may need fewer blocks than the query assumes.
+    /// Returns true if the group may be a speculative drafter's window that needs fewer blocks than
+    /// the query assumes.
     fn may_be_drafter(&self, group: &LayoutGroup) -> bool {
         match group.shape.required {
             Required::RequestWindow(_) => !self.scale.is_whole_request,
@@ -226,7 +231,8 @@ fn add_group(held: Option<HeldRanges>, usable: HeldRanges, lanes: Lanes) -> Held
     let usable = usable.map(|on_own_tier| lanes.add_up_tiers(on_own_tier));
     match held {
         None => usable,
-        // Groups with the same window mostly hold the same blocks.
+        // Groups with the same window mostly hold the same blocks, so the merge can often be
+        // skipped.
         Some(held) if held == usable => held,
         Some(held) => held.merge(&usable, |held, usable| held & usable),
     }

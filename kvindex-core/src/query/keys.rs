@@ -17,8 +17,8 @@ pub struct PromptKeys {
     /// The block size of the original query, if it had one.
     block_size: Option<u32>,
     form: KeyedPrompt,
-    /// A field for the upgrade test. It appears in `Schedule` calls between nodes, and the ordinary
-    /// build does not know it.
+    /// A dummy field with which the upgrade test checks that nodes ignore unknown fields. It
+    /// appears in `Schedule` calls between nodes, and the ordinary build does not know it.
     #[cfg(kvindex_next_version)]
     #[serde(default)]
     added_field: u8,

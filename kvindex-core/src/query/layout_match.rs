@@ -1,6 +1,6 @@
-//! Matches the streams of one shard whose lengths the tree cannot measure. This file decides which
-//! paths through the tree count for which streams, and [`hybrid`](super::hybrid) computes their
-//! hits.
+//! Matches the streams (engine ranks) of one shard whose match lengths cannot be read directly from
+//! the prefix tree, such as those of hybrid models. This file decides which paths through the tree
+//! count for which streams, and [`hybrid`](super::hybrid) computes their hits.
 
 use smallvec::SmallVec;
 use std::borrow::Cow;
@@ -19,7 +19,9 @@ use crate::index::workers::groups::{GroupShape, Required};
 use crate::index::workers::layout::{Lanes, LayoutWord};
 use crate::index::workers::stream::{Owner, Stream};
 
-/// Streams with the same layout that a query selects.
+/// The streams that a query selects among up to sixteen with the same layout (KV-cache groups and
+/// block sizes). They share one 64-bit *word*, in which each bit is a *lane*: one tier of one
+/// stream.
 #[derive(Debug)]
 pub(super) struct SelectedWord<'a> {
     pub(super) word: Cow<'a, LayoutWord>,
@@ -36,7 +38,8 @@ pub(super) struct LayoutMatch {
     pub(super) lanes: Lanes,
     /// All lanes of the streams.
     pub(super) streams: u64,
-    /// Tokens per hash block, in which the hits are measured.
+    /// Tokens per hash block: the unit in which the hits are measured. A group's block spans one or
+    /// more hash blocks.
     pub(super) hash_block_size: u32,
     /// Block size to report for a stream without a hit, in tokens.
     pub(super) miss_block_size: u32,
@@ -80,15 +83,15 @@ impl SelectedWord<'_> {
         found
     }
 
-    /// Returns the longest hole in the tree that a search must skip because later blocks can still
-    /// affect the match. Measured in blocks of `block_size` tokens.
+    /// Returns the longest hole (stretch of blocks missing from the tree) that a search must skip
+    /// because later blocks can still affect the match. Measured in blocks of `block_size` tokens.
     fn longest_hole(&self, block_size: u32, guess: ChunkGuess) -> usize {
         if !self.word.has_full_attention() {
             return usize::MAX;
         }
         let hash_block_size = gcd(self.word.attention_block_size, block_size);
-        // A group that needs every block holds only the last hash block of each block, and a chunk
-        // may end even later.
+        // Holes occur even in a group that needs every block: the tree lists only the last hash
+        // block of each block, and possibly only the end of a whole chunk.
         let mut longest_block: u32 = 1;
         let mut longest_chunk: usize = 0;
         for group in &self.word.groups {
@@ -154,7 +157,8 @@ fn counted_lanes<'a>(
         .filter(move |(_, owners)| only.is_none_or(|name| owners[0].tier.name() == name))
 }
 
-/// The path segments of one search. Collected once, because every group of every word reads them.
+/// The path of one search (the prompt's lookup in one namespace), split into segments of blocks
+/// with the same holders. Collected once, because every group of every word reads them.
 struct SearchedPath<'a> {
     hashing: BlockHashing,
     segments: Vec<PathSegment<'a>>,
@@ -196,7 +200,9 @@ impl<'a> PromptPaths<'a> {
         words: &[SelectedWord<'_>],
         guess: ChunkGuess,
     ) -> Self {
-        // A stream that mixes namespaces may fill a hole in one of them with blocks in another.
+        // A stream whose events were hashed with several block sizes has blocks in several
+        // namespaces. Blocks in one may fill a hole of any length in another, so the searches must
+        // then skip all holes.
         let fills_holes =
             searches.len() > 1 && words.iter().any(|selected| selected.word.mixes_namespaces);
         for search in searches.iter_mut() {
@@ -238,8 +244,8 @@ impl<'a> PromptPaths<'a> {
         }
     }
 
-    /// Matches each stream on the paths on which it holds blocks, so that the namespaces of other
-    /// engines change neither its block size nor its cost.
+    /// Matches each stream only on the paths on which it holds blocks, so that other engines'
+    /// namespaces affect neither the stream's reported block size nor the cost of matching it.
     fn match_in_own_namespaces(&self, selected: &SelectedWord<'_>, found: &mut Vec<LayoutMatch>) {
         let mut without_blocks = selected.streams;
         // Blocks with the same hash scheme are combined, even if their sizes differ.
@@ -310,8 +316,8 @@ impl<'a> PromptPaths<'a> {
             found.push(selected.miss(selected.streams));
             return;
         }
-        // The path covers only shared hashes. Streams with private hashes are looked up block by
-        // block.
+        // The path covers only the engine hashes that the index stores once for all streams.
+        // Streams that keep their own (private) hashes are looked up block by block.
         let blocks = &self.index.blocks;
         let off_path_lanes = word.lanes_in(blocks.engine_hashes().off_path());
         let off_path = word.lanes.whole_streams(off_path_lanes) & selected.streams;

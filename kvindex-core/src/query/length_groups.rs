@@ -1,5 +1,5 @@
 //! Match lengths keyed by stream number, for callers that cannot afford to handle every stream id
-//! in every query.
+//! in every query. A *stream* is the event feed and cache of one engine rank.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use crate::tree::owner_set::{FIRST_TIER, TIERS_PER_STREAM, Word};
 
 /// A snapshot of one shard's stream numbering. The numbers are meaningless on another replica.
 ///
-/// Two values are equal if they are of the same shard, and no stream was added to it or removed
-/// between them. Comparing and cloning are O(1).
+/// Two values are equal if they come from the same shard, and no stream was added or removed
+/// between the times at which they were taken. Comparing and cloning are O(1).
 #[derive(Debug, Clone)]
 pub struct StreamNumbering(pub(crate) Arc<StreamIds>);
 
@@ -49,7 +49,8 @@ pub struct TierLengths {
 pub struct LengthGroup {
     /// The match lengths that all streams of the group share.
     pub lengths: TierLengths,
-    /// Mask of the group's streams, with the first tier's bit set for each.
+    /// Bit mask of the group's streams. Each stream has four bits, one per tier, of which only the
+    /// first is set.
     streams: Word,
 }
 
@@ -75,8 +76,9 @@ impl LengthGroup {
     }
 }
 
-/// Returns the streams of each shard that have a match, grouped as the tree has measured them.
-/// O(streams ÷ 16) if their matches are equal. Ignores [`min_blocks`](crate::Query::min_blocks).
+/// Returns, for each shard, the streams that have a match, in groups of up to sixteen with equal
+/// lengths. O(streams ÷ 16) if all matches are equal. Ignores
+/// [`min_blocks`](crate::Query::min_blocks).
 pub fn grouped_lengths(
     lengths: &Lengths,
 ) -> impl Iterator<Item = (StreamNumbering, Vec<LengthGroup>)> {
@@ -117,8 +119,8 @@ fn group(lengths: &[Length]) -> Vec<LengthGroup> {
     groups
 }
 
-/// Groups the streams of one word. Repeatedly picks a stream, and groups it with all streams that
-/// have the same four tier lengths.
+/// Groups the up to sixteen streams that share one 64-bit mask word. Repeatedly picks a stream, and
+/// groups it with all streams that have the same four tier lengths.
 fn group_word(lengths: &[Length], groups: &mut Vec<LengthGroup>) {
     let all_bits = lengths
         .iter()

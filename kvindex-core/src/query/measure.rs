@@ -1,6 +1,6 @@
-//! Step 1 of a query: the lengths of all selected streams of one shard. The tree measures those of
-//! plain models ([`PrefixTree::lengths`](crate::tree::PrefixTree::lengths)), and [`PromptPaths`]
-//! all others.
+//! Step 1 of a query: the match lengths of all selected streams (engine ranks) of one shard. The
+//! prefix tree measures those of plain, non-hybrid models
+//! ([`PrefixTree::lengths`](crate::tree::PrefixTree::lengths)), and [`PromptPaths`] all others.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -23,11 +23,13 @@ use crate::tree::owner_set::{LAST_TIER, OwnerSet, TIERS_PER_STREAM, Word, all_ti
 #[derive(Debug, Default)]
 pub(super) struct Measured {
     pub(super) searches: Searches,
-    /// Match lengths, in ascending order of tokens, then of word index.
+    /// Match lengths, each with a 64-bit mask (a *word*) of the streams and tiers that have this
+    /// length. Sorted by tokens, then by word index, ascending.
     pub(super) lengths: Vec<Length>,
     /// The matches of the streams that the tree cannot measure.
     pub(super) by_layout: Vec<LayoutMatch>,
-    /// Original lengths of the matches that a shared store extended.
+    /// Lengths of matches before they were extended with blocks from a KV store that several
+    /// workers share.
     pub(super) before_store: Vec<Length>,
     candidates: Vec<Candidates>,
 }
@@ -119,8 +121,8 @@ impl Measured {
         taken
     }
 
-    /// Keeps each stream's lengths only from the search or hash scheme with its longest match. On a
-    /// tie, the first one wins.
+    /// The prompt is searched once per block size and hash scheme, so a stream can have several
+    /// matches. Keeps only the lengths of its longest match. On a tie, the first one wins.
     fn keep_best_search(&mut self) {
         self.lengths
             .sort_by_key(|length| (Reverse(length.tokens), length.found_by));
@@ -147,7 +149,7 @@ impl Measured {
     }
 
     /// Adds the lengths of the selected streams that the tree cannot measure, and of those in
-    /// `needs_chunks`.
+    /// `needs_chunks`, whose match may depend on a slower tier that serves only whole chunks.
     fn match_layouts(
         &mut self,
         index: &Index,
@@ -230,8 +232,9 @@ impl Measured {
     }
 }
 
-/// Calls `add` with a mask of tiers and their length in hash blocks, covering all tiers of a
-/// sixteen-stream match.
+/// Calls `add` for each match length in `found`, with the mask of the (stream, tier) pairs that
+/// have it. Covers all tiers of up to sixteen streams. Lengths are in blocks of
+/// `found.hash_block_size` tokens.
 fn lengths_of_word(found: &LayoutMatch, add: &mut impl FnMut(u64, usize)) {
     let mut without_hit = found.streams;
     for length in &found.hits.lengths {
@@ -265,7 +268,8 @@ fn lengths_of_stream(found: &LayoutMatch, stream: &Stream, add: &mut impl FnMut(
     add(bits, length);
 }
 
-/// Returns the streams of a word that the tree cannot measure for this query.
+/// Returns the streams in a word (the bit masks of up to sixteen streams) that the tree cannot
+/// measure for this query.
 #[inline]
 fn unmeasurable(index: &Index, model: &Model, query: &Query<'_>, word: &ModelWord) -> u64 {
     let not_plain = word.by_layout | word.alone;

@@ -92,8 +92,8 @@ pub(crate) struct Preconditions {
 }
 
 impl Preconditions {
-    /// Records which preconditions one shard meets. O(words of the model), or O(its streams) for a
-    /// non-standard tier.
+    /// Records which preconditions one shard meets. Tests the model's streams (engine ranks)
+    /// sixteen at a time, or one by one if the filter names a non-standard tier.
     pub(crate) fn add(&mut self, index: &Index, query: &Query<'_>) {
         let Some(model) = index.workers.models().get(query.tenant, query.model) else {
             return self.models.extend(
@@ -110,7 +110,8 @@ impl Preconditions {
             .flat_map(|word| word.streams.stream_numbers(LAST_TIER))
             .peekable();
         self.has_selected |= streams.peek().is_some();
-        // Check only non-standard tier names. A standard tier is valid even if it is empty.
+        // Check that the tier exists only if its name is not standard. A standard tier (device,
+        // host, disk, external) is valid even if it is empty.
         let named = query
             .filter
             .tier
@@ -148,7 +149,8 @@ impl Preconditions {
         if !self.has_selected || !self.has_tier {
             return Some(NoMatch::FilteredOut);
         }
-        // Engine hashes are looked up without a namespace.
+        // A query by engine hashes is not looked up by LoRA adapter and block size, so the
+        // remaining checks do not apply.
         if matches!(query.prompt, Prompt::EngineHashes(_)) {
             return None;
         }

@@ -1,4 +1,6 @@
-//! Queries: parameters, validation, and the hashes of a prompt's blocks in each namespace.
+//! Queries: parameters, validation, and the hashes of a prompt's blocks in each *namespace*, a
+//! combination of tenant, model, LoRA adapter, block size and hash scheme. A *stream* is the event
+//! feed and cache of one engine rank.
 
 use std::borrow::Cow;
 
@@ -269,8 +271,8 @@ pub struct Query<'a> {
     pub top_k: Option<usize>,
     /// Minimum number of matched blocks. Streams with fewer are left out.
     pub min_blocks: usize,
-    /// Whether to record [stamps](crate::query::Lengths::stamped) with the lengths of all streams.
-    /// O(streams).
+    /// Whether to record each stream's [stamp](crate::query::Lengths::stamped) (how far its events
+    /// are applied, and whether any were lost) with its length. O(streams).
     pub stamp_lengths: bool,
 }
 
@@ -484,8 +486,8 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Returns the local hashes of a prompt's whole blocks, as an engine's events with this scheme
-/// yield them. O(tokens).
+/// Returns the local hashes (of each block's content, without its prefix) of a prompt's whole
+/// blocks, equal to those that the index computes from events with this hash scheme. O(tokens).
 pub fn local_hashes<'a>(
     tokens: Tokens<'a>,
     salt: Option<&'a str>,

@@ -1,4 +1,5 @@
-//! The search for a prompt in one namespace of one shard.
+//! The search for a prompt in one shard's prefix tree, within one *namespace*: a combination of
+//! tenant, model, LoRA adapter, block size and hash scheme.
 
 use super::hashed::{HashedQuery, query_namespaces};
 use super::prompt::{BlockHashing, Prompt};
@@ -36,7 +37,8 @@ impl Searches {
         let query = hashed.query;
         for (namespace, hashing) in query_namespaces(index, query) {
             if matches!(query.prompt, Prompt::Tokens { .. }) {
-                // Does nothing unless the namespace was created after the prompt was hashed.
+                // Hash the prompt for this namespace. This does nothing unless the namespace was
+                // created after the query first hashed its prompt.
                 hashed.add_own(hashing);
                 hashed.hash();
             }

@@ -1,4 +1,6 @@
-//! Step 2 of a query: selects streams by the query's filter, and the best ones by their lengths.
+//! Step 2 of a query: selects streams by the query's filter, and the best ones by their match
+//! lengths. A *stream* is the event feed and cache of one engine rank. A *word* is a 64-bit mask
+//! for sixteen streams.
 
 use smallvec::SmallVec;
 
@@ -12,8 +14,8 @@ use crate::tree::owner_set::{FIRST_TIER, LAST_TIER, OwnerSet, StreamNumber, Word
 /// Cost per stream of sorting by id, relative to testing one stream's bit.
 const SORT_COST: usize = 8;
 
-/// Returns the masks of a model, reduced to the streams and the tier that a filter accepts. O(words
-/// × conditions + candidates).
+/// Returns the words of a model's streams, reduced to the streams and the tier that a filter
+/// accepts. O(words × filter conditions + the filter's candidate workers).
 pub(crate) fn selected<'a>(
     model: &'a Model,
     filter: &Filter<'_>,

@@ -1,4 +1,5 @@
-//! The read path: the three steps of a query in each shard, and the merge of their results.
+//! The read path: the three steps of a query in each shard, and the merge of their results. A
+//! *stream* is the event feed and cache of one engine rank.
 //!
 //! `shards` yields one shard guard at a time, so a query never holds more than one read lock.
 //!
@@ -6,16 +7,19 @@
 //! lock:
 //!
 //! 1. **Lengths** (`measure.rs`): computes every stream's match length, for all tiers at once and
-//!    sixteen streams per word. The tree measures plain models, and `add_up_tiers`
-//!    (`tree/lengths.rs`) accumulates their tiers. `hybrid.rs` handles hybrid models and matches
-//!    that may need a tier's chunks, for sixteen streams with the same groups at once. It also
-//!    matches some streams individually: those with a non-standard tier and, in a query by engine
-//!    hashes, those of a plain model with private hashes or a different block size. Finally, the
-//!    worker's shared store, if any, extends the match (`stores.rs`).
+//!    sixteen streams per 64-bit mask. The prefix tree measures plain (non-hybrid) models, and
+//!    `add_up_tiers` (`tree/lengths.rs`) makes each tier's length include the faster tiers.
+//!    `hybrid.rs` handles hybrid models and matches that may need a tier which stores whole chunks
+//!    of blocks, for sixteen streams with the same KV-cache groups at once. It also matches some
+//!    streams individually: those with a non-standard tier and, in a query by engine hashes, those
+//!    of a plain model with private engine hashes (not shared with other streams) or a block size
+//!    other than the query's. Finally, the worker's shared store, if any, extends the match
+//!    (`stores.rs`).
 //! 2. **Select** (`select.rs`): applies the query's filter as masks, and keeps the best `top_k`
 //!    streams of all shards so far.
-//! 3. **Describe** (`describe.rs`): reads the tiers, stamp and doubts of those streams. The results
-//!    are built after the last lock is released.
+//! 3. **Describe** (`describe.rs`): reads the tiers, stamp (event position and coverage) and doubts
+//!    (reasons why a match may be wrong) of those streams. The results are built after the last
+//!    lock is released.
 //!
 //! `explain.rs` runs the same steps and adds the reason why each match ends.
 

@@ -16,9 +16,9 @@
 //! After A restarts, the index no longer knows that the store holds the system prompt. C still
 //! matches 900 tokens.
 //!
-//! Parts are joined only for writers that the tree measures, and never in a query by engine hashes.
-//! Any other writer, such as a hybrid model's, contributes only the prefix that it wrote starting
-//! at token 0.
+//! Parts of a prompt are joined only for writers whose match length is read directly from the
+//! prefix tree, and never in a query by engine hashes. Any other writer, such as a hybrid model's,
+//! contributes only the prefix that it wrote starting at token 0.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, Range};
@@ -62,8 +62,9 @@ impl StoreContent {
 
 impl StoreContents {
     /// Collects the stores' contents from all shards, regardless of which workers the query
-    /// selects. Overwrites `measured`. If the model has a store, this costs a second measurement,
-    /// plus a lookup of each missing block in each shard that has a writer.
+    /// selects. Overwrites `measured`. If the model has a store, the query thus measures match
+    /// lengths a second time. In each shard that has a writer, it also looks up every block of the
+    /// prompt that the shard lacks.
     pub(super) fn read(
         shards: impl Iterator<Item: Deref<Target = Index>>,
         hashed: &HashedQuery<'_>,
@@ -114,7 +115,7 @@ impl StoreContents {
         }
     }
 
-    /// Adds each range of the prompt that an owner in `writers` holds.
+    /// Adds each range of the prompt that one of `writers` holds on its external tier.
     fn add_parts(
         &mut self,
         name: &str,
@@ -156,7 +157,7 @@ impl StoreContents {
     }
 
     /// Extends one shard's measured matches with the content of their workers' stores. Only the
-    /// last tier's length grows.
+    /// length that includes the last (external) tier grows.
     pub(super) fn extend_matches(&self, model: &Model, measured: &mut Measured) {
         let own_count = measured.lengths.len();
         for (name, members) in model.stores() {
@@ -191,12 +192,14 @@ impl StoreContents {
     }
 }
 
-/// Returns the last-tier bits of the members of `streams` whose whole match has this length.
+/// Returns a mask of those `streams` whose match over all tiers is `length`. Each is represented by
+/// the bit of its last tier.
 fn whole_matches(length: &Length, streams: &OwnerSet) -> u64 {
     length.tiers.bits & LAST_TIER & streams.bits(length.tiers.index)
 }
 
-/// Returns the external-tier owners of the streams in `members` that the tree measures.
+/// Returns the external-tier bits of those streams (engine ranks) in `members` whose match length
+/// is read directly from the prefix tree.
 fn plain_writers(model: &Model, members: &OwnerSet) -> OwnerSet {
     let mut writers = OwnerSet::default();
     for word in model.words() {

@@ -1,11 +1,11 @@
 //! Entries that followers have acknowledged to this node as leader. Used to detect a follower that
 //! has lost part of its log.
 //!
-//! A follower that lacks an entry that it acknowledged in the same term runs from an old copy of
-//! its data, or lost unflushed entries in a power failure. Its acknowledgement counted towards
-//! commits that it no longer has, and it could vote for a leader that lacks them. It must therefore
-//! not continue under its id. openraft treats such a follower as a bug of its own: in builds with
-//! debug assertions, the healthy leader panics.
+//! If a follower lacks an entry that it acknowledged in the same term, it is running on an old copy
+//! of its data, or has lost unflushed entries in a power failure. Its acknowledgement counted
+//! towards commits that it no longer has, and it could vote for a leader that lacks them. It must
+//! therefore not continue under its id. openraft treats such a follower as a bug of its own: in
+//! builds with debug assertions, the healthy leader panics.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -34,7 +34,8 @@ impl AckedEntries {
         let Some(last) = last else { return };
         let mut acked_entries = self.0.lock();
         let acked = acked_entries.entry(follower).or_insert((*vote, last));
-        // Responses on different connections may arrive out of order.
+        // Responses on different connections may arrive out of order, so never replace a newer
+        // acknowledgement with an older one.
         let later_term = acked.0 < *vote;
         if later_term || acked.0 == *vote && acked.1 < last {
             *acked = (*vote, last);

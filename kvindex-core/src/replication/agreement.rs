@@ -19,7 +19,8 @@ const DEFERRED_TIMEOUTS: u32 = 5;
 pub enum Agreement {
     /// No difference is known.
     Agrees,
-    /// The voters differ, and this replica may or may not be right. It keeps its state.
+    /// The voters' states differ from each other, and this replica may or may not be right. It
+    /// keeps its state.
     Disputed,
     /// The state must be replaced with `ReplicaInternals::copy_shard`. The replica sends no
     /// snapshot, and stands for election only if no other voter wins.

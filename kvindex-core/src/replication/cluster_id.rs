@@ -1,4 +1,5 @@
-//! The id of a cluster, which also shows whether the cluster was recovered from another one.
+//! The id of a cluster, which also shows whether the cluster was *recovered*, that is, founded anew
+//! from the data of an earlier cluster.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -30,7 +31,8 @@ impl ClusterId {
         Self::from_parts(self.origin(), self.recoveries().saturating_add(1), random)
     }
 
-    /// Returns true if both clusters have the same origin, and this one was recovered more often.
+    /// Returns true if both clusters have the same origin, and this one has been through more
+    /// recoveries.
     #[must_use]
     pub fn replaces(self, other: Self) -> bool {
         self.origin() == other.origin() && self.recoveries() > other.recoveries()

@@ -1,8 +1,8 @@
 //! Replaces the state of a replica by that of another one. The replica keeps its id, its vote and
 //! its log.
 //!
-//! openraft installs only a snapshot that is ahead of the committed log. So a copy bypasses it, and
-//! replaces the state at an unchanged position. For example:
+//! openraft installs only a snapshot that is ahead of the committed log. So a copy bypasses
+//! openraft, and replaces the state without changing the replica's log position. For example:
 //!
 //! 1. The replica has applied entry 100 and stops applying. It continues to store entries.
 //! 2. It asks the source for a snapshot at entry 100 or later. The source builds one, which ends at
@@ -44,7 +44,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Why a shard was not copied. The replica resumes applying its log.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CopyError {
-    /// This node leads the shard. A copy would stop the shard for all nodes.
+    /// This node leads the shard. A copy pauses the applying of entries, which on the leader would
+    /// stop the shard for all nodes.
     #[error("this node leads the shard; another voter must take over first")]
     Leads,
     /// The source sent no usable snapshot, or this node could not use it. Contains the reason.
@@ -108,8 +109,9 @@ impl Copier {
         })?;
         let index = meta.last_log_id.map_or(0, |at| at.index);
         pause.apply_up_to(index);
-        // Poll the pause rather than openraft's metrics. The metrics update only after a whole
-        // batch of entries, which the pause may interrupt.
+        // Wait until the log is applied up to `index`. Poll `pause` for that rather than openraft's
+        // metrics, which update only after a whole batch of entries: applying may stop in the
+        // middle of one.
         while !pause.is_at_limit().await {
             sleep(POLL_INTERVAL).await;
         }
@@ -175,8 +177,8 @@ impl Copier {
         let offset = offset.min(total);
         let len = SNAPSHOT_PART.min(total - offset);
         let read = file.read(offset, len as usize).await;
-        // Request a check of the stored snapshot, because the receiver does not report a damaged
-        // file; it only requests it again.
+        // Have this node verify its stored snapshot after a failed read or the last part. The
+        // receiver does not report a damaged file, and would only download it again.
         if read.is_err() || offset + len == total {
             self.snapshots.request_check();
         }
@@ -192,7 +194,8 @@ impl Copier {
         if reached.await.is_err() {
             return Response::Failed(format!("the source has not applied entry {min_index} yet"));
         }
-        // openraft ignores this while a build is running.
+        // Repeated requests are harmless: openraft ignores the trigger while it is building a
+        // snapshot.
         match self.raft.trigger().snapshot().await {
             Ok(()) => Response::CopyPending,
             Err(error) => Response::Failed(error.to_string()),

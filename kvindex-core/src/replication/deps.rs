@@ -119,7 +119,7 @@ fn claim_directory(path: &Path, identity: NodeIdentity) -> Result<(), StartError
     }
 }
 
-/// The content of [`ReplicaDeps`], for a host that has its own stores.
+/// The content of [`ReplicaDeps`], for a host application that has its own log and snapshot stores.
 #[derive(Debug)]
 pub struct ReplicaParts {
     /// Storage for logs and votes.

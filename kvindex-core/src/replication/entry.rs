@@ -23,8 +23,8 @@ const MAX_COMPRESSION: usize = 8;
 /// A decoded log entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Entry {
-    /// The cluster's version when the entry was written. Its rules apply to the commands, however
-    /// late a node applies them.
+    /// The cluster version when the entry was written. It selects the rules by which the commands
+    /// are applied, even if a node applies them after an upgrade.
     pub version: Version,
     /// The commands, in order.
     pub commands: Vec<ShardCommand>,
@@ -86,8 +86,8 @@ impl EntryEncoder {
         Self::default()
     }
 
-    /// Returns the current size in bytes, before compression. The finished entry has at most 12
-    /// more.
+    /// Returns the current size in bytes, before compression. The finished entry is at most 12
+    /// bytes larger.
     #[must_use]
     pub fn size(&self) -> usize {
         self.commands.len()

@@ -214,8 +214,8 @@ impl Envelope {
         let Self::Shard { sender, to } = self else {
             return Ok(());
         };
-        // Node ids are assigned in ascending order, and accepting a node removes the earlier node
-        // at the same address.
+        // Node ids ascend, and the cluster removes a node when it accepts a new one at the same
+        // address. So a request for a lower id is for the node that this one replaced.
         if to < receiver.node {
             return Err(Refusal::ReplacedNode {
                 ours: receiver.node,
@@ -320,8 +320,8 @@ fn new_message() -> BytesMut {
     bytes
 }
 
-/// Encodes `message`. The result is ignored because writing to memory does not fail and msgpack can
-/// represent all values of these types.
+/// Appends `message` to `bytes` as msgpack. Encoding errors are ignored because writing to memory
+/// does not fail and msgpack can represent all request and response types.
 fn write(bytes: BytesMut, message: &impl Serialize) -> Bytes {
     let mut writer = bytes.writer();
     let _ = rmp_serde::encode::write_named(&mut writer, message);

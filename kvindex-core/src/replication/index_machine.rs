@@ -22,7 +22,8 @@ pub(super) type MachineAnswer = Result<Outcome, String>;
 
 /// Applies the log to a [`KvIndex`]. Answers each entry with a [`MachineAnswer`] in msgpack.
 ///
-/// A snapshot of a shard is one piece, so that shard applies no entries while it is exported.
+/// A shard's snapshot is exported in a single call, so the shard applies no entries during the
+/// export.
 #[derive(Debug)]
 pub(super) struct IndexMachine {
     index: Arc<KvIndex>,
@@ -65,8 +66,8 @@ impl IndexMachine {
 
 impl StateMachine for IndexMachine {
     fn apply(&self, shard: ShardId, _: LogPosition, entry: Entry) -> Result<Bytes, MachineError> {
-        // Report a proposer's mistake in the answer. Returning an error would permanently stop the
-        // shard on every node.
+        // Report an invalid command in the answer to its proposer. Returning an error would
+        // permanently stop the shard on every node.
         let mut total = Outcome::default();
         let mut first_failure = None;
         for command in &entry.commands {

@@ -1,5 +1,5 @@
-//! Reads how far a node's shards are behind and whether they agree with the other nodes, without
-//! access to the shards. Every query does this.
+//! Reads how far a node's shards lag behind their leaders, and whether their state matches that of
+//! the other replicas, without access to the shards. Every query makes these checks.
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -74,15 +74,16 @@ impl LagReader {
     }
 }
 
-/// Whether a quorum has confirmed this node as the leader within the lease.
+/// Whether a quorum has confirmed this node as the leader recently enough, that is, within the
+/// duration of the leader lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseState {
     Valid,
     Expired,
 }
 
-/// Exposes the state of the leader lease to a shard's connections. Initialized late, because the
-/// connections are created before the shard.
+/// Exposes the state of the leader lease to a shard's connections to other nodes. Initialized later
+/// by `follow`, because the connections are created before the shard.
 #[derive(Clone, Default)]
 pub(crate) struct LeaderLease(Arc<OnceLock<LeaseSource>>);
 
@@ -120,8 +121,8 @@ impl fmt::Debug for LeaderLease {
     }
 }
 
-/// Returns the time since a quorum last confirmed this leader, which had applied everything
-/// committed by then. `None` if this node does not lead. A leader cut off from the others still
+/// Returns the time since a quorum last confirmed this node as the leader. Everything committed by
+/// then is applied here. `None` if this node does not lead. A leader cut off from the others still
 /// considers itself the leader.
 pub(super) fn since_quorum_ack(metrics: &openraft::RaftMetrics<Raft>) -> Option<Duration> {
     // Until an entry of its own term is applied, a leader does not know what earlier leaders have

@@ -22,7 +22,8 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// The state of some consecutive streams of a shard, and of their workers.
+/// One part of a snapshot: the state of some consecutive streams (engine ranks) of a shard, and of
+/// their workers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
     /// End of the piece's [`StreamRange`]. `None` for the last piece, which also holds the state
@@ -35,14 +36,15 @@ pub struct Piece {
 /// The replicated state of a node, shared by all its shards. Calls for different shards may be
 /// concurrent; calls for one shard are sequential.
 ///
-/// A [`ReplicatedIndex`](super::ReplicatedIndex) has its own. Implement this trait only to
-/// replicate other state together with an index, as `kvindex-server` does.
+/// A [`ReplicatedIndex`](super::ReplicatedIndex) has its own state machine. Implement this trait
+/// only to replicate other state together with an index, as `kvindex-server` does.
 ///
 /// A snapshot consists of one or more [pieces](Piece), so that a large shard can apply entries
 /// while it is exported. [`replay`](Self::replay) is never called on a machine that exports
 /// everything as one piece.
 pub trait StateMachine: Debug + Send + Sync + 'static {
-    /// Applies one log entry, by the rules of its [version](Entry::version).
+    /// Applies one log entry. The entry's [version](Entry::version) is the cluster version in which
+    /// it was written, and selects the rules for applying it.
     ///
     /// Must be deterministic: the same entries in the same order lead to the same state on every
     /// node. On the leader, the returned bytes are sent to the proposer; other nodes drop them.
@@ -52,7 +54,8 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
     /// node, because skipping the entry would make its state differ from that of the other nodes.
     fn apply(&self, shard: ShardId, at: LogPosition, entry: Entry) -> Result<Bytes, MachineError>;
 
-    /// Returns the version in which new entries are written. All members must support it.
+    /// Returns the cluster version, which selects how new log entries are encoded and applied. All
+    /// members must support it.
     fn version(&self) -> Version {
         Versions::OWN.oldest
     }
@@ -64,9 +67,9 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
         None
     }
 
-    /// Exports the next streams whose ids are greater than `after`, at least one. The shard applies
-    /// entries only between two calls, so a piece should have no more than `max_entries` index
-    /// entries.
+    /// Exports the next piece: one or more streams whose ids follow `after`. The shard applies no
+    /// log entries during the call, so a piece should have no more than `max_entries` entries of
+    /// the KV-cache index.
     fn export(&self, shard: ShardId, after: Option<&StreamId>, max_entries: usize) -> Piece;
 
     /// Prepares the import of a piece. Called for all pieces of a snapshot before the first import,
@@ -85,8 +88,10 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
         piece: &Bytes,
     ) -> Result<(), MachineError>;
 
-    /// Applies a part of an entry that was applied between two pieces: the commands for streams up
-    /// to `last`, and for the workers of these streams as a whole.
+    /// Reapplies, during an import, a log entry that the exporting node applied between the exports
+    /// of two pieces. Only the earlier pieces lack the entry's effect, so only the commands that
+    /// affect those pieces are applied: commands for the streams up to `last`, and worker-level
+    /// commands for the workers of these streams.
     ///
     /// # Errors
     /// See [`StateMachine::apply`].

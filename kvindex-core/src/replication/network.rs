@@ -174,8 +174,9 @@ impl PeerLink {
         }
     }
 
-    /// Notifies a follower that it lost acknowledged entries. Returns `Unreachable`, because
-    /// openraft treats the follower's actual response as impossible.
+    /// Notifies a follower that its log lacks entries that it had acknowledged. Returns
+    /// `Unreachable` for openraft, which treats the follower's actual response, a conflict at an
+    /// acknowledged entry, as impossible.
     async fn report_log_loss(&self, acked: LogId, timeout: Duration) -> RPCError<Raft> {
         let notified = self
             .call(&Request::LogLoss { had: acked.into() }, timeout)
@@ -322,8 +323,8 @@ impl RaftNetworkV2<Raft> for PeerLink {
                 Ok(SnapshotResponse::new(answered))
             }
             Err(error) => {
-                // Verify the stored snapshot, because the follower would reject a damaged file on
-                // every retry.
+                // The failure may mean that this node's stored snapshot is damaged. Request a check
+                // of the file, because the follower would reject a damaged one on every retry.
                 if matches!(error, CallError::Failed(_)) {
                     self.network.snapshots.request_check();
                 }

@@ -3,8 +3,8 @@
 use rustix::io::Errno;
 use std::io;
 
-/// Maximum number of open segment files, which covers 512 MiB of log. Opening an older segment for
-/// a read closes another one.
+/// Maximum number of the Raft log's segment files that are open at once, which covers 512 MiB of
+/// log. At the limit, opening an older segment for a read closes another one.
 pub(super) const MAX_OPEN_SEGMENTS: usize = 32;
 
 /// Number of open files other than segments and the shards' snapshots: the log's lock and commit
@@ -16,8 +16,8 @@ const OTHER_FILES: usize = 8;
 /// default log store.
 ///
 /// `peers` is the number of other nodes, learners included. Each shard has its current snapshot,
-/// one that it receives and one that it installs. Each peer may still be receiving a snapshot that
-/// a newer one has replaced.
+/// and may be receiving a second one and installing a third. Each peer may still be receiving a
+/// snapshot that a newer one has replaced.
 #[must_use]
 pub const fn max_storage_files(shards: u16, peers: usize) -> usize {
     MAX_OPEN_SEGMENTS + OTHER_FILES + shards as usize * (3 + peers)

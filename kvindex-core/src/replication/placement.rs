@@ -1,4 +1,5 @@
-//! Maps workers to shards. Each log feeds the index shard with the same number.
+//! Maps workers to Raft shards. The log of each Raft shard is applied to the shard of the index
+//! that has the same number.
 
 use super::ids::ShardId;
 use crate::ids::WorkerId;

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Minimum interval between two recorded pending commits. Skipping the commits in between
-/// overstates the age by at most this much.
+/// Minimum time between two entries of `ProgressState::pending`. Commit indexes that arrive sooner
+/// are not queued, which overstates `ShardLag::age` by at most this much.
 const RESOLUTION: Duration = Duration::from_millis(10);
 /// Maximum number of recorded pending commits, enough for at least ten seconds. Once the limit is
 /// reached, the age is overstated further.
@@ -21,8 +21,8 @@ pub struct ShardLag {
     /// Number of entries known to be committed but not applied yet.
     pub entries: u64,
     /// Upper bound on the staleness of reads on this node: every entry that was known to be
-    /// committed this long ago is applied here. `None` until a commit index that was received since
-    /// the start is applied.
+    /// committed this long ago is applied here. `None` after a start, until the node has received a
+    /// commit index and applied the log up to it.
     pub age: Option<Duration>,
 }
 
@@ -55,7 +55,7 @@ impl ProgressState {
         }
     }
 
-    /// Records that `committed` is the leader's commit index at this moment.
+    /// Records in `pending` that `self.committed` was the leader's commit index at `now`.
     fn add_pending(&mut self, now: Instant) {
         let is_full = self.pending.len() >= MAX_PENDING;
         match self.pending.back_mut() {
@@ -85,7 +85,7 @@ impl LagTracker {
     /// leadership; everything committed by then is applied.
     pub(crate) fn lag(&self, quorum: Option<Duration>) -> ShardLag {
         let mut state = self.state.lock();
-        // Remember the quorum's last confirmation. Otherwise a leader that transfers its shard
+        // Remember the quorum's last confirmation. Otherwise a leader that transfers its leadership
         // would appear partitioned until its successor reaches a quorum.
         let confirmed_at = quorum.and_then(|age| Instant::now().checked_sub(age));
         state.caught_up_at = state.caught_up_at.max(confirmed_at);

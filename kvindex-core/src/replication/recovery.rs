@@ -78,7 +78,7 @@ impl StoppedReplica {
         })
     }
 
-    /// Returns the shards of which this node has neither an entry nor a snapshot.
+    /// Returns the shards for which this node has neither an entry nor a snapshot.
     #[must_use]
     pub fn empty_shards(&self) -> Vec<ShardId> {
         let empty = self.shards.iter().filter(|shard| shard.last.is_none());
@@ -95,11 +95,11 @@ impl StoppedReplica {
     }
 
     /// Commits all stored entries, makes `node` the only member of every shard, and closes the log.
-    /// Also commits `command` in `command_shard`. After an interruption, the replica can be read
-    /// and changed again. The log stays locked until the replica is dropped.
+    /// Also commits `command` in `command_shard`. If the call is interrupted, read the replica
+    /// again and repeat the call. The log stays locked until the replica is dropped.
     ///
     /// Afterwards, the node must not contact its former cluster under the same cluster id, because
-    /// both would commit entries.
+    /// the node and that cluster would commit entries independently.
     ///
     /// # Errors
     /// Returns an error if the log cannot be written. Some shards may be changed already.
@@ -206,7 +206,8 @@ impl StoppedShard {
         let term = voted_term.max(last_term) + 1;
         let vote = Vote::new_committed(term, leader);
         self.log.save_vote(&vote).await.map_err(other)?;
-        // The log ends before the snapshot if the node stopped while it installed that snapshot.
+        // If the node stopped while installing a snapshot, its log ends before that snapshot. Purge
+        // up to the snapshot, so that the new entries can follow it.
         let in_log = self.log.get_log_state().await.map_err(other)?.last_log_id;
         if let Some(last) = self.last
             && in_log < self.last

@@ -1,4 +1,5 @@
-//! All shards of a cluster on one node.
+//! One node's replicas of all shards of a cluster. A shard is a Raft group, with its own log and
+//! leader.
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -28,7 +29,7 @@ use super::status::ShardStatus;
 use super::version::Version;
 use crate::ids::WorkerId;
 
-/// Time after which the same rejection is logged again.
+/// Time after which `log_refusal` logs the same reason for rejecting a peer's request again.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Identity of a node in its cluster.
@@ -65,8 +66,8 @@ impl StartError {
     }
 }
 
-/// All shards of a cluster on one node. A [`ReplicatedIndex`](super::ReplicatedIndex) starts one,
-/// and uses it for an index.
+/// One node's replicas of all shards of a cluster. A [`ReplicatedIndex`](super::ReplicatedIndex)
+/// starts a `Replica` with an index as its state machine.
 ///
 /// All methods take `&self`, so tasks can share a replica in an [`Arc`]. Call
 /// [`shutdown`](Self::shutdown) before dropping it.
@@ -217,7 +218,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the cluster's version as this node knows it.
+    /// Returns the cluster version as this node knows it. That version selects how log entries are
+    /// encoded and applied.
     #[must_use]
     pub fn version(&self) -> Version {
         self.machine.version()
@@ -271,7 +273,7 @@ impl Replica {
     /// skipped.
     ///
     /// On a follower, [`ReadLevel::Lease`] costs a round trip to the leader.
-    /// [`ReadLevel::Linearizable`] adds one from the leader to a majority.
+    /// [`ReadLevel::Linearizable`] adds a round trip from the leader to a majority of the voters.
     ///
     /// # Errors
     /// Returns an error if a shard has no leader with a quorum within `timeout`.
@@ -464,8 +466,8 @@ impl Replica {
             .shard_status(shard)
             .map(|status| status.members)
             .unwrap_or_default();
-        // A leader rejects writes while it waits for its successor. A single voter would wait
-        // forever.
+        // A leader rejects writes while it waits for its successor, so require another voter as the
+        // target. A shard's only voter would otherwise wait forever.
         if to == self.identity.node || !members.get(&to).is_some_and(|member| member.voter) {
             return Err(ProposeError::Refused {
                 shard,
@@ -493,14 +495,14 @@ impl Replica {
         })
     }
 
-    /// Takes a snapshot whenever a shard's log has grown by [`RaftSettings::snapshot_after`] bytes
-    /// and by the size of its last snapshot, so that the log can drop its older entries. Runs until
-    /// the future is dropped.
+    /// Takes a snapshot whenever a shard's log has grown by more than the larger of
+    /// [`RaftSettings::snapshot_after`] bytes and the size of its last snapshot, so that the log
+    /// can drop its older entries. Runs until the future is dropped.
     ///
     /// Checks the logs once a second, in O(shards).
     pub async fn compact_logs(&self, settings: RaftSettings) {
-        // Size of each log after its last snapshot, in bytes. Growth is measured from this
-        // baseline, because the retained entries can be large.
+        // Size of each shard's log after its last snapshot, in bytes. Growth is measured from this
+        // baseline, because the entries that a log retains after a snapshot can be large.
         let mut baseline = vec![0; self.shards.len()];
         loop {
             sleep(Duration::from_secs(1)).await;

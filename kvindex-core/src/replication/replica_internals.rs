@@ -59,8 +59,9 @@ impl<'a> ReplicaInternals<'a> {
         self.0.logs.failure().filter(LogError::is_damage)
     }
 
-    /// Returns the last value of [`set_agreement`](Self::set_agreement); `Agrees` after a start,
-    /// and for a shard that does not exist.
+    /// Returns whether this node's state of a shard matches that of the voters, as last recorded by
+    /// [`set_agreement`](Self::set_agreement). Returns `Agrees` after a start, and for a shard that
+    /// does not exist.
     #[must_use]
     pub fn agreement(self, shard: ShardId) -> Agreement {
         self.0
@@ -76,8 +77,8 @@ impl<'a> ReplicaInternals<'a> {
     }
 
     /// Replaces this node's state and stored snapshot of a shard by those of the member `source`.
-    /// The node keeps its vote and its log, but applies no entries meanwhile. During the import, a
-    /// worker can show an earlier state than before.
+    /// The node keeps its vote and its log, but applies no entries meanwhile. During the import,
+    /// queries may see a worker's state go back in time.
     ///
     /// # Errors
     /// See [`CopyError`].

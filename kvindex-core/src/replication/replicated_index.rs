@@ -1,9 +1,10 @@
 //! A [`KvIndex`] whose changes go through the Raft log.
 //!
 //! A change takes three steps. The node waits until it has applied all acknowledged entries of the
-//! shard. It then builds a [`Command`] by the rules of [`KvIndex`], and sends that to the shard's
-//! leader until one has committed it. The command names its registration, generation and batch
-//! number, so a retry cannot apply a batch twice.
+//! worker's shard. It then builds the [`Command`] that a plain [`KvIndex`] would apply, and sends
+//! it to the shard's leader, retrying until it is committed. The command carries the worker's
+//! registration number, the generation (which grows with each engine restart) and the batch number,
+//! so a retry cannot apply a batch twice.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -33,7 +34,8 @@ use crate::{
     StreamId, WorkerId, WorkerSpec,
 };
 
-/// Timeout of one commit attempt, in election timeouts. By then, another node may be the leader.
+/// Timeout of one commit attempt, as a multiple of the maximum election timeout. After that long,
+/// another node may be the leader, so the attempt is repeated.
 const ATTEMPT_ELECTIONS: u32 = 4;
 
 /// Settings of one node of a [`ReplicatedIndex`].
@@ -224,8 +226,9 @@ impl ReplicatedIndex {
         self.catch_up(shard, deadline).await?;
         let is_new = self.with_shard(shard, |state| state.needs_registration(&worker));
         if is_new.map_err(WriteError::Index)? {
-            // Derive the registration number from the log index, which grows with each
-            // registration. A late retry of a batch from an earlier registration is then ignored.
+            // Derive the registration number from the index of the last applied log entry, so that
+            // each registration of a worker has a higher number. A late retry of a batch from an
+            // earlier registration is then ignored.
             let status = self.replica.shard_status(shard);
             let applied = status.and_then(|status| status.lag.applied);
             let registration = Registration(applied.unwrap_or(0) + 1);
@@ -255,9 +258,10 @@ impl ReplicatedIndex {
     /// Applies a batch on all nodes, with the rules of [`KvIndex::apply_batch`] for restarts and
     /// gaps.
     ///
-    /// Pass each batch of a stream **once, to one node**, and await the call before you pass the
-    /// next batch. A batch that a second node gets too looks like an engine restart. The next batch
-    /// may go to any node, and different streams can be fed concurrently.
+    /// Pass each batch of a stream (the events of one engine rank) **once, to one node**, and await
+    /// the call before you pass the next batch. Passing the same batch to a second node looks like
+    /// an engine restart. The next batch may go to any node, and different streams can be fed
+    /// concurrently.
     ///
     /// A call takes a few round trips and one flush of the log. During a failover, it waits for the
     /// new leader. If it has to retry then, the [`Outcome`] may count the batch as a duplicate,
@@ -285,12 +289,12 @@ impl ReplicatedIndex {
         check_applied_batch(stream, batch, outcome).map_err(WriteError::Index)
     }
 
-    /// Applies a command on all nodes, like [`KvIndex::apply`]. To limit the memory, let one node
-    /// pass the commands of [`KvIndex::plan_eviction_to`].
+    /// Applies a command on all nodes, like [`KvIndex::apply`]. To limit the index's memory, call
+    /// [`KvIndex::plan_eviction_to`] on one node, and pass the resulting commands to this method.
     ///
     /// # Errors
-    /// See [`WriteError`]. A command that does not fit the index is no error; only the [`Outcome`]
-    /// shows that.
+    /// See [`WriteError`]. If the index ignores the command, for example because its worker is
+    /// unknown, the call still succeeds; only the [`Outcome`] shows that.
     pub async fn apply(&self, command: &Command) -> Result<Outcome, WriteError> {
         self.commit(command, Instant::now() + self.timeout).await
     }
@@ -298,8 +302,8 @@ impl ReplicatedIndex {
     /// Handles the bytes that another node has passed to its [`Transport`], and returns the
     /// response.
     ///
-    /// The response to a forwarded change waits for Raft's own requests, so handle requests
-    /// concurrently.
+    /// Handle requests concurrently: a change that another node has forwarded is answered only once
+    /// it is committed, and must not block Raft's own requests meanwhile.
     pub async fn handle(&self, request: &[u8]) -> Bytes {
         let forwarded = match ReceivedRequest::parse(request) {
             Ok(parsed) if matches!(parsed.envelope(), Envelope::Member(_)) => parsed,
@@ -319,8 +323,8 @@ impl ReplicatedIndex {
         self.replica.shutdown().await;
     }
 
-    /// Calls `read` between two commands of a shard. Blocks while the shard is being exported for a
-    /// snapshot.
+    /// Calls `read` with a shard's writer locked, so that no command is applied meanwhile. Blocks
+    /// while the shard is being exported for a snapshot.
     fn with_shard<T>(&self, shard: ShardId, read: impl FnOnce(&ShardWriter<'_>) -> T) -> T {
         run_blocking(|| read(&self.index.internal().writer(shard.0)))
     }

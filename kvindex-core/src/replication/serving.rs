@@ -29,9 +29,9 @@ pub(crate) async fn handle_raft(
         } => {
             let vote: Vote = vote.into();
             let commit: Option<LogId> = commit.map(Into::into);
-            // The leader's commit position may be stale in two cases: a new leader has not yet
-            // committed an entry of its own term, or a leader lost its quorum but still sends
-            // heartbeats.
+            // Use the leader's commit position to measure this node's lag only if the position is
+            // current. It may be stale in two cases: a new leader has not yet committed an entry of
+            // its own term, or a leader lost its quorum but still sends heartbeats.
             let commit_is_current =
                 has_quorum && commit.is_some_and(|at| at.leader_id.term == vote.leader_id.term);
             let rpc = AppendEntriesRequest {

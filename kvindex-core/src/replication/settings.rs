@@ -39,8 +39,8 @@ pub struct RaftSettings {
     pub max_election_timeout: Duration,
     /// Minimum growth of the log since the last snapshot, in bytes, that triggers the next one.
     pub snapshot_after: u64,
-    /// Number of index entries in a piece of a snapshot. The shard waits while a piece is exported,
-    /// 40 ns per entry.
+    /// A snapshot is exported in pieces, each with this many entries of the KV-cache index. The
+    /// shard applies no log entries while a piece is exported, which takes 40 ns per index entry.
     pub piece_entries: usize,
     /// Number of entries kept in the log although a snapshot contains them, for followers that are
     /// only slightly behind.
@@ -133,16 +133,17 @@ impl RaftSettings {
             heartbeat_min_interval: Some(ms(self.heartbeat_suppression())),
             election_timeout_min: ms(self.min_election_timeout),
             election_timeout_max: ms(self.max_election_timeout),
-            // Snapshots are triggered by bytes instead of entries, because the size of entries
-            // varies widely.
+            // Disable openraft's own snapshot trigger, which counts log entries. Their sizes vary
+            // widely, so the log's growth in bytes triggers snapshots instead (see
+            // `snapshot_threshold`).
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: self.keep_entries,
             purge_batch_size: self.keep_entries.clamp(1, 256),
             max_payload_entries: 1024,
             install_snapshot_timeout: ms(self.install_timeout),
             enable_pre_vote: Some(true),
-            // A restarted leader waits like a follower. It has no events in its backlog, so another
-            // voter should lead.
+            // A restarted leader does not resume leadership, but waits like a follower. It has lost
+            // the engine events that it had buffered, so another voter should lead.
             enable_leader_restore: Some(false),
             ..Config::default()
         };
@@ -154,15 +155,16 @@ impl RaftSettings {
     /// Returns how long heartbeats to a follower are suppressed after it acknowledges an append.
     ///
     /// The result must be shorter than the heartbeat interval, or a late heartbeat would suppress
-    /// the next one. openraft also requires the sum of the two to stay below the election timeout.
+    /// the next one. openraft also requires the result plus the heartbeat interval to stay below
+    /// the election timeout.
     fn heartbeat_suppression(&self) -> Duration {
         let slack = self.min_election_timeout.saturating_sub(self.heartbeat);
         self.heartbeat.min(slack) * 3 / 4
     }
 
     /// Returns the log growth in bytes that triggers a snapshot. The threshold is at least the size
-    /// of the last snapshot, so that snapshots cost no more than the log. Each node and shard adds
-    /// its own jitter of up to 25 %.
+    /// of the last snapshot, so that writing snapshots costs no more than writing the log. Each
+    /// node and shard adds its own jitter of up to 25 %.
     pub(crate) fn snapshot_threshold(&self, shard: ShardId, last_snapshot: u64) -> u64 {
         let minimum = self.snapshot_after.max(last_snapshot);
         let random = xxhash_rust::xxh3::xxh3_64_with_seed(&shard.0.to_le_bytes(), self.seed);

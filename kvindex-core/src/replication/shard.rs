@@ -42,8 +42,9 @@ use crate::limits::MAX_BATCH_BYTES;
 /// Delay before a retry when there is no leader or its lease has expired.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);
 
-/// Maximum size of a log entry in bytes: the largest batch plus the description of its stream. The
-/// leader could store a larger entry, but could not send it to any follower.
+/// Maximum size of a log entry in bytes: the largest batch of KV-cache events, plus 64 KiB to
+/// describe its stream (the engine rank that sent it). The leader could store a larger entry, but
+/// could not send it to any follower.
 const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES + (64 << 10);
 
 /// A shard's Raft instance rejected a command, or has stopped.
@@ -58,8 +59,8 @@ pub enum ReadLevel {
     /// Reads what this node has applied, which may be stale.
     #[default]
     Local,
-    /// Includes all writes acknowledged before the read, unless clocks drift apart by more than the
-    /// lease allows.
+    /// Includes all writes acknowledged before the read, unless the nodes' clocks drift apart by
+    /// more than the leader's lease allows.
     Lease,
     /// Includes all writes acknowledged before the read, independent of clocks: a quorum confirms
     /// the leader.
@@ -109,7 +110,7 @@ pub struct ReadError {
 }
 
 impl ReadError {
-    /// Creates an error for a host that cannot serve a read for a reason of its own.
+    /// Creates an error with which the host application can refuse a read for a reason of its own.
     #[must_use]
     pub fn new(shard: ShardId, reason: impl Into<String>) -> Self {
         Self {
@@ -146,7 +147,8 @@ pub(crate) struct Shard {
     snapshots: Arc<Snapshots>,
     standing: Arc<Standing>,
     copier: Copier,
-    /// Task that runs [`repair::run`] until the shard is dropped.
+    /// Task that runs [`repair::run`], which rebuilds a damaged stored snapshot, until the shard is
+    /// dropped.
     _repair: JoinSet<()>,
 }
 
@@ -346,7 +348,8 @@ impl Shard {
             Err(Response::Failed(reason)) => return Err(reason),
             Err(_) => return Err("no leader is known".into()),
         };
-        // `at` is already the later of the leader's first entry and its commit position.
+        // A read must wait for both the first entry of the leader's term and the leader's commit
+        // position. `at` is already the later of the two, so it is the only position passed.
         let linearizer = Linearizer::<Raft>::new(self.node, at.into(), None, None);
         linearizer
             .await_ready(&self.raft)

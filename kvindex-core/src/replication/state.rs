@@ -164,9 +164,9 @@ impl RaftStateMachine<Raft> for ShardState {
         ShardSnapshotBuilder(Arc::clone(&self.snapshots))
     }
 
-    /// Replaces the stored snapshot only after the new one is imported. Until then the node can
-    /// restart from the old snapshot and the log after it; an unreadable snapshot would prevent any
-    /// start.
+    /// Installs a received snapshot. The stored snapshot is replaced only after the import
+    /// succeeds, because storing an unreadable snapshot would prevent any start. Until then, the
+    /// node can restart from the old snapshot and the log after it.
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta,

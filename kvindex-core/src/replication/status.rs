@@ -64,7 +64,7 @@ pub struct ShardStatus {
     /// Whether a change of voters is in progress. Until it completes, entries need a majority of
     /// both the old and the new voters.
     pub changing_voters: bool,
-    /// Whether this node knows that the entry with these members is committed.
+    /// Whether this node knows that the log entry that set `members` is committed.
     pub members_committed: bool,
     /// Why the shard stopped on this node; `None` while it runs.
     pub stopped: Option<String>,
@@ -87,14 +87,16 @@ pub(super) fn next_change(
     let mut status = raft.metrics();
     let before = changes.borrow_and_update().clone();
     async move {
-        // A follower's metrics also change with each message from its leader.
+        // Ignore updates that change neither leadership nor membership: a follower's metrics also
+        // change with each message from its leader.
         while !has_other_leader_or_members(&before, &changes.borrow_watched()) {
             if changes.changed().await.is_err() {
                 // The shard has stopped; there will be no more changes.
                 return std::future::pending().await;
             }
         }
-        // openraft reports a change shortly before its metrics include it.
+        // openraft reports a change in `server_metrics` shortly before `metrics`, from which the
+        // status is read. Wait until the two agree.
         while !is_reflected_in(&changes.borrow_watched(), &status.borrow_watched()) {
             if status.changed().await.is_err() {
                 return std::future::pending().await;

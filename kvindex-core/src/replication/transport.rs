@@ -39,8 +39,8 @@ pub trait Transport: Debug + Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, TransportError>>;
 
-    /// Returns whether a call to `address` that can wait, or be sent to another node, should be
-    /// made now. Raft's own messages are sent without this check.
+    /// Returns whether a call to `address` should be made now. Checked only for calls that could be
+    /// postponed or sent to another node, not for Raft's own messages.
     fn admits(&self, _address: &str) -> bool {
         true
     }

@@ -1,6 +1,6 @@
-//! A cluster's version determines its formats and rules. It is the newest version that all members
-//! support, so that nodes can be upgraded one at a time. See
-//! docs/decisions/0041-cluster-version.md.
+//! The cluster version selects the data formats that nodes write, and the rules by which they apply
+//! log entries. It is the newest version that all members support, so that nodes can be upgraded
+//! one at a time. See docs/decisions/0041-cluster-version.md.
 
 use serde::{Deserialize, Serialize};
 

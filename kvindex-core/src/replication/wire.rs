@@ -205,7 +205,8 @@ pub(crate) enum Request {
         /// Last entry that the follower has acknowledged to the sender, its leader.
         had: WirePosition,
     },
-    /// Requests a part of the snapshot that will replace the sender's state.
+    /// Requests a part of the receiver's snapshot, with which the requesting node will replace its
+    /// own state of the shard.
     Copy {
         /// Index of an entry that the snapshot must contain.
         min_index: u64,
@@ -245,11 +246,12 @@ pub(crate) enum Response {
     NotLeader(Option<NodeId>),
     /// The request failed and nothing was changed; contains the reason.
     Failed(String),
-    /// The notification was received.
+    /// Acknowledges a `Request::LogLoss`.
     Noted,
-    /// The snapshot for a copy is being built. The sender must ask again.
+    /// The snapshot requested by `Request::Copy` is still being built. The requesting node must ask
+    /// again.
     CopyPending,
-    /// A part of the snapshot for a copy.
+    /// The part of the snapshot that `Request::Copy` asked for.
     CopyPart {
         /// Index of the snapshot's last entry.
         index: u64,

@@ -1,4 +1,6 @@
-//! The public methods that change an index.
+//! The public methods that change an index. A stream is the event feed and cache of one engine
+//! rank; its generation grows with each engine restart. An entry is one block that a stream holds
+//! in one tier and KV-cache group.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -11,9 +13,9 @@ use crate::limits::MAX_DP_RANKS;
 use crate::version::Version;
 use crate::worker::WorkerSpec;
 
-/// Margin below the size limit that each eviction round targets, as a divisor of the limit. The
-/// memory freed per entry is only an estimate, so a round may fall short. The last round targets 0
-/// bytes, and evicts all blocks.
+/// One divisor for each round of `evict_to`: the round targets `max_bytes - max_bytes / divisor`
+/// bytes. The margin is needed because the memory freed per entry is only an estimate, so a round
+/// may fall short. The last round targets 0 bytes, and evicts all blocks.
 const MARGIN_DIVISORS: [usize; 10] = [128, 64, 32, 16, 8, 8, 4, 4, 2, 1];
 
 impl KvIndex {
@@ -98,9 +100,9 @@ impl KvIndex {
     /// After these errors the index is unchanged:
     /// - [`ApplyError::UnknownWorker`] if the worker is not registered.
     /// - [`ApplyError::RankTooHigh`] if the stream's rank is [`MAX_DP_RANKS`] or more.
-    /// - [`ApplyError::OtherRank`] if the batch [states a rank](EventBatch::dp_rank), and the
-    ///   stream has another one. If each data-parallel rank is a worker of its own, its stream
-    ///   still has the rank that the engine states.
+    /// - [`ApplyError::OtherRank`] if the batch [states a rank](EventBatch::dp_rank) that differs
+    ///   from the stream's. Use the rank that the engine states even if you register each
+    ///   data-parallel rank as a separate worker.
     ///
     /// After these, the batch has been applied as far as possible. Report the error and continue
     /// with the next batch:
@@ -153,8 +155,8 @@ impl KvIndex {
         index.workers.stream_hasher(stream, generation)
     }
 
-    /// Applies a command, and returns the counts of what it changed. O(blocks that it lists, drops
-    /// or places).
+    /// Applies a command, and returns the counts of what it changed. O(blocks that it lists, drops,
+    /// or assigns a position in a prompt).
     ///
     /// Most programs need only [`register`](Self::register), [`apply_batch`](Self::apply_batch) and
     /// [`unregister`](Self::unregister). A command says more: it names the generation of its
@@ -162,9 +164,9 @@ impl KvIndex {
     /// also be serialized, and the same commands build the same index, so they serve for logs and
     /// replicas.
     ///
-    /// A command cannot fail, because every replica must treat it alike. One that does not fit the
-    /// index is ignored and counted, so check [`Outcome::unknown_worker`], [`Outcome::stale`] and
-    /// [`Outcome::refused`].
+    /// A command cannot fail, because every replica must treat it alike. A command that cannot be
+    /// applied to the index's current state is ignored and counted, so check
+    /// [`Outcome::unknown_worker`], [`Outcome::stale`] and [`Outcome::refused`].
     ///
     /// # Panics
     /// Panics only because of a bug. The index has then dropped the worker's blocks, and can be
@@ -204,15 +206,15 @@ impl KvIndex {
     /// Evicts blocks until the index takes at most `max_bytes`, as [`bytes`](Self::bytes) counts
     /// them. The number of evicted entries is in [`Outcome::evicted`].
     ///
-    /// The largest tenants lose blocks first, and in each shard the least recently stored blocks.
-    /// The engines still hold them, so the affected streams are
+    /// The largest tenants lose blocks first. Within a shard, the least recently stored blocks are
+    /// evicted first. The engines still hold them, so the affected streams are
     /// [incomplete](crate::Coverage::Incomplete) from then on: their matches may be too short. The
-    /// index reads no clock, so [`explain`](Self::explain) dates an eviction by the stream's last
-    /// batch.
+    /// index reads no clock, so [`explain`](Self::explain) reports the time of the stream's last
+    /// batch as the time of an eviction.
     ///
     /// If the index fits, this costs as much as `bytes`. Otherwise it takes up to ten rounds of
-    /// O(entries), and usually ends somewhat below `max_bytes`. Queries continue meanwhile, and
-    /// changes of one shard at a time wait. In an async program, call it on a thread that may
+    /// O(entries), and usually ends somewhat below `max_bytes`. Queries continue meanwhile, but
+    /// writes are blocked on one shard at a time. In an async program, call it on a thread that may
     /// block. For an index with replicas, use [`plan_eviction_to`](Self::plan_eviction_to).
     ///
     /// Each round that falls short is followed by one that aims as low or lower. The ninth aims at
@@ -268,10 +270,10 @@ impl KvIndex {
     /// Returns the commands of one round of [`evict_to`](Self::evict_to), without applying them;
     /// none if the index fits.
     ///
-    /// Replicas hold the same blocks in different amounts of memory, so they would differ if each
+    /// Replicas hold the same blocks in different amounts of memory, so they would diverge if each
     /// evicted by itself. Let one replica plan, and apply the commands to all. The plan is an
     /// estimate: check [`bytes`](Self::bytes) afterwards, and plan again with a lower size if
-    /// necessary. O(entries); changes of one shard at a time wait meanwhile.
+    /// necessary. O(entries); blocks writes to one shard at a time.
     ///
     /// # Examples
     /// ```
@@ -361,8 +363,8 @@ pub(crate) fn check_applied_batch(
     Ok(outcome)
 }
 
-/// Applies a command under the rules of the newest version. On a panic, repairs the shard and
-/// resumes unwinding.
+/// Applies a command with the semantics of the newest cluster version. On a panic, repairs the
+/// shard and resumes unwinding.
 pub(super) fn apply_or_recover(
     writer: &mut ShardWriter<'_>,
     command: &Command,
@@ -406,8 +408,9 @@ fn check_token_counts(stream: &StreamId, batch: &EventBatch) -> Result<(), Apply
     Ok(())
 }
 
-/// Returns true if an event's token count is consistent with its blocks. Offload tiers announce
-/// blocks without tokens, and groups of hybrid models announce more tokens than their blocks hold.
+/// Returns true if an event's token count is consistent with its blocks. Two mismatches are valid:
+/// offload tiers announce blocks without tokens, and KV-cache groups of hybrid models announce more
+/// tokens than their blocks hold.
 fn has_valid_token_count(stored: &BlockStored) -> bool {
     let has_both = !stored.token_ids.is_empty() && !stored.block_hashes.is_empty();
     !has_both || stored.tokens_fill_blocks()

@@ -18,13 +18,14 @@ use crate::tree::run::NamespaceId;
 /// 1 %.
 const SAMPLED_BLOCKS: usize = 1 << 16;
 
-/// Token counts of the device caches of a set of streams. Blocks without a known position are
-/// excluded.
+/// Token counts of the device caches of a set of streams (engine ranks). Blocks whose position in a
+/// prompt is unknown are excluded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CacheDuplication {
     /// Cached tokens, counted once for each stream that holds them.
     pub cached_tokens: u64,
-    /// Cached tokens, counted once. An estimate in a large index.
+    /// Cached tokens, counted only once however many streams hold them. An estimate in a large
+    /// index.
     pub distinct_tokens: u64,
 }
 
@@ -121,8 +122,8 @@ fn selected_namespaces(
         .collect()
 }
 
-/// Returns one device-tier owner for each stream. For a hybrid model, picks the KV-cache group with
-/// the most blocks.
+/// Returns one device-tier owner (a combination of stream, tier and KV-cache group) for each
+/// stream. For a hybrid model, picks the group with the most blocks.
 fn device_owners(index: &Index) -> OwnerSet {
     let streams = index.workers.streams();
     streams

@@ -1,4 +1,5 @@
-//! Errors of the methods that change an index.
+//! Errors of the methods that change an index. A stream is the event feed and cache of one
+//! data-parallel rank of a worker.
 
 use crate::ids::{DpRank, StreamId, WorkerId};
 use crate::limits::{
@@ -14,12 +15,12 @@ pub enum RegisterError {
     /// A name is invalid, or the engine is too old.
     #[error(transparent)]
     Invalid(#[from] InvalidWorker),
-    /// The id is registered with another description.
+    /// The worker's id is already registered with a different description (`WorkerSpec`).
     #[error(
         "worker {worker} is registered with another description; unregister it first, or use another id"
     )]
     Conflict {
-        /// The id of both descriptions.
+        /// The id of the worker that is already registered.
         worker: WorkerId,
     },
 }

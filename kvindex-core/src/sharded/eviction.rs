@@ -1,13 +1,15 @@
-//! Eviction across all shards. The limit and the tenants' shares apply to the whole index: max-min
-//! fair in bytes. Tenants above a common level are reduced to it, and the others lose nothing.
+//! Eviction across all shards. The size limit applies to the whole index, and is divided among the
+//! tenants by max-min fairness in bytes: tenants above a common size, the *level*, are reduced to
+//! it, and the others lose nothing.
 //!
-//! A tenant's loss in bytes is converted to entries at its average bytes per entry. That average
-//! includes the fixed memory of its workers and a share of the tables, so tenants at the same level
-//! may keep different numbers of entries.
+//! An entry is one block that a stream (an engine rank) holds in one tier and KV-cache group. The
+//! bytes that a tenant must free are converted to entries at its average bytes per entry. That
+//! average includes the fixed memory of its workers and a share of the tables, so tenants at the
+//! same level may keep different numbers of entries.
 //!
-//! Ages are counted per shard, so the entries that a tenant keeps are divided among the shards
-//! first: max-min fair in entries per stream. For example, a tenant may keep 900 of its 1,600
-//! entries:
+//! Block ages cannot be compared across shards, so the entries that a tenant keeps are divided
+//! among the shards first: max-min fair in entries per stream. For example, a tenant may keep 900
+//! of its 1,600 entries:
 //!
 //! | shard | streams | entries | keeps |
 //! |---|---|---|---|
@@ -19,8 +21,8 @@
 //! the division of 900 entries is still the same. So the shards can evict independently, at the
 //! same time or in any order.
 //!
-//! Entries on tiers that announce no removals are divided separately and evicted first. Other
-//! entries are evicted only when none of these remain.
+//! Entries on tiers for which the engine sends no removal events are divided among the shards
+//! separately, and evicted first. Other entries are evicted only when none of these remain.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -78,8 +80,8 @@ impl IndexInternals<'_> {
                 >= above
         });
         let mut budget = budget(&tenants, level);
-        // The level is in bytes, so the budget may overshoot by many entries. Return the surplus to
-        // the last tenants.
+        // The level is in bytes, so the budget may evict many more entries than necessary. Deduct
+        // that surplus from the budget, starting with its last tenant.
         let mut surplus = budget.values().sum::<usize>().saturating_sub(above);
         for entries in budget.values_mut().rev() {
             let kept = surplus.min(*entries);
@@ -165,7 +167,8 @@ impl IndexInternals<'_> {
         max_entries: usize,
         at_ms: u64,
     ) -> Vec<Command> {
-        // The limit may be old, and other shards may have shrunk since.
+        // Evict no more than the current excess of the whole index, because other shards may have
+        // shrunk since the limit was computed.
         let excess = self.index.entry_count().saturating_sub(limit.index_entries);
         self.index.shards[usize::from(shard)].between_commands(|index| {
             let holdings = eviction::holdings(index, |_| true);
@@ -177,7 +180,8 @@ impl IndexInternals<'_> {
         })
     }
 
-    /// Returns each shard's holdings by tenant, counting only the workers selected by `filter`.
+    /// Returns how many entries and streams each tenant has in each shard, counting only the
+    /// workers selected by `filter`.
     fn holdings(self, filter: impl Fn(&WorkerId) -> bool) -> Vec<TenantHoldings> {
         let shards = self.index.shards.iter();
         shards
@@ -299,8 +303,9 @@ fn budget_for_limits(
 }
 
 /// Returns the bytes that each tenant may always keep: an equal share of `target`, minus a
-/// proportional share of overhead. Overhead shrinks with the tenants that cause it, and subtracting
-/// its current size could evict all blocks of a small tenant.
+/// proportional share of overhead (memory not attributed to a tenant). The overhead is scaled to
+/// `target` because it shrinks with the tenants that cause it. Subtracting its current size could
+/// evict all blocks of a small tenant.
 fn equal_share(usage: &Usage, target: usize) -> usize {
     let of_tenants = usage.bytes - usage.overhead;
     let for_tenants = target as u128 * of_tenants as u128 / usage.bytes.max(1) as u128;

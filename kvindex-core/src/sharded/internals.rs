@@ -1,4 +1,5 @@
-//! The methods of an index that only the other crates of kvindex need.
+//! The methods of an index that only the other crates of kvindex need. A stream is the event feed
+//! and cache of one engine rank, and an owner is a combination of stream, tier and KV-cache group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,8 +60,8 @@ impl<'a> IndexInternals<'a> {
         )
     }
 
-    /// Returns the number of a worker's registration, see [`Command::Register`], or `None` if it is
-    /// not registered.
+    /// Returns the number that distinguishes a worker's current registration from earlier ones
+    /// under the same id (see [`Command::Register`]), or `None` if the worker is not registered.
     #[must_use]
     pub fn registration(self, worker: &WorkerId) -> Option<Registration> {
         self.index
@@ -88,9 +89,10 @@ impl<'a> IndexInternals<'a> {
         self.measure(&query, prompt)
     }
 
-    /// Like [`lengths`](Self::lengths) for a prompt without an adapter, but counts only blocks on
-    /// [`Tier::Host`]. The result is the prefix that a peer can pull from each stream. That prefix
-    /// consists of whole chunks, and includes every chunk that each KV-cache group needs.
+    /// Like [`lengths`](Self::lengths) for a prompt without a LoRA adapter, but counts only blocks
+    /// on [`Tier::Host`]. The result is the prefix that another engine can pull from each stream's
+    /// host memory. That prefix consists of whole offload chunks, and includes every chunk that
+    /// each KV-cache group needs.
     ///
     /// # Errors
     /// Returns an error if the prompt is invalid, see [`QueryError`].
@@ -113,7 +115,7 @@ impl<'a> IndexInternals<'a> {
         Ok(found.lengths)
     }
 
-    /// Returns the current numbers of each shard's streams, as in
+    /// Returns each shard's current mapping from stream numbers to stream ids, as used by
     /// [`grouped_lengths`](crate::internal::grouped_lengths).
     pub fn stream_numberings(self) -> impl Iterator<Item = StreamNumbering> {
         let of_shard = |shard: &IndexShard| Arc::clone(shard.read().workers.ids());
@@ -234,9 +236,9 @@ impl<'a> IndexInternals<'a> {
             .0
     }
 
-    /// Returns a digest of the division into runs, and of each run's age and ancestors. Indexes
-    /// with the same layout digest and the same [`digest`](Self::digest) evict the same blocks. For
-    /// tests.
+    /// Returns a digest of how the prefix tree is divided into runs (nodes of consecutive blocks),
+    /// and of each run's age and ancestors. Indexes with the same layout digest and the same
+    /// [`digest`](Self::digest) evict the same blocks. For tests.
     #[must_use]
     pub fn layout_digest(self) -> u64 {
         self.index
@@ -269,9 +271,10 @@ impl<'a> IndexInternals<'a> {
             .try_for_each(|shard| shard.between_commands(Index::check))
     }
 
-    /// Prepares an [import](KvIndex::import), without changing its result. Call it for all pieces
-    /// of a large snapshot before importing the first: they then share one pass over each shard,
-    /// even if commands are applied between them. Uses about 30 bytes per run until
+    /// Prepares an [import](KvIndex::import), without changing its result. An import scans each
+    /// affected shard for blocks that it already contains. Call this for all pieces of a large
+    /// snapshot before importing the first: their imports then share one scan, even if commands are
+    /// applied between them. Uses about 30 bytes per run (chain of consecutive blocks) until
     /// [`ShardWriter::end_imports`]. O(bytes).
     ///
     /// # Errors

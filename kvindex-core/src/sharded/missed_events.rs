@@ -1,4 +1,6 @@
-//! Lookups about streams that have missed events, for prefix recovery, scheduling and diagnosis.
+//! Lookups about streams that have missed events, for prefix recovery, scheduling and diagnosis. A
+//! stream is the event feed and cache of one engine rank, and an owner is a combination of stream,
+//! tier and KV-cache group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +24,8 @@ pub struct StreamWithMissedEvents {
     pub worker: Arc<WorkerSpec>,
     /// The stream's data-parallel rank.
     pub dp_rank: DpRank,
-    /// Tokens per local hash, and the hash scheme of the device's blocks; `None` before the first
-    /// such block.
+    /// The number of tokens that each of the index's block hashes covers, and the hash scheme of
+    /// the stream's blocks on the device tier; `None` before the first such block.
     pub hashing: Option<(u32, HashScheme)>,
 }
 
@@ -97,9 +99,10 @@ impl IndexInternals<'_> {
         tenants
     }
 
-    /// Returns how many leading blocks of `prefix` a stream holds at known positions, on the tier
-    /// and in the group and namespace of `child`. `prefix` has `child.hashes_per_block` hashes for
-    /// each block. O(runs).
+    /// Returns how many leading blocks of `prefix` a stream holds at known positions. `child` is
+    /// the chain of blocks that follows `prefix`, and selects the tier, KV-cache group and
+    /// namespace. `prefix` has `child.hashes_per_block` hashes for each block. O(tree nodes along
+    /// `prefix`).
     #[must_use]
     pub fn held_prefix_blocks(
         self,
@@ -116,8 +119,9 @@ impl IndexInternals<'_> {
     /// Returns the placement of a stream's blocks on each of its tiers, fastest first. O(its
     /// owners).
     ///
-    /// If any KV-cache groups need every block, only those groups are counted. Events of the other
-    /// groups often do not reveal positions, even if no event was missed.
+    /// If the stream has KV-cache groups that need every block of a prefix for a cache hit, as full
+    /// attention does, only those groups are counted. Events of the other groups often do not
+    /// reveal positions, even if no event was missed.
     #[must_use]
     pub fn placement(self, stream: &StreamId) -> Vec<TierPlacement> {
         let index = self.index.shard(&stream.worker).read();
@@ -161,7 +165,8 @@ fn held_prefix_blocks(
     let namespace = namespaces.with_key(key).iter().find(|id| {
         namespaces[**id].block_size == child.block_size && namespaces[**id].scheme == child.scheme
     })?;
-    // An owner holds only the last hash of each block, so the tree may lack the others.
+    // If a block spans several hashes, its owner is recorded only at the last one. The tree may
+    // lack the block's earlier hashes, so skip them.
     let hashes_per_block = child.hashes_per_block.max(1) as usize;
     let at_hole = AtHole::SkipUpTo(hashes_per_block - 1);
     let tree = index.blocks.tree();

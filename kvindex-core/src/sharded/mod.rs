@@ -46,8 +46,8 @@ pub use shard::{Recovery, ShardWriter};
 ///
 /// 1. [`register`](Self::register) each engine as a worker.
 /// 2. Pass each batch of its events to [`apply_batch`](Self::apply_batch).
-/// 3. Ask [`find`](Self::find) which workers hold a prefix of a prompt, and
-///    [`explain`](Self::explain) why not more.
+/// 3. Call [`find`](Self::find) to learn which workers hold a prefix of a prompt, and
+///    [`explain`](Self::explain) to learn why a match is not longer.
 /// 4. Call [`evict_to`](Self::evict_to) regularly. The index has no size limit of its own.
 ///
 /// # Examples
@@ -75,8 +75,9 @@ pub use shard::{Recovery, ShardWriter};
 /// about a thousand blocks.
 ///
 /// # Costs
-/// An *owner* is one combination of worker, rank, tier and KV-cache group, and an *entry* is one
-/// block of one owner. Methods that state no cost are O(shards + log workers) at most.
+/// A *stream* is the event feed and cache of one data-parallel rank of a worker. An *owner* is one
+/// combination of worker, rank, tier and KV-cache group, and an *entry* is one block of one owner.
+/// Methods that state no cost are O(shards + log workers) at most.
 #[derive(Debug)]
 pub struct KvIndex {
     shards: Box<[IndexShard]>,
@@ -109,8 +110,8 @@ impl KvIndex {
     /// chosen by its id.
     ///
     /// Use several shards if one thread cannot apply all events: shards are changed in parallel,
-    /// and a snapshot stops only one at a time. In return, a query searches each shard, and each
-    /// shard stores common prefixes once more.
+    /// and a snapshot blocks changes to only one shard at a time. In return, a query searches each
+    /// shard, and each shard stores its own copy of common prefixes.
     ///
     /// # Examples
     /// ```
@@ -154,10 +155,11 @@ impl KvIndex {
     /// Returns the longest prefix of the prompt that each stream of the query's tenant and model
     /// holds. For hybrid models, this is the longest prefix that every KV-cache group can serve.
     ///
-    /// A match is exact as of its stream's last [applied](StreamStamp::applied) batch, if there is
-    /// one, the coverage is [complete](crate::Coverage::Complete), and it has no
-    /// [doubts](crate::Doubt). A worker appears in the answer also if it matches nothing. An
-    /// unknown model is no error: the answer is empty, and [`no_match`](Self::no_match) says why.
+    /// A match is exact as of its stream's last [applied](StreamStamp::applied) batch under three
+    /// conditions: a batch has been applied, the coverage is [complete](crate::Coverage::Complete),
+    /// and the match has no [doubts](crate::Doubt). A worker appears in the answer even if it
+    /// matches nothing. An unknown model is not an error: the answer is empty, and
+    /// [`no_match`](Self::no_match) says why.
     ///
     /// The cost is O(tokens) for hashing, plus O(streams ÷ 16) for each place along the prompt
     /// where the set of streams that hold it changes, plus the rows of the answer. In a large
@@ -190,8 +192,8 @@ impl KvIndex {
         Ok(PreparedQuery::new(self, query)?.find(self))
     }
 
-    /// Returns for each stream where its match ends and why. With engine hashes, the reason is not
-    /// available.
+    /// Returns for each stream where its match ends and why. The reason is not available if the
+    /// query gives its prompt as the engine's own block hashes.
     ///
     /// Costs a [`find`](Self::find), plus a search of the recent removals and of the model's other
     /// namespaces. Use it to diagnose a miss, not for each request.
@@ -221,8 +223,8 @@ impl KvIndex {
         Ok(PreparedQuery::for_explain(self, query)?.explain(self))
     }
 
-    /// Returns why a query cannot match whatever its prompt contains, or `None` if it can. Call it
-    /// after an empty answer, to distinguish a wrong model name or filter from a cache miss. It
+    /// Returns why a query cannot match, regardless of its prompt, or `None` if it can match. Call
+    /// it after an empty answer, to distinguish a wrong model name or filter from a cache miss. It
     /// does not hash the prompt. O(streams + namespaces).
     ///
     /// # Errors
@@ -505,9 +507,9 @@ impl KvIndex {
         all.unwrap_or_else(|| export(&self.shards[0].read(), [], &all_streams))
     }
 
-    /// Imports an [export](Self::export) of an index with any number of shards, and returns its
-    /// workers. It replaces everything that this index holds of them; other workers do not change.
-    /// Queries continue meanwhile.
+    /// Imports an [export](Self::export) of an index with any number of shards, and returns the
+    /// imported workers. The import replaces everything that this index holds for those workers;
+    /// other workers do not change. Queries continue meanwhile.
     ///
     /// O(entries imported or replaced), and one pass over the block hashes of their shards.
     ///

@@ -1,4 +1,5 @@
-//! Exports and imports a shard in pieces, so that it can apply commands between them.
+//! Exports and imports a shard in pieces, so that it can apply commands between them. Each piece
+//! covers a range of streams; a stream is the event feed and cache of one engine rank.
 
 use std::collections::BTreeSet;
 
@@ -51,12 +52,12 @@ impl IndexInternals<'_> {
         })
     }
 
-    /// Replaces the streams in `range` of the workers that a [piece](Self::export_piece) contains.
-    /// Their other streams stay, unless they belong to another registration. Other workers do not
-    /// change.
+    /// Imports a [piece](Self::export_piece). For each worker in the piece, replaces the streams
+    /// that fall in `range`. The worker's other streams stay, unless they belong to a different
+    /// registration of that worker. Other workers do not change.
     ///
-    /// If the piece fails validation or the import panics, the streams' positions are imported
-    /// without their blocks, and the result reports the loss.
+    /// If the piece fails validation or the import panics, each stream's position in its event feed
+    /// is imported without its blocks, and the result reports the loss.
     ///
     /// # Errors
     /// Returns an error if the bytes are not a snapshot, have another format version or a wrong

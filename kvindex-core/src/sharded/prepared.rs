@@ -12,7 +12,9 @@ use crate::query::{
 };
 use crate::tree::owner_set::TIERS_PER_STREAM;
 
-/// Number of match lengths with a stream stamp that cost as much as one full row of an answer.
+/// Cost ratio of the two ways in which an answer describes a stream (engine rank): one full row
+/// costs as much as this many short reports, which have only the match length and the
+/// `StreamStamp`.
 const STAMPS_PER_ROW: usize = 4;
 
 /// A validated query, for callers that need its cost in advance, or that time hashing and lookup
@@ -64,7 +66,8 @@ impl<'q> PreparedQuery<'q> {
         Ok(Self(hashed))
     }
 
-    /// Returns the cost of hashing and matching. O(items + streams of the model ÷ 16).
+    /// Returns the estimated cost of hashing and matching the prompt. This call takes O(multimodal
+    /// items of the prompt + streams of the model ÷ 16).
     #[must_use]
     pub fn cost(&self, index: &KvIndex) -> QueryCost {
         let streams = index
@@ -97,8 +100,8 @@ impl<'q> PreparedQuery<'q> {
         steps::explain(index.shards.iter().map(IndexShard::read), &mut self.0)
     }
 
-    /// Returns the longest prefix that a stream holds; `None` if there is none, and for engine
-    /// hashes.
+    /// Returns the longest prefix of the prompt that any stream holds; `None` if there is none, or
+    /// if the prompt is given as the engine's own block hashes.
     #[must_use]
     pub fn held_prefix(&mut self, index: &KvIndex) -> Option<HeldPrefix<'_>> {
         self.hash();
@@ -113,7 +116,7 @@ impl<'q> PreparedQuery<'q> {
         PromptKeys::new(self.0, usual_block_size)
     }
 
-    /// Returns why the query cannot match whatever its prompt contains, or `None` if it can.
+    /// Returns why the query cannot match, regardless of its prompt, or `None` if it can match.
     #[must_use]
     pub fn no_match(&self, index: &KvIndex) -> Option<NoMatch> {
         let mut found = Preconditions::default();
@@ -142,8 +145,8 @@ fn costly_streams(index: &Index, query: &Query<'_>) -> usize {
         .iter()
         .map(|word| word.alone.count_ones() / TIERS_PER_STREAM)
         .sum();
-    // All streams that share a layout together cost about as much as one individually matched
-    // stream.
+    // Streams with the same layout of KV-cache groups are matched together, so each layout costs
+    // about as much as one individually matched stream.
     let matched = alone as usize + model.layouts().count();
     let stamped = if query.stamp_lengths {
         all / STAMPS_PER_ROW

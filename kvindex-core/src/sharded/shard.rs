@@ -1,4 +1,5 @@
-//! One shard: an index, its lock and its one writer.
+//! One shard: an index, its lock and its one writer. A stream is the event feed and cache of one
+//! engine rank; its generation grows with each engine restart.
 //!
 //! A query takes the shard's read lock, and no other lock at the same time. The writer takes the
 //! write lock for a bounded amount of work, about a thousand blocks, across as many commands as
@@ -44,10 +45,11 @@ pub(super) struct IndexShard {
     count: u16,
 }
 
-/// Imports that will share one search of the shard.
+/// State for upcoming imports. An import must scan the shard for blocks that it already contains,
+/// and prepared imports share one scan.
 #[derive(Debug, Default)]
 struct PreparedImports {
-    /// The first block of each run to be imported.
+    /// The first block of each run (chain of consecutive blocks) to be imported.
     first_blocks: Vec<SequenceHash>,
 }
 
@@ -57,7 +59,8 @@ struct PreparedImports {
 pub struct ShardWriter<'a> {
     shard: &'a IndexShard,
     locked: Option<RwLockWriteGuard<'a, Index>>,
-    /// Work done since the write lock was acquired.
+    /// Work done since the write lock was acquired, roughly in blocks. The lock is released once
+    /// this reaches `STEP_BUDGET`.
     work_done: usize,
     /// Guard of the writer mutex, which excludes other writers.
     prepared: MutexGuard<'a, PreparedImports>,
@@ -69,8 +72,8 @@ pub struct ShardWriter<'a> {
 pub struct Recovery {
     /// The workers whose blocks were dropped, in their state before the recovery.
     pub lost: Vec<WorkerStreams>,
-    /// The error from copying the other workers' blocks, if any. In that case, all workers of the
-    /// shard lost their blocks.
+    /// The error, if copying the unaffected workers' blocks into the rebuilt index failed. In that
+    /// case, all workers of the shard lost their blocks.
     pub error: Option<String>,
 }
 
@@ -117,11 +120,11 @@ impl IndexShard {
 
 impl ShardWriter<'_> {
     /// Applies a command for a worker of this shard, and calls `on_change` for each change, in
-    /// order. `on_change` must not use the index. O(blocks that the command lists, drops or
-    /// places).
+    /// order. `on_change` must not use the index. O(blocks that the command lists, drops, or
+    /// assigns a position in a prompt).
     ///
-    /// The rules of `version` apply: pass that of the command's log entry, or [`Version::NEWEST`]
-    /// without replicas.
+    /// `version` is the cluster version, which selects how the command is applied. Pass the version
+    /// of the command's log entry, or [`Version::NEWEST`] if the index is not replicated.
     ///
     /// # Panics
     /// Panics if the command registers a worker of another shard, and otherwise only because of a
@@ -189,7 +192,8 @@ impl ShardWriter<'_> {
         self.read(|index| index.workers.stream_hasher(id, generation))
     }
 
-    /// Returns the number of (block, owner) entries of a stream of this shard.
+    /// Returns the number of entries of a stream (engine rank) of this shard. A block counts once
+    /// for each tier and KV-cache group that holds it.
     #[must_use]
     pub fn stream_entry_count(&self, id: &StreamId) -> usize {
         self.read(|index| {
@@ -259,8 +263,8 @@ impl ShardWriter<'_> {
         drop(bytes);
         self.import(&snapshots[0], &all_streams)
             .map_err(|error| error.to_string())?;
-        // Verify the copy against the workers' own entry counts. They differ if the panic damaged a
-        // shared run.
+        // Compare the number of copied entries with the number that the workers had in the old
+        // index. The two differ if the panic damaged a run that several workers share.
         let expected: usize = workers.iter().map(|worker| worker.entries()).sum();
         let found = self.read(|index| index.blocks.entry_count());
         if found == expected {

@@ -1,5 +1,6 @@
-//! Tracks when a store last touched each run, which determines the eviction order. Ages are stored
-//! separately from the runs, because queries do not need them.
+//! Tracks when a store event last touched each run (a tree node of consecutive blocks), which
+//! determines the eviction order. Ages are kept separately from the runs, because queries do not
+//! need them.
 
 use crate::containers::chunked::ChunkedVec;
 
@@ -28,7 +29,8 @@ impl Ages {
             .wrapping_sub(self.touched.get(run).copied().unwrap_or(0))
     }
 
-    /// Frees the chunk that contains this run number. The chunk must have no live runs.
+    /// Frees the chunk of `touched` that contains this run number. No run number in that chunk may
+    /// still be in use.
     pub(super) fn free_chunk(&mut self, run: u32) {
         self.touched.take_chunk(run);
     }

@@ -1,5 +1,5 @@
-//! The blocks that precede each run, so that eviction can keep a run's prefix for as long as the
-//! run.
+//! The blocks that precede each run (a tree node of consecutive blocks), so that eviction can keep
+//! a run's prefix for as long as the run.
 //!
 //! They are recorded as sequence hashes, not as positions: an engine may remove a prefix and store
 //! it again, and a snapshot may divide it into other runs. A hash stays correct in both cases and
@@ -14,13 +14,13 @@ const NONE: SequenceHash = SequenceHash(0);
 /// Selected blocks of the prefix that precedes a run, nearest first:
 ///
 /// 1. The parent of the run's first block.
-/// 2. For a KV-cache group with large blocks, its last block before the run. Otherwise, the first
-///    block of the parent's run.
+/// 2. For a KV-cache group with large blocks (blocks that span several hashes), the group's last
+///    block before the run. Otherwise, the first block of the parent's run.
 /// 3. An earlier block, as a fallback if the second ancestor is removed too.
 ///
-/// Ordinary models need only the parent. A large block or chunk is recorded only at its last hash,
-/// so a run that starts inside one can still be reachable although its parent has no owner and was
-/// removed from the tree.
+/// Ordinary models need only the parent. A large block or offload chunk spans several hashes, and
+/// is recorded only at the last one. If a run starts inside such a block, its parent may be held by
+/// no engine and be removed from the tree, while queries can still reach the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ancestors(pub(crate) [SequenceHash; Self::COUNT]);
 

@@ -2,8 +2,9 @@
 //! that follows them.
 //!
 //! A block is as young as its youngest descendant. So a system prompt stays for as long as anything
-//! is stored below it, although engines announce it only once. A store updates only the age of its
-//! own run; this module propagates ages to the prefixes, once per eviction.
+//! is stored below it, although engines announce it only once. A store event updates only the age
+//! of the run (tree node of consecutive blocks) that it stores into; this module propagates ages to
+//! the prefixes, once per eviction.
 
 use super::PrefixTree;
 use super::ancestors::Ancestors;
@@ -16,7 +17,7 @@ use crate::hash::SequenceHash;
 pub(crate) struct EvictedNamespace {
     /// The namespace's position in an ordering that is the same on every replica.
     pub(crate) rank: usize,
-    /// Whether any owner in the namespace can use blocks that follow a missing block.
+    /// Whether any engine's cache in the namespace can use blocks that follow a missing block.
     pub(crate) has_holes: bool,
 }
 
@@ -76,9 +77,9 @@ fn youngest_first(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> impl Iterator<
     by_age.into_iter().map(|(_, prefix)| prefix)
 }
 
-/// Returns the blocks that precede each run in its parent's run, indexed by run number. If the
-/// parent is not in the tree and queries can skip missing blocks, falls back to the whole run that
-/// contains the nearest known ancestor.
+/// Returns, indexed by run number, the blocks that directly precede each run: the run that contains
+/// its parent block, up to and including that block. If the parent is not in the tree and queries
+/// can skip missing blocks, falls back to the whole run that contains the nearest known ancestor.
 fn find_parents(tree: &PrefixTree, runs: &[NumberedRun<'_>]) -> Vec<Option<RunPrefix>> {
     let mut parents = vec![None; tree.run_number_limit() as usize];
     for distance in 0..Ancestors::COUNT {

@@ -1,5 +1,6 @@
-//! Step 1 of a query: the length of the prefix that each stream holds, for all streams and tiers at
-//! once.
+//! Step 1 of a query: the length of the prefix that each stream (engine rank) holds, for all
+//! streams and tiers at once. A segment is a range of consecutive blocks with the same owners; an
+//! owner is a combination of stream, tier and KV-cache group.
 //!
 //! The segments along a prompt are read in order, and a stream drops out at the first one that it
 //! lacks. This is where the blocks of a stream's tiers (device, host, disk, external) add up: see
@@ -19,7 +20,7 @@ use crate::hash::SequenceHash;
 #[derive(Debug, Default)]
 pub(crate) struct Path(Vec<PathRange>);
 
-/// Consecutive blocks of a prompt in one run.
+/// Consecutive blocks of a prompt that lie in one run (a node of the tree).
 #[derive(Debug, Clone, Copy)]
 struct PathRange {
     range: RunRange,
@@ -36,7 +37,8 @@ pub(crate) enum AtHole {
     SkipUpTo(usize),
 }
 
-/// Up to sixteen streams whose prefixes are measured.
+/// Up to sixteen streams whose prefixes are measured together. They share one 64-bit word of a bit
+/// set, with four bits per stream: one for each tier.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Candidates {
     /// One bit for each tier of each stream. During the measurement, a bit is cleared when that
@@ -107,7 +109,8 @@ impl PrefixTree {
     /// Calls `on_end` with a length in blocks and the tiers whose prefix has that length. Each tier
     /// is reported once, shortest prefix first.
     ///
-    /// `candidates` must be in ascending order, and is drained. O(segments × words).
+    /// `candidates` must be sorted by ascending word index, and is drained. O(segments ×
+    /// `candidates.len()`).
     pub(crate) fn lengths(
         &self,
         path: &Path,
@@ -150,8 +153,8 @@ impl PrefixTree {
     ) -> impl Iterator<Item = (usize, Option<&'a OwnerSet>)> {
         let mut ranges = path.0.iter().peekable();
         let mut reached = 0;
-        // The segments left in the current range, the range's end in the prompt, and prompt index
-        // minus run offset.
+        // State of the current range: its remaining `segments`, its `end` in the prompt, and the
+        // `shift` that converts an offset in its run to an index in the prompt.
         let mut segments = [].iter();
         let mut end = 0;
         let mut shift = 0;

@@ -1,6 +1,7 @@
-//! The prefix tree, which records which owners hold which chains of blocks. It works only with
-//! hashes and numbers, not with engines, tenants or tier names. It accesses only its own fields,
-//! which are private to this folder.
+//! The prefix tree, which records which owners hold which chains of blocks. An owner is a
+//! combination of engine rank, tier and KV-cache group. The tree works only with hashes and
+//! numbers, not with engines, tenants or tier names. It accesses only its own fields, which are
+//! private to this folder.
 //!
 //! The tree consists of runs, chains of consecutive blocks, which are found by their first sequence
 //! hash. A sequence hash identifies a block together with its prefix. So a block has one position
@@ -10,10 +11,11 @@
 //! any owner holds the block.
 //!
 //! Hashes can collide. A block in the middle of a run is found only through the block before it, so
-//! the same hash below another parent gets a second position, unless it starts a run. Which of the
-//! two happens depends on history. Code that changes the index therefore compares every hash of a
-//! chain, and compares blocks by namespace and hash instead of by position. Only queries rely on
-//! one hash for a whole prefix.
+//! the same hash below another parent gets a second position. If the block starts a run instead, it
+//! is found by hash alone, and both chains share it. Whether a block starts a run depends on the
+//! order of earlier changes. Code that changes the index therefore compares every hash of a chain,
+//! and compares blocks by namespace and hash instead of by position. Only queries rely on one hash
+//! for a whole prefix.
 //!
 //! [`PrefixTree::store`], [`PrefixTree::remove`] and [`PrefixTree::clear`] modify the tree.
 //! [`PrefixTree::lengths`] answers queries.
@@ -159,8 +161,9 @@ impl PrefixTree {
         })
     }
 
-    /// Creates the blocks of a location unless they exist. `hashes` is the located chain. The
-    /// caller must then [store](Self::store) the last block, or [trim](Self::trim) the run.
+    /// Creates the blocks of a location unless they exist. `hashes` is the chain that was passed to
+    /// `locate`. The caller must then [store](Self::store) the last block, or [trim](Self::trim)
+    /// the run.
     pub(crate) fn create(&mut self, location: Location, hashes: &[SequenceHash]) {
         let Location {
             range,
@@ -476,7 +479,7 @@ impl PrefixTree {
 }
 
 impl PrefixTree {
-    /// Increments the age of every run by one store.
+    /// Increments the age of every run. Ages count store events, and determine the eviction order.
     pub(crate) fn tick(&mut self) {
         self.ages.tick();
     }

@@ -1,10 +1,11 @@
-//! Owner numbers, and bit sets of owners.
+//! Owner numbers, and bit sets of owners. An owner is a holder of blocks: one combination of stream
+//! (engine rank), tier and KV-cache group.
 //!
 //! Each stream has four adjacent owner numbers, one for each standard tier, fastest first. A 64-bit
 //! word therefore covers sixteen streams, and a few shifts combine the tiers of all of them. For
 //! example, stream 2 has the owners 8 (device), 9 (host), 10 (disk) and 11 (external). An
-//! additional owner, such as a second group on the device, uses the same bit in a separate word
-//! reserved for such owners.
+//! additional owner, such as a second group on the device, uses the same bit position as the
+//! stream's first owner on that tier, but in a separate word reserved for such owners.
 
 use smallvec::SmallVec;
 
@@ -140,9 +141,9 @@ impl OwnerSet {
         self.search(index).map_or(0, |at| self.0[at].bits)
     }
 
-    /// Like [`bits`](Self::bits), but tries `position` first, and updates it to the word's
-    /// position. Adjacent segments usually contain the same words, so the hint avoids repeated
-    /// searches along a path.
+    /// Like [`bits`](Self::bits), but looks at `position` in the list of words first, and updates
+    /// it to the word's position. The owner sets of consecutive parts of a prompt usually contain
+    /// the same words, so the hint avoids searching each set.
     #[inline]
     pub(crate) fn bits_near(&self, index: u32, position: &mut usize) -> u64 {
         let words = self.words();

@@ -1,4 +1,6 @@
-//! Runs: chains of consecutive blocks, the nodes of the tree.
+//! Runs: chains of consecutive blocks, the nodes of the tree. An owner is a combination of engine
+//! rank, tier and KV-cache group that holds blocks, and a segment is a part of a run whose blocks
+//! have the same owners.
 
 use std::ops::Range;
 

@@ -1,7 +1,8 @@
-//! The owners of each block in a run. A run is divided into segments, each with the set of owners
-//! that hold all of its blocks; the set may be empty. Neighbouring segments with equal sets are
-//! merged. So a chain that all owners hold is one segment, and a thousand owners with prefixes of
-//! different lengths are a thousand segments.
+//! The owners of each block in a run (a chain of consecutive blocks). An owner is a combination of
+//! engine rank, tier and KV-cache group. A run is divided into segments, each with the set of
+//! owners that hold all of its blocks; the set may be empty. Neighbouring segments with equal sets
+//! are merged. So a chain that all owners hold is one segment, and a thousand owners with prefixes
+//! of different lengths are a thousand segments.
 
 use std::ops::Range;
 
@@ -68,7 +69,8 @@ impl Segments {
             }
             Self::Many(segments) => {
                 if segments.len() == segments.capacity() {
-                    // Grow by half instead of doubling: there are many runs.
+                    // Grow by half instead of doubling, because unused capacity adds up over the
+                    // many runs.
                     segments.reserve_exact(segments.len() / 2 + 1);
                 }
                 segments.insert(at, segment);
@@ -128,8 +130,8 @@ impl RunOwners {
             .is_some_and(|s| s.owners.contains(owner))
     }
 
-    /// Returns true if `owner` holds any block. Checks the neighbours of `near` first, which is
-    /// usually enough.
+    /// Returns true if `owner` holds any block of the run. Checks the blocks just before and after
+    /// the range `near` first, which usually avoids a scan of all segments.
     pub(super) fn has_owner(&self, owner: OwnerNumber, near: &Range<u32>) -> bool {
         near.start
             .checked_sub(1)
@@ -255,8 +257,9 @@ impl RunOwners {
         for i in first..end {
             let before = segments[i].owners.heap_bytes();
             let changed = i < last && change(&mut segments[i].owners);
-            // Comparing large sets is slow, so avoid it where possible. Adjacent sets differed
-            // before, so they still differ if both or neither changed.
+            // Comparing large owner sets is slow, so avoid it where possible. This segment's set
+            // differed from its predecessor's before the edit, so the two still differ if `change`
+            // modified both or neither.
             let may_be_equal = changed != previous_changed || i == first || i == last;
             previous_changed = changed;
             if i > 0 && may_be_equal && segments[i].owners == segments[kept].owners {
@@ -308,7 +311,8 @@ impl RunOwners {
             .rposition(|s| !s.owners.is_empty())
             .map_or(0, |last| last + 1);
         let before = self.segments.heap_bytes();
-        // Empty sets take no heap memory.
+        // The dropped segments have empty owner sets, which take no heap memory, so only the
+        // segment list changes in size.
         self.segments.drop_range(kept..segments.len());
         (self.len(), difference(before, self.segments.heap_bytes()))
     }

@@ -1,4 +1,5 @@
-//! Finds blocks by sequence hash alone. The tree indexes only the first block of each run, so other
+//! Finds blocks in the prefix tree by their sequence hash alone, without following their prefix.
+//! The tree indexes only the first block of each run (a tree node of consecutive blocks), so other
 //! blocks are found by scanning the runs. One scan looks for many blocks at once.
 
 use super::run::{NamespaceId, Position, Run};
@@ -35,7 +36,7 @@ impl BlockSearch {
         self.bits[word] & bit != 0 && self.wanted.contains(&hash)
     }
 
-    /// Records the positions of the wanted blocks in a run, from `start` on. O(these blocks).
+    /// Records the positions of the wanted blocks in a run, from `start` on. O(scanned blocks).
     pub(crate) fn scan(&mut self, start: Position, run: &Run) {
         for (distance, hash) in run.blocks[start.offset as usize..].iter().enumerate() {
             if self.wants(*hash) {

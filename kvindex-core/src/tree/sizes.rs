@@ -1,5 +1,6 @@
-//! Size of each namespace's runs, updated with every change. Memory limits and metrics read it
-//! often, and a walk over all runs would hold the index lock for a second or more.
+//! Size of each namespace's runs (nodes of the prefix tree), updated with every change. Memory
+//! limits and metrics read it often, and a walk over all runs would hold the index lock for a
+//! second or more.
 
 use super::run::NamespaceId;
 use crate::heap::{is_oversized, vec_bytes};
@@ -10,7 +11,8 @@ use crate::invariant::BrokenInvariant;
 pub(crate) struct Size {
     pub(crate) runs: usize,
     pub(crate) blocks: usize,
-    /// Bytes of block lists and segments, excluding the table that contains the runs.
+    /// Heap bytes of the runs' block hashes and of their records of which engines hold each block.
+    /// Excludes the table that contains the runs.
     pub(crate) bytes: usize,
 }
 

@@ -78,7 +78,8 @@ impl QueryMode {
 pub struct DemoQuery {
     /// How the request identifies the prompt.
     pub mode: QueryMode,
-    /// Index of the query in its checkpoint.
+    /// Index of the query in its checkpoint, a position in the recording at which the engines' own
+    /// answers were saved.
     pub query: usize,
     /// Indexes of the engines to compare with.
     pub engines: Vec<usize>,

@@ -1,4 +1,5 @@
-//! The doubts in a node's answers. A newer node may send doubts that are unknown here.
+//! The *doubts* in a node's answers: reasons why a match may be wrong although every event was
+//! applied. A newer node may send doubts that are unknown here.
 
 use kvindex_client::v1;
 use kvindex_core::Doubt;
@@ -13,7 +14,8 @@ impl ReportedDoubt {
         v1::Doubt::word(self.0)
     }
 
-    /// Returns why answers with this doubt may differ, or an empty string if it is unknown.
+    /// Returns why answers with this doubt may differ from the engines' own, or an empty string if
+    /// the doubt is unknown.
     pub(super) fn description(self) -> &'static str {
         self.known().map_or("", Doubt::description)
     }

@@ -47,8 +47,8 @@ pub enum AfterCheck {
 /// The result of a [`RecordingCheck`].
 #[derive(Debug)]
 pub struct CheckReport {
-    /// False if an answer is wrong without being flagged as uncertain, or if more answers differ
-    /// than in the reference model.
+    /// False if an answer is wrong without being flagged as uncertain, or if the node differs from
+    /// the engines more often than the recordings' reference index does.
     pub is_good: bool,
     /// A short text for a first-time user: one prompt's matches, one miss, and the number of equal
     /// answers.

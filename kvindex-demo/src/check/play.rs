@@ -1,5 +1,6 @@
-//! Plays the recording from checkpoint to checkpoint. At each one it waits until the node has
-//! applied the events, sends all queries, and compares the answers.
+//! Plays the recording from checkpoint to checkpoint. A checkpoint is a position at which the
+//! engines' own answers were recorded. At each one, the demo waits until the node has applied the
+//! events, sends all queries, and compares the answers.
 
 use crate::progress::progress_bar;
 use anyhow::{Context, bail};
@@ -211,8 +212,8 @@ impl RestartCounter {
         self.position = self.position.max(pos);
     }
 
-    /// Returns the batch that each stream must have applied, except for engines that have sent
-    /// nothing.
+    /// Returns, for each engine, the last event batch that the node must have applied at
+    /// `checkpoint`. Omits engines that have sent nothing.
     fn expected(&self, header: &Header, checkpoint: &Checkpoint) -> Vec<ExpectedPosition> {
         let engines = header
             .engines

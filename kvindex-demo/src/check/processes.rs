@@ -119,12 +119,12 @@ impl Processes {
             .collect()
     }
 
-    /// Waits until a node has joined the cluster and has applied all entries.
+    /// Waits until a node has joined the cluster and has applied all entries of the replicated log.
     pub(super) async fn wait_ready(&mut self, number: usize) -> anyhow::Result<()> {
         let started = Instant::now();
         while !self.is_ready(number).await {
-            // A node that has exited also keeps the others from becoming ready, and its log has the
-            // cause.
+            // Check whether any node has exited. That would keep the others from becoming ready
+            // too, and its log has the cause.
             let exited = self.nodes.iter_mut().position(|node| {
                 node.child
                     .as_mut()

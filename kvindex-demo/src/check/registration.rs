@@ -52,7 +52,8 @@ fn registration(
             .offload_chunk()
             .filter(|blocks| *blocks > 1)
             .unwrap_or(0),
-        // A restarted replay has the same workers at other ports.
+        // Replace existing workers: if the recording is played again, the same workers use other
+        // ports.
         replace: true,
         ..v1::RegisterRequest::default()
     }

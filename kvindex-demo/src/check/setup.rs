@@ -22,7 +22,7 @@ use super::{MODEL, registration, show};
 
 /// Time limit for the subscriptions, which take milliseconds on loopback.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time without progress after which a stream counts as stuck.
+/// Time without progress after which an engine's event stream counts as stuck.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Size limit of a response. A batch of answers exceeds the default of gRPC clients, 4 MiB.
@@ -49,12 +49,13 @@ enum Topology {
 /// A running cluster, its injected failure, and the results of comparing its nodes.
 struct ClusterRun {
     processes: Processes,
-    /// Number of the killed node, and the record before which it was killed.
+    /// Number of the killed node, and the position in the recording (in event batches) at which it
+    /// was killed.
     killed: Option<(usize, usize)>,
     /// The record before which the killed node was restarted.
     restarted_at: Option<usize>,
-    /// Answers of other nodes that were compared with the first one's. `different` counts those
-    /// that differ.
+    /// Number of answers from other nodes that were compared with the first node's. `different`
+    /// counts those that differ.
     compared: u64,
     different: u64,
     shards: usize,
@@ -89,7 +90,7 @@ impl ClusterVerdict {
     }
 }
 
-/// The last batch that a stream must have applied at a checkpoint.
+/// The last event batch of one engine that a node must have applied before its answers are checked.
 #[derive(Debug)]
 pub(super) struct ExpectedPosition {
     /// The worker's ID.
@@ -155,7 +156,7 @@ impl DemoSetup {
         self.clients.len()
     }
 
-    /// Asks the first node why the matches of a query end.
+    /// Asks the first node why each worker's match for a query is not longer.
     pub(super) fn explain(
         &mut self,
         query: &v1::MatchRequest,
@@ -371,7 +372,8 @@ impl DemoSetup {
         let trust = |worker: v1::Worker| {
             let streams = worker.streams.into_iter();
             streams.map(move |s| {
-                // The lag grows without any progress, so it is left out of the comparison.
+                // Zero the lag, because it grows even while a stream is stuck, and
+                // `wait_applied_on` would take that change for progress.
                 let trust = v1::Trust {
                     lag_ms: 0,
                     ..s.trust.unwrap_or_default()

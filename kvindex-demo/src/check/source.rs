@@ -1,4 +1,5 @@
-//! The recording that the demo plays: a case on disk, or the one inside the binary.
+//! Opens the *case* that the demo plays: a recording with the engines' own answers, from disk or
+//! bundled in the binary.
 
 use std::fs;
 use std::path::{Path, PathBuf};

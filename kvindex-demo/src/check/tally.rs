@@ -1,5 +1,5 @@
-//! Counts the answers that equal the engines' own, those that differ, and those that are flagged as
-//! uncertain.
+//! Counts the answers that equal the engines' own, those that differ, and those that the node flags
+//! as uncertain. Such a flag, called a *doubt*, names a reason why the answer may be wrong.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,8 @@ impl Count {
 pub struct Comparison {
     /// How the prompt was identified.
     pub mode: QueryMode,
-    /// Number and label of the checkpoint.
+    /// Number and label of the checkpoint: the position in the recording at which the query was
+    /// asked.
     pub checkpoint: String,
     /// Index of the query in the checkpoint.
     pub query: usize,

@@ -1,6 +1,7 @@
-//! Decides whether the differences are acceptable. The engines' events leave some answers
-//! ambiguous. These must be flagged as uncertain, and must not outnumber those in the recordings'
-//! reference model.
+//! Decides whether the differences between the node's answers and the engines' own are acceptable.
+//! The engines' events leave some answers ambiguous. Each difference must be flagged as uncertain,
+//! and the node must not have more differences than the *reference model*, a simple index that was
+//! run on the same recordings.
 
 use strum::VariantArray;
 
@@ -18,7 +19,8 @@ pub struct Verdict {
     pub answers: u64,
     /// Answers that differ and are flagged as uncertain.
     pub undecidable: u64,
-    /// Answers that differ without a doubt that explains it.
+    /// Answers that differ from the engine's own, without an uncertainty flag (doubt) that explains
+    /// the difference.
     pub wrong: u64,
     /// Number of differences in excess of the reference model's, flagged or not.
     pub excess: u64,

@@ -203,7 +203,8 @@ impl AnswerStream {
         ensure!(!is_error, "the stream has an error: {}", excerpt(data));
         let choice = &chunk["choices"][0];
         let texts = TEXT_FIELDS.map(|field| choice["delta"][field].as_str().unwrap_or_default());
-        // An answer may consist of special tokens, which have no text.
+        // A `finish_reason` also counts as the first token, because an answer may consist only of
+        // special tokens, which have no text.
         if texts.iter().any(|text| !text.is_empty()) || choice["finish_reason"].is_string() {
             self.ttft.get_or_insert(elapsed);
         }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use super::ROUNDS;
 use super::sizing::{EngineSpeed, FleetSize, MAX_PROMPT_TOKENS};
 
-/// Minimum length of a first prompt. On slow engines, a comparison runs longer instead of going
-/// below it.
+/// Minimum length of a conversation's first prompt. On slow engines, a comparison runs longer
+/// instead of using shorter prompts.
 const MIN_PROMPT_TOKENS: u32 = 256;
 /// Ratio of the first prompt's length to a question's length.
 const QUESTION_PARTS: u32 = 25;
@@ -26,7 +26,8 @@ const WAITING_FACTOR: f64 = 1.3;
 /// Minimum time per turn, which bounds the number of requests if engines respond instantly.
 const MIN_TURN_TIME: Duration = Duration::from_millis(20);
 
-/// A piece of text. Within a contestant's requests, equal ids have equal texts.
+/// A piece of text. Within the requests of one contestant (a routing method being compared), equal
+/// ids have equal texts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Passage {
     pub(super) id: u64,
@@ -268,7 +269,7 @@ impl ComparedLoad {
         self.rounds.iter().flatten().map(Vec::len).sum()
     }
 
-    /// Returns the time that round robin is expected to need.
+    /// Returns the expected time for sending the whole load with round-robin routing.
     #[must_use]
     pub fn duration(&self) -> Duration {
         self.duration

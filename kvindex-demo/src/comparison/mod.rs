@@ -142,8 +142,9 @@ impl RoutingComparison {
             let bar = progress_bar((count * self.load.requests()) as u64, "requests");
             bar.enable_steady_tick(Duration::from_secs(1));
             for round in 0..ROUNDS {
-                // If rounds reuse earlier prompts, all contestants need equally long gaps between
-                // their turns.
+                // Rotate the contestants' order, unless rounds reuse earlier prompts. In that case
+                // keep it fixed, so that all contestants have equally long gaps between their
+                // turns.
                 let first = if self.load.reuses_rounds { 0 } else { round };
                 for position in (0..count).map(|turn| (first + turn) % count) {
                     let contestant = &self.contestants[position];

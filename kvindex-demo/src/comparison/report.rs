@@ -11,7 +11,7 @@ use kvindex_traffic::{NOT_MEASURED, time_text, whole_percent};
 /// Critical values of Student's t for a 95 % confidence interval, for 2 to [`ROUNDS`] rounds.
 const T_FACTORS: [f64; ROUNDS - 1] = [12.71, 4.30, 3.18];
 
-/// One contestant's results in one round.
+/// The results of one contestant (a routing method being compared) in one round.
 #[derive(Debug)]
 pub(super) struct RoundResult {
     pub(super) answers: Vec<Result<TimedAnswer, String>>,

@@ -14,7 +14,7 @@ use crate::engine::EngineOptions;
 use crate::testbed::{EngineSpec, Testbed};
 
 const ENGINES: [&str; 2] = ["engine-0", "engine-1"];
-/// The run time of each of the two contestants.
+/// The run time of each of the two routing methods.
 const TIME: Duration = Duration::from_secs(8);
 /// The engines' speed, fixed instead of measured so that a busy machine runs the same load. The
 /// engines count each byte as a token.

@@ -13,7 +13,8 @@ use super::text::TextWriter;
 const UTILISATION: f64 = 0.8;
 /// Context length assumed for an engine that does not report its `max_model_len`.
 const ASSUMED_MODEL_LEN: u32 = 4096;
-/// Each probe is this many times longer than the previous one, until one takes [`LONG_PROBE`].
+/// Each prompt that measures an engine's speed is this many times longer than the previous one,
+/// until the TTFT reaches [`LONG_PROBE`].
 const PROBE_GROWTH: u32 = 4;
 const FIRST_PROBE_TOKENS: u32 = 128;
 const LONG_PROBE: Duration = Duration::from_millis(500);

@@ -1,5 +1,5 @@
-//! Builds a load from a [trace](kvindex_emulator::trace) in Mooncake's format. Equal ids become
-//! equal texts.
+//! Builds a load from a [trace](kvindex_emulator::trace) in Mooncake's format, which gives each
+//! prompt as a list of block ids. Equal ids become equal texts.
 
 use anyhow::ensure;
 use kvindex_emulator::trace::{self, TracedRequest};
@@ -10,7 +10,8 @@ use super::ROUNDS;
 use super::load::{ComparedLoad, Message, Passage, PlannedChat};
 use super::sizing::{EngineSpeed, FleetSize};
 
-/// Minimum number of requests for the rounds to be meaningful.
+/// Minimum number of requests in a trace, so that each round of a comparison has enough to be
+/// meaningful.
 const MIN_REQUESTS: usize = 4 * ROUNDS;
 /// Minimum ratio of a round's duration to the time for one answer.
 const ANSWER_PARTS: u32 = 4;
@@ -53,9 +54,10 @@ impl RequestTrace {
         Ok(Self(requests))
     }
 
-    /// Returns as many of the first requests as the engines compute in `time` without any hit.
-    /// Their timestamps are scaled to that pace. Each round continues the previous one, so its
-    /// requests can hit the earlier prompts.
+    /// Builds a load from the trace's first requests: as many as the engines compute in `time`
+    /// without any cache hit. Their timestamps are scaled to that pace. Each round of the
+    /// comparison continues the trace where the previous round ended, so its requests can hit the
+    /// earlier prompts.
     ///
     /// # Errors
     /// Returns an error if `time` is too short for a comparison.

@@ -168,7 +168,7 @@ impl EventSockets {
         };
         let seq = self.seq;
         self.seq += 1;
-        // A slow subscriber loses the batch and requests a replay.
+        // Ignore send errors. A slow subscriber misses the batch and requests a replay.
         let _ = self
             .publish
             .send_multipart([&b""[..], &seq.to_be_bytes(), &payload], zmq::DONTWAIT);

@@ -37,7 +37,7 @@ pub struct EngineOptions {
     pub step: Duration,
     /// Number of data-parallel ranks, at least one. Each has its own cache and event thread.
     pub ranks: u32,
-    /// Endpoints that each rank binds. Several ranks need the port `*`.
+    /// Endpoints that each rank binds. With more than one rank, the port must be `*`.
     pub events: EventEndpoints,
     /// Whether the engine serves `/metrics`. If not, a scheduler learns its load only from the
     /// routers.

@@ -39,8 +39,8 @@ impl Rank {
     pub(super) fn start(options: &EngineOptions, events: Arc<Events>) -> Self {
         let block_size = options.block_size.max(1);
         let (prompts, received) = mpsc::channel(1);
-        // Simulate only the prefill. The response paces its own tokens, so that it ends when its
-        // client disconnects.
+        // Simulate only the prefill. The HTTP response generates the output tokens on its own
+        // timer, so that generation ends when the client disconnects.
         let spec = ModelSpec::new(options.blocks, block_size as u64, Stages::Prefill);
         let model = EngineModel::new(spec.with_slowness(options.slowness));
         let waiting = Arc::<AtomicU64>::default();

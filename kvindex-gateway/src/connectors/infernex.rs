@@ -1,5 +1,6 @@
-//! InferNex's proxy, which calls both engines of a pair and links them itself. It has no header for
-//! a rank or a pull.
+//! InferNex's proxy, which calls both engines of a prefill/decode pair and sets up their KV
+//! transfer itself. It has no header to select a data-parallel rank or to request a pull (fetching
+//! a cached prefix from another engine).
 //!
 //! ```text
 //! x-openfuyao-prefill-pod-address-port: HOST:PORT

@@ -6,8 +6,9 @@
 //! x-kv-cache-source-host-port: HOST:PORT    the source of a pull
 //! ```
 //!
-//! Both values are HTTP addresses. The sidecar derives the rank, and thus the port of the peer
-//! tier, from their port. A request with neither header passes unchanged.
+//! Both values are HTTP addresses. From an address's port, the sidecar derives the engine's rank,
+//! and thus the port at which peers pull (fetch) its cached blocks. A request with neither header
+//! passes unchanged.
 //!
 //! Source: llm-d-router, `pkg/sidecar/proxy/chat_completions.go` and `connector_p2p.go`,
 //! August 2026.
@@ -22,8 +23,9 @@ pub(super) fn headers(plan: &Plan<RouteTarget>) -> HeaderList {
     if plan.is_pair() {
         headers.push((LLMD_PREFILL, plan.first().address().to_owned()));
     }
-    // An address cannot select one of several ranks behind it. In that case only the body names the
-    // source, and the sidecar leaves it unchanged.
+    // Omit the source header if several data-parallel ranks share the source's address, because the
+    // address cannot select one of them. Only the request body then names the source, and the
+    // sidecar leaves the body unchanged.
     if let Some(pull) = plan.pull()
         && pull.source.rank.is_none()
         && !pull.source.address().is_empty()

@@ -1,5 +1,6 @@
-//! Turns a plan into the requests for its engines, without any I/O. Each KV connector has a module
-//! with its fields.
+//! Turns a plan into the requests for its engines, without any I/O. A plan names one engine or a
+//! prefill/decode *pair*, and may start with a *pull*, in which the first engine fetches a cached
+//! prefix from another. Each KV connector has a module with its request fields.
 //!
 //! | module | carries out | requests |
 //! | --- | --- | --- |
@@ -109,7 +110,8 @@ impl Dispatch {
     }
 }
 
-/// Returns the router's requests for a plan. Only a request with an API and a body can have a pair.
+/// Returns the requests that the router sends for a plan. A request can be split across a pair only
+/// if its API is known and it has a JSON body.
 pub(crate) fn for_router(
     plan: &Plan<RouteTarget>,
     caller: PairCaller,
@@ -126,8 +128,9 @@ pub(crate) fn for_router(
     }
 }
 
-/// Returns the request that a gateway sends to the group's proxy, or else to the responding engine.
-/// The picker cannot see which sidecar that has, if any, so the request works with all of them.
+/// Returns the request that a gateway sends to the P/D group's proxy, or else to the responding
+/// engine. The endpoint picker cannot see which sidecar, if any, runs at that destination, so the
+/// request is built to work with all of them.
 pub(crate) fn for_gateway(
     plan: &Plan<RouteTarget>,
     api: Option<Api>,
@@ -171,9 +174,11 @@ fn for_pair(plan: &Plan<RouteTarget>, api: Api, body: RequestBody) -> Dispatch {
         Some(Connector::Offloading) => offloading::link(prefill, &mut bodies),
         Some(Connector::Mooncake) => mooncake::link(prefill, api, &mut bodies),
         Some(Connector::SharedStore) => Handover::Prepared,
-        // A decode engine would wait forever for blocks announced through a different connector.
+        // The engines have no connector in common, so set up no transfer. The decode engine would
+        // wait forever for blocks announced through a different connector.
         None if is_known => Handover::Missing(MissingLink::NoCommonConnector),
-        // The other connectors ignore NIXL's fields, or use them in the same way.
+        // Default to NIXL's fields, because the other connectors ignore them or use them in the
+        // same way.
         _ => nixl::link(&mut bodies),
     };
     Dispatch::InSequence(bodies, handover)

@@ -1,5 +1,5 @@
-//! vLLM's `MooncakeConnector`: the caller names the transfer, and the decode engine asks the
-//! prefill engine for it.
+//! vLLM's `MooncakeConnector`: the router gives both engines the same transfer id, and the decode
+//! engine uses it to request the KV blocks from the prefill engine.
 //!
 //! ```text
 //! to prefill   "kv_transfer_params": {"do_remote_decode": true, "transfer_id": ID}
@@ -7,8 +7,8 @@
 //!                                     "remote_bootstrap_addr": "http://HOST:8998"}
 //! ```
 //!
-//! Each rank of the prefill engine has its own id, which a node has read from `GET /query` at that
-//! address.
+//! Each data-parallel rank of the prefill engine has its own `remote_engine_id`, which a kvindex
+//! node has read from `GET /query` at `remote_bootstrap_addr`.
 //!
 //! The prefill engine keeps the blocks only if its answer ends at the length limit. After a stop
 //! token, a decode engine that asks for them fails or waits for minutes. So the prefill request

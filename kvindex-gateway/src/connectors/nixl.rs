@@ -7,8 +7,8 @@
 //! to decode    that object, unchanged
 //! ```
 //!
-//! The object names the rank that has computed the prompt. If no decode engine reads the blocks,
-//! their lease expires.
+//! The object names the data-parallel rank that computed the prompt. If no decode engine reads the
+//! blocks, the prefill engine releases them when their lease expires.
 //!
 //! Source: vLLM 0.36, `distributed/kv_transfer/kv_connector/v1/nixl/pull_scheduler.py`.
 

@@ -1,4 +1,5 @@
-//! vLLM's `OffloadingConnector` with a `p2p` tier, which carries out pulls and pairs.
+//! vLLM's `OffloadingConnector` with a `p2p` tier. It carries out *pulls*, in which an engine
+//! fetches a cached prefix from a source engine, and the KV transfer of prefill/decode pairs.
 //!
 //! ```text
 //! to the puller   "kv_transfer_params": {"remote_kv_source": {"kv_request_id": A, "remote_host": .., "remote_port": ..}}
@@ -6,9 +7,10 @@
 //! to decode       "kv_transfer_params": {"remote_prefiller": {"kv_request_id": B, "remote_host": .., "remote_port": ..}}
 //! ```
 //!
-//! A prefill engine that pulls gets the first two keys, also if another connector links the pair.
-//! Each rank has its own port. An engine computes whatever it does not get, and the prefill engine
-//! keeps unread blocks for 60 s.
+//! A prefill engine that pulls gets both `remote_kv_source` and `remote_decoder`. It still gets
+//! `remote_kv_source` if the pair uses another connector. Each rank has its own port. An engine
+//! computes any blocks that it does not receive, and the prefill engine keeps unread blocks for
+//! 60 s.
 //!
 //! Source: vLLM 0.36, `v1/kv_offload/tiering/p2p/manager.py`.
 
@@ -35,7 +37,8 @@ pub(super) fn add_pull(plan: &Plan<RouteTarget>, body: &mut RequestBody) {
 }
 
 /// Returns true if the request built for the plan's first engine, including its pull, may be sent
-/// to `other`. vLLM does not check that the puller has the same weights as the source.
+/// to `other` instead. Compatibility is checked here, because vLLM does not check that the pulling
+/// engine has the same weights as the source.
 pub(crate) fn may_repeat_pull(plan: &Plan<RouteTarget>, other: &Engine) -> bool {
     let Some(pull) = plan.pull() else {
         return true;

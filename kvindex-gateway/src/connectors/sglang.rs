@@ -47,7 +47,8 @@ pub(super) fn pair(plan: &Plan<RouteTarget>, api: Api, mut decode: RequestBody) 
     PairBodies { prefill, decode }
 }
 
-/// Writes the target's rank into the body, because the generate call ignores the rank header.
+/// Writes the target's data-parallel rank into the body, because SGLang's `/generate` API ignores
+/// the HTTP header that selects a rank.
 pub(super) fn add_rank(target: &RouteTarget, body: &mut RequestBody) {
     if let Some(rank) = target.rank {
         body.set_rank(rank);

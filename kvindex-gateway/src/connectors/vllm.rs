@@ -17,8 +17,8 @@ const ANSWER_FIELDS: [&str; 4] = [
     "background",
 ];
 
-/// Returns the bodies of a pair before a connector links them. The prefill engine is asked for one
-/// token.
+/// Returns the request bodies for a prefill/decode pair, before a connector adds its KV transfer
+/// fields. The prefill engine is asked for one token.
 pub(super) fn pair(api: Api, decode: RequestBody) -> PairBodies {
     let mut prefill = decode.clone();
     match api {

@@ -19,7 +19,8 @@ const MAX_LOOKUPS: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AddressForm {
     HostPort,
-    /// An IP address and port, because Envoy does not resolve the address of a pick.
+    /// An IP address and port, because Envoy does not resolve a host name that the endpoint picker
+    /// returns.
     IpPort,
 }
 

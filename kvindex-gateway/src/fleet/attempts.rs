@@ -30,8 +30,8 @@ pub(crate) enum AwaitedParty {
     Client,
 }
 
-/// Signals between a request and the supervisor. The supervisor repeats a verdict on every tick
-/// while it holds.
+/// Signals between a request and the supervisor, which runs the circuit breakers. While an engine
+/// hangs, the supervisor repeats its verdict (fail over, or abort) at each of its periodic checks.
 #[derive(Debug, Default)]
 pub(crate) struct RequestSignals {
     waits_for_client: AtomicBool,
@@ -75,7 +75,7 @@ impl Attempts {
     }
 
     /// Returns the candidates that may receive a retry if the latest attempt fails with `after`,
-    /// sorted by key.
+    /// sorted by their circuit breaker keys.
     pub(crate) fn retry_targets<'a>(
         &self,
         after: Failure,

@@ -1,10 +1,10 @@
 //! Decides whether a missing `cached_tokens` field means a cache miss, or that the engine does not
 //! report hits.
 //!
-//! Engines differ by API. vLLM 0.35 always has the field in Responses, but in the other APIs only
-//! with a flag. SGLang's Messages and older releases of both engines also leave it out if it is 0.
-//! So a missing field means 0 only if the same engine has lately sent the field in the same kind of
-//! response, and never with the value 0.
+//! Engines differ by API. vLLM 0.35 always sends the field in the Responses API, but in the other
+//! APIs only if started with a flag. SGLang's Messages API and older releases of both engines also
+//! leave it out if it is 0. So a missing field means 0 only if the same engine has recently sent
+//! the field in the same kind of response, and never with the value 0.
 
 use kvindex_engines::{Api, ResponseUsage};
 use kvindex_resilience::ResponseForm;
@@ -12,8 +12,9 @@ use parking_lot::Mutex;
 
 use super::Engine;
 
-/// Maximum number of consecutive responses without the field that count as misses. After that, the
-/// engine probably restarted without its flag, which is otherwise undetectable without KV events.
+/// Maximum number of consecutive responses without `cached_tokens` that count as cache misses.
+/// After that, the engine has probably restarted without the flag that enables the field. If it
+/// sends no KV events, nothing else reveals that restart.
 const MAX_OMISSIONS: u32 = 8;
 
 /// A class of responses that contain the same usage fields.
@@ -84,7 +85,8 @@ impl CachedTokenReports {
                 *omissions += 1;
                 Some(0)
             }
-            // The engine has changed, or has never sent the field.
+            // The value is unknown: the engine has stopped reporting the field, or has never sent
+            // it.
             _ => {
                 reports.kinds.retain(|(known, _)| *known != kind);
                 None
@@ -152,7 +154,7 @@ mod tests {
     #[test]
     fn engine_that_has_lost_its_flag_has_no_misses() {
         assert_eq!(after(CHAT, &[64]).resolve(2, CHAT, WITHOUT), None);
-        // Without events, the generation stays the same.
+        // Without KV events, a restart of the engine does not change its generation.
         assert_eq!(after(CHAT, &[0, 64]).resolve(1, CHAT, WITHOUT), None);
         let reports = after(CHAT, &[64]);
         let misses = (0..100).filter_map(|_| reports.resolve(1, CHAT, WITHOUT));

@@ -1,8 +1,8 @@
 //! Turns the workers of the index, and the pods of an `InferencePool`, into the engines that
 //! requests are sent to.
 //!
-//! Several workers may share an address: the pods of a multi-pod engine. One worker may have
-//! several: a port for each data-parallel rank.
+//! Several workers may share an address, as the pods of a multi-pod engine do. One worker may also
+//! have several addresses, with a port for each data-parallel rank.
 
 use axum::http::HeaderMap;
 use kvindex_client::v1;
@@ -28,8 +28,8 @@ pub struct Engine {
     pub worker: String,
     /// Where the engine serves HTTP.
     pub address: EngineAddress,
-    /// The registered address at which a node reads the metrics of exactly these ranks; `None` if
-    /// there is none.
+    /// The registered address at which a node scrapes metrics that cover this engine's `ranks` and
+    /// no others; `None` if there is no such address.
     pub(super) metrics_address: Option<String>,
     pub(crate) model: EngineModel,
     pub(crate) role: Role,
@@ -49,8 +49,8 @@ pub struct Engine {
     pub(super) generation: u64,
     is_drained: bool,
     is_pod_unready: bool,
-    /// Whether `model` includes names that this process fetched itself and no node has reported
-    /// yet.
+    /// Whether `model` includes model names that this gateway fetched from the engine itself, and
+    /// that no kvindex node has reported yet.
     pub(super) has_own_list: bool,
     /// The uid of the worker's pod.
     pod: Option<String>,
@@ -65,7 +65,8 @@ pub(crate) struct EngineRank {
     pub(crate) dp_rank: u32,
     /// The value of the rank header that selects this rank.
     pub(crate) header: u32,
-    /// The address of the rank's peer tier. The ranks of a multi-pod engine have different hosts.
+    /// The address of the rank's peer tier, from which other engines pull KV blocks. The ranks of a
+    /// multi-pod engine have different hosts.
     peer: Option<PeerAddress>,
 }
 
@@ -176,8 +177,9 @@ impl Engine {
         whole.into_iter().chain(known)
     }
 
-    /// Waits until the engine's `ReadMeter` allows another read, and returns the target for that
-    /// call. The call carries no credential, because its result serves all clients.
+    /// Waits until the CPU budget for reading this engine's responses (`ReadMeter`) allows the
+    /// gateway to query it again, and returns the target for that query. The query carries no
+    /// credential, because its result serves all clients.
     pub(crate) async fn next_reading(&self) -> AskedEngine {
         let meter = Arc::clone(&self.state.read_meter);
         meter.until_allowed().await;
@@ -238,8 +240,8 @@ pub(super) fn from_workers<'a>(
                 engines.push(Engine::new(worker, address.to_string()));
             }
             let engine: &mut Engine = &mut engines[position];
-            // The leader of a multi-pod engine has the first rank, and is the pod that a pool
-            // selects.
+            // Take the engine's settings from the worker with the lowest rank. In a multi-pod
+            // engine that worker is the leader, which is the pod that an `InferencePool` selects.
             let is_first = |rank: &v1::WorkerRank| {
                 engine
                     .ranks
@@ -315,7 +317,8 @@ pub(super) fn from_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> 
                 _ => Engine::new(&v1::Worker::default(), String::new()),
             };
             engine.address.authority.clone_from(authority);
-            // A pool has only ready pods, and its watch is ahead of the index.
+            // Ignore the readiness that the index reports. A pool lists only ready pods, and its
+            // Kubernetes watch sees changes before the index does.
             engine.is_pod_unready = false;
             if !engine.has_defined_role {
                 engine.role = pod.role.unwrap_or_default();

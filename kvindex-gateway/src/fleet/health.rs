@@ -1,11 +1,12 @@
 //! Tracks whether an engine is reachable and awake, and keeps its latest metrics. A state machine
 //! without I/O or a clock.
 //!
-//! The metrics usually come from a node's scrape. If that fails, the engine is not blamed, and the
-//! gateway scrapes it directly. Only the gateway's own scrape can mark an engine unreachable.
+//! The metrics usually come from a kvindex node's scrape. If that fails, the engine is not blamed,
+//! and the gateway scrapes it directly. A node's failed scrape never marks an engine unreachable,
+//! but the gateway's own can.
 //!
-//! Metrics are optional. Without them, an engine's load is unknown, and only its requests and
-//! probes can eject it.
+//! Metrics are optional. Without them, an engine's load is unknown, and only failed requests and
+//! health probes can take it out of rotation.
 
 use kvindex_engines::EngineMetrics;
 use kvindex_resilience::{MetricsView, Presence};
@@ -78,8 +79,8 @@ impl Health {
         }
     }
 
-    /// Returns when the metrics last showed a step. That includes output which this process does
-    /// not see.
+    /// Returns when the engine's step counters last changed. They also count output that this
+    /// process does not see.
     pub(super) fn stepped_at(&self) -> Option<Instant> {
         self.stepped_at
     }
@@ -155,8 +156,8 @@ impl Health {
             .is_some_and(|(_, at)| now >= *at + age)
     }
 
-    /// Returns whether the metrics can reveal progress that produces no output. Stale metrics
-    /// cannot.
+    /// Returns whether the metrics can show that the engine is working even while the gateway sees
+    /// no output from it. Stale metrics cannot.
     pub(super) fn metrics_view(&self, now: Instant) -> MetricsView {
         let is_old = self.has_metrics_older_than(MAX_SCRAPE_AGE, now);
         let has_no_requests =

@@ -1,6 +1,6 @@
-//! This replica's fallback scheduler. It tracks the replica's requests and the engines' metrics,
-//! and chooses an engine when no node does. It never queues requests, but may refuse sheddable
-//! ones.
+//! The fallback scheduler of this gateway replica. It tracks the replica's requests and the
+//! engines' metrics, and chooses an engine when no kvindex node does. It never queues requests, but
+//! may refuse sheddable ones (those that may be dropped under load).
 
 use kvindex_engines::{ScheduledRank, ScrapedLoad};
 use kvindex_scheduler::{
@@ -137,7 +137,7 @@ impl LocalScheduler {
 impl LocalReservation {
     /// Chooses the engines at once, or refuses a sheddable request.
     ///
-    /// Returns `None` if no engine of the offer can decode.
+    /// Returns `None` if none of the candidate engines in `offer` can decode.
     pub(crate) fn choose(&self, request: Request, offer: Offer) -> Option<Decision> {
         let request = request.with_queue_timeout(Duration::ZERO);
         let submit =
@@ -145,8 +145,8 @@ impl LocalReservation {
         self.local.with_scheduler(submit).ok()?.decision()
     }
 
-    /// Records the engines that a node or a gateway chose. `request` is ignored if the reservation
-    /// was already placed.
+    /// Records engines that were chosen elsewhere: by a kvindex node or by a gateway. `request` is
+    /// ignored if the reservation already has engines.
     pub(crate) fn place(&self, request: Request, placement: Placement) {
         self.local
             .with_scheduler(|scheduler, now| scheduler.announce(now, self.id, request, placement));

@@ -53,8 +53,8 @@ use crate::refusal::Refusal;
 
 /// Interval at which the list of workers is refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Path used to check whether a lost worker's engine still runs. Unlike SGLang's `/health`, it
-/// computes nothing.
+/// Path used to check whether an engine still runs after the index has lost its worker, for example
+/// in a restore from a backup. Unlike SGLang's `/health`, this route computes nothing.
 const CHECK_PATH: &str = "/v1/models";
 /// Timeout of a request to `CHECK_PATH`.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -255,8 +255,8 @@ impl Fleet {
         }
     }
 
-    /// Sets the proxy of the groups for which discovery has found none. Call it before the first
-    /// refresh.
+    /// Sets the proxy for those prefill/decode (P/D) groups for which discovery has found no proxy.
+    /// Call it before the first refresh.
     pub(crate) fn set_default_proxy(&self, address: Option<String>) {
         self.state.write().default_proxy = address;
     }
@@ -287,8 +287,9 @@ impl Fleet {
         has_awaited_engines.then(|| Refusal::no_endpoints(message))
     }
 
-    /// Returns how the index hashes a model's prompts; `None` if that differs between its engines.
-    /// Before the first event, uses the block size of `engine`.
+    /// Returns how the index hashes a model's prompts; `None` if that differs between the model's
+    /// engines. Until the index has received the model's first KV event, uses the block size of
+    /// `engine`.
     pub(crate) fn hashing(&self, model: &str, engine: &Engine) -> Option<BlockHashing> {
         let state = self.state.read();
         let hashings: Vec<_> = state

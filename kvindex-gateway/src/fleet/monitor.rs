@@ -17,7 +17,8 @@ use super::health::{NodeScrape, SCRAPE_TIMEOUT, Scrape, ScrapeUse};
 use super::{Engine, Fleet};
 
 impl Fleet {
-    /// Checks each engine once per tick. Never returns.
+    /// Checks once per `TICK` whether each engine needs a scrape, and advances the local scheduler
+    /// and the circuit breakers. Never returns.
     pub(crate) async fn monitor_loop(self: Arc<Self>) {
         let mut checks = JoinSet::new();
         loop {

@@ -36,7 +36,8 @@ impl OwnLists {
         self.0.is_empty()
     }
 
-    /// Adds the names that an engine listed but no node has reported.
+    /// Adds to `engine` the model and adapter names that are in its directly fetched list, but that
+    /// no node has reported.
     pub(super) fn complete(&self, engine: &mut Engine) {
         let Some(OwnList { served: own, .. }) = self.0.get(&engine.address.authority) else {
             return;

@@ -105,7 +105,7 @@ fn judge(status: StatusCode, body: &[u8]) -> Probe {
     }
     match error.map(|status| Failure::from_status(status.as_u16())) {
         None if has_output => Probe::Served,
-        // The engine may lack the probe's route.
+        // A 404 does not count as a failure, because the engine may lack the probe's route.
         _ if status == StatusCode::NOT_FOUND => Probe::Rejected,
         Some(Some(Failure::Refused)) => Probe::Refused,
         Some(Some(_)) => Probe::Failed,

@@ -21,11 +21,11 @@ const HEADER: &[u8] = b"kvindex engines 1\n";
 /// Owner-only permissions, because the list decides where prompts and credentials are sent.
 const FILE_MODE: u32 = 0o600;
 
-/// The persisted worker list, with enough state for a restarted process to evaluate a node's next
-/// list as a running one would.
+/// The persisted worker list. It includes the list's version, so that a restarted process can still
+/// detect an outdated list from a node.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct SavedWorkers {
-    /// The followed cluster, and the log position of each of its shards.
+    /// The cluster that the list came from, and the log position of each of its shards.
     #[prost(message, optional, tag = "1")]
     pub(super) version: Option<v1::ListVersion>,
     #[prost(message, repeated, tag = "2")]

@@ -1,6 +1,7 @@
 //! A snapshot of the fleet, indexed so that a request neither sorts nor copies its engines.
 //!
-//! Each rank uses its id from the local scheduler, so a request's engines form a bit set.
+//! Each rank is identified by its id in the local scheduler, so a request's candidate engines can
+//! be stored as a bit set.
 
 use kvindex_client::{EngineList, EngineSelection, ListedEngine};
 use kvindex_core::EngineKind;
@@ -56,8 +57,8 @@ pub(crate) struct Rank {
 pub(crate) struct ModelEngines {
     /// The engines as candidates for the local scheduler.
     pub(crate) candidates: Arc<Candidates>,
-    /// The engines as a list for a node, which receives the names only once. `None` if the fleet is
-    /// empty.
+    /// The engines in the form that is sent to a kvindex node for scheduling. The node receives
+    /// their names only once, not with each request. `None` if the fleet is empty.
     list: Option<EngineList>,
     /// The position of each rank in `list`.
     positions: HashMap<EngineId, usize>,
@@ -68,7 +69,8 @@ pub(crate) struct ModelEngines {
 pub(crate) struct Selection {
     pub(crate) engines: Vec<Arc<NumberedEngine>>,
     pub(crate) ranks: EngineSet,
-    /// The model of the index by which prompts are matched, see [`ModelSelection::model`].
+    /// The index's name for the model whose cached blocks prompts are matched against; see
+    /// [`ModelSelection::model`].
     pub(crate) model: Option<String>,
     /// The LoRA adapter, as the engines' events name it.
     pub(crate) adapter: Option<String>,
@@ -77,12 +79,14 @@ pub(crate) struct Selection {
     pub(crate) smallest_limit: Option<u32>,
     /// The largest `max_model_len`; `None` unless all engines reported theirs.
     pub(crate) largest_limit: Option<u32>,
-    /// Whether all responding engines that may have a peer tier may pull from the same sources.
+    /// Whether all engines that respond to clients may pull KV blocks from the same source engines.
+    /// Engines known to lack a peer tier (the cache tier that transfers blocks between engines) are
+    /// ignored.
     pub(crate) has_equal_peers: bool,
     /// All engines that may serve the model: a superset of `engines`.
     pub(crate) of_model: Arc<ModelEngines>,
-    /// For a listed adapter, this selection extended by the engines that could load it on demand,
-    /// if any.
+    /// This selection plus the engines that could load the requested adapter on demand. `None` if
+    /// there are no such engines, or the name is not a listed adapter.
     pub(crate) with_loaders: Option<Arc<Selection>>,
 }
 
@@ -239,8 +243,8 @@ impl FleetSnapshot {
         // Indexing cannot panic: `new` adds an entry for each engine's model, and for `None`.
         let mut of_model = Arc::clone(&self.models[&selected.model]);
         if !ranks.difference(of_model.candidates.engines()).is_empty() {
-            // A node schedules the engines of other models like those that it does not know: by
-            // their load.
+            // Add the selected engines that the index lists under another model. A node schedules
+            // them by their load, as it does unknown engines.
             of_model = Arc::new(self.model_engines(selected.model.as_ref(), &ranks));
         }
         let limits: Vec<_> = selected
@@ -275,8 +279,8 @@ fn have_equal_peers<'a>(engines: impl Iterator<Item = &'a Engine>) -> bool {
     keys.all(|key| Some(key) == first)
 }
 
-/// Returns true unless the engine is known to lack a peer tier. One that no node has polled may
-/// have a peer tier, and any weights.
+/// Returns true unless the engine is known to lack a peer tier. If no node has polled the engine,
+/// neither its peer tier nor its model weights are known.
 fn may_have_peer_tier(engine: &Engine) -> bool {
     let is_known = engine.model.indexed.is_some() && engine.model.served.is_some();
     !is_known || engine.transfer.has_peer_tier()

@@ -23,11 +23,13 @@ pub(crate) struct LiveState {
     /// The engine's circuit breaker, written only by the [`Supervisor`](super::Supervisor). `None`
     /// until the engine is in a fleet.
     breaker: Mutex<Option<KnownBreaker>>,
-    /// Whether the engine has sent output since the last tick.
+    /// Whether the engine has sent output since the supervisor's last periodic call of
+    /// `take_activity`.
     has_new_output: AtomicBool,
     /// When the engine last made progress, or may have done so without showing it.
     pub(crate) progress: Arc<LastProgress>,
-    /// Notified when the node can no longer read the metrics.
+    /// Notified when the kvindex node that scrapes this engine can no longer read its metrics, so
+    /// that this process scrapes them itself.
     pub(super) node_failed: Notify,
     /// Rate-limits the scrapes of an engine whose metrics are costly to read.
     pub(crate) read_meter: Arc<ReadMeter>,
@@ -79,14 +81,14 @@ pub(crate) enum Effort {
 
 #[derive(Debug)]
 struct OwnRequest {
-    /// The attempt, once the request is sent. The current value of its `waits_for_client` is in
-    /// `signals`.
+    /// The attempt, once the request is sent. Its `waits_for_client` field is not updated;
+    /// `signals` has the current value.
     sent: Option<OpenAttempt>,
     effort: Effort,
     signals: Arc<RequestSignals>,
 }
 
-/// An engine's observed activity since the last tick.
+/// An engine's observed activity since the previous call of `take_activity`.
 #[derive(Debug)]
 pub(super) struct Activity {
     pub(super) worked_at: Option<Instant>,

@@ -29,9 +29,10 @@ pub(crate) struct Supervisor {
 #[derive(Debug)]
 struct SupervisorState {
     breakers: Breakers,
-    /// The first engine at each address.
+    /// Maps each breaker to its engine. Engines at the same address share a breaker, and only the
+    /// first is stored.
     members: HashMap<EngineKey, Arc<Engine>>,
-    /// The group of each model.
+    /// Maps each model to the group that its engines' breakers belong to.
     groups: HashMap<Option<String>, GroupId>,
     next_group: u32,
     due_probes: Vec<(EngineKey, Arc<Engine>)>,

@@ -11,9 +11,10 @@ pub(crate) struct EngineTransfer {
     bootstrap_port: Option<u16>,
     /// Mooncake's id of each data-parallel rank.
     pub(crate) engine_ids: BTreeMap<u32, String>,
-    /// Compatibility key: only engines with the same key may pull from each other.
+    /// Compatibility key: only engines with the same key may pull KV blocks from each other.
     pub(crate) pull_key: Option<String>,
-    /// The peer tier of an engine without known ranks.
+    /// The address of the peer tier, from which other engines pull KV blocks. Used if the engine
+    /// has no known ranks.
     pub(super) peer: Option<PeerAddress>,
 }
 

@@ -5,9 +5,9 @@
 //! that is not older in that shard. For example, after a list at positions (7, 4), one at (6, 5)
 //! changes only the workers of the second shard.
 //!
-//! A worker that is missing from such a list was unregistered. But another cluster may never have
-//! known the worker, and neither may a node that was restored from a backup. The worker is then
-//! *lost*: it stays while its engine answers.
+//! A worker that is missing from an up-to-date list has normally been unregistered. But if the list
+//! comes from another cluster, or from a node restored from a backup, the sender may never have
+//! known the worker. The worker then counts as *lost*, and stays in use while its engine answers.
 
 use kvindex_client::v1;
 use std::cmp::Ordering;
@@ -21,11 +21,11 @@ use super::saved::SavedWorkers;
 const MAX_FORMER_CLUSTERS: usize = 16;
 /// Failed checks in a row after which a lost worker is dropped. A busy engine may miss a few.
 const MAX_FAILED_CHECKS: u32 = 5;
-/// A node whose state is older than this counts as partitioned from its cluster. The nodes' trust
-/// states use the same limit.
+/// A node whose copy of a shard is older than this counts as partitioned from its cluster. Nodes
+/// use the same limit to decide how far their answers can be trusted.
 const MAX_AGE_MS: u64 = 3_000;
-/// A version is abandoned if no node reports it for this long. A node that is not partitioned may
-/// then replace it with an earlier one.
+/// If no node reports the current version of the list for this long, an earlier version is accepted
+/// from a node that is not partitioned.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The workers that requests may be sent to.

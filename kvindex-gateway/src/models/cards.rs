@@ -1,4 +1,5 @@
-//! Merges the model cards from the engines with the model names that the index knows.
+//! Merges the engines' model cards (the entries of `GET /v1/models`) with the model names that the
+//! index knows.
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -43,7 +44,8 @@ pub(super) enum ReplyContent {
     Denial(ModelAnswer),
 }
 
-/// The served names and adapters that the index knows, keyed by its name for the model.
+/// The served model names and adapters that the index knows, keyed by the index's name for the
+/// model.
 #[derive(Debug)]
 pub(super) struct KnownNames(BTreeMap<String, NamesOfModel>);
 

@@ -1,5 +1,5 @@
-//! Answers `GET /v1/models` and `GET /v1/models/ID` with the cards of all models, although each
-//! engine has only its own.
+//! Answers `GET /v1/models` and `GET /v1/models/ID` with the cards (JSON descriptions) of all
+//! models in the fleet, although each engine lists only its own.
 //!
 //! A sample of the engines (`sample.rs`) is asked without a credential, at most once a second for
 //! all clients together. Only the engines that refuse that call get a client's credential, and only
@@ -75,8 +75,8 @@ pub(crate) struct ModelCatalog {
     /// Per-credential lists, keyed by the credential's hash.
     private: Cache<u64, PrivateList, ByListBytes>,
     hasher: RandomState,
-    /// Separate rate limits for credentials that the first engine accepts and for all others, so
-    /// that made-up keys cannot exhaust the limit of real ones.
+    /// Separate rate limits for credentials that the first queried engine accepts and for all other
+    /// credentials, so that made-up keys cannot exhaust the limit of real ones.
     accepted_calls: Allowance,
     unproven_calls: Allowance,
     failed_calls: LogThrottle,
@@ -188,7 +188,7 @@ impl ModelCatalog {
     /// used.
     ///
     /// # Errors
-    /// If no model is known, or none has the id.
+    /// If no model is known, or no model has the requested id.
     pub(crate) async fn answer(
         self: &Arc<Self>,
         query: &ModelQuery,
@@ -202,8 +202,8 @@ impl ModelCatalog {
         self.private_list(&public, &credential).await.answer(query)
     }
 
-    /// Returns true if some engines require a credential for their lists, and the one in `headers`
-    /// yields a list.
+    /// Returns true if some engines require a credential to list their models, and a query with the
+    /// credential in `headers` returns a list.
     pub(crate) async fn accepts_credential(self: &Arc<Self>, headers: &HeaderMap) -> bool {
         let credential = extract_credential(headers);
         if credential.is_empty() {

@@ -1,9 +1,9 @@
 //! The `ext_proc` exchange between gateway and picker for one HTTP request. A state machine without
 //! I/O or a clock.
 //!
-//! The gateway keeps no copy of a body, so every chunk must be sent back. Request chunks are
-//! buffered until the pick, and response chunks are echoed immediately. Source: the endpoint picker
-//! protocol of the Gateway API Inference Extension.
+//! The gateway keeps no copy of a body, so every chunk (*piece*) must be sent back. Request chunks
+//! are buffered until an engine is picked, and response chunks are echoed immediately. Source: the
+//! endpoint picker protocol of the Gateway API Inference Extension.
 
 use bytes::Bytes;
 use prost::Message;
@@ -54,7 +54,7 @@ pub(super) struct GatewayRequest {
     pieces: Vec<Bytes>,
     /// Memory of the pieces.
     pub(super) bytes: usize,
-    /// Memory of the headers, and of the subset.
+    /// Memory of `headers` and of `subset`, respectively.
     header_bytes: usize,
     subset_bytes: usize,
     has_headers: bool,
@@ -82,8 +82,9 @@ impl GatewayRequest {
         }
     }
 
-    /// Returns the model query if the picker should answer it itself. Returns `None` with a subset
-    /// hint, because the list would reveal the models of engines that the gateway excluded.
+    /// Returns the query for `/v1/models` if the picker should answer it itself. Returns `None` if
+    /// the gateway allows only a `subset` of the endpoints, because the list would reveal the
+    /// models of the excluded engines.
     pub(super) fn model_query(&self) -> Option<ModelQuery> {
         let is_plain_get = self.header(":method") == Some("GET") && !self.is_upgrade();
         if !is_plain_get || self.subset.is_some() {
@@ -111,8 +112,8 @@ pub(super) struct Exchange {
     pub(super) request: GatewayRequest,
     /// Messages for the gateway.
     pub(super) output: VecDeque<ProcessingResponse>,
-    /// Memory of all output since [`Exchange::release_output`]. Pieces of one body are freed
-    /// together.
+    /// Memory of all output queued since [`Exchange::release_output`]. Sent pieces still count,
+    /// because the pieces of one body are freed together.
     output_bytes: usize,
     request_has_ended: bool,
     response_has_begun: bool,
@@ -123,8 +124,8 @@ pub(super) struct Exchange {
     pub(super) may_close: bool,
     /// Whether the gateway sends the picker only the response headers.
     pub(super) skips_response_body: bool,
-    /// Whether the request is an upgrade, which is picked from its headers alone. Its body chunks
-    /// are echoed immediately.
+    /// Whether the request is a WebSocket upgrade, whose engine is picked from the headers alone.
+    /// Its body chunks are echoed immediately.
     is_tunnel: bool,
 }
 
@@ -187,7 +188,8 @@ impl Exchange {
             | Incoming::ResponseTrailers(_),
         ) = message.request
         {
-            // The gateway may answer by itself before the request is complete.
+            // Discard the buffered request once a response arrives. The gateway may answer by
+            // itself before the request is complete.
             self.request = GatewayRequest::default();
             self.request_has_ended = true;
         }
@@ -206,7 +208,8 @@ impl Exchange {
                 self.send_piece(Outgoing::RequestBody, piece);
                 return None;
             }
-            // Envoy 1.35 to 1.37 repeat the last piece of a large body.
+            // Ignore request messages after the request has ended. Envoy 1.35 to 1.37 repeat the
+            // last piece of a large body.
             Incoming::RequestHeaders(_)
             | Incoming::RequestBody(_)
             | Incoming::RequestTrailers(_)
@@ -220,7 +223,8 @@ impl Exchange {
                 request.header_bytes = headers.encoded_len() + count * HEADER_OVERHEAD;
                 request.headers = headers;
                 request.has_headers = true;
-                // The body of an upgraded request starts after the response, and has no end.
+                // Pick an engine for an upgrade request now, because its body starts only after the
+                // response, and has no end.
                 self.is_tunnel = request.is_upgrade() && !request.headers.end_of_stream;
                 request.headers.end_of_stream || self.is_tunnel
             }

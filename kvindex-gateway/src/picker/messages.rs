@@ -16,8 +16,8 @@ use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 /// Size of the gRPC prefix: a compression flag and the message length.
 pub(super) const PREFIX_BYTES: usize = 5;
 /// Maximum size of a message, excluding its body chunk. Decoding can expand this part a
-/// hundredfold. Envoy allows 60 KiB of headers by default, and a subset of 5,000 endpoints takes
-/// 125 KiB.
+/// hundredfold. Envoy allows 60 KiB of headers by default, and a gateway's list of 5,000 allowed
+/// endpoints takes 125 KiB.
 pub(super) const MAX_STRUCTURE_BYTES: usize = 256 << 10;
 /// An incomplete body chunk is forwarded once this much of it has arrived. Envoy sends chunks of up
 /// to 1 MiB.

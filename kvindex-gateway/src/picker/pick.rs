@@ -1,5 +1,5 @@
-//! Picks the endpoint for one request with the pipeline, and reports back what the gateway then
-//! did.
+//! Picks the endpoint for one request with the routing pipeline, and reports to the pipeline which
+//! engine the gateway then used and how it responded.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use kvindex_net::trace::CONTEXT_HEADERS;
@@ -34,7 +34,8 @@ const TEST_SERVED: &str = "x-conformance-test-served-endpoint";
 pub(super) struct OpenPick {
     /// The picked engine, then its fallbacks.
     destinations: Vec<Arc<Engine>>,
-    /// The P/D proxy that receives the request on behalf of the picked pair.
+    /// The prefill/decode (P/D) proxy that receives the request on behalf of the picked pair of a
+    /// prefill and a decode engine.
     proxy: Option<String>,
     /// The engines that the breakers allow as fallbacks.
     retry_targets: Option<RetryTargets>,
@@ -43,7 +44,7 @@ pub(super) struct OpenPick {
 }
 
 impl OpenPick {
-    /// Keeps the lease alive while the responding engine makes progress.
+    /// Keeps the request's memory lease from timing out while the responding engine makes progress.
     pub(super) fn extend_deadline(&self, lease: &Lease) {
         if let Some(engine) = self.flight.responder() {
             lease.wait_for_engine(&engine.state.progress);
@@ -59,7 +60,7 @@ impl Picker {
         record: &RequestRecord,
     ) -> Result<OpenPick, Refusal> {
         let sent = &exchange.request;
-        // The conformance tests have paths of their own.
+        // Skip the path check for the conformance tests, which use paths outside the allowlist.
         if let Some(path) = sent.header(":path")
             && !self.options.test_headers
         {
@@ -105,7 +106,8 @@ impl Picker {
         };
         let destinations = self.destinations(&route, &fallbacks, retry_targets.as_ref());
         if head.path.is_none() {
-            // NGINX Gateway Fabric sends no path, and no response either.
+            // Assume that the engine accepts the request. NGINX Gateway Fabric, which sends the
+            // picker no path, does not send it the response either.
             flight.confirm();
             record.expect_no_response();
         }
@@ -277,7 +279,8 @@ fn trace_headers(record: &RequestRecord) -> HeaderList {
     CONTEXT_HEADERS.into_iter().filter_map(with_value).collect()
 }
 
-/// Returns the flow of a request.
+/// Returns the request's flow: the group of requests that count as one client when capacity is
+/// shared fairly.
 pub(super) fn gateway_flow_id(request: &GatewayRequest) -> FlowId {
     request_flow(&headers_to_read(request), HeaderAuthor::Gateway)
 }

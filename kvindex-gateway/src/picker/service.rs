@@ -126,8 +126,9 @@ impl GatewayStream {
         self.check_arriving_message()
     }
 
-    /// Refuses a large message that cannot be passed on in parts, once the budget is exceeded.
-    /// Nothing else limits it, because the stream of an accepted request is never evicted.
+    /// Refuses a large message that cannot be passed on in parts, once the memory budget is
+    /// exceeded. This check is needed because the budget never evicts the stream of an accepted
+    /// request.
     fn check_arriving_message(&self) -> Result<(), Refusal> {
         let budget = &self.picker.pipeline.budget;
         let is_large = self.input.memory_bytes() > MAX_STRUCTURE_BYTES;
@@ -205,9 +206,9 @@ impl GatewayStream {
         Ok(())
     }
 
-    /// Answers with the merged cards, or forwards the request to one engine if they do not fit into
-    /// one message. Also forwards a request that the engines refused, because the gateway may add
-    /// their API key later.
+    /// Answers with the model list or card merged from the engines, or forwards the request to one
+    /// engine if that answer does not fit into one message. Also forwards a request that the
+    /// engines refused, because the gateway may add their API key later.
     async fn list_models(&mut self, query: &ModelQuery) -> Result<(), Refusal> {
         let sent = headers_to_read(&self.exchange.request);
         let answer = self.picker.models.answer(query, &sent).await?;
@@ -231,7 +232,8 @@ impl GatewayStream {
     fn update_lease(&self) {
         let mut bytes = self.input.memory_bytes() + self.exchange.memory_bytes();
         if self.is_paused() {
-            // h2 buffers incoming data until the flow-control window is used up.
+            // Count a full flow-control window too: while reading is paused, h2 buffers incoming
+            // data until that window is used up.
             bytes += STREAM_WINDOW_BYTES;
         }
         self.lease.set_request_bytes(bytes);
@@ -255,8 +257,8 @@ fn next_batch(exchange: &mut Exchange) -> Option<Bytes> {
     (!batch.is_empty()).then(|| batch.into())
 }
 
-/// The response of the gRPC call: the stream's messages, a refusal if its lease is ended, and the
-/// status.
+/// The response body of the gRPC call: the stream's messages, then a refusal if the stream's lease
+/// (its share of the memory budget) was ended, and finally the gRPC status.
 struct Replies {
     /// The encoded batches to send. `None` when only the status is left.
     batches: Option<mpsc::Receiver<Bytes>>,
@@ -281,7 +283,7 @@ impl hyper::body::Body for Replies {
                 next_batch(&mut exchange)
             }
         };
-        // hyper does not poll a body after its trailers.
+        // The status is sent only once, because hyper does not poll a body after its trailers.
         let status = [(
             HeaderName::from_static("grpc-status"),
             HeaderValue::from_static("0"),

@@ -25,7 +25,7 @@ pub(crate) struct Caller {
     /// Hash of the credential, model name, adapter and salt. Scopes everything that is remembered
     /// about a prompt. Identical in all replicas.
     pub(crate) scope: u64,
-    /// The flow of the caller's API key, regardless of its other headers and its model.
+    /// Hash of the caller's API key alone, without its other headers or its model.
     pub(super) key: FlowId,
 }
 
@@ -95,9 +95,9 @@ impl Callers {
         self.are_checked.load(Ordering::Relaxed) && self.accepted.get(&caller.credential).is_none()
     }
 
-    /// Returns true if an engine has accepted the caller's key in some request. The caller then
-    /// waits in the queue although it is unverified, so that it cannot skip the queue by changing a
-    /// header that engines ignore.
+    /// Returns true if an engine has accepted the caller's API key in some request. Such a caller
+    /// waits in the queue even while it is unverified. Otherwise it could skip the queue by
+    /// changing a credential header that engines ignore.
     pub(crate) fn has_accepted_key(&self, caller: Caller) -> bool {
         self.keys.get(&caller.key) == Some(KeyState::Accepted)
     }

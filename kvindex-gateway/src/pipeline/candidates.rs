@@ -1,5 +1,5 @@
 //! Finds the engines that can serve a request: they have its model, accept its length, and are
-//! neither withdrawn, asleep nor failing.
+//! neither withdrawn (drained, or in a pod that is not ready), asleep nor failing.
 
 use kvindex_client::EngineSelection;
 use kvindex_core::EngineKind;
@@ -201,7 +201,8 @@ impl EligibleEngines {
     }
 
     /// Keeps the engines whose `max_model_len` fits the prompt and its answer. If none does, keeps
-    /// the largest ones and leaves the decision to them. O(1) if all fit.
+    /// those with the largest limit, which then accept or reject the request themselves. O(1) if
+    /// all fit.
     ///
     /// # Errors
     /// Fails if the prompt's tokens were counted, and all engines that accept that many are
@@ -242,9 +243,9 @@ impl EligibleEngines {
         Ok(self)
     }
 
-    /// Returns the engines that should render a prompt. An engine of another model may use another
-    /// tokenizer, one without the adapter would load it, and one with too short a context would
-    /// refuse.
+    /// Returns the engines that should render (tokenize) a prompt. Avoids engines of another model,
+    /// which may use another tokenizer; those without the request's adapter, which would load it;
+    /// and those whose context is too short, which would refuse.
     pub(super) fn for_rendering(&self, request: &ClientRequest, length: PromptLength) -> Self {
         let mut renderers = self.clone();
         renderers.prefer(|engine| engine.model.kind != EngineKind::Other);
@@ -368,7 +369,8 @@ impl EligibleEngines {
         self.selection.of_model.for_node(&self.excluded())
     }
 
-    /// Returns the eligible engines as an offer for the local scheduler, without matches.
+    /// Returns the eligible engines as the set that the local scheduler may choose from, without
+    /// cache matches.
     pub(super) fn offer(&self) -> Offer {
         Offer::new(Arc::clone(&self.selection.of_model.candidates)).with_excluded(self.excluded())
     }
@@ -389,7 +391,7 @@ fn answer_tokens(request: &ClientRequest) -> u64 {
     request.demand.max_output_tokens.unwrap_or(1).into()
 }
 
-/// Returns the adapter of SGLang's generate call.
+/// Returns the LoRA adapter that a request to SGLang's `/generate` names in `lora_path`.
 fn lora_path(request: &ClientRequest) -> Option<String> {
     let json = request.body.as_ref()?.raw("lora_path")?;
     if json.len() > MAX_MODEL_BYTES {

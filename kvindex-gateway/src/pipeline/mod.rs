@@ -57,8 +57,9 @@ pub(crate) use transfers::PairCaller;
 
 /// Default time for which a prompt waits for its token ids.
 pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
-/// The `retry-after` for load shedding when admission is enabled. Held requests free their memory
-/// only after minutes, and the OpenAI and Anthropic SDKs honour at most about a minute.
+/// The `retry-after` for load shedding when admission is enabled, which makes requests wait for KV
+/// cache capacity. Such requests free their memory in this process only after minutes, and the
+/// OpenAI and Anthropic SDKs honour at most about a minute.
 const ADMISSION_RETRY_AFTER: Duration = Duration::from_secs(50);
 
 /// Options that picker and router share.
@@ -66,14 +67,14 @@ const ADMISSION_RETRY_AFTER: Duration = Duration::from_secs(50);
 pub struct GatewayOptions {
     /// Time for which a prompt waits for its token ids, plus 10 ms for each 1,000 tokens.
     pub tokenize_timeout: Duration,
-    /// Prompts with fewer bytes of text are neither rendered nor matched. With 0, every prompt is
-    /// rendered.
+    /// Prompts with fewer bytes of text than this are neither rendered (converted to token ids) nor
+    /// matched against the index. With 0, every prompt is rendered.
     pub short_prompt_bytes: usize,
     /// A service that renders requests in place of the engines, such as `vllm launch render`.
     pub render_service: Option<EngineAddress>,
     /// The engine certificates to trust; by default all. If CAs are set, every call to an engine, a
     /// render service or a proxy uses TLS, and the certificate must contain the called host or the
-    /// shared name.
+    /// name configured for all of these servers.
     pub engine_trust: ServerTrust,
     /// The API key for probing the engines.
     pub probe_key: ProbeKey,

@@ -33,8 +33,8 @@ use crate::fleet::{Condition, Engine, Fleet};
 /// Burst limit for refreshes of the model lists, for example while an operator loads several
 /// adapters.
 const REFRESH_BURST: u32 = 3;
-/// Minimum average interval between refreshes. In a large fleet, the interval per engine applies
-/// instead, which allows 100 calls a second.
+/// Minimum average interval between refreshes. In a large fleet, `REFRESH_INTERVAL_PER_ENGINE`
+/// times the number of engines applies instead, which allows 100 calls to engines a second.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const REFRESH_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(10);
 /// Minimum timeout of a refresh. A busy engine responds within it, and a hung engine cannot delay a
@@ -42,15 +42,16 @@ const REFRESH_INTERVAL_PER_ENGINE: Duration = Duration::from_millis(10);
 const MIN_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum concurrent calls in one refresh, which bounds its connections.
 const CALLS_PER_REFRESH: usize = 64;
-/// Maximum number of cached findings. Only names that an engine accepted are cached.
+/// Maximum number of cached findings, each of which records how the engines treat one model name.
+/// Only names that an engine accepted are cached.
 const MAX_FINDINGS: usize = 4096;
-/// Time after which a negative finding is checked again: the engines may have restarted with other
-/// flags.
+/// Time after which a name that was not loaded on demand is checked again: the engines may have
+/// restarted with other flags.
 const RECHECK_TIME: Duration = Duration::from_secs(600);
 /// Maximum concurrent checks for on-demand loading. Each is a task that mostly sleeps.
 const MAX_CHECKS: usize = 64;
-/// Delay before a trial. If an operator loads an adapter on several engines, all of them list it by
-/// then.
+/// Delay before a trial, which tests whether an engine loads an adapter on demand. If an operator
+/// loads the adapter on several engines, all of them list it by then.
 const TRIAL_DELAY: Duration = Duration::from_secs(5);
 /// Timeout of each call in a trial. The engine may download the adapter during the call.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -217,7 +218,7 @@ impl ModelNames {
     }
 
     /// Fetches an engine's model list, and returns it with the engine's `host:port`. Ignores
-    /// errors, because a node reports them.
+    /// errors, because a kvindex node also polls the engine and reports them.
     async fn read_list(&self, engine: Arc<Engine>) -> Option<(String, ServedModels)> {
         let asked = engine.next_reading().await;
         let list = self.fleet.reader.list_models(asked).await.ok()?;

@@ -1,4 +1,5 @@
-//! Builds the index query for a request, from its token ids or its known prefix.
+//! Builds the index query for a request, from its token ids or its *known prefix*: the block hashes
+//! remembered from an earlier prompt that began the same way.
 
 use bytes::Bytes;
 use kvindex_client::v1;
@@ -47,13 +48,13 @@ pub(crate) struct PreparedPrompt {
     pub(super) affinity: Option<Affinity>,
     /// The conversation turn, if the request has messages that later turns may continue.
     pub(super) turn: Option<Arc<Turn>>,
-    /// Whether the engine may have to download media first. The download would be measured as part
-    /// of a pull.
+    /// Whether the engine may have to download media first. Such a request gets no KV pull from a
+    /// peer, because the download would count towards the pull's measured time.
     pub(super) has_linked_media: bool,
     /// The source of the query's hashes, if the query uses a known prefix.
     source: Option<PrefixSource>,
-    /// The caller's media credit, if the known prefix contains media and an engine served it in an
-    /// earlier turn.
+    /// Tracks whether the caller's media hashes match the engines'. Set if the known prefix
+    /// contains media and an engine served it in an earlier turn.
     media_credit: Option<Arc<MediaCredit>>,
 }
 
@@ -82,9 +83,9 @@ impl PreparedPrompt {
         self.outcome == Coverage::TooShort && self.tokens < u64::from(block_size)
     }
 
-    /// Compares the known prefix with the cache hit that the node expects at the chosen engine. A
-    /// prefix that the engine lacks may be stale, and rendering it again costs much less than the
-    /// prefill that follows.
+    /// Compares the known prefix with the cache hit that the node expects at the chosen engine, and
+    /// records a miss if the engine lacks the prefix. Its remembered hashes may then be stale, and
+    /// rendering (tokenizing) it again costs much less than the prefill that follows.
     pub(super) fn record_match(&self, route: &Route, token_queries: &TokenQueries) {
         let (Some(source), Some(query)) = (&self.source, &self.query) else {
             return;
@@ -215,7 +216,8 @@ impl Pipeline {
         }
         let prompt = Arc::new(prompt);
         let mut counted = CountedPart::default();
-        // Only the engine that serves the request can prepend a stored response to the input.
+        // A request that continues a stored response is not matched, because only the engine that
+        // serves it can prepend that response to the input.
         prepared.outcome = if request.names_stored_response() {
             Coverage::Blind(BlindReason::StoredPrompt)
         } else if prepared.query.is_none() || engines.kind() == EngineKind::Other {
@@ -251,7 +253,8 @@ impl Pipeline {
         };
         let mut prepared = prepared.limited(request, engines);
         prepared.turn = self.begin_turn(request, engines, &prepared, &prompt);
-        // The other prompts of a batch do not continue the first one.
+        // Skip conversation affinity for a batch of prompts, because the other prompts do not
+        // continue the first one.
         if prompt.partial != Some(PartialPrompt::FirstOfBatch) && !prepared.is_below_one_block() {
             let affinity = prepared.affinity.insert(self.conversations.affinity(
                 caller,

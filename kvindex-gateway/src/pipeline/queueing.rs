@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use super::caller::CREDENTIAL_HEADERS;
 
-/// The llm-d and Gateway API headers that name a request's objective and its flow.
+/// The llm-d and Gateway API headers that name a request's objective (a named priority) and its
+/// flow (a group of requests with one fair share).
 pub(crate) const OBJECTIVE_HEADERS: [&str; 2] = [
     "x-llm-d-inference-objective",
     "x-gateway-inference-objective",
@@ -42,7 +43,8 @@ pub struct QueueOptions {
     /// request waits. Requests below the highest priority have no limit, and a stream without
     /// keep-alive comments waits at most 25 s.
     ///
-    /// With `admission`, a set timeout applies to all requests, and refuses them instead.
+    /// With `admission`, an explicitly set timeout applies to all requests, and a request that
+    /// reaches it is refused instead of being sent to a busy engine.
     pub timeout: Option<Duration>,
     /// Whether a conversation waits until it fits into an engine's cache. Without a `timeout`, it
     /// waits until its client leaves.
@@ -68,7 +70,8 @@ pub(crate) enum HeaderAuthor {
 pub(crate) struct TrafficClass {
     pub(super) priority: i32,
     pub(super) flow: FlowId,
-    /// Whether an objective, or the default, has a higher priority.
+    /// Whether any objective's priority, or the default of 0, is higher than this request's
+    /// priority.
     pub(super) is_outranked: bool,
 }
 
@@ -182,7 +185,8 @@ impl QueueOptions {
         if self.admission && self.timeout.is_some() {
             terms.at_deadline = DeadlineAction::Refuse;
         } else if let Some(silent_for) = silent_for {
-            // A timeout of zero would refuse a request that admission holds.
+            // Keep the timeout above zero. With zero, a request that must wait for KV cache
+            // capacity (admission) would be refused.
             let time_left = MAX_STREAM_WAIT.saturating_sub(silent_for);
             terms.timeout = terms.timeout.min(time_left.max(Duration::from_millis(1)));
         } else if class.is_outranked && !terms.timeout.is_zero() {

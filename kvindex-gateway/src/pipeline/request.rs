@@ -34,8 +34,8 @@ const TOKENIZER_PATHS: [&str; 4] = ["tokenize", "/count_tokens", "/render", "/de
 pub(crate) struct RequestHead<'a> {
     pub(crate) method: Option<&'a str>,
     pub(crate) path: Option<&'a str>,
-    /// Only [`RequestHead::HEADERS`], the credentials, the session id, the objective and the
-    /// fairness id are read.
+    /// The request's headers. Only [`RequestHead::HEADERS`] and those with the credentials, the
+    /// session id, the objective (a named priority) and the fairness id are read.
     pub(crate) headers: &'a HeaderMap,
     pub(crate) author: HeaderAuthor,
     pub(crate) body_bytes: usize,
@@ -51,7 +51,7 @@ pub(crate) struct ClientRequest {
     /// The JSON body without its reserved fields; `None` if the body is empty or not JSON.
     pub(crate) body: Option<RequestBody>,
     pub(crate) pair_caller: PairCaller,
-    /// Whether the request's plan may include a pull.
+    /// Whether the request's engine may be asked to pull a cached prefix from another engine.
     pub(super) may_pull: bool,
     /// The API of a request with a prompt, or why the request is not understood.
     pub(crate) api: Result<Api, OtherRequest>,
@@ -67,7 +67,7 @@ pub(crate) struct ClientRequest {
     /// The lookup result for `model`, if it is an adapter or no engine lists it.
     pub(super) requested_name: Option<RequestedName>,
     pub(super) credentials: HeaderMap,
-    /// The flow id derived from the request's API key.
+    /// A hash of the request's API key.
     pub(super) key: FlowId,
     pub(crate) status_rules: StatusRules,
     pub(super) session: Option<SessionId>,
@@ -242,8 +242,8 @@ impl ClientRequest {
             class: pipeline.objectives.classify(head.headers, head.author),
             body_bytes: head.body_bytes,
             pair_caller: head.pair_caller,
-            // A gateway that sends no path, such as NGINX Gateway Fabric, may also ignore a changed
-            // body.
+            // A pull is requested by changing the body, so disable it for a gateway that sends no
+            // path, such as NGINX Gateway Fabric. That gateway may also ignore a changed body.
             may_pull: suits_pull && pipeline.options.allows_pulls && head.path.is_some(),
             computes: head.is_post() && head.body_bytes > 0 && !head.is_for_tokenizer(),
             model,
@@ -263,7 +263,8 @@ impl ClientRequest {
         if request.computes {
             request.record.mark_computing();
         }
-        // `/v1/responses/render` names no stored response.
+        // Ignore tokenizer paths, so that `render` in `/v1/responses/render` is not taken for the
+        // id of a stored response.
         let path = head.path.filter(|_| !head.is_for_tokenizer());
         if let Some(name) = &request.model {
             request.requested_name = pipeline.model_names.look_up(name).await;
@@ -325,22 +326,24 @@ impl ClientRequest {
             return false;
         }
         if self.pair_caller.engine_proxy(engine).is_some() {
-            // InferNex's proxy has no other routes.
+            // InferNex's prefill/decode proxy serves only chat and completions.
             return matches!(self.api, Ok(Api::Chat | Api::Completions));
         }
         let kind = engine.model.kind;
         let has_transfer_for_each_sequence = match kind {
-            // vLLM transfers only one sequence, and the blocks of the others stay pinned. It also
-            // truncates a prompt to fit the output, so a prefill engine, which generates one token,
-            // would compute a different prompt.
+            // Require a single sequence: vLLM transfers only one, and the blocks of the others stay
+            // pinned. Also exclude prompts that are truncated to leave space for the output: a
+            // prefill engine generates only one token, so it would compute a different prompt than
+            // the decode engine.
             EngineKind::Vllm => {
-                // To score the prompt, the decode engine would compute it again.
+                // Also exclude requests for the prompt's log probabilities, because the decode
+                // engine would compute the prompt again.
                 self.demand.is_one_sequence
                     && self.demand.truncation_at(kind) != Truncation::ToFit
                     && !self.demand.scores_prompt
             }
-            // SGLang derives a `bootstrap_room` for each prompt, and its decode engines cannot
-            // compute a prompt.
+            // Always allow the split: SGLang derives a transfer id (`bootstrap_room`) for each
+            // prompt, and its decode engines cannot compute a prompt.
             EngineKind::Sglang => true,
             // The engine's transfer protocol is unknown, so do not disaggregate.
             EngineKind::Other => false,
@@ -349,9 +352,9 @@ impl ClientRequest {
         self.api.is_ok() && has_transfer_for_each_sequence
     }
 
-    /// Returns true if the client would not get the prompt's log probabilities from a pair with
-    /// this engine. In SGLang, only the prefill engine has them, and the router merges only whole
-    /// responses to the generate call.
+    /// Returns true if the client would not get the prompt's log probabilities from a
+    /// prefill/decode pair with this engine. In SGLang, only the prefill engine has them, and the
+    /// router merges them into the decode engine's response only for unstreamed `/generate` calls.
     pub(super) fn loses_logprobs_in_pair(&self, engine: &Engine) -> bool {
         let is_merged = self.api == Ok(Api::SglangGenerate)
             && self.response_form == ResponseForm::Whole

@@ -30,7 +30,8 @@ const MAX_FALLBACKS: usize = 16;
 pub(crate) struct Route {
     /// The step that each engine performs.
     pub(crate) plan: Plan<RouteTarget>,
-    /// The plan for the local scheduler, which does not track pulls.
+    /// The plan for the local scheduler, which does not track pulls (fetches of a cached prefix
+    /// from another engine).
     local_plan: Plan<EngineId>,
     /// The engines of the next-best ranks.
     pub(crate) fallbacks: Vec<Arc<Engine>>,
@@ -43,8 +44,8 @@ pub(crate) struct Route {
     pub(crate) retry_targets: Option<RetryTargets>,
 }
 
-/// An engine of a plan. The source of a pull gets no request and may have left the fleet, so its
-/// `engine` is [unlisted](Engine::unlisted).
+/// An engine of a plan. The engine from which a prefix is pulled gets no request and may have left
+/// the fleet, so its `engine` is [unlisted](Engine::unlisted).
 #[derive(Debug)]
 pub(crate) struct RouteTarget {
     pub(crate) engine: Arc<Engine>,
@@ -61,8 +62,8 @@ pub(crate) struct Reservations {
     pub(super) local: LocalReservation,
     /// The node's reservation; `None` if the request does not count as load for an indexed model.
     pub(super) shared: Option<Reservation>,
-    /// The pending report of an unverified caller's request. It is sent to a node only if an engine
-    /// accepts the request.
+    /// The pending report of a request whose API key no engine has accepted yet. It is sent to a
+    /// node only if an engine accepts the request.
     pub(super) unannounced: Option<v1::RoutedRequest>,
 }
 
@@ -122,7 +123,7 @@ impl RouteTarget {
         &self.engine.address.authority
     }
 
-    /// Returns the address of the rank's peer tier, if that is known.
+    /// Returns the address at which other engines pull KV blocks from this rank, if that is known.
     pub(crate) fn peer_address(&self) -> Option<&PeerAddress> {
         self.engine.peer_address(self.scheduled.dp_rank)
     }
@@ -201,8 +202,8 @@ impl Pipeline {
         let mut terms = self.options.queue.wait_terms(request.class, silent_for);
 
         // Skip the queue when memory is low: queued requests keep their bodies in memory, and a
-        // full budget causes load shedding. With admission, shedding does less harm than sending a
-        // conversation that does not fit.
+        // full budget causes load shedding. Never skip it with admission, where shedding does less
+        // harm than sending a conversation that does not fit into the KV cache.
         let max_bytes = self.budget.max_bytes();
         let may_skip = !terms.needs_admission && !terms.timeout.is_zero();
         if may_skip && self.budget.accepted_bytes() > max_bytes / 2 {
@@ -386,8 +387,9 @@ impl Routing<'_> {
         let pipeline = self.pipeline;
         let engines = self.engines.for_node();
         let engines = engines.ok_or(NoRoute::Blind(BlindReason::NotIndexed))?;
-        // The token ids stay in memory for a resubmission. The request's lease covers them up to
-        // the size of its body, so lease only the excess.
+        // The token ids stay in memory in case the call to the node is repeated. The request's
+        // lease on the memory budget covers them up to the size of its body, so lease only the
+        // excess.
         let further_bytes = self
             .prompt
             .memory_bytes()
@@ -412,14 +414,14 @@ impl Routing<'_> {
         let call = pipeline
             .client
             .schedule_with_updates(message, engines, headers, new_engines);
-        // The reservation covers only this attempt. The request's record reports the result after
-        // the last one.
+        // The reservation covers only this attempt. The request's record reports the final result
+        // to a node after the last attempt.
         let scheduled = call
             .await
             .map(|(response, reservation)| (response, reservation.into_attempt()));
         if self.terms.needs_admission && self.terms.at_deadline == v1::DeadlineAction::Send {
-            // The engines may sleep while a request is held, and the node sees them wake before
-            // this replica does.
+            // Wait until this replica sees an engine awake. The engines may sleep while a request
+            // waits for admission, and the node sees them wake first.
             wait_until_awake(pipeline, self.request, Instant::now()).await;
         }
         let current = match eligible() {
@@ -584,7 +586,8 @@ impl Routing<'_> {
         };
         let mut ranks = self.engines.fleet.ranks_named(&scheduled.worker_id);
         let listed = ranks.find(|rank| rank.dp_rank == scheduled.dp_rank);
-        // Prefer the fleet's address, which in a pool is that of the source's sidecar.
+        // Prefer this replica's address for the source engine to the node's. In an `InferencePool`,
+        // it is the address of that engine's sidecar.
         let address = listed.map_or(scheduled.address(), |rank| {
             rank.engine.address.authority.as_str()
         });
@@ -604,8 +607,9 @@ impl Routing<'_> {
     }
 
     fn target(&self, rank: &Rank, scheduled: v1::ScheduledEngine) -> RouteTarget {
-        // Omit the rank for a request without a prompt, because the engine knows better which one
-        // is free. Always set a prefill engine's rank, because the decode engine needs it.
+        // Omit the rank for a request without a prompt, because the engine knows better which of
+        // its ranks is free. Always set a prefill engine's rank, because the decode engine needs
+        // it.
         let needs_rank = self.prompt.caller.is_some() || rank.engine.role == Role::Prefill;
         RouteTarget {
             engine: Arc::clone(&rank.engine),

@@ -27,7 +27,8 @@ pub(super) fn outcome_without_rendering(
         return None;
     }
     let length = PromptLength::at_most(prompt.most_tokens(None) + MAX_TEMPLATE_TOKENS);
-    // Only token ids can show which engines accept a prompt near a limit.
+    // Tokenize a prompt that may exceed some engines' context length, because only its token count
+    // shows which engines accept it.
     if !engines.length_limits(request, length).is_empty() {
         return None;
     }

@@ -1,5 +1,6 @@
-//! Decides whether a request's plan may include a pull, and which component calls the engines of a
-//! pair.
+//! Decides whether a request's plan may include a *pull*, in which an engine fetches a cached
+//! prefix from another (the *source*). Also decides which component calls the two engines of a
+//! prefill/decode *pair*.
 
 use kvindex_engines::{Api, Demand, RequestBody};
 use kvindex_scheduler::Plan;
@@ -23,7 +24,8 @@ const MISLEADING_FIELDS: [(&str, &str); 5] = [
 /// The component that sends the two requests of a pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PairCaller {
-    /// The proxy of the pair's group, or the router if the group has none.
+    /// The proxy of the prefill/decode group that the pair belongs to, or the router if the group
+    /// has no proxy.
     ProxyOrRouter,
     /// The router, after the proxy failed for this request.
     Router,
@@ -56,7 +58,8 @@ impl PairCaller {
     /// Returns true if every pull that a node may plan among these engines is safe to execute.
     pub(super) fn can_pull(self, engines: &EligibleEngines) -> bool {
         let has_pairs = engines.has_prefill_engine();
-        // A proxy has no header for a pull.
+        // Allow no pulls if a proxy may call the pair, because a proxy has no header with which to
+        // request a pull.
         if has_pairs
             && engines
                 .engines()
@@ -67,7 +70,8 @@ impl PairCaller {
         let has_ranks = || engines.engines().any(|engine| engine.has_ranks());
         match self {
             Self::ProxyOrRouter | Self::Router => true,
-            // The sidecar's headers cannot name a rank.
+            // Allow no pulls for pairs with data-parallel ranks, because the sidecar's headers
+            // cannot name a rank.
             Self::ProxyOrSidecar if has_pairs && has_ranks() => false,
             // A gateway may retry the request, with its pull, on an engine that the picker did not
             // choose. So all engines must be allowed to pull from the same sources.
@@ -76,8 +80,8 @@ impl PairCaller {
     }
 }
 
-/// Returns true if vLLM would use a pull for this request. Otherwise the pull would seem to fail,
-/// so any client could put a source into cooldown.
+/// Returns true if vLLM would use a pull for this request. An unused pull looks like a failed one,
+/// so without this check any client could get an engine suspended as a source (cooldown).
 pub(super) fn suits_pull(api: Option<Api>, demand: &Demand, body: &RequestBody) -> bool {
     // Multiple sequences would share the pull's id, and the response does not report a cache hit
     // for each.
@@ -89,6 +93,7 @@ pub(super) fn suits_pull(api: Option<Api>, demand: &Demand, body: &RequestBody) 
             return false;
         }
     }
-    // Options such as `max_load_tokens` limit the pull, and llm-d's sidecar would drop them.
+    // Do not pull if the client set KV transfer options: those such as `max_load_tokens` limit the
+    // pull, and llm-d's sidecar would drop them.
     !body.has_transfer_options() && !body.may_skip_cache()
 }

@@ -57,8 +57,8 @@ pub(crate) struct RequestRecord(Arc<OpenRecord>);
 #[derive(Debug)]
 struct OpenRecord {
     ended: Arc<EndedRequests>,
-    /// The lease of the request's connection or stream. It supplies the reason if the request is
-    /// dropped without a recorded end.
+    /// The memory lease of the request's connection or stream. If the request is dropped without a
+    /// recorded end, the reason why the lease ended is logged instead.
     lease: Arc<Lease>,
     began: Instant,
     facts: Mutex<RequestFacts>,
@@ -215,8 +215,8 @@ impl RequestRecord {
         self.0.facts.lock().computes = true;
     }
 
-    /// Records that the response may be hidden, so that a missing end does not count as a
-    /// cancellation.
+    /// Records that the gateway may not pass the response to the picker, so that a request without
+    /// a recorded end does not count as cancelled.
     pub(crate) fn expect_no_response(&self) {
         self.0.facts.lock().is_response_hidden = true;
     }
@@ -240,7 +240,7 @@ impl RequestRecord {
         self.0.facts.lock().usage
     }
 
-    /// Records the prefix that the request lost since its conversation's previous turn.
+    /// Records the part of the previous turn's prompt that the engine did not reuse from its cache.
     pub(crate) fn set_loss(&self, loss: LostPrefix) {
         self.0.facts.lock().loss = Some(loss);
     }

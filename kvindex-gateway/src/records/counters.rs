@@ -1,4 +1,5 @@
-//! Counts the picks of a gateway, and keeps the last ones for its status page.
+//! Counts the routing decisions (*picks*) of a picker or router, and keeps the last ones for its
+//! status page.
 
 use kvindex_client::Client;
 use kvindex_net::NetMetrics;
@@ -46,7 +47,7 @@ pub(crate) struct GatewayStatus {
     skipped_queue: Counter,
     duration: Histogram,
     pub(crate) open_streams: Gauge,
-    /// The metrics of the served certificate.
+    /// The metrics of the TLS certificate that this process serves.
     pub(crate) net: NetMetrics,
     pub(crate) last_picks: Mutex<VecDeque<PickRecord>>,
 }

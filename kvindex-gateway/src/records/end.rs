@@ -30,8 +30,8 @@ pub(crate) enum RequestEnd {
     /// An engine returned an error of its own, or stopped responding. `None` if a proxy hides which
     /// engine failed.
     EngineFailed(Option<Failure>),
-    /// The client disconnected. To a picker, a gateway that loses the engine during a response
-    /// looks the same.
+    /// The client disconnected. A picker cannot distinguish this from the gateway losing its
+    /// connection to the engine during the response.
     Cancelled,
     /// The gateway does not report to the picker how responses end.
     Unreported,
@@ -41,10 +41,11 @@ pub(crate) enum RequestEnd {
 /// 400, 401 or 422.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StatusRules {
-    /// No other engine could serve the request, so a rejection says nothing about this one.
+    /// No other engine could serve the request, so a rejection is no evidence against the engine
+    /// that sent it.
     Pinned,
-    /// No engine has served the request's API key. Such requests need no valid key, so a 401 or 403
-    /// is not retried.
+    /// No engine has served the request's API key. Any client can send such a request without a
+    /// valid key, so a 401 or 403 is not retried.
     UnknownKey,
     KnownKey,
 }

@@ -13,14 +13,14 @@ use super::RequestEnd;
 use super::access_log::RequestFacts;
 use super::traffic::request_result;
 
-/// Maximum number of models with their own series, about 50 each. Series remain after their model
-/// is removed.
+/// Maximum number of models with their own time series. Each model has about 50 series, which
+/// remain after the model is removed.
 const MAX_MODELS: usize = 256;
 /// The label of requests whose model is not in the index.
 const UNKNOWN_MODEL: &str = "unknown";
 /// The label of the models beyond [`MAX_MODELS`].
 const OTHER_MODELS: &str = "other";
-/// The `result` label of requests that the traffic statistics exclude.
+/// The `result` label of requests that run no inference, which the traffic statistics exclude.
 const OTHER_REQUESTS: &str = "other";
 
 pub(crate) type CountsByLabel = Family<[(&'static str, &'static str); 1], Counter>;

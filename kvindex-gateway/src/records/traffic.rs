@@ -47,8 +47,8 @@ pub(super) fn request_result(facts: &RequestFacts, end: RequestEnd) -> Option<Re
         RequestEnd::EngineRefused(_) => RequestResult::Invalid,
         RequestEnd::Refused(reason) if reason.is_fault_of_request() => RequestResult::Invalid,
         RequestEnd::EngineFailed(_) | RequestEnd::Refused(_) => RequestResult::Failed,
-        // A known status was a success here, because an error status would have given the request
-        // another end.
+        // If the status is known, it is a success: with an error status, the request would not have
+        // ended as `Unreported`.
         RequestEnd::Unreported if facts.status.is_some() => RequestResult::Served,
         RequestEnd::Unreported => RequestResult::Unknown,
     };
@@ -69,7 +69,8 @@ fn finished_request(facts: &mut RequestFacts, result: RequestResult) -> v1::Requ
     };
     v1::RequestReport {
         rejected_by,
-        // Leave the tenant unset: a gateway serves the default tenant of its token.
+        // Leave the tenant unset, so that the node uses the default tenant of the gateway's access
+        // token.
         request: Some(v1::RoutedRequest {
             model: facts.model.take().unwrap_or_default(),
             plan: vec![v1::ReservedStep::new(v1::StepKind::Serve, worker, 0)],

@@ -119,7 +119,8 @@ fn is_application(origin: &HeaderValue) -> bool {
             host.ends_with(".localhost")
         }
         Some(_) => true,
-        // Any page can send the origin `null`, from a sandboxed frame.
+        // Do not treat the origin `null` as an application, because any page can send it from a
+        // sandboxed frame.
         None => false,
     }
 }
@@ -157,7 +158,7 @@ pub(super) async fn answer(
     headers.append(header::VARY, HeaderValue::from_static("origin"));
     if let Some(grant) = grant {
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, grant);
-        // Clients read `retry-after` and `x-request-id`.
+        // Expose all response headers, because clients read `retry-after` and `x-request-id`.
         let all = HeaderValue::from_static("*");
         headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, all);
     }

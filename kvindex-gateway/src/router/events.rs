@@ -48,8 +48,8 @@ impl ErrorForm {
         match self {
             Self::Chat => format!("data: {}\n\n", json!({"error": error})),
             Self::Responses => {
-                // `error` is the only field that the API does not define, but OpenAI's client
-                // raises an exception only if it is present.
+                // The Responses API does not define the `error` field. Add it anyway, because
+                // OpenAI's client raises an exception only if it is present.
                 let data = json!({
                     "type": "error",
                     "code": kind,

@@ -46,7 +46,7 @@ const HOP_BY_HOP: [HeaderName; 10] = [
     header::UPGRADE,
 ];
 
-/// A guard that is dropped once the request body is written to the last engine.
+/// A guard that is dropped once the request body has been written to every engine of the route.
 pub(super) type Writing = Arc<oneshot::Sender<()>>;
 
 /// One attempt at a client's request.
@@ -59,16 +59,16 @@ pub(super) struct Forwarding<'a> {
     /// Response headers that explain the routing decision.
     pub(super) explanation: &'a HeaderList,
     pub(super) keep_alive: &'a KeepAlive,
-    /// Deadline for sending the first bytes, so that the client or a proxy does not time out. The
-    /// same for all attempts.
+    /// Deadline for sending the first response bytes to the client, so that the client or a proxy
+    /// does not time out. The same for all attempts.
     pub(super) silent_until: Instant,
 }
 
 /// A failed attempt.
 #[derive(Debug)]
 pub(super) struct AttemptError {
-    /// The kind of failure; `None` if a proxy hides which engine failed, which rules out a retry on
-    /// another engine.
+    /// The kind of failure; `None` if the request went through a prefill/decode proxy, which hides
+    /// which engine failed and so rules out a retry on another engine.
     pub(super) failure: Option<Failure>,
     /// Whether the proxy is down or has refused the request, so that the router may call the
     /// engines itself.
@@ -137,7 +137,8 @@ impl Forwarding<'_> {
         dispatch: Dispatch,
         writing: Writing,
     ) -> Result<Response, AttemptError> {
-        // Box the futures for pairs, so that they do not enlarge the future of every other request.
+        // Box the futures for prefill/decode pairs, so that they do not enlarge the future of every
+        // other request.
         match dispatch {
             Dispatch::Single(body) => {
                 let call = watched(with_body(call, body), writing);
@@ -171,11 +172,12 @@ impl Forwarding<'_> {
             authority,
             is_https: false,
         };
-        // A proxy does not report which engine rejected a request.
+        // Do not blame an engine for a rejection, because a proxy does not report which engine
+        // rejected the request.
         let rules = StatusRules::Pinned;
         match self.exchange(&proxy, call, self.response_form, rules).await {
-            // InferNex's proxy refuses an engine that it has not discovered yet, which takes it
-            // 10 s by default.
+            // Treat status 400 as the proxy's failure. InferNex's proxy refuses requests for an
+            // engine that it has not discovered yet, and discovery takes 10 s by default.
             Ok(response) if response.status() == StatusCode::BAD_REQUEST => {
                 Err(AttemptError::answered(None, response).attribute_to_proxy(true))
             }
@@ -187,8 +189,8 @@ impl Forwarding<'_> {
         }
     }
 
-    /// Returns the timeout for the first output. It is extended for a pull, so that a failing pull
-    /// does not use it up.
+    /// Returns the timeout for the first output. It is extended if the engine first pulls KV blocks
+    /// from a peer, so that a failing pull does not use it up.
     fn time_limit(&self) -> Duration {
         let limit = self.router.options.answer_timeout.unwrap_or(Duration::MAX);
         if self.route.plan.pull().is_some() {
@@ -302,8 +304,9 @@ async fn read_until_output(
                 _ => has_output = true,
             }
         }
-        // Buffer only the start of a stream, which SSE comments can keep alive. Whitespace that an
-        // engine sends to keep an unstreamed response alive must reach the client immediately.
+        // Buffer the start of a response only if it is a stream, which SSE comments can keep alive.
+        // Whitespace that an engine sends to keep an unstreamed response alive must reach the
+        // client immediately.
         let may_keep_back = form == ResponseForm::Streamed && start.len() < MAX_KEPT_BYTES;
         if has_output || piece.is_none() || !may_keep_back {
             return Ok((start.into(), None));

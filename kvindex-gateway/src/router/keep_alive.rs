@@ -3,9 +3,9 @@
 //! The router buffers the start of a stream until its first output. If there is none within
 //! [`MAX_SILENCE`] of the request's arrival, the router forwards the headers of the engine that
 //! accepted the request. After that, it sends an SSE comment whenever an engine sends anything but
-//! output. Neither commits the request to that engine. The router generates headers and comments
-//! itself during a pair's prefill, and while a request waits behind a higher priority or for
-//! admission.
+//! output. Neither the headers nor the comments commit the request to that engine. The router
+//! generates them itself while a separate prefill engine computes the prompt, and while a request
+//! waits behind a higher priority or for KV cache capacity (admission).
 //!
 //! [`MAX_SILENCE`]: crate::pipeline::MAX_SILENCE
 
@@ -40,8 +40,8 @@ struct AcceptedStream {
     headers: HeaderMap,
     /// Deadline for sending `headers` to the client.
     due: Instant,
-    /// Whether the engine sent comments or opening events. Without them, the body may be
-    /// compressed, or not a stream.
+    /// Whether the engine sent comments or opening events. Until it has, the router sends no
+    /// comments, because the body may be compressed, or not an SSE stream.
     has_filler: bool,
 }
 

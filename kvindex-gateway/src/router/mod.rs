@@ -58,14 +58,15 @@ pub struct RouterOptions {
     pub gateway: GatewayOptions,
     /// TLS of the clients' connections.
     pub tls: ServingTls,
-    /// Default proxy for prefill/decode pairs, in groups for which discovery found none. It
-    /// receives the pair in headers. If `None`, the router calls both engines of such a pair.
+    /// Default proxy for pairs of a prefill and a decode engine, used if discovery found no proxy
+    /// for their group. The proxy receives the two engines' addresses in headers. If `None`, the
+    /// router calls both engines of such a pair.
     pub proxy: Option<HostPort>,
     /// Maximum time until a response's first token; without streaming that is the whole response.
     /// After it, the request fails without a retry. `None`: no limit while the engine works.
     pub answer_timeout: Option<Duration>,
-    /// Whether a gateway in front sets the headers with a request's objective and fairness id. If
-    /// not, they come from end users, and can only lower a priority.
+    /// Whether a gateway in front sets the headers with a request's objective (a named priority)
+    /// and fairness id. If not, these headers come from end users, and can only lower a priority.
     pub trusts_gateway_headers: bool,
     /// The web pages that may call the router from a browser.
     pub allowed_origins: AllowedOrigins,
@@ -296,14 +297,14 @@ impl Router {
         }
     }
 
-    /// Returns the model list, or one model card. The memory budget counts the request as accepted
-    /// while the engines are queried.
+    /// Returns the model list, or one model card. While the engines are queried, the memory budget
+    /// counts the request as accepted, and so does not evict it.
     async fn list_models(&self, head: &Parts, lease: &Lease) -> Result<ModelAnswer, Refusal> {
         lease.accept(request_flow(&head.headers, self.header_author()), 0)?;
         let query = ModelQuery::from_path(head.uri.path()).unwrap_or(ModelQuery::List);
         let answer = self.models.answer(&query, &head.headers).await;
-        // Make the response evictable if the client does not read it: a model list can be large,
-        // and cost no inference.
+        // Let the memory budget evict the response if the client does not read it: a model list can
+        // be large, and dropping it wastes no inference.
         lease.finish_request();
         answer
     }

@@ -1,4 +1,4 @@
-//! Calls the two engines of a pair.
+//! Calls the prefill engine and the decode engine of a disaggregated request (a *pair*).
 //!
 //! The attempt owns both calls, so both connections close when one call fails or the client
 //! disconnects. The engines then abort their requests.
@@ -120,8 +120,8 @@ impl Forwarding<'_> {
                 }
                 return Ok(response);
             }
-            // Decode output proves that the blocks arrived, even if the prefill engine failed
-            // afterwards.
+            // Output from the decode engine proves that it received the prompt's KV blocks, so
+            // return its response even if the prefill engine failed afterwards.
             (_, Some(response)) if !is_merged => return Ok(response),
             (Ok(PrefillAnswer::Rejected(response)), _) => Ok(response),
             (Err(error), _) => Err(error),

@@ -1,8 +1,8 @@
 //! The router's readiness probe for load balancers.
 //!
-//! Only conditions that clients cannot cause make a router unready, because all replicas would drop
-//! out of the load balancer together. A full memory budget and engine errors therefore do not
-//! affect readiness.
+//! Clients must not be able to make a router unready, because all replicas would then drop out of
+//! the load balancer together. A full memory budget and engine errors therefore do not affect
+//! readiness.
 
 use axum::Router as Routes;
 use axum::http::StatusCode;
@@ -96,7 +96,8 @@ impl Readiness {
         }
         match engine.state.condition() {
             Condition::Asleep => false,
-            // A proxy may reach engines to which the router cannot connect.
+            // Count an unreachable engine as usable if it has a prefill/decode proxy, which may
+            // reach engines to which the router cannot connect.
             Condition::Unreachable => engine.proxy.is_some(),
             Condition::Ready
             | Condition::HalfOpen

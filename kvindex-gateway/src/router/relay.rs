@@ -149,8 +149,8 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // Release the buffer's memory from the lease, which belongs to the connection and may
-        // outlive this request.
+        // Stop counting the buffer against the lease (the connection's share of the memory budget),
+        // which may outlive this request.
         self.lease.set_request_bytes(0);
     }
 }

@@ -64,8 +64,8 @@ impl Router {
                 Err(failed) => failed,
             };
             let Some(reserved) = failed.next else {
-                // If a retry fails for a reason unrelated to the request, return the earlier
-                // rejection, which is more informative.
+                // If a retry fails for a reason unrelated to the request, return an earlier
+                // engine's rejection (such as status 400), which is more informative.
                 let is_invalid = failed.error.failure == Some(Failure::Rejected)
                     && !failed.error.engine_status.is_some_and(is_about_key);
                 let error = match rejection {
@@ -144,8 +144,9 @@ impl Router {
         })
     }
 
-    /// Chooses engines that the router calls directly. No engine failed the request, so the retry
-    /// budget is not charged. Returns `None` if only the proxy can reach them.
+    /// Chooses engines that the router calls directly, after the P/D proxy has failed. No engine
+    /// failed the request, so the retry budget is not charged. Returns `None` if only the proxy can
+    /// reach the chosen engines.
     async fn route_without_proxy(&self, kept: &mut Option<KeptRequest>) -> Option<ReservedRoute> {
         let kept = kept.as_mut()?;
         kept.request.pair_caller = PairCaller::Router;
@@ -159,8 +160,9 @@ impl Router {
         Some(reserved)
     }
 
-    /// Chooses a route without a pull, after an error that a pull may have caused. No engine has
-    /// tried the unmodified request, so the retry budget is not charged.
+    /// Chooses a route without a pull (a fetch of KV blocks from a peer), after an error that the
+    /// pull may have caused. No engine has tried the request without the pull, so the retry budget
+    /// is not charged.
     async fn route_without_pull(
         &self,
         kept: &mut Option<KeptRequest>,
@@ -317,8 +319,8 @@ impl Router {
             }
         };
         tokio::select! {
-            // Poll the attempt first. A failed connection drops the body too, which would look as
-            // if it was sent.
+            // Poll the attempt first. A failed connection also drops the body, which `leaving`
+            // would mistake for the body having been sent.
             biased;
             result = running => result.map_err(|error| FailedAttempt { error, next: None }),
             reserved = leaving => Err(FailedAttempt {

@@ -33,7 +33,7 @@ async fn discard(body: Body) {
     while let Some(Ok(_)) = pieces.next().await {}
 }
 
-/// Reads a body, and charges it to the lease as it arrives.
+/// Reads a body, and charges it to the memory budget through `lease` as it arrives.
 async fn read_body(body: Body, lease: &Lease) -> Result<Bytes, Refusal> {
     let mut pieces = body.into_data_stream();
     let mut text = BlockBuffer::default();

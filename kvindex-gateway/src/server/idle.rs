@@ -2,7 +2,7 @@
 //!
 //! hyper starts its header read timeout when the previous response ends, so it would close idle
 //! connections too. With a [`HeadTimer`], the timeout starts at the request's first byte. Until
-//! then, only the deadline of the connection's lease applies.
+//! then, only the deadline that the memory budget sets for the connection applies.
 
 use hyper::rt::{Sleep, Timer};
 use socket2::{SockRef, TcpKeepalive};

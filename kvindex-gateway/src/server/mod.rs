@@ -1,6 +1,6 @@
 //! The HTTP server of picker and router. Each connection and each HTTP/2 stream is a task with a
-//! [`Lease`], and is dropped when the lease is ended. A handler finds its lease in the request's
-//! extensions, as `Arc<Lease>`.
+//! [`Lease`]: its share of the memory budget. The task is dropped when the budget ends that lease.
+//! A handler finds its lease in the request's extensions, as `Arc<Lease>`.
 
 mod hosts;
 mod idle;
@@ -62,8 +62,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff after a failed accept. The usual cause, a lack of file descriptors, takes time to clear.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
-/// Interval at which a new connection checks a full budget again. A refusal frees its memory in
-/// about this time.
+/// Interval at which a new connection checks a full budget again. A refused request frees its
+/// memory in about this time.
 const FULL_BUDGET_INTERVAL: Duration = Duration::from_millis(1);
 
 tokio::task_local! {

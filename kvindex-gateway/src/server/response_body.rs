@@ -1,4 +1,5 @@
-//! Charges the chunks of a response to its lease until they are written to the socket.
+//! Charges the chunks of a response to its lease (its share of the memory budget) until they are
+//! written to the socket.
 //!
 //! hyper drops a chunk after writing it. The body ends only when all chunks are dropped, so a
 //! stream's task outlives its data, and ending the lease frees that data too.
@@ -112,8 +113,8 @@ impl HttpBody for LeasedBody {
                 last => self.last = Some(last),
             }
         }
-        // Do not wait if the lease has ended: the task is not polled again, so it must finish its
-        // error message now.
+        // Do not wait for the earlier chunks to be written if the lease has ended: the task is not
+        // polled again, so it must finish its error message now.
         if self.unread.lease.end().is_none() {
             ready!(self.poll_read(context, 0));
         }

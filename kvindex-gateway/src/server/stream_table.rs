@@ -1,8 +1,8 @@
 //! Counts the memory that an HTTP/2 connection keeps for streams whose tasks have ended.
 //!
 //! h2 keeps a stream until its last frame is written, and its tables never shrink. So a
-//! connection's lease is charged for the peak number of streams that were open, or had ended while
-//! the socket was blocked.
+//! connection's lease (its share of the memory budget) is charged for the peak number of streams
+//! that were open, or had ended while the socket was blocked.
 
 use parking_lot::Mutex;
 use std::io::{IoSlice, Result};

@@ -19,8 +19,8 @@ use crate::fleet::{Condition, Engine};
 use crate::pipeline::Pipeline;
 use crate::server::Server;
 
-/// Budget of the admin port. It is separate, so that a full budget for requests does not affect
-/// probes.
+/// Memory budget of the admin port. It is separate, so that a full budget for requests does not
+/// affect health probes.
 const ADMIN_BYTES: usize = 16 << 20;
 
 /// Returns the server of the admin port: the replica's page, the metrics, and `routes`.

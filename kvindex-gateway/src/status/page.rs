@@ -1,5 +1,5 @@
-//! The status page of one replica: its engines and its recent picks. It needs neither a node nor
-//! JavaScript, and reloads itself.
+//! The status page of one picker or router replica: its engines and its recent routing decisions
+//! (picks). It needs neither a node nor JavaScript, and reloads itself.
 //!
 //! The page shows no hit rate or other totals. A replica sees only some of the requests, so its
 //! totals would contradict the nodes' status page.

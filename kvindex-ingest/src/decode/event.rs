@@ -1,6 +1,6 @@
-//! Decodes one event, a positional array or a map. The array has all fields of its version in a
-//! fixed order, the map has them by name. Both fill the same struct, so the meaning of a field is
-//! defined once.
+//! Decodes one event, which is either a positional array or a map. An array has all fields of the
+//! engine's version in a fixed order, and a map has them by name. Both forms fill the same struct,
+//! so the meaning of a field is defined once.
 
 use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::ExtraKey;
@@ -56,20 +56,21 @@ impl EventType {
 #[derive(Default)]
 struct EventFields {
     block_hashes: Option<Vec<EngineBlockHash>>,
-    /// Block hashes under the indexer standard's name. A publisher may send both.
+    /// Block hashes from `seq_hashes`, the indexer standard's name for `block_hashes`. A publisher
+    /// may send both fields.
     seq_hashes: Option<Vec<EngineBlockHash>>,
     parent: Option<EngineBlockHash>,
     token_ids: Vec<u32>,
-    /// Whether the tokens were sent as pairs. `token_ids` then ends with the token after the last
-    /// block.
+    /// Whether the tokens were sent as overlapping pairs, `[[a, b], [b, c], ...]`, as by SGLang
+    /// with EAGLE. `token_ids` then ends with the token after the last block.
     has_token_pairs: bool,
     tokens_unknown: bool,
     block_size: u32,
     tier: Tier,
     /// Whether vLLM's `locality` field is `REMOTE`; `None` if it is not set.
     is_remote: Option<bool>,
-    /// Whether the medium is lowercase `cpu`, which pool connectors use but the engines' own
-    /// offloading does not.
+    /// Whether the medium (the storage that holds the blocks) is `cpu` in lower case. Connectors to
+    /// external KV cache pools spell it that way, but the engines' own CPU offloading does not.
     has_connector_medium: bool,
     /// Whether the event follows the indexer standard, in which all media are in lower case.
     is_standard: bool,
@@ -110,8 +111,8 @@ const STORED_FIELDS: [&str; 11] = [
 ];
 const REMOVED_FIELDS: [&str; 3] = ["block_hashes", "medium", "group_idx"];
 
-/// Minimum array length, including the tag, at which vLLM's positional `BlockStored` includes extra
-/// keys.
+/// Minimum array length, including the leading type name, at which vLLM's positional `BlockStored`
+/// includes extra keys.
 const EXTRA_KEYS_LENGTH: usize = 9;
 
 fn read_array<'a>(
@@ -251,9 +252,9 @@ impl EventFields {
         Ok(())
     }
 
-    /// Converts pages of N token pairs to blocks of N tokens with one lookahead token. The last
-    /// pair of a page ends with the first token of the next page, and the engine reuses the page
-    /// only if that token is equal too.
+    /// Converts each page (SGLang's word for a block) of N token pairs to a block of N tokens with
+    /// one lookahead token. The last pair of a page ends with the first token of the next page, and
+    /// the engine reuses the page only for a prompt that also matches that token.
     fn pairs_to_lookahead(&mut self) {
         let size = self.block_size as usize;
         let pages = self.block_hashes.as_ref().map_or(0, Vec::len);
@@ -271,10 +272,10 @@ impl EventFields {
         self.token_ids.pop();
     }
 
-    /// Reads the adapter's name. SGLang 0.5.18 and 0.5.19 send a map of metadata in its place.
+    /// Reads the LoRA adapter's name. SGLang 0.5.18 and 0.5.19 send a map of metadata in its place.
     fn read_lora_name(&mut self, reader: &mut MsgpackReader<'_>) -> Result<(), DecodeError> {
         let Some(len) = reader.map("lora_name")? else {
-            // Limit the name's length, because a namespace stores it permanently.
+            // Limit the name's length, because the index never frees the names of adapters.
             self.lora_name = short_text(reader, "lora_name", MAX_NAME_BYTES)?;
             return Ok(());
         };
@@ -307,9 +308,9 @@ impl EventFields {
                     tokens_known,
                 });
             }
-            // The standard allows clearing a single medium, the engines' formats do not. The index
-            // cannot clear a medium other than the device's, so that is an error, which marks the
-            // index's answers as uncertain.
+            // Unlike the engines' formats, the indexer standard allows clearing a single medium.
+            // The index supports that only for device (GPU) memory, so treat any other medium as an
+            // error, which marks the index's answers as uncertain.
             EventType::Cleared if self.tier != Tier::Device => {
                 let field = "medium";
                 let expected = "the device's medium in a clear event";

@@ -1,5 +1,6 @@
-//! Decodes the content that identifies a block: tokens, extra keys and lookahead tokens. If one of
-//! these has an unsupported form, the event keeps its engine hashes but loses its tokens, because a
+//! Decodes the content that identifies a block: tokens, extra keys (such as a cache salt or an
+//! image) and lookahead tokens (tokens after the block that must also match). If one of these has
+//! an unsupported form, the event keeps the engine's block hashes but loses its tokens, because a
 //! guessed identity would match the wrong prompts.
 
 use kvindex_core::hash::ExtraKey;
@@ -41,7 +42,8 @@ pub(super) fn tokens(
         if reader.plain_tokens(left, &mut tokens) == left {
             return Ok(Supported::Yes(tokens));
         }
-        // A longer integer encoding of a small ID is valid, but unusual.
+        // Slow path for a value that `plain_tokens` did not read. It may still be a valid ID in an
+        // unusually wide integer encoding.
         match reader.int(field)?.map(u32::try_from) {
             Some(Ok(token)) => tokens.push(token),
             Some(Err(_)) => return skip_rest(reader, count - tokens.len() - 1, field),

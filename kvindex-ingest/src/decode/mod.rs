@@ -51,7 +51,8 @@ pub struct DecodedBatch {
     /// Type of the first unknown event; empty if it has none.
     pub unknown_type: Option<String>,
     /// Events of known types that could not be read. If there are any,
-    /// [`EventBatch::has_unreadable_events`] is set, so that the index marks the stream as suspect.
+    /// [`EventBatch::has_unreadable_events`] is set, so that the index marks this engine rank as
+    /// suspect: its matches may be wrong.
     pub skipped: SkippedEvents,
     /// The error in the first skipped event.
     pub skip_error: Option<DecodeError>,
@@ -99,8 +100,8 @@ impl SkippedEvents {
 ///
 /// Returns an error if the payload as a whole is unusable: it is larger than 64 MiB, is truncated,
 /// is not a batch, has bytes after the batch, or has an event with more blocks than the
-/// [limit](kvindex_core::limits::MAX_BLOCKS_PER_EVENT). Apply nothing in its place. The index then
-/// sees a gap at the next batch's number.
+/// [limit](kvindex_core::limits::MAX_BLOCKS_PER_EVENT). In that case, skip the batch without
+/// applying a substitute. The index then detects the gap from the next batch's number.
 ///
 /// # Examples
 ///
@@ -161,12 +162,13 @@ pub fn decode(payload: &[u8]) -> Result<DecodedBatch, DecodeError> {
     }
 }
 
-/// Reads the engine's time in milliseconds. Engines send seconds as a float, Mooncake's store sends
-/// integer milliseconds. A wrong guess is harmless, because no match depends on this time.
+/// Reads the batch's timestamp, in milliseconds. Engines send seconds as a float, Mooncake's store
+/// sends integer milliseconds. The unit is guessed from the magnitude. A wrong guess is harmless,
+/// because no query's match depends on this time.
 fn engine_time_ms(reader: &mut MsgpackReader<'_>) -> Result<u64, DecodeError> {
     const FIELD: &str = "ts";
-    // Threshold between the two units. Unix time reaches it in the year 5138 in seconds, and passed
-    // it in 1973 in milliseconds.
+    // Smaller timestamps are read as seconds, larger ones as milliseconds. This value is the year
+    // 5138 as Unix seconds, and 1973 as Unix milliseconds.
     const MILLISECONDS_FROM: f64 = 1e11;
     let time = match (reader.float(FIELD)?, reader.nil()) {
         (Some(time), _) => time,

@@ -192,7 +192,8 @@ impl<'a> MsgpackReader<'a> {
         self.bytes(len, field).map(Some)
     }
 
-    /// Consumes the next value of any type. Counts open values instead of recursing.
+    /// Consumes the next value of any type. Instead of recursing, it counts the nested values that
+    /// remain to be skipped.
     pub(super) fn skip(&mut self, field: &'static str) -> Result<(), DecodeError> {
         let mut open = 1u64;
         while open > 0 {

@@ -1,9 +1,9 @@
 //! An index with a memory cap, enforced by a dedicated thread.
 //!
-//! An eviction is O(index), and the index has one writer at a time. A stream's task that waited on
-//! the index's own lock would block a runtime thread for that long. All writes therefore first
-//! acquire an async lock, `gate`: streams in shared mode, and long-running writes exclusively.
-//! Queries do not use it.
+//! An eviction takes time proportional to the index's size, and the index has one writer at a time.
+//! If the task that applies an engine's event stream waited on the index's own lock, it would block
+//! a runtime thread for that long. All writes therefore first acquire an async lock, `gate`:
+//! streams in shared mode, and long-running writes exclusively. Queries do not use it.
 
 use std::io;
 use std::sync::Arc;

@@ -6,7 +6,8 @@ use crate::config::IngestConfig;
 /// blocks.
 const DEFAULT_MAX_BYTES: usize = 1 << 30;
 
-/// Minimum memory cap in bytes. The removal journal alone may use half of this.
+/// Minimum memory cap in bytes. The index's journal of recently removed blocks may use half of this
+/// by itself.
 pub(super) const MIN_MAX_BYTES: usize = 4 << 20;
 
 /// Settings of a [`FleetIndex`](crate::FleetIndex).

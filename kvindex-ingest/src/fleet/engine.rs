@@ -61,12 +61,12 @@ impl Engine {
     /// Describes a vLLM engine with one rank and no replay socket.
     ///
     /// - `id` is a name of your choice, unique in the fleet. Matches carry it.
-    /// - `model` is the name under which you query. Engines with the same name must have the same
-    ///   tokenizer.
+    /// - `model` is the model name to use in queries. Engines with the same model name must have
+    ///   the same tokenizer.
     /// - `endpoint` is where the engine publishes: `tcp://host:port` or `ipc://path`. If the engine
-    ///   was started with `tcp://*:5557`, put its host in place of the `*`. With a `*`, your
-    ///   program binds the port itself, for an engine that connects to it.
-    ///   `bind+tcp://address:port` does the same on only one IP address of this machine.
+    ///   was started with `tcp://*:5557`, put its host in place of the `*`. If you keep the `*`,
+    ///   your program binds the port itself, and the engine must connect to it.
+    ///   `bind+tcp://address:port` also binds the port, but on only one IP address of this machine.
     pub fn new(
         id: impl Into<String>,
         model: impl Into<String>,
@@ -79,7 +79,8 @@ impl Engine {
     /// Like [`new`](Self::new), from a full description: with a tenant, labels, or the engine's
     /// release.
     ///
-    /// State the release of an old engine, because the meaning of some events has changed.
+    /// For an old engine, set its release in `worker`, because the meaning of some events has
+    /// changed between releases.
     pub fn from_spec(worker: WorkerSpec, endpoint: impl Into<String>) -> Self {
         Self::with_first_rank(Ok(worker), endpoint.into())
     }
@@ -99,10 +100,11 @@ impl Engine {
 
     /// Sets the engine's replay socket, from which earlier and lost batches are fetched.
     ///
-    /// Without one, the index misses what the engine cached before it was added, and a lost batch
-    /// drops the engine's blocks. It [recovers](crate#engines-that-already-run) the prefixes that
-    /// are still in use, but the matches are [rebuilding](crate::TrustState::Rebuilding) until the
-    /// engine restarts.
+    /// Without a replay socket, the index misses what the engine cached before it was added, and
+    /// drops the engine's blocks when a batch is lost. The index
+    /// [recovers](crate#engines-that-already-run) the prefixes that are still in use, but the
+    /// matches have the trust state [rebuilding](crate::TrustState::Rebuilding) until the engine
+    /// restarts.
     pub fn with_replay(mut self, endpoint: impl Into<String>) -> Self {
         self.first_rank.replay = Some(endpoint.into());
         self
@@ -125,7 +127,8 @@ impl Engine {
     /// recovered](crate#engines-that-already-run).
     ///
     /// `algorithm` is the engine's `--prefix-caching-hash-algo`, and `seed` its `PYTHONHASHSEED`.
-    /// Without this call, the engine's defaults are tried, and `sha256_cbor` with the seed 0.
+    /// Without this call, recovery tries both the engine's default settings and `sha256_cbor` with
+    /// the seed 0.
     pub fn with_hash_profile(mut self, algorithm: &str, seed: Option<&str>) -> Self {
         self.hash_profile = Some((algorithm.to_owned(), seed.map(str::to_owned)));
         self

@@ -1,4 +1,5 @@
-//! The engines of a fleet. Adds and removes each in the index and in ingest together.
+//! The engines of a fleet. Adding or removing an engine updates both its registration in the index
+//! and its event subscriptions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +31,8 @@ pub(super) struct Members {
     /// Serializes additions and removals, so that each sees the result of the previous one.
     changing: Arc<tokio::sync::Mutex<()>>,
     _eviction: EvictionThread,
-    /// The task that hashes sampled queries. Dropping the set aborts it.
+    /// The task that hashes sampled queries, which are used to recover prefixes whose events were
+    /// missed. Dropping the set aborts it.
     _hashing: JoinSet<()>,
 }
 
@@ -195,8 +197,8 @@ async fn hash_samples(
     }
 }
 
-/// Resumes a task's panic. If the task was cancelled instead, its runtime shut down, so returns
-/// `ShutDown`.
+/// Propagates a task's panic. Returns `ShutDown` if the task was cancelled instead, which means
+/// that its runtime shut down.
 pub(super) fn task_failure(error: JoinError) -> FleetError {
     match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),

@@ -27,8 +27,8 @@ pub use error::{FindError, FleetError};
 use members::{Members, task_failure};
 pub use ready::{NotReady, UnreadyCause, UnreadyStream};
 
-/// Interval between two checks of the streams that are not ready. A replay over a network takes
-/// about as long.
+/// Interval between two checks of the streams that are not ready. Fetching an engine's earlier
+/// batches over a network takes about as long, so more frequent checks would gain little.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An index of the KV caches of running engines: give it engines, and ask it for matches.
@@ -78,8 +78,9 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// There is no notification when a state changes. Each match has the current one; to watch all,
 /// poll [`streams`](Self::streams).
 ///
-/// An engine that stays rebuilding is [incomplete](crate::TrustReason::Incomplete). The reason's
-/// text is the same for all these causes:
+/// If an engine's trust state stays at rebuilding, the index lacks some of its blocks, and the
+/// reason is [incomplete](crate::TrustReason::Incomplete). That reason does not distinguish between
+/// these causes:
 ///
 /// | cause | remedy |
 /// |---|---|
@@ -96,9 +97,9 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// that has lost blocks is [rebuilding](crate::TrustState::Rebuilding) until it restarts or clears
 /// its cache.
 ///
-/// The cap is no limit for the process. The index can exceed it by the events between two checks,
-/// an eviction needs memory for its plan, and waiting events have their own
-/// [budget](crate::IngestConfig::budget).
+/// The cap does not limit the memory of the whole process. Events applied between two checks can
+/// push the index over it, an eviction needs memory to select its blocks, and waiting events have
+/// their own [budget](crate::IngestConfig::budget).
 #[derive(Clone)]
 pub struct FleetIndex {
     members: Arc<Members>,
@@ -142,9 +143,9 @@ impl fmt::Debug for FleetIndex {
 impl FleetIndex {
     /// Creates an index without engines, with a memory cap of 1 GiB.
     ///
-    /// Its tasks run on the current tokio runtime, which needs I/O and timers, as `#[tokio::main]`
-    /// has them. They decode and apply events there, so the runtime should have several threads if
-    /// your own tasks must not wait for that.
+    /// Its tasks run on the current tokio runtime, which must have I/O and timers enabled, as with
+    /// `#[tokio::main]`. The tasks decode and apply events on the runtime's threads, so use several
+    /// threads if that work must not delay your own tasks.
     ///
     /// O(1), but it starts threads, so create one index and share it.
     ///
@@ -184,7 +185,7 @@ impl FleetIndex {
     /// ```
     pub fn with_config(config: FleetConfig) -> Result<Self, FleetError> {
         let members = Arc::new(Members::start(config)?);
-        // Ingest has started, so there is a runtime.
+        // `Handle::current` cannot panic here, because `Members::start` fails without a runtime.
         let runtime = Handle::current();
         Ok(Self { members, runtime })
     }
@@ -257,7 +258,8 @@ impl FleetIndex {
         removing.await.map_err(task_failure)?
     }
 
-    /// Waits until each engine that the fleet has now is connected, and its replay is applied.
+    /// Waits until each engine currently in the fleet is connected, and the earlier batches from
+    /// its replay socket are applied.
     ///
     /// Ready means that there is nothing more to fetch, not that matches are exact:
     ///
@@ -310,8 +312,8 @@ impl FleetIndex {
         Err(NotReady { timeout, streams })
     }
 
-    /// Drops the streams that are ready or removed from `waiting`, and returns why the others are
-    /// not ready.
+    /// Keeps in `waiting` only the streams that are still in the fleet and not ready, and returns
+    /// why each is not ready.
     fn keep_unready(&self, waiting: &mut Vec<Subscription>) -> Vec<UnreadyStream> {
         let mut unready = Vec::new();
         waiting.retain(|subscription| {
@@ -360,8 +362,8 @@ impl FleetIndex {
     /// # Ok(()) }
     /// ```
     pub fn find(&self, query: &Query<'_>) -> Result<Vec<TrustedMatch>, FindError> {
-        // Create the trust lookup before querying, so that an engine cannot be replaced between
-        // reading its match and its trust.
+        // Create the trust lookup before querying. It holds a lock, so an engine cannot be replaced
+        // between reading its match and its trust.
         let trust_of = self.members.ingest.trust_lookup();
         let matches = self.index().find(query)?.workers;
         if matches.is_empty() {

@@ -1,4 +1,5 @@
-//! Determines whether a stream has fetched its engine's earlier batches, and if not, why.
+//! Determines whether a stream (one engine rank's event feed) has fetched its earlier batches from
+//! the engine's replay socket, and if not, why.
 
 use std::fmt;
 use std::time::Duration;
@@ -41,8 +42,8 @@ pub struct UnreadyStream {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum UnreadyCause {
-    /// No publisher accepts connections at the endpoint. The engine's replay port and its HTTP port
-    /// look like a closed one.
+    /// No publisher accepts connections at the endpoint. This is also the cause if the endpoint
+    /// names the engine's replay port or HTTP port by mistake.
     NotConnected,
     /// The endpoint is one to bind, such as `tcp://*:5557`, and no engine has connected to it.
     EngineHasNotConnected,

@@ -10,14 +10,16 @@ use uuid::Uuid;
 
 use super::sample::Sample;
 
-/// Algorithms and seeds that are tried for vLLM: its default, and the settings of InferNex's chart.
+/// Hash algorithms and seeds that are tried for vLLM: its default, and the settings of InferNex's
+/// Helm chart.
 const VLLM_GUESSES: &[(&str, Option<&str>)] = &[("sha256", None), ("sha256_cbor", Some("0"))];
 const SGLANG_GUESS: (&str, Option<&str>) = ("sglang", None);
 
 /// An engine's hash settings that are not part of its `WorkerSpec`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HashSettings {
-    /// The registered hash profile. Without one, the usual profiles of the engine are tried.
+    /// The hash profile (algorithm and seed) registered for the engine. Without one, the usual
+    /// profiles of its engine type are tried.
     pub profile: Option<HashProfile>,
     /// The path from which the engine loaded the sample's adapter. It is a hash input in SGLang,
     /// and in vLLM since 0.31.
@@ -100,16 +102,16 @@ pub(super) fn hash_sample(
         .collect()
 }
 
-/// Returns the profiles to try for a worker without a registered one. A default with a random seed
-/// is left out.
+/// Returns the profiles to try for a worker without a registered one. The engine's default profile
+/// is left out if its release uses a random seed.
 fn guess_profiles(worker: &WorkerSpec) -> Vec<HashProfile> {
     let release = worker.version();
     let mut guesses: Vec<(&str, Option<&str>)> = Vec::new();
     if worker.engine == EngineKind::Vllm {
         guesses.extend(VLLM_GUESSES);
     }
-    // Also try SGLang's profile if the release is unknown, because vLLM is only the default kind of
-    // an undescribed worker.
+    // Also try SGLang's profile if the release is unknown. A worker without a description defaults
+    // to vLLM, but may really run SGLang.
     if worker.engine == EngineKind::Sglang || release.is_none() {
         guesses.push(SGLANG_GUESS);
     }
@@ -118,8 +120,9 @@ fn guess_profiles(worker: &WorkerSpec) -> Vec<HashProfile> {
 }
 
 impl EngineHashing {
-    /// Returns the sample's first `max_blocks` blocks. Returns `None` if it has no block, if its
-    /// items overlap, or if the path of its adapter is needed and unknown.
+    /// Returns the hashes of the sample's first `max_blocks` blocks. Returns `None` if the sample
+    /// has no full block, if its multimodal items overlap, or if the path of its LoRA adapter is
+    /// needed and unknown.
     fn chain(&self, sample: &Sample, max_blocks: usize) -> Option<Chain> {
         let mut profile = self.profile;
         match &mut profile {

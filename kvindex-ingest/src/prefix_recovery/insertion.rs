@@ -1,5 +1,6 @@
-//! Finds the store events that prove their prefix is cached, and inserts the part of the prefix
-//! that the index lacks.
+//! Finds the store events that prove their prefix is cached, and inserts a store event for the part
+//! of the prefix that the index lacks. The prefix's hashes come from a *chain*: the block hashes of
+//! a sampled query's prompt.
 
 use kvindex_core::command::{Batch, Change, Changes, StoredChain};
 use kvindex_core::engine::GroupKind;
@@ -9,8 +10,8 @@ use parking_lot::RwLock;
 
 use super::table::ChainTable;
 
-/// Limit on the bytes that insertions add to a batch. The longest chain takes 1 MiB. Later store
-/// events recover the rest.
+/// Limit on the bytes that insertions add to a batch. The longest chain takes 1 MiB. Prefixes that
+/// do not fit are recovered at later store events.
 const MAX_INSERTED_BYTES: usize = 2 << 20;
 
 /// Inserts recovered prefixes into one batch of a stream that missed events.
@@ -61,8 +62,9 @@ impl Insertion<'_> {
     /// Returns true if a store event proves that the engine holds all preceding blocks in the same
     /// KV-cache group.
     ///
-    /// This holds only for full attention on the device. Blocks on other tiers outlive the device's
-    /// prefix, and groups with a sliding window or a state free early blocks while a request runs.
+    /// This is true only for full attention on the device. A block on another tier can outlive its
+    /// prefix on the device, and groups with a sliding window or a recurrent state free their early
+    /// blocks while a request runs.
     fn proves_prefix(&self, child: &StoredChain) -> bool {
         if child.tier != Tier::Device
             || child.engine_hashes.is_empty()
@@ -91,7 +93,9 @@ impl Insertion<'_> {
             Some(kind) => {
                 kind == GroupKind::Full && child.kind.is_none_or(|announced| announced == kind)
             }
-            // A single group nearly always has full attention. For vLLM, the index adds a doubt.
+            // The group's kind is unknown. Assume full attention if it is the only group, which is
+            // nearly always right. For vLLM, the index marks such matches as possibly wrong (a
+            // *doubt*).
             None => groups.len() == 1 && self.worker.groups.is_empty(),
         }
     }

@@ -1,9 +1,10 @@
 //! Recovers the prefixes that an engine cached while the index missed its events.
 //!
 //! A shared system prompt is never evicted, so the engine never announces it again. Every later
-//! block descends from it, and would be an orphan. Queries contain the missing tokens, and the
-//! engine's next store proves that it holds them. For example, the index has missed the blocks A
-//! and B:
+//! block descends from it, and would be an orphan: a block whose parent the index lacks. But
+//! queries contain the missing tokens. Some queries are therefore *sampled*, and their block hashes
+//! are kept in a table as *chains*. The engine's next store event that extends such a prefix proves
+//! that it is cached. For example, the index has missed the blocks A and B:
 //!
 //! ```text
 //!   a router asks about A B C        the sample is hashed as the engine would: a, b, c
@@ -11,10 +12,11 @@
 //!   the batch that is applied        stored [a b], recovered; then stored [c], parent b
 //! ```
 //!
-//! A request holds its whole prefix while it stores a block, so the inserted store is true at that
-//! position in the log. That holds only on the device, and only for full attention. An old or wrong
-//! sample is harmless, because a chain is used only after the engine has announced one of its
-//! hashes. Decision 0085 lists the variants that are not safe.
+//! While a request stores a block, the engine keeps the request's whole prefix cached, so the
+//! inserted store event is correct at that position in the log. That is true only on the device,
+//! and only for full attention. An old or wrong sample is harmless, because a chain is used only
+//! after the engine has announced one of its hashes. Decision 0085 lists the variants that are not
+//! safe.
 //!
 //! Samples and chains are not part of the index. Replicas receive the inserted stores through the
 //! log.
@@ -47,16 +49,17 @@ pub use sample::Sample;
 use table::ChainTable;
 
 /// Capacity of all tenants' chain tables together, in blocks: about 8 MB, or 14 seconds of samples
-/// at the full budget.
+/// at the maximum hashing rate.
 const MAX_TABLE_BLOCKS: usize = 1 << 17;
 /// Maximum number of samples per tenant that wait to be hashed.
 const MAX_WAITING_SAMPLES: usize = 16;
 
 /// The sampled queries of one index, and the engine hashes of their prompts.
 ///
-/// Its owner [offers](Self::offer) it each query, and runs one task that [hashes](Self::hash) the
-/// [samples](Self::next_sample). The tenants with missed events have equal shares of the budget and
-/// of the table, so one tenant's queries never displace another's.
+/// The caller [offers](Self::offer) each query for sampling, and runs one task that
+/// [hashes](Self::hash) the [samples](Self::next_sample). The tenants with missed events have equal
+/// shares of the hashing budget and of the chain table, so one tenant's queries never displace
+/// another's.
 #[derive(Debug, Default)]
 pub struct PrefixRecovery {
     tenants: RwLock<BTreeMap<String, Arc<TenantState>>>,
@@ -167,9 +170,10 @@ impl PrefixRecovery {
         self.store(sampled, self.update_shares(index));
     }
 
-    /// Inserts a recovered store event before each store event that proves a prefix the index
-    /// lacks, and returns the number inserted. `hasher` must have hashed `changes`. The index may
-    /// lag behind the stream, which only causes a redundant or delayed insertion.
+    /// Finds the store events whose prefix must be cached but is missing from the index, and
+    /// inserts a store event for that prefix before each. Returns the number inserted. `hasher`
+    /// must have hashed `changes`. The index may lag behind the stream, which only causes a
+    /// redundant or delayed insertion.
     pub fn insert_prefixes(
         &self,
         index: &KvIndex,

@@ -1,4 +1,5 @@
-//! A sampled query, and the budget that limits how many are hashed.
+//! A query sampled to recover cached prefixes whose events the index missed, and the budget that
+//! limits how many samples are hashed.
 
 use std::time::Duration;
 
@@ -14,10 +15,11 @@ use super::chain::Chain;
 pub(super) const TOKENS_PER_SECOND: usize = 150_000;
 /// Burst allowance: unused budget accumulates for this long, so that a burst of queries is sampled.
 const MAX_SAVED: Duration = Duration::from_secs(1);
-/// Minimum cost of a sample, in tokens. Covers waking the task and the messages to other nodes.
+/// Minimum cost of a sample, in tokens. Covers waking the hashing task and sending the hashes to
+/// other nodes.
 const MIN_SAMPLE_COST: usize = 2048;
 /// Minimum cost of a block, in tokens, because smaller blocks take about as long to hash. Also
-/// charged per stream examined.
+/// charged for each stream (engine rank) whose hash settings are examined.
 const MIN_BLOCK_COST: usize = 16;
 /// Maximum length of a sample in tokens. Longer prompts are truncated.
 const MAX_SAMPLE_TOKENS: usize = 1 << 18;
@@ -60,8 +62,8 @@ impl Sample {
             model: query.model.to_owned(),
             adapter: query.lora.map(str::to_owned),
             tokens: tokens.slice(0, end).to_vec(),
-            // Drop an empty salt, as engines do. Otherwise the unsalted blocks would be recovered
-            // at the wrong position.
+            // Drop an empty salt, as engines do. Otherwise the index would store the recovered
+            // blocks as salted, although they are not.
             salt: salt.filter(|salt| !salt.is_empty()).map(str::to_owned),
             items: items.map(cut_item).collect(),
         }

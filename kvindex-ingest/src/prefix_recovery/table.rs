@@ -1,4 +1,5 @@
-//! One tenant's most recent chains, indexed by the engine hash of each block.
+//! One tenant's most recent chains (the block hashes of sampled prompts), indexed by the engine
+//! hash of each block.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -13,7 +14,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::chain::Chain;
 
-/// A chain, with the sequence hashes used to look it up in the index.
+/// A chain, with the sequence hashes used to look it up in the index. Each sequence hash covers a
+/// block and all blocks before it.
 #[derive(Debug)]
 pub(super) struct TableChain {
     pub(super) chain: Chain,
@@ -32,7 +34,8 @@ pub(super) struct ChainTable {
     blocks: usize,
 }
 
-/// Returns the part of a [key] that distinguishes namespaces.
+/// Returns the part of a [key] that identifies the namespace: the combination of LoRA adapter,
+/// block size and hash scheme.
 fn namespace_digest(adapter: Option<&str>, block_size: u32, scheme: HashScheme) -> u64 {
     let mut hasher = Xxh3::new();
     (adapter, block_size, scheme).hash(&mut hasher);
@@ -90,8 +93,8 @@ impl ChainTable {
         }
     }
 
-    /// Returns a chain that contains the parent of a store, and the number of its hashes up to that
-    /// parent.
+    /// Returns a chain that contains the parent block of the store event `child`, and the number of
+    /// the chain's hashes up to and including that parent.
     pub(super) fn find_parent(&self, child: &StoredChain) -> Option<(Arc<TableChain>, usize)> {
         let parent = child.parent?;
         let namespace = namespace_digest(child.lora.as_deref(), child.block_size, child.scheme);

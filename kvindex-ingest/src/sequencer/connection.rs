@@ -1,5 +1,6 @@
-//! The sequencer's view of its subscription's connection. The transitions are in the header of
-//! [`super`].
+//! The state of the connection to an engine, as seen by the sequencer, which puts the engine's
+//! event batches in order. A *live* batch is newly published, not resent in a replay. The
+//! transitions are in the header of [`super`].
 
 /// State of the connection, as inferred from the sequencer's inputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +60,6 @@ impl Connection {
 pub(crate) enum BatchOrigin {
     /// The connection that was reported last.
     LastConnection,
-    /// The last connection or an earlier one, so the batches may belong to an earlier generation.
+    /// The last connection or an earlier one, so the batches may predate an engine restart.
     Unclear,
 }

@@ -1,4 +1,5 @@
-//! Inputs, actions and settings of a sequencer.
+//! Inputs, actions and settings of a sequencer, which puts the batches of one stream (an engine
+//! rank's event feed) in order. A *generation* is an engine's cache from one start to the next.
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
@@ -10,7 +11,7 @@ pub(crate) struct Arrival<B> {
     pub(crate) seq: u64,
     /// XXH3-64 of the payload.
     pub(crate) digest: u64,
-    /// Length of the payload in bytes, for the byte budget.
+    /// Length of the payload in bytes, counted against the memory limit for buffered events.
     pub(crate) bytes: usize,
     /// The batch's content.
     pub(crate) batch: B,

@@ -1,6 +1,7 @@
-//! Live batches that wait for a replay to end, in order of arrival. Batches that arrived before the
-//! replay was requested are tracked separately, because its replies are newer. The byte budget of
-//! ingest limits the size.
+//! Newly published event batches that wait, in order of arrival, until the engine has finished
+//! resending earlier ones (a replay). Batches that arrived before the replay was requested are
+//! marked as *older*, because the replay shows a more recent state of the engine than they do. The
+//! memory limit for all buffered events bounds the queue's size.
 
 use std::collections::VecDeque;
 

@@ -1,10 +1,12 @@
-//! Orders the batches of one stream exactly once across losses, duplicates and engine restarts. A
-//! pure state machine without clock or sockets: batches and time are its input, [`Action`]s its
-//! output, so every rule is tested without a network.
+//! Puts the batches of one stream (an engine rank's event feed) in order, so that each is applied
+//! exactly once despite losses, duplicates and engine restarts. Each restart begins a new
+//! *generation*. This is a pure state machine without clock or sockets: batches and time are its
+//! input, [`Action`]s its output, so every rule is tested without a network.
 //!
 //! Sequence numbers do not reveal a restart, because an engine counts from 0 again and does not
-//! announce it. So after a gap, a reconnect or a long silence, the *last applied* batch is
-//! requested again and its digest compared:
+//! announce it. So after a gap, a reconnect or a long silence, the sequencer requests a *replay*:
+//! the engine resends its batches from the *last applied* one on. That batch's digest (payload
+//! hash) is compared with the stored one:
 //!
 //! ```text
 //!   seq == next ──────────────▶ Apply
@@ -19,7 +21,7 @@
 //!
 //! After a reconnect without a working replay, receiving the next or a higher number proves
 //! nothing: a restarted engine may have sent that many batches unnoticed. The generation counts as
-//! the same only if there was no time for that.
+//! unchanged only if too little time has passed for a restarted engine to reach that number.
 //!
 //! # States
 //!
@@ -39,9 +41,9 @@
 //!   Draining       Draining     Lost
 //! ```
 //!
-//! **`Verification`** records whether that connection's batches belong to the followed generation.
-//! A replay that begins with the last applied batch leads from every state to `Verified`, and so
-//! does a new generation, or a complete replay from 0 after which no batch is held back.
+//! **`Verification`** records whether that connection's batches belong to the current generation.
+//! Three events lead from every state to `Verified`: a replay that begins with the last applied
+//! batch, a new generation, and a complete replay from 0 after which no batch is held back.
 //!
 //! ```text
 //!   state                 event                                               next state
@@ -346,8 +348,9 @@ impl<B> Sequencer<B> {
     }
 
     /// Returns true if the batches held back from an earlier connection belong to the same
-    /// generation as `arrival`. Consecutive numbers are no proof if a restarted engine could have
-    /// reached them, so with a replay socket the batches are then requested again.
+    /// generation as `arrival`, judging by consecutive numbers. If a restarted engine could have
+    /// reached those numbers and there is a replay socket, returns false, so that the batches are
+    /// requested again.
     fn continues_held(&self, arrival: &Arrival<B>) -> bool {
         let proves = !self.config.has_replay || !self.may_have_restarted(arrival.seq);
         proves && self.held.continues_with(arrival)
@@ -361,8 +364,8 @@ impl<B> Sequencer<B> {
                 false => self.process_live(arrival, out),
             },
             // The generation is verified and no earlier batch is missing, so the batch need not
-            // wait for the replay's end. A reply was received, so no more batches of an earlier
-            // connection can follow.
+            // wait for the replay's end. Replay replies are read only after all waiting live
+            // messages, and one was read, so no more batches of an earlier connection can follow.
             ReplayState::Running(replay)
                 if replay.is_confirmed() && arrival.seq == self.next && self.held.is_empty() =>
             {
@@ -434,8 +437,9 @@ impl<B> Sequencer<B> {
                 self.silent_since_disconnect = false;
                 out.push(Action::Duplicate);
             }
-            // The batch may only be late, because replays use another socket. It is dropped if the
-            // next replay verifies the generation.
+            // No digest is stored for this number, but the engine need not have restarted: a
+            // replay, which uses another socket, may have overtaken this batch. Hold it back, and
+            // drop it if the next replay verifies the generation.
             None if self.replay_is_ahead => self.fetch_before(arrival, out),
             _ => self.live_after_restart(arrival, out),
         }

@@ -1,11 +1,14 @@
-//! Evaluates replays: they return missing batches, or reveal an engine restart or a loss.
+//! Evaluates replays, in which the engine resends its recent batches. They return missing batches,
+//! or reveal a loss or an engine restart, which begins a new *generation*. Live batches are *held
+//! back* while a replay runs.
 
 use kvindex_core::BatchSeq;
 
 use super::verification::{ResumeAttempt, Verification};
 use super::{Action, Arrival, BatchOrigin, Replay, ReplayCause, ReplayState, Sequencer};
 
-/// Longest interval between requests to a failing replay socket, in idle periods.
+/// Longest interval between requests to a failing replay socket, as a multiple of `idle_poll_ms`,
+/// the interval at which a silent engine is polled.
 const MAX_IDLE_BACKOFF: u64 = 12;
 
 /// How a replay ended.
@@ -80,9 +83,10 @@ impl<B> Sequencer<B> {
             || self.verification.awaits_comparison()
             || self.silent_since_disconnect
         {
-            // The engine no longer buffers the last applied batch, so this batch may belong to
-            // another generation. A restart is likely after a reconnect, and would go unnoticed
-            // without a gap, so start a new generation.
+            // The engine no longer buffers the last applied batch, so no digest comparison can rule
+            // out a restart. Assume a restart, and start a new generation. After a reconnect, a
+            // restart is likely. And if this batch has the next expected number, continuing would
+            // record no gap, so a restart would go unnoticed.
             self.handle_restart(Some(arrival.seq), out);
             return;
         }
@@ -98,8 +102,9 @@ impl<B> Sequencer<B> {
     fn replay_forward(&mut self, replay: Replay, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {
         self.fill_from_held(arrival.seq, out);
         if arrival.seq > self.next {
-            // A ROUTER at its high-water mark drops batches in the middle of a replay. Request the
-            // rest as long as that returns new batches; those still missing then were never sent.
+            // The replay skipped some batches. The engine's ROUTER socket drops batches at its
+            // high-water mark, so request the replay again as long as that returns new ones.
+            // Batches that are still missing after that were never sent.
             if self.next > replay.next_before {
                 self.request_replay(replay.cause, out);
                 return;
@@ -188,8 +193,8 @@ impl<B> Sequencer<B> {
             return;
         }
         if self.held.is_empty() {
-            // The replay is complete, so a higher number seen before belongs to the last generation
-            // or is lost.
+            // The replay is complete, so forget any higher sequence number seen before: that batch
+            // belongs to the previous generation, or is lost.
             self.newest = self.newest.filter(|newest| *newest < self.next);
             // A replay from 0 compares no digests, but leaves no batch that needs verification.
             self.verification = Verification::Verified;
@@ -206,10 +211,11 @@ impl<B> Sequencer<B> {
             self.request_replay(replay.cause, out);
             return;
         }
-        // A batch that may be late cannot be verified now, so it counts as a restart.
+        // Without a working replay, a live batch with an old number cannot be shown to be merely
+        // late, so treat it as a restart.
         self.replay_is_ahead = false;
-        // After a resume, the first failure does not delay the next request, because the index's
-        // blocks are unverified until then.
+        // If the stream has just resumed from the index's position, do not back off after the first
+        // failure: the index's blocks stay unverified until the next replay.
         let resume = self.verification.unverified_resume();
         if resume.is_none_or(|resume| resume.attempt != ResumeAttempt::FirstReplay) {
             self.idle_backoff = (self.idle_backoff * 2).min(MAX_IDLE_BACKOFF);
@@ -248,9 +254,10 @@ impl<B> Sequencer<B> {
                 break;
             };
             if older && (arrival.seq < self.next || replay.cause == ReplayCause::Resync) {
-                // The replay is newer than this batch. If it was requested for a new connection, a
-                // batch that it did not contain may belong to an earlier generation; otherwise that
-                // batch will be detected as missing.
+                // Drop this batch, because it arrived before the replay, which supersedes it. If
+                // the replay was for a new connection and did not contain the batch, the batch may
+                // belong to an earlier generation. If it belongs to the current one after all, it
+                // is later detected as missing.
                 out.push(Action::Duplicate);
             } else {
                 self.process_live(arrival, out);

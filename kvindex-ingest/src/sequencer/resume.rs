@@ -1,5 +1,6 @@
-//! Resumes a stream that already has blocks in the index. The engine may have restarted in the
-//! meantime, so nothing is applied until its generation is verified.
+//! Resumes a stream (an engine rank's event feed) that already has blocks in the index. The engine
+//! may have restarted in the meantime, which begins a new *generation*, so nothing is applied until
+//! the generation is verified.
 //!
 //! ```text
 //!   The engine has not restarted if
@@ -21,8 +22,9 @@ use super::{Action, Arrival, ReplayCause, ReplayState, Resume, Sequencer};
 use crate::limits::MAX_RESUME_WAIT_MS;
 use kvindex_core::ids::Generation;
 
-/// Tracks expected duplicates while the index is ahead of this subscription in the same generation.
-/// Batches before the index's last batch may still arrive here.
+/// Tracks expected duplicates when the index has already received batches of this generation
+/// through another subscription, such as another node's. This subscription may still deliver those
+/// batches.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DuplicatesUntil {
     /// Sequence number of the index's last batch.
@@ -56,7 +58,8 @@ impl<B> Sequencer<B> {
         self.needs_new_generation = false;
         self.generation = resume.generation;
         self.has_received = true;
-        // The connection may be lost already, and the backlog may have dropped its `Disconnected`.
+        // Start as `Draining` (the connection may already be lost), because the caller's buffer may
+        // have dropped the `Disconnected` input that would report the loss.
         self.connection = Connection::Draining;
         self.next = last.saturating_add(1);
         self.applied = super::Digests::default();
@@ -145,7 +148,8 @@ impl<B> Sequencer<B> {
         self.replay.is_deferred() || self.config.has_replay && wants_replay
     }
 
-    /// Sets the origin of the held-back batches and of those that follow.
+    /// Sets whether the held-back batches, and those that follow, are known to have arrived on the
+    /// latest connection.
     pub(crate) fn set_origin(&mut self, origin: BatchOrigin) {
         self.origin = origin;
     }
@@ -224,7 +228,8 @@ impl<B> Sequencer<B> {
     }
 
     /// Returns true if `seq`, which is above the last applied number, belongs to the same
-    /// generation. A jump in the numbers is treated the same way as after a reconnect.
+    /// generation. As after a reconnect, a jump in the numbers is accepted only if a restarted
+    /// engine cannot have reached `seq` yet.
     fn continues_generation(&self, resume: UnverifiedResume, seq: u64) -> bool {
         let may_have_restarted = resume
             .alive_ms
@@ -268,7 +273,9 @@ impl<B> Sequencer<B> {
         }
     }
 
-    /// Handles a tick for batches that are held back although no replay is running.
+    /// Handles the periodic timer input while batches are held back and no replay is running.
+    /// Requests the deferred replay, or assumes an engine restart after `MAX_RESUME_WAIT_MS`
+    /// without verification.
     pub(super) fn tick_unverified(&mut self, now_ms: u64, out: &mut Vec<Action<B>>) {
         if self.replay.is_running() || self.held.is_empty() {
             return;

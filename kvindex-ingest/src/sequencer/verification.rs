@@ -1,13 +1,13 @@
-//! Tracks whether the batches of the last connection belong to the followed generation. See
-//! [`super`] for the state transitions.
+//! Tracks whether the batches of the last connection belong to the followed generation, that is, to
+//! the same run of the engine as the batches before. See [`super`] for the state transitions.
 
 /// State of the proof that the engine has not restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verification {
     /// No verification is pending.
     Verified,
-    /// The stream reconnected after receiving batches. A replay, or else the next batch's sequence
-    /// number, shows whether the engine restarted.
+    /// The stream reconnected after receiving batches. A replay (the engine resends its recent
+    /// batches), or else the next batch's sequence number, shows whether the engine restarted.
     Reconnected,
     /// The replay after a reconnect failed. The next batch triggers another replay. If that fails
     /// too, verification falls back to sequence numbers, as without a replay socket.
@@ -24,8 +24,9 @@ pub(super) enum Verification {
 /// State of a resumed stream whose generation is not verified yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct UnverifiedResume {
-    /// A number below the last applied one was received. The connection is either older than that
-    /// batch or of another generation, so receiving the next number proves nothing.
+    /// Whether a sequence number below the last applied one was received. Either this connection
+    /// lags behind the index, or the engine has restarted and is counting up again, so later
+    /// receiving the next expected number proves nothing.
     pub(super) saw_lower_seq: bool,
     pub(super) attempt: ResumeAttempt,
     /// When the last applied batch was received, by the sequencer's clock; `None` if unknown.

@@ -1,5 +1,6 @@
 //! Stores received batches in arrival order until the index is known to contain them. Connection
-//! changes are stored between the batches, because each marks a possible engine restart.
+//! changes are stored between the batches, because each marks a possible engine restart, which
+//! would begin a new *generation*.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -31,9 +32,11 @@ pub(super) enum BacklogItem<B> {
 /// Approximate size of a batch without its payload, in bytes.
 const BATCH_OVERHEAD_BYTES: usize = 256;
 
-/// Number of batches above which the backlog is compared with the index on every new message.
+/// Number of batches above which every new message triggers a trim of the batches that the index
+/// has applied.
 const LARGE_BATCHES: usize = 16_384;
-/// Bytes above which the backlog is compared with the index on every new message.
+/// Size in bytes above which every new message triggers a trim of the batches that the index has
+/// applied.
 const LARGE_BYTES: usize = 32 << 20;
 
 /// Whether to keep the unread connection changes that precede a dropped batch.
@@ -72,7 +75,8 @@ struct MissingBatches {
     last: (u64, u64),
 }
 
-/// A queue that the sequencer reads from the front.
+/// A queue of batches and connection changes. The sequencer, which orders batches and detects
+/// losses, reads it from the front.
 #[derive(Debug)]
 pub(super) struct Backlog<B> {
     items: VecDeque<(BacklogItem<B>, u64)>,
@@ -82,10 +86,11 @@ pub(super) struct Backlog<B> {
     bytes: usize,
     searched: Option<BatchSearch>,
     missing: Option<MissingBatches>,
-    /// Verified position before the first item: a batch in the index that was received on the same
-    /// connection.
+    /// The *verified position*: a batch that the index contains, and that arrived before the first
+    /// item on the same connection. It proves which generation that connection belongs to.
     verified: Option<VerifiedPosition>,
-    /// The first item may belong to either of two connections.
+    /// Whether the first item may have arrived on either the old or the new connection of a
+    /// reconnect.
     origin_unclear: bool,
     last_ms: u64,
 }
@@ -144,8 +149,8 @@ impl<B: Clone> Backlog<B> {
         })
     }
 
-    /// Forgets the dropped batches, because a complete replay has shown which of them the engine
-    /// still buffers.
+    /// Forgets the dropped batches. Called after a complete replay, in which the engine has resent
+    /// all of them that it still buffers.
     pub(super) fn forget_missing(&mut self) {
         self.missing = None;
     }
@@ -181,7 +186,8 @@ impl<B: Clone> Backlog<B> {
         let item = self.items.get(self.read)?.clone();
         self.read += 1;
         if item.0.mark().is_none() {
-            // The sequencer detects the gap from this batch's sequence number.
+            // Stop tracking the dropped batches, because the sequencer now detects their loss from
+            // this batch's sequence number.
             self.missing = None;
         }
         Some(item)
@@ -301,9 +307,9 @@ impl<B: Clone> Backlog<B> {
             .map(|at| from + at)
     }
 
-    /// Drops applied batches when the index's last batch was not received here, but the earlier
-    /// batch `verified` arrived on the same connection. The index contains all batches with
-    /// increasing numbers from `verified` up to `last`.
+    /// Drops the batches that the index has applied, when its last batch cannot be found in the
+    /// backlog. `verified` is an applied batch from the same connection, so the index also contains
+    /// the batches that follow it with increasing numbers, up to `last`.
     fn trim_to(&mut self, mut verified: VerifiedPosition, last: u64, digest: Option<u64>) {
         while let Some((BacklogItem::Batch(arrival), _)) = self.items.front() {
             let is_duplicate = (arrival.seq, arrival.digest) == (verified.seq, verified.digest);
@@ -319,7 +325,8 @@ impl<B: Clone> Backlog<B> {
         self.verified = Some(verified);
     }
 
-    /// Returns the verified position if it is certain and in the index's generation.
+    /// Returns the verified position if it is in the index's generation and the first item's
+    /// connection is known.
     fn verified_in(&self, applied: &Resume) -> Option<VerifiedPosition> {
         self.verified
             .filter(|verified| !self.origin_unclear && verified.generation == applied.generation)

@@ -1,7 +1,9 @@
-//! Buffers one stream between its subscription and its sequencer. All received batches go into a
-//! backlog and stay there until the index is known to have them. While this node *leads* the
-//! stream, a sequencer reads the backlog. On *standby* the batches are only kept, so that none is
-//! lost if this node becomes the leader. Pure like the sequencer: no clock, no sockets.
+//! Buffers one stream (an engine rank's event feed) between its subscription and its sequencer,
+//! which orders the batches and detects engine restarts. Each restart begins a new *generation*.
+//! All received batches go into a backlog and stay there until the index is known to have them.
+//! While this node *leads* the stream, a sequencer reads the backlog. On *standby* the batches are
+//! only kept, so that none is lost if this node becomes the leader. Like the sequencer, this module
+//! uses no clock and no sockets.
 
 mod backlog;
 mod probe;
@@ -29,9 +31,9 @@ pub use probe::SETTLED_MS;
 /// Position of the index: its generation and the next batch.
 type NextPosition = (Generation, BatchSeq);
 
-/// Batches that this node sequenced as the leader, but the index rejected. Cleared when the index
-/// reaches `target`, or moves at all, which means that another node leads and requests them from
-/// the engine.
+/// Batches that this node sequenced as the leader, but that the index rejected. Cleared when the
+/// index reaches `target`. Also cleared when the index's position changes at all, because another
+/// node then leads, and requests these batches from the engine.
 #[derive(Debug, Clone, Copy)]
 struct NotApplied {
     target: NextPosition,
@@ -58,8 +60,9 @@ struct FirstBatch {
 }
 
 impl FirstBatch {
-    /// Returns true if this batch directly follows the index's last batch, or if the index has
-    /// applied no batch that a missing one could undo.
+    /// Returns true if this batch directly follows the index's last batch. Also returns true if the
+    /// index has applied nothing yet, because it then has no blocks that a missed batch could have
+    /// removed.
     fn follows(self, applied: Option<Resume>) -> bool {
         let last = applied.and_then(|applied| applied.applied);
         last.is_none_or(|last| last.0.saturating_add(1) == self.seq)
@@ -77,7 +80,8 @@ pub(crate) struct StreamBuffer<B> {
     /// Whether messages from a lost connection may still be unread.
     leftover: bool,
     overlap: Overlap,
-    /// Whether this node has closed a connection, which loses the engine's last batches.
+    /// Whether this node has ever closed a connection to stay within its memory budget, which loses
+    /// the batches in transit.
     was_cut: bool,
     /// Whether a batch is known to have arrived on the current connection.
     received_on_connection: bool,
@@ -144,8 +148,8 @@ impl<B: Clone> StreamBuffer<B> {
                 self.backlog.mark(LinkChange::Disconnected, 0);
             }
         } else if self.config.has_replay {
-            // The replay returns the current generation's batches. Batches of earlier connections
-            // are dropped, because their generation is unknown.
+            // The buffered batches' generation is unknown, so drop those of earlier connections.
+            // The engine resends the current generation's batches in a replay.
             if self.backlog.keep_newest_connection() {
                 sequencer = sequencer.holding_until_connected();
             }
@@ -173,9 +177,9 @@ impl<B: Clone> StreamBuffer<B> {
     /// Moves the stream to standby. Batches that the index is not known to have stay in the
     /// backlog.
     pub(crate) fn stand_by(&mut self) {
-        // The engine stays verified if the stream was live and certain of its generation. Live
-        // alone is not enough: without a replay socket, the next number on a new connection is
-        // accepted without proof.
+        // Keep the engine verified only if the stream was caught up and certain of its generation.
+        // Being caught up is not enough: without a replay socket, the next number on a new
+        // connection is accepted without proof.
         let was_verified =
             |led: Sequencer<B>| led.phase() == SyncPhase::CaughtUp && led.is_certain();
         if self.connected && self.sequencer.take().is_some_and(was_verified) {
@@ -186,9 +190,9 @@ impl<B: Clone> StreamBuffer<B> {
         self.overdue_since_ms = self.backlog.oldest_ms();
     }
 
-    /// Moves the stream to standby because its commands were rejected. The index lacks these
-    /// batches, and replayed ones are in no backlog. So the stream is unverified, and behind until
-    /// the index has reached them.
+    /// Moves the stream to standby because its commands were rejected. The index lacks the rejected
+    /// batches, and those that came from a replay are not in the backlog either. So the stream
+    /// counts as unverified, and as behind until the index has reached those batches.
     pub(crate) fn fall_back(&mut self) {
         let not_applied = |led: Sequencer<B>| NotApplied {
             target: (led.generation(), led.next_seq()),
@@ -247,7 +251,8 @@ impl<B: Clone> StreamBuffer<B> {
         }
         self.connected = true;
         self.leftover = false;
-        // On the first connection, batches may be read before the connection is reported.
+        // Reset the flag only on a reconnect. A batch that was read before the first connection was
+        // reported must have arrived on that connection.
         self.received_on_connection &= !self.was_connected;
         self.was_connected = true;
         self.not_applied = None;
@@ -283,9 +288,9 @@ impl<B: Clone> StreamBuffer<B> {
         self.backlog.mark(LinkChange::Replaced, 0);
     }
 
-    /// Records that this node has closed a connection. From then on, batches that are read together
-    /// with those of an earlier connection do not verify the current one: later batches may have
-    /// been lost in between.
+    /// Records that this node has closed a connection to stay within its memory budget. From then
+    /// on, batches read while an old and a new connection overlap do not verify the new one,
+    /// because later batches may have been lost between the two connections.
     pub(super) fn mark_cut(&mut self) {
         self.was_cut = true;
     }
@@ -299,8 +304,8 @@ impl<B: Clone> StreamBuffer<B> {
         }
         let received = self.overlap == Overlap::WithBatches;
         self.overlap = Overlap::None;
-        // A sequencer has already seen the connection event. Repeat the event only if batches of
-        // the earlier connection may have followed it.
+        // If the stream is led, its sequencer has already seen the connection event. In that case,
+        // repeat the event only if batches of the earlier connection may have followed it.
         if received || !self.is_led() {
             if received && self.was_cut {
                 self.backlog.mark(LinkChange::Disconnected, 0);
@@ -392,7 +397,7 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Returns true if the backlog holds every batch from the connected engine that the index
-    /// lacks. The backlog's age then equals the lag.
+    /// lacks. The age of the oldest buffered batch then equals the index's lag.
     fn backlog_continues_index(&self) -> bool {
         self.received_on_connection
             && self

@@ -1,19 +1,21 @@
-//! Verifies on standby that a silent engine is still in the index's generation. There are two
-//! proofs: the engine replays the index's last batch (liveness probe), or new events of the stream,
-//! which the leader has just received, arrive through the log while this node is connected.
+//! Verifies that a silent engine has not restarted since the index's last batch, while this node is
+//! on standby (it only buffers the stream's events). There are two proofs. Either the engine
+//! returns that batch from its replay socket (a *liveness probe*), or the replicated log delivers
+//! new events that the leader has just received, while this node is connected to the engine.
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
 use crate::sequencer::{ReplayOutcome, Resume};
 
-/// Longest interval between unsuccessful probes, in idle periods.
+/// Longest interval between unsuccessful probes, as a multiple of `idle_poll_ms`, the interval at
+/// which a silent engine is polled.
 const MAX_BACKOFF: u64 = 12;
 
 /// How long a node must have been connected to the engine and in sync with its cluster before new
-/// log entries count as proof, in milliseconds. Late entries may contain events from before a
-/// restart: commands are proposed for up to 5 s, and a node that is up to 3 s behind counts as
-/// fresh (checked by a test in `cluster/proposer`).
+/// log entries count as proof, in milliseconds. Until then, a delayed entry may still contain
+/// events from before an engine restart: proposing a command may take up to 5 s, and a node that is
+/// up to 3 s behind counts as fresh (checked by a test in `cluster/proposer`).
 pub const SETTLED_MS: u64 = 8_000;
 
 /// Position of the index.
@@ -30,7 +32,8 @@ pub(crate) enum Freshness {
 #[derive(Debug, Default)]
 pub(super) struct LivenessProbe {
     verified: bool,
-    /// Start of this node's current period of uninterrupted freshness on this connection.
+    /// The time since which this node has been `Fresh` without interruption, on the current
+    /// connection to the engine.
     fresh_since_ms: Option<u64>,
     /// Latest position of the index, recorded once the node has been fresh for [`SETTLED_MS`].
     settled_at: Option<IndexPosition>,
@@ -48,7 +51,8 @@ impl LivenessProbe {
         self.verified
     }
 
-    /// Marks the engine as verified, because this node led the stream until now.
+    /// Marks the engine as verified, because this node was the leader and applied the engine's
+    /// events until now.
     pub(super) fn set_verified(&mut self) {
         self.verified = true;
     }

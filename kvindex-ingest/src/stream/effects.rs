@@ -1,4 +1,5 @@
-//! Turns sequencer actions into commands: decodes, checks and hashes the batches.
+//! Turns the actions of the sequencer, which orders one engine rank's event batches, into commands
+//! for the index: decodes, checks and hashes the batches.
 
 use std::ops::RangeInclusive;
 
@@ -15,7 +16,8 @@ use crate::profile_check::HashCheck;
 use crate::warnings::Warning;
 
 impl StreamTask {
-    /// Decodes and hashes a batch, and adds it to the next proposal.
+    /// Decodes and hashes a batch, and adds it to the commands that are submitted to the index
+    /// next.
     pub(super) fn add_batch(
         &mut self,
         generation: Generation,
@@ -30,7 +32,7 @@ impl StreamTask {
                 if bytes <= MAX_BATCH_BYTES {
                     self.shared.counters.applied.add(1);
                     let unix_ms = self.shared.environment.unix_ms();
-                    // A replayed batch may be hours old.
+                    // Use the engine's timestamp for a replayed batch, which may be hours old.
                     let is_old =
                         self.replayed_seq.take() == Some(seq) && (1..unix_ms).contains(&engine_ms);
                     let at_ms = if is_old { engine_ms } else { unix_ms };
@@ -111,8 +113,8 @@ impl StreamTask {
         }
     }
 
-    /// Compares the batch's hashes with the hash profile. Needs the tokens, so it runs before the
-    /// batch is hashed.
+    /// Checks the engine's block hashes against its configured hash profile (algorithm and seed).
+    /// This needs the tokens, so it runs before they are replaced by the index's hashes.
     fn check_hashes(&mut self, batch: &EventBatch) {
         if let Some(update) = self
             .check
@@ -155,7 +157,8 @@ impl StreamTask {
             .gap_batches
             .add((last.0 - first.0).saturating_add(1));
         self.status.count_gap();
-        // If batch 0 is lost, there are no earlier blocks in this generation that could be kept.
+        // If batch 0 is lost, ignore the configured gap policy: no blocks were stored since the
+        // engine's start, so there are none to keep.
         let policy = if first == BatchSeq(0) {
             GapPolicy::Purge
         } else {

@@ -1,5 +1,7 @@
-//! Runs each stream as one task that loops over four steps: wait, receive, sequence, propose.
-//! Streams share only the memory budget and the read tick.
+//! Runs each stream (one engine rank's event feed) as one task. Each *round* of its loop has four
+//! steps: wait, receive batches, sequence them, and propose the resulting commands to the index.
+//! Only a *led* stream sequences and proposes; a stream on *standby* just buffers. Streams share
+//! only the memory budget and the read tick, which aligns their socket reads.
 
 mod effects;
 mod probe;
@@ -48,8 +50,8 @@ enum Inbox {
     MayHaveMore,
 }
 
-/// An order to a stream's task. It is executed between two proposals, and confirmed by dropping its
-/// sender.
+/// An order to a stream's task. The task executes it between two proposals, and confirms it by
+/// dropping the `oneshot::Sender` in the order.
 #[derive(Debug)]
 pub(crate) enum Order {
     /// Propose events from this position of the index on.
@@ -90,8 +92,9 @@ pub(crate) struct StreamTask {
     arrival_rate: ArrivalRate,
     check: Option<ProfileCheck>,
     replay: Option<RunningReplay>,
-    /// Time spent waiting for the engine since the first of several consecutive replays was
-    /// requested. The stream's own work does not count, because a large replay may take long.
+    /// Time spent waiting for the engine since the first of several consecutive replays (requests
+    /// to resend batches). Processing time does not count, so that a large replay does not time
+    /// out.
     replays_waited_ms: Option<u64>,
     /// Number of the batch that a replay has just delivered.
     replayed_seq: Option<BatchSeq>,

@@ -1,6 +1,7 @@
-//! Liveness probe on standby: requests the index's last batch from an engine that has not published
-//! on this connection. Without the probe, an idle engine would stay unverified forever. The reply
-//! is only compared with the index; nothing is applied.
+//! Liveness probe for a stream on standby, whose events this node only buffers. If the engine has
+//! not published on this connection, the probe requests the index's last batch from it, to verify
+//! that it has not restarted. Without the probe, an idle engine would stay unverified forever. The
+//! reply is only compared with the index; nothing is applied.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -11,7 +12,8 @@ use crate::sequencer::ReplayOutcome;
 use crate::standby::Freshness;
 
 impl StreamTask {
-    /// Checks whether the log has verified the engine by now, and sends a probe if one is due.
+    /// Checks whether new entries in the replicated log have proved by now that the engine has not
+    /// restarted. If not, sends a probe when one is due.
     pub(super) fn probe_engine(&mut self) {
         if !self.buffer.needs_probe() {
             return;

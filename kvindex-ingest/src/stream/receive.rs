@@ -1,5 +1,5 @@
-//! First step of a round: moves connection events and published batches from the link into the
-//! backlog.
+//! First step in each round of a stream's loop: moves connection events and published batches from
+//! the link (the sockets to the engine) into the backlog.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -17,8 +17,9 @@ impl StreamTask {
     /// Reads the link, unless buffered batches wait for the sequencer.
     pub(super) fn receive(&mut self) -> Inbox {
         self.read_connection();
-        // Keep reading during a replay. The replay is read only once the subscription is drained,
-        // and a busy stream always has buffered batches.
+        // During a replay, read the subscription even if batches are buffered. The replay is read
+        // only once the subscription is drained, so a busy stream, which always has buffered
+        // batches, would otherwise never read it.
         if self.replay.is_none() && self.has_unsequenced() {
             return Inbox::MayHaveMore;
         }
@@ -28,8 +29,9 @@ impl StreamTask {
     /// Keeps filling the backlog while the stream waits, because the engine would otherwise drop
     /// batches. `in_flight` is the size in bytes of the commands being proposed.
     pub(super) async fn keep_receiving(&mut self, in_flight: usize) -> Infallible {
-        // Sleep first, because most waits are short. A batch read during a short wait would be
-        // proposed alone, between two read ticks.
+        // Sleep first, because most waits are short. Streams normally read together, at a shared
+        // *read tick*, so that their batches share a log entry. A batch read during a short wait
+        // would be proposed alone.
         let interval_ms = self.shared.read_tick.interval_ms();
         if interval_ms > 0 && self.waits_for_read_ticks() && !self.buffer.must_drain() {
             sleep(Duration::from_millis(interval_ms)).await;
@@ -70,7 +72,8 @@ impl StreamTask {
         }
     }
 
-    /// Processes connection events. `newer` batches were read since the previous call.
+    /// Processes connection events. `newer` is the number of batches read since the previous call,
+    /// which may have arrived after these events.
     fn read_events(&mut self, newer: usize) {
         match self.link.take_events(self.now_ms) {
             Ok(events) => events
@@ -101,8 +104,8 @@ impl StreamTask {
             self.ranks.connection_changed();
             self.status.warnings.clear();
         }
-        // If one of several publishers left, their mixed batches must be checked against the
-        // remaining one.
+        // Treat it as a new connection even if one of several publishers left. Their batches were
+        // mixed, so the stream must be verified against the publisher that remains.
         if publishers > 0 {
             self.buffer.on_connect(newer);
         } else {
@@ -129,8 +132,8 @@ impl StreamTask {
         }
         if received > 0 {
             self.arrival_rate.record_batches(received, self.now_ms);
-            // Some of these batches may have arrived on a connection that was established during
-            // the read.
+            // Check for connection events again, because some of these batches may have arrived on
+            // a connection that was established during the read.
             self.read_events(received);
         }
         if inbox == Inbox::Drained && was_unread {

@@ -1,5 +1,6 @@
-//! Recovers from a panic in a stream's task. Only that stream's backlog and connection are lost.
-//! The stream is *halted* until it is reopened, and then continues from the index's position.
+//! Recovers from a panic in the task of a stream (one engine rank's event feed). Only that stream's
+//! buffered batches and connection are lost. The stream is *halted* until it is reopened, and then
+//! continues after the last batch that the index applied.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -85,8 +86,9 @@ impl StreamTask {
         }
     }
 
-    /// Resumes leading a reopened stream if it was led before. The panic may have left a proposal
-    /// in flight, so the index's position is read only after an empty proposal completes.
+    /// Resumes proposing a reopened stream's events to the index, if the stream did so before the
+    /// panic. The panic may have left a proposal in flight, so the index's position is read only
+    /// after an empty proposal completes.
     pub(super) async fn resume_after_panic(&mut self) {
         if self.must_lead && !self.buffer.is_led() {
             match self.sink.propose(&self.source.stream, Vec::new()).await {

@@ -1,5 +1,7 @@
-//! Second step of a round: passes the backlog, the replay and the idle timer to the sequencer, and
-//! executes its actions until the batcher is full.
+//! Second step in each round of a stream's loop: passes the backlog (buffered batches), the replay
+//! (batches that the engine resends) and the idle timer to the sequencer, which orders the batches.
+//! Executes the sequencer's actions until the batcher, which collects commands for the index, is
+//! full.
 
 use kvindex_core::BatchSeq;
 
@@ -29,8 +31,8 @@ impl RunningReplay {
 
 impl StreamTask {
     /// Feeds the backlog, the replay and the idle timer to the sequencer. The replay is read only
-    /// once the subscription is drained, because messages waiting there were sent earlier and may
-    /// belong to an earlier generation.
+    /// once the subscription is drained, because messages waiting in the subscription were sent
+    /// earlier and may predate an engine restart.
     pub(super) fn sequence(&mut self, inbox: Inbox) {
         self.run_actions();
         self.feed_backlog();
@@ -65,7 +67,8 @@ impl StreamTask {
         self.batcher.is_full(self.budget.max_proposal_bytes())
     }
 
-    /// Passes the backlog to the sequencer, if the stream is led.
+    /// Passes the backlog to the sequencer, if this node leads the stream, that is, submits its
+    /// events to the index.
     fn feed_backlog(&mut self) {
         for _ in 0..MESSAGES_PER_ROUND {
             if !self.pending_actions.is_empty() || self.is_full() {
@@ -123,8 +126,9 @@ impl StreamTask {
                     return Some(ReplayMessage::End);
                 }
                 Ok(ReplayMessage::Cut) => {
-                    // Other sockets may have used the budget, so an empty replay does not show that
-                    // batches are lost.
+                    // The replay was closed because the byte budget was exceeded. If it returned
+                    // nothing, request it again: other sockets may have used up the budget, so the
+                    // batches need not be lost.
                     let from = replay.from;
                     let is_empty = replay.newest.is_none();
                     if is_empty && self.buffer.is_led() && self.request_replay(from) {
@@ -144,8 +148,8 @@ impl StreamTask {
         None
     }
 
-    /// Checks the idle timers. On standby, batches received more than a tick ago should have been
-    /// applied by now.
+    /// Checks the idle timers, once every `tick_ms`. On standby, where another node submits the
+    /// events, a batch counts as overdue if it is not applied within that interval.
     fn tick(&mut self) {
         let tick_ms = (self.shared.idle_poll_ms / 4).clamp(MIN_TICK_MS, MAX_TICK_MS);
         self.next_tick_ms = self.now_ms + tick_ms;
@@ -153,7 +157,8 @@ impl StreamTask {
             self.replays_waited_ms = None;
         }
         if self.buffer.is_led() {
-            // A tick would move the sequencer's clock past the arrival times of buffered batches.
+            // Skip the tick while batches are buffered, because it would move the sequencer's clock
+            // past their arrival times.
             if !self.buffer.has_next() {
                 self.step(Input::Tick, self.now_ms);
             }

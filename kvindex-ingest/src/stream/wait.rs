@@ -1,5 +1,5 @@
-//! Between two rounds: executes orders, and waits until there is work and the budget allows another
-//! proposal.
+//! The pause between two rounds of a stream's loop: executes orders (lead, stand by, stop), and
+//! waits until there is work and the memory budget allows proposing more commands to the index.
 
 use std::future::poll_fn;
 use std::ops::ControlFlow;
@@ -80,8 +80,9 @@ impl StreamTask {
         }
     }
 
-    /// Returns true if reads can wait for the next read tick. A stream reads immediately during a
-    /// replay, or if its arrival rate is high.
+    /// Returns true if reads can wait for the next read tick, at which all streams read their
+    /// sockets together. A stream reads immediately during a replay, or if its batches arrive at a
+    /// high rate.
     pub(super) fn waits_for_read_ticks(&self) -> bool {
         self.replay.is_none() && !self.arrival_rate.is_high(self.shared.clock.now_ms())
     }

@@ -1,4 +1,5 @@
-//! The rules that give a stream its trust state. Three scales answer three questions:
+//! The rules that give a stream (one engine rank's event feed and cache) its trust state. A *match*
+//! is the cached prefix that a query reports for the stream. Three scales answer three questions:
 //!
 //! | scale | known to | question |
 //! |---|---|---|
@@ -6,9 +7,9 @@
 //! | [`SyncPhase`] | the stream's task | Are there batches *after* that one, or may the engine have restarted? |
 //! | [`TrustState`] | this module | In which direction may a match be wrong? |
 //!
-//! The trust state follows from the other two and from the connection. The first row that applies
-//! decides. The rows that begin with "node" are the [`NodeConditions`], which an embedder never
-//! has.
+//! The trust state follows from the coverage, the sync phase and the connection. The first row that
+//! applies decides. The rows that begin with "node" are the [`NodeConditions`], which occur only in
+//! a kvindex server, never in a program that embeds this crate.
 //!
 //! | condition | trust state |
 //! |---|---|
@@ -114,7 +115,8 @@ pub struct NodeConditions {
     /// The node belongs to a cluster, but has no recent contact with a leader of the stream's
     /// shard.
     pub cut_off: bool,
-    /// The node's digest of the stream's shard differs from a voter's, and no majority confirms it.
+    /// This node's replica of the stream's shard has a different digest (hash of its contents) than
+    /// a Raft voter's replica, and no majority confirms this node's digest.
     pub diverged: bool,
     /// The node does not subscribe to the stream, because it has too few file descriptors.
     pub lacks_descriptors: bool,
@@ -213,8 +215,9 @@ fn suspect_reason(
 ) -> Option<TrustReason> {
     let kept_blocks = stamp.coverage == Coverage::Suspect;
     let has_wrong_frames = status.connected && status.warnings.has(Warning::Framing);
-    // A status is published after its commands are applied, so only an older match can have a lower
-    // generation.
+    // A status is published after its events are applied, and each engine restart raises the
+    // generation. So if the match has a lower generation than the status, it was computed before
+    // the restart was applied.
     let is_outdated = status.led && status.generation > stamp.generation;
     let reason = if node.lacks_descriptors {
         TrustReason::LacksDescriptors

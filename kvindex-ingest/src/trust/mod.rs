@@ -1,5 +1,6 @@
-//! Trust: in which direction a match may be wrong, and why. `evaluate.rs` has the rules, for
-//! embedders and nodes alike.
+//! Trust: in which direction the matches of a stream (one engine rank's event feed and cache) may
+//! be wrong, and why. `evaluate.rs` has the rules, which are the same for kvindex nodes and for
+//! programs that embed this crate.
 
 pub(crate) mod evaluate;
 #[cfg(test)]
@@ -23,20 +24,21 @@ pub use reason::TrustReason;
 /// There will be no further states. New causes become variants of [`TrustReason`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum TrustState {
-    /// The engine is connected, and every batch since its start is applied. A match without doubts
-    /// is exact.
+    /// The engine is connected, and every batch since its start is applied. A match is exact unless
+    /// it has a *doubt*, which means that the events themselves were ambiguous.
     Live,
     /// A match may be too long or too short, for example because the engine is disconnected.
     Suspect,
     /// A match may be too short. This state has two cases, which [`Trust::reason`] distinguishes.
     ///
-    /// A stream that is [behind](TrustReason::Behind) catches up by itself. Its matches may lack
-    /// the removals of the last 3 s, as those of a live stream may lack the latest ones. With older
-    /// batches waiting, it is suspect.
+    /// A stream that is [behind](TrustReason::Behind) catches up by itself. Its matches may still
+    /// include blocks that the engine removed in the last 3 s, just as a live stream's matches may
+    /// miss the latest removals. If a batch waits for longer than that, the stream becomes suspect.
     ///
-    /// An [incomplete](TrustReason::Incomplete) stream has lost batches, or blocks to the memory
-    /// cap. Its matches are never too long, and a lost block returns only if the engine announces
-    /// it again, or if it is [recovered](crate#engines-that-already-run) from a query.
+    /// An [incomplete](TrustReason::Incomplete) stream has lost batches, or the memory cap has
+    /// evicted some of its blocks. Its matches are never too long, and a lost block returns only if
+    /// the engine announces it again, or if it is [recovered](crate#engines-that-already-run) from
+    /// a query.
     Rebuilding,
     /// No batch has been applied yet, so every match is empty.
     Pending,
@@ -142,9 +144,9 @@ impl TrustedMatch {
     ///
     /// Route by the [state](Trust::state) instead, because some useful matches are never exact. By
     /// default, hits at SGLang and hits with a LoRA adapter have the doubt
-    /// [`HiddenIdentity`](kvindex_core::Doubt::HiddenIdentity): events show neither SGLang's
-    /// `extra_key`, nor that vLLM has loaded an adapter's name from another path. If neither
-    /// happens in your fleet, declare that:
+    /// [`HiddenIdentity`](kvindex_core::Doubt::HiddenIdentity): events do not show whether an
+    /// SGLang request had an `extra_key`, or whether vLLM has loaded an adapter from another path
+    /// under the same name. If neither happens in your fleet, declare that:
     ///
     /// ```
     /// use kvindex_ingest::kvindex_core::engine::HiddenIdentity;
@@ -207,8 +209,8 @@ impl Ingest {
         TrustedMatch { matched, trust }
     }
 
-    /// Returns a function that evaluates the trust of many streams. While it exists, following and
-    /// unfollowing block.
+    /// Returns a function that evaluates the trust of many streams. The function holds a lock, so
+    /// `follow` and `unfollow` block until it is dropped.
     pub(crate) fn trust_lookup(&self) -> impl Fn(StreamRef<'_>, &StreamStamp) -> Trust {
         let status_of = self.table.lookup();
         move |stream, stamp| {

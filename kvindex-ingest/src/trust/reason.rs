@@ -1,4 +1,5 @@
-//! The reasons of trust states, and their texts.
+//! The reasons why a stream (one engine rank's event feed and cache) has its trust state, and their
+//! texts.
 
 use std::fmt;
 
@@ -17,7 +18,8 @@ pub enum TrustReason {
     EngineHasNotConnected,
     /// Pending: messages arrive, but they are not KV events. Check the port.
     NoReadableMessage,
-    /// Pending: the first replay is running.
+    /// Pending: the engine's earlier batches are being fetched from its replay socket for the first
+    /// time.
     FetchingFirstBatches,
     /// Pending: the engine is connected and has sent no batch. This is normal before its first
     /// request.
@@ -29,7 +31,7 @@ pub enum TrustReason {
     /// Suspect: the engine is connected again, but no batch or replay has shown yet whether it kept
     /// its cache.
     MayHaveRestarted,
-    /// Suspect: the match is from an earlier generation of the engine's cache.
+    /// Suspect: the match describes the engine's cache before its last restart.
     RestartedSinceMatch,
     /// Suspect: several engines publish into the stream, so its events describe several caches.
     SeveralPublishers,
@@ -37,8 +39,9 @@ pub enum TrustReason {
     KeptAfterGap,
     /// Suspect: a batch that is known to exist has not been applied for more than 3 s.
     Delayed,
-    /// Suspect if a removal may have been skipped, rebuilding if the stream's blocks were dropped
-    /// instead.
+    /// Suspect or rebuilding: some of the engine's messages could not be read. The stream is
+    /// suspect if a block removal may have been skipped, and rebuilding if the index dropped the
+    /// stream's blocks instead.
     UnreadableMessages,
     /// Rebuilding: batches are queued or being replayed. This ends by itself.
     Behind,
@@ -76,7 +79,8 @@ pub enum TrustReason {
     UnsupportedEngine,
     /// Suspect, only on a node: it does not receive the log that changes the index.
     CutOff,
-    /// Suspect, only on a node: it refused a pushed batch, because an earlier one is missing.
+    /// Suspect, only on a node: it refused a batch that was pushed through its API, because an
+    /// earlier one is missing.
     PushedBatchMissing,
     /// Suspect, only on a node: entries of its log have not been applied for more than 3 s.
     DelayedInLog,

@@ -134,8 +134,8 @@ impl ReconnectTracker {
                 self.backoff_ms = MIN_BACKOFF_MS;
                 self.reported = Vec::new();
             }
-            // A rejected frame is indistinguishable from an engine shutdown until libzmq
-            // reconnects.
+            // Report nothing yet, because a rejected frame and an engine shutdown look the same
+            // here. It was a rejected frame only if libzmq does not reconnect by itself.
             self.state = LinkState::Ended(now_ms, LinkFailure::Frame);
             return None;
         }

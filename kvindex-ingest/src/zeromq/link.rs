@@ -131,8 +131,8 @@ impl ZeroMqLink {
         };
         let found = match &self.lookup {
             Some(MaybeDone::Future(_)) => return Ok(()),
-            // Reconnecting would discard unread messages of the previous connection. The lookup
-            // will be repeated.
+            // Use the result only if all messages of the previous connection were read, because
+            // reconnecting would discard them. Otherwise the lookup is repeated later.
             Some(MaybeDone::Done(found)) if earlier == EarlierMessages::AllRead => *found,
             _ => None,
         };
@@ -166,7 +166,8 @@ impl ZeroMqLink {
         let Some(target) = self.target.clone() else {
             return Ok(None);
         };
-        // Reconnecting would discard unread messages of the previous connection.
+        // Postpone the reconnect while the previous connection has unread messages, because
+        // reconnecting would discard them.
         if self
             .subscription
             .get()
@@ -225,7 +226,8 @@ impl ZeroMqLink {
                 .iter()
                 .any(|(event, _)| *event == SocketEvent::CLOSED)
         {
-            // Poll with a short timeout, because the watchdog may read the event first.
+            // Poll with a short timeout, because the memory watchdog's thread also reads the
+            // monitor, and may consume the signal for `CLOSED` first.
             zmq::poll(
                 &mut [zmq::PollItem::from_fd(socket.monitor_signal(), zmq::POLLIN)],
                 10,

@@ -37,8 +37,8 @@ pub(crate) struct ZeroMq {
 }
 
 impl ZeroMq {
-    /// Starts the watchdog thread, which limits libzmq to the part of `budget` (in bytes) that the
-    /// streams do not use.
+    /// Starts the watchdog thread, which limits libzmq's memory to the part of `budget` (in bytes)
+    /// that buffered event batches do not use.
     pub(crate) fn start(
         runtime: Handle,
         budget: usize,

@@ -1,6 +1,6 @@
-//! Tracks the publishers of a subscription from its monitor's events. A connecting socket has at
-//! most one. A bound socket accepts every connection, so a port scanner must not be counted as an
-//! engine, nor its disconnect as the engine's.
+//! Tracks the publishers of a subscription from the events of its ZeroMQ socket monitor. A
+//! connecting socket has at most one publisher. A bound socket accepts every connection, including
+//! a port scanner's, whose connect and disconnect must not be mistaken for an engine's.
 
 /// A monitor event about one connection. ZeroMQ reports the connection's descriptor when it opens
 /// and closes, but not when its handshake ends.
@@ -175,7 +175,8 @@ mod tests {
             1
         );
         assert_eq!(after(&[&both[..], &[Closed(8)]].concat()), 0);
-        // In the opposite order the guess is wrong, until the other connection is closed.
+        // In the opposite order, the handshake is attributed to the wrong connection (7) until that
+        // connection is closed.
         let other = [
             Accepted(8),
             Accepted(7),

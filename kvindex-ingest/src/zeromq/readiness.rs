@@ -24,7 +24,7 @@ impl AsyncSocket {
     pub(super) fn new(socket: Arc<MeteredSocket>) -> io::Result<Self> {
         let descriptor = socket.lock().get_fd()?;
         // SAFETY: libzmq keeps both descriptors open until `socket` is dropped, which happens after
-        // their registrations.
+        // they are deregistered.
         let register =
             |descriptor| unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE) };
         Ok(Self {
@@ -39,7 +39,7 @@ impl AsyncSocket {
     }
 
     /// Returns true if a message can be received. Otherwise the task is woken when one arrives, or
-    /// when the watchdog has used the socket.
+    /// when the memory watchdog's thread has used the socket and may have consumed its signal.
     pub(super) fn has_message(&self, context: &mut Context<'_>) -> bool {
         self.socket.reader.register(context.waker());
         loop {

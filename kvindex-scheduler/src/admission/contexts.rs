@@ -1,9 +1,10 @@
 //! Models the contexts in one engine's cache, as inferred from the requests that the scheduler sent
-//! there.
+//! there. A *context* is the tokens of one conversation, and a *turn* is one of the conversation's
+//! requests.
 //!
 //! The engine evicts its least recently used blocks first, and this list does the same with whole
-//! contexts. The list needs no KV events. It also detects the eviction of a context's tail, which a
-//! match on a known prefix does not reveal.
+//! contexts. The list needs no KV events. It also detects the eviction of a context's tail, which
+//! an index lookup misses if it covers only the start of the prompt.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -33,8 +34,9 @@ pub(super) struct Context {
     pub(super) unaccepted_tokens: u64,
     priority: i32,
     /// Arrival time of a possible next turn while this context's request was still open. If the
-    /// open request does not end within [`REPORT_DELAY`], the two were parallel rollouts of one
-    /// task. Until then, this context's tokens count only towards the later context.
+    /// open request does not end within [`REPORT_DELAY`], the two requests were not consecutive
+    /// turns, but rollouts (parallel runs of one task). Until then, this context's tokens count
+    /// only towards the later context.
     overtaken_at: Option<Duration>,
     pub(super) state: ContextState,
 }
@@ -143,7 +145,7 @@ pub(super) struct Likeness {
 pub(super) struct Contexts {
     /// All tracked contexts. Those whose request has ended are ordered by end time.
     all: Vec<Context>,
-    /// When a held request was last admitted to this engine.
+    /// When a request that had waited for free cache capacity was last admitted to this engine.
     pub(super) admitted_at: Duration,
     /// The engine's counter of computed prompt tokens at its last scrape.
     pub(super) counter: Option<ComputedTokens>,
@@ -197,7 +199,8 @@ impl Contexts {
         prefix.longest_common(others.map(|(_, context)| &context.prefix), 0)
     }
 
-    /// Makes `context`, which is not in the list, the one in which its shared prefixes count.
+    /// Attributes to `context` the prefixes that it shares with other cached contexts, so that
+    /// those tokens are counted only once. `context` must not be in the list.
     fn take_over_shared_tokens(&mut self, context: &mut Context) {
         context.shared_tokens = 0;
         for other in self.all.iter_mut().filter(|other| !other.is_evicted()) {
@@ -206,7 +209,8 @@ impl Contexts {
         }
     }
 
-    /// Removes the context of a rejected request. Its shared prefix counts in another one again.
+    /// Removes the context of a rejected request, and attributes its shared prefix to the cached
+    /// context with the longest common prefix.
     pub(super) fn discard(&mut self, id: RequestId) {
         let Some(position) = self.position(id) else {
             return;

@@ -1,5 +1,5 @@
-//! Learns how long an idle conversation's context should keep its cache capacity while other
-//! conversations wait.
+//! Learns how long an idle conversation's context (its tokens in an engine's cache) should keep its
+//! cache capacity while other conversations wait.
 //!
 //! The scheduler is never notified that a conversation is over, and the next turn may arrive in a
 //! second or in ten minutes. Holding the context has a cost and a gain, both measured in
@@ -30,9 +30,10 @@ const DECAY_TIME: Duration = Duration::from_secs(180);
 const RUNNING_DECAY_TIME: Duration = Duration::from_secs(30);
 /// Multiplier for the gain, because a prefill also stalls the requests that arrive while it runs.
 const STALL_WEIGHT: f64 = 2.0;
-/// Fixed cost of holding any requests, per running token and second: part of the cache stays
-/// unused, and requests lose their choice of engine. With this value, admission starts when next
-/// turns save more than a fifth of the engines' time.
+/// Fixed cost of enabling *admission*, which makes requests wait for cache capacity. It is charged
+/// per second for each token of the running requests, because part of the cache stays unused, and
+/// requests lose their choice of engine. With this value, admission starts when the cache hits of
+/// next turns save more than a fifth of the engines' time.
 const FIXED_COST: f64 = 0.4;
 
 #[derive(Debug, Default)]
@@ -49,7 +50,8 @@ pub(super) struct HoldTime {
 #[derive(Debug, Clone, Copy, Default)]
 struct IdleClass {
     idle_token_seconds: f64,
-    /// Prefill time saved by the contexts whose next turn arrived in this class.
+    /// Prefill time saved by the contexts whose next turn arrived after an idle time within this
+    /// class.
     saved_seconds: f64,
 }
 
@@ -72,7 +74,8 @@ impl HoldTime {
     }
 
     /// Advances time by `elapsed` and recomputes the best hold time. `engines` is the number of
-    /// engines with contexts, and `running_tokens` is their total.
+    /// engines with contexts, and `running_tokens` is the total number of tokens in their running
+    /// requests.
     pub(super) fn update(&mut self, elapsed: Duration, engines: u32, running_tokens: u64) {
         let running_now = running_tokens as f64 / f64::from(engines);
         let weight = elapsed.div_duration_f64(RUNNING_DECAY_TIME).min(1.0);

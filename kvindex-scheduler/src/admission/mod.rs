@@ -1,5 +1,6 @@
 //! Admission by memory: keeps conversations from evicting each other when their contexts exceed the
-//! caches.
+//! caches. A *context* is a conversation's tokens in an engine's cache, and a *turn* is one of the
+//! conversation's requests.
 //!
 //! An engine evicts the context that has been idle for longest, which is often the one that is
 //! needed next. So with a few conversations too many, nearly every turn computes its whole context
@@ -17,8 +18,9 @@
 //! of 100,000 tokens are admitted to a cache of 500,000. When they have grown to 126,000 each, one
 //! is held, and the other three keep all their hits.
 //!
-//! All this applies only while the [pressure] is high, and the hold time shows a gain.
-//! `scheduler/admission.rs` applies these rules to requests.
+//! These rules apply only while the cache [pressure] is high and the learned hold time is above
+//! zero, which means that holding gains more than it costs. `scheduler/admission.rs` applies these
+//! rules to requests.
 
 mod contexts;
 mod hold_time;
@@ -42,7 +44,7 @@ use pressure::Pressure;
 const ADMITTED_SHARE: f64 = 0.9;
 /// How long contexts are tracked after the last request that asked for admission.
 const IN_USE_TIME: Duration = Duration::from_secs(600);
-/// An engine's counter is ignored if its last scrape is older than this.
+/// An engine's counter of computed prompt tokens is ignored if its last scrape is older than this.
 const COUNTER_LIFETIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -77,9 +79,10 @@ struct OpenTurn {
     engine: EngineId,
     /// State kept until the engine accepts the request, and `None` afterwards.
     unaccepted: Option<UnacceptedTurn>,
-    /// The token positions of the previous turn whose miss would show an eviction.
+    /// The token positions of the previous turn that this request should find cached. A cache miss
+    /// in this range indicates an eviction.
     previous_range: Range<u32>,
-    /// Whether the estimate takes these tokens for evicted.
+    /// Whether this module estimates that the tokens in `previous_range` were evicted.
     is_loss_suspected: bool,
     /// The response's `cached_tokens`.
     cached_tokens: Option<u32>,
@@ -284,8 +287,8 @@ impl CacheAdmission {
         self.evict(ledger, engine);
     }
 
-    /// Records that a running conversation is held. It loses its context meanwhile, so this loss
-    /// needs no confirmation.
+    /// Records that the next turn of an ongoing conversation is held. Its context is evicted while
+    /// it waits, so the loss is added to the pressure without confirmation from the engine.
     pub(crate) fn record_held(&mut self, speeds: &Speeds, continued: &ContinuedContext) {
         let work = Work::for_range(continued.context.own_range());
         self.pressure.record_loss(speeds.usual_seconds(work));
@@ -328,7 +331,8 @@ impl CacheAdmission {
         }
     }
 
-    /// Records the counter of computed prompt tokens that these ranks share.
+    /// Records a scrape of an engine's counter of computed prompt tokens. `ranks` are the
+    /// data-parallel ranks that share this counter.
     pub(crate) fn record_computed_tokens(&mut self, now: Duration, ranks: &[EngineId], total: u64) {
         let counter = ComputedTokens {
             total,
@@ -379,7 +383,8 @@ impl CacheAdmission {
     fn verify_loss(&mut self, speeds: &Speeds, turn: OpenTurn) {
         let loss = turn.previous_range;
         let is_lost = match turn.cached_tokens {
-            // A context's length may be an estimate, so a missing tail does not prove an eviction.
+            // Count the context as evicted only if at least half of the range missed the cache. Its
+            // length may be an estimate, so a missing tail does not prove an eviction.
             Some(cached_tokens) => cached_tokens <= loss.start.midpoint(loss.end),
             None => turn.is_loss_suspected,
         };
@@ -411,8 +416,9 @@ impl CacheAdmission {
         ledger: &Ledger,
         held_tokens: u64,
     ) {
-        // For a non-streaming request, the ledger's estimate may be the only sign that its prefill
-        // has finished.
+        // Treat a request as accepted by its engine once the ledger (the record of requests in
+        // flight) considers its prefill finished. For a non-streaming request, the ledger's
+        // estimate may be the only sign of acceptance.
         let unaccepted = self
             .running
             .iter()

@@ -1,4 +1,5 @@
-//! Decides whether the conversations exceed the caches by enough to hold some back.
+//! Decides whether the conversations' tokens (their *contexts*) exceed the caches by enough to
+//! start *admission*, which holds some conversations in the queue until they fit.
 //!
 //! Near capacity, an engine that occasionally evicts a context achieves more throughput than one
 //! that keeps capacity free. So admission starts only when evictions cost a significant share of
@@ -16,8 +17,8 @@ use std::time::Duration;
 /// Time constant of the moving sums.
 const DECAY_TIME: Duration = Duration::from_secs(60);
 /// Pressure is high if engines spend `LOST_TIME_SHARE` of their time recomputing evicted contexts,
-/// or if the held contexts would fill `HELD_SHARE` of the caches. Fractions of the two thresholds
-/// add up.
+/// or if the held contexts would fill `HELD_SHARE` of the caches. The two measures add up, so
+/// exceeding half of each threshold is also enough.
 const LOST_TIME_SHARE: f64 = 0.5;
 const HELD_SHARE: f64 = 0.4;
 
@@ -29,7 +30,8 @@ pub(super) struct Pressure {
     /// Prefill time of the suspected losses that only the engines' counters can confirm.
     suspected_seconds: f64,
     suspected_tokens: f64,
-    /// The tokens that the engines have computed, less the new tokens of their conversations.
+    /// Estimate of the tokens recomputed after evictions: all prompt tokens that the engines
+    /// computed, minus those that were new to their conversations.
     recomputed_tokens: f64,
 }
 

@@ -1,4 +1,5 @@
-//! Estimates which engine caches the part of a prompt that the index lookup did not cover.
+//! Estimates which engine caches the part of a prompt that the index lookup did not cover. A *hint*
+//! names the likely engine, such as the one that served the conversation's previous turn.
 //!
 //! For example, the lookup covered the first 40,000 of 75,000 tokens, and the previous turn had
 //! 70,000. If that turn's engine matches the 40,000, it is assumed to cache 70,000. Otherwise the
@@ -12,11 +13,11 @@ use crate::known_prefix::least_match_of_prefix;
 use crate::queue::Pending;
 use crate::request::{Hint, Request};
 
-/// Share of an earlier turn that counts as cached without a match. The remainder allows for
-/// eviction and for changes at the end of the prompt.
+/// Share of an earlier turn's tokens that is assumed to be cached when the index cannot confirm
+/// them. The remainder allows for eviction and for changes at the end of the prompt.
 const SENT_SHARE: f64 = 0.875;
-/// Share of a prompt's unknown part that the cost estimate credits to a merely preferred engine. It
-/// is not reported as cached.
+/// Share of the tokens beyond the index lookup that the cost estimate treats as cached on a hinted
+/// engine when no match supports the hint. These tokens are not reported to the caller as cached.
 const PREFERRED_SHARE: f64 = 0.5;
 
 impl Chooser<'_> {
@@ -26,33 +27,34 @@ impl Chooser<'_> {
         let Some(turn) = self.last_turn else {
             return [request.hint, None];
         };
-        // Unrelated prompts may share a key, and must not all go to one engine. While the last turn
-        // is unanswered, this request cannot be the next one, so it counts as related only if it is
-        // about as long.
+        // Unrelated prompts may share a conversation key, and must not all go to one engine. While
+        // the last turn is unanswered, this request cannot be the next turn, so it counts as
+        // related only if the two prompts have about the same length.
         let shorter = f64::from(turn.tokens.min(request.tokens));
         let is_as_long = shorter >= SENT_SHARE * f64::from(turn.tokens.max(request.tokens));
         let is_related = is_as_long || !self.situation.ledger.is_unanswered(turn);
         let own = is_related.then_some(Hint::Sent(turn.engine, turn.tokens));
         match request.hint {
             // Branches of a conversation share a key and a prefix, and only the caller can
-            // distinguish them. The last turn may belong to another branch, so use it only if its
-            // length fits a turn that the caller has not seen.
+            // distinguish them. The scheduler's last turn may belong to another branch, so use it
+            // only if it could be a turn that the caller missed: longer than the caller's last
+            // turn, and no longer than this request.
             Some(Hint::Sent(_, sent)) if request.known_tokens > 0 => {
                 let is_between = sent < turn.tokens && turn.tokens <= request.tokens;
                 [request.hint, if is_between { own } else { None }]
             }
             Some(Hint::SentOnly(..)) if request.known_tokens > 0 => [request.hint, None],
-            // Prefer the scheduler's own hint, because the scheduler sees the turns from all
+            // Prefer the scheduler's own hint, because the scheduler sees the turns from all router
             // replicas.
             _ => [own, None],
         }
     }
 
-    /// Returns the engines of earlier turns whose host tier holds the known prefix, each with its
-    /// estimated cached length.
+    /// Returns the engines that served earlier turns and hold the looked-up part of the prompt on
+    /// their host tier (CPU memory), each with its estimated cached length.
     ///
-    /// A pull transfers as much of the prompt as the source holds, even beyond the part that the
-    /// index lookup covered.
+    /// The estimate matters when another engine pulls (fetches) the prefix: a pull transfers as
+    /// much of the prompt as its source holds, even beyond the part that the index lookup covered.
     pub(super) fn hinted_host_prefixes(&self) -> impl Iterator<Item = (EngineId, u32)> {
         let Pending { request, offer, .. } = self.pending;
         let answered = request.known_tokens;
@@ -114,9 +116,9 @@ impl Chooser<'_> {
         let share_of_unknown = |share: f64| (share * f64::from(unknown)) as u32;
         let least = least_match(answered);
         if reason == Reason::ConversationHash || priced.cached.all < least {
-            // Still prefer the engine, because a prefix that no engine matches need not have been
-            // evicted: a template may render it differently now, and a hybrid model keeps state
-            // only for the latest turns.
+            // Prefer the hinted engine even without a supporting match. A prefix that no engine
+            // matches need not have been evicted: the chat template may render it differently now,
+            // and a hybrid model keeps state only for the latest turns.
             let extra = share_of_unknown(PREFERRED_SHARE);
             priced.assumed = priced.cached.map(|tokens| tokens.saturating_add(extra));
             return;

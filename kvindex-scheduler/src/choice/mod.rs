@@ -1,5 +1,6 @@
 //! Chooses the cheapest way to serve one request: one engine, or a prefill engine and a decode
-//! engine of one group.
+//! engine of one P/D group. Costs account for *hints* (guesses of which engine caches the
+//! conversation) and *pulls* (fetching a cached prefix from another engine).
 
 mod hints;
 mod other_policies;
@@ -33,8 +34,8 @@ pub(crate) use shortlist::Shortlister;
 use shortlist::{SHORTLIST, sample_engines};
 pub(crate) use usable::Usable;
 
-/// Maximum number of uncached tokens that a decode engine computes itself. A prefill engine's step
-/// and the handshake would cost about as much.
+/// Maximum number of uncached prompt tokens that a decode engine computes itself, without a prefill
+/// engine. A step on a prefill engine plus the KV transfer handshake would cost about as much.
 const SPLIT_TOKENS: u32 = 256;
 /// Number of decode engines to shortlist from the whole fleet, and from the group of each
 /// shortlisted prefill engine.
@@ -49,7 +50,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) shortlister: &'a Shortlister,
     pub(crate) queue: &'a Queue,
     pub(crate) pulls: &'a Pulls,
-    /// The destinations of the requests that are ahead in the queue.
+    /// The engines planned for the requests ahead of this one in the queue, with the load that
+    /// those requests will add.
     pub(crate) ahead: &'a Destinations,
     pub(crate) wait_rule: WaitRule,
 }
@@ -70,15 +72,18 @@ pub(crate) struct Choice {
 
 /// A candidate engine whose exact cost is computed.
 ///
-/// For example, the index cannot answer for a prompt of 8,000 tokens. For the engine that served
-/// the previous turn, `cached` and `assumed` are 7,000. Without a previous turn, the engine named
-/// by `Hint::Agreed` has `cached` 0 and `assumed` 4,000.
+/// For example, suppose that the index cannot answer for a prompt of 8,000 tokens. The engine that
+/// served the previous turn is estimated to cache 7/8 of it, so `cached` and `assumed` are 7,000.
+/// Without a previous turn, the engine selected by the conversation's hash (`Hint::Agreed`) is
+/// merely preferred: `cached` is 0 and `assumed` is 4,000.
 #[derive(Debug, Clone, Copy)]
 struct PricedEngine {
     engine: EngineId,
-    /// The engine's effective role. A decode engine without a prefill engine counts as aggregate.
+    /// The engine's effective role. A decode engine without a prefill engine counts as aggregate:
+    /// it does both prefill and decode.
     role: Role,
-    /// The part of the match that comes only from prompts in flight.
+    /// The part of the engine's match (its cached prefix of the prompt) that comes only from other
+    /// prompts in flight there, which the index does not show yet.
     in_flight: MatchesInFlight,
     /// The engine's match, including prompts in flight and the previous turn.
     cached: Cached,
@@ -130,8 +135,8 @@ struct Chooser<'a> {
     engines: Vec<PricedEngine>,
     /// Possible pull sources, longest prefix first.
     holders: Vec<Holders>,
-    /// Length of the popular prefix, which counts as cached everywhere so that another engine
-    /// caches a copy.
+    /// Length of the prompt's prefix that is popular enough to need another copy. It is priced as
+    /// cached on every engine, so that an engine without it can be chosen and cache it.
     popular_tokens: u32,
 }
 
@@ -259,9 +264,9 @@ impl Chooser<'_> {
             from: indexed,
             to: cached.map(|tokens| tokens.min(request.tokens)),
         };
-        // If the index cannot see the engine's cache, assume that earlier prompts are cached.
-        // Decode engines are exempt: they often have no prefix cache, and would bypass the prefill
-        // engine for ever longer prompts.
+        // If the index cannot see the engine's cache, assume that the prompts sent there earlier
+        // are cached. Exclude decode engines: they often have no prefix cache, and the assumed
+        // match would let increasingly long prompts bypass the prefill engine.
         if offer.unseen_caches.contains(engine) && role != Role::Decode {
             let sent = recent_prompts.unseen_match(&request.prefix, load.cache_tokens);
             cached = cached.map(|tokens| tokens.max(sent));
@@ -336,7 +341,8 @@ impl Chooser<'_> {
         let mut routes: Vec<_> = positions
             .filter_map(|position| self.route_from(position, &decoders))
             .collect();
-        // A sheddable request is refused only if it would wait long everywhere.
+        // A sheddable request (one that may be dropped under load) should be refused only if it
+        // would wait long everywhere. So if any route has a short wait, keep only such routes.
         let is_soon = |route: &PricedRoute| duration(route.cost.wait) <= SHEDDING_WAIT;
         if self.pending.request.precedence.is_sheddable && routes.iter().any(is_soon) {
             routes.retain(is_soon);
@@ -353,7 +359,8 @@ impl Chooser<'_> {
     }
 
     /// Drops the routes that must wait, unless their match is better than that of every route
-    /// available now. A request that competes with others would lose its turn by waiting.
+    /// available now. A request that competes for a batch slot would lose the free slot to another
+    /// request by waiting.
     fn drop_needless_waits(&self, routes: &mut Vec<PricedRoute>) {
         let work_on = |route: &PricedRoute| self.work_with_pull(&self.engines[route.first]);
         let open = routes.iter().filter(|route| !route.must_wait);
@@ -505,8 +512,9 @@ impl Chooser<'_> {
         self.situation.estimator.speeds.usual_seconds(work)
     }
 
-    /// Returns the tokens of an engine's context that belong to this conversation. They are
-    /// excluded from the cache fill.
+    /// Returns how many tokens this request's conversation contributes to the engine's *context*:
+    /// the total tokens of the conversations in its cache. The cost excludes them when it measures
+    /// how full the cache is.
     fn own_context(&self, priced: &PricedEngine) -> Option<f64> {
         let request = &self.pending.request;
         match (request.conversation, self.last_turn) {
@@ -514,8 +522,9 @@ impl Chooser<'_> {
                 Some(self.situation.ledger.turn_context(turn))
             }
             (Some(_), _) => Some(0.0),
-            // Without a conversation key or a match, ignore the contexts. They differ between
-            // schedulers that share no state, and those must still choose the same engine.
+            // Without a conversation key or an index lookup, ignore how full the caches are. That
+            // estimate differs between schedulers that share no state, and such schedulers must
+            // still choose the same engine.
             (None, _) if request.known_tokens == 0 => None,
             (None, _) => Some(priced.cached.all.into()),
         }

@@ -1,5 +1,5 @@
-//! The policies other than `Policy::Cost`. Each excludes engines from an offer, and the cheapest
-//! remaining engine is chosen.
+//! The policies other than `Policy::Cost`. Each excludes engines from a request's candidates (its
+//! `Offer`), and the cheapest remaining engine is chosen.
 
 use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -14,8 +14,9 @@ use crate::queue::Pending;
 
 /// Number of recent prompts used to compute the boundaries of the length buckets.
 const RECENT_PROMPTS: usize = 256;
-/// A group is skipped if its tokens in flight exceed this multiple of the least loaded group's,
-/// with the request added to the latter.
+/// Maximum ratio of tokens in flight between the P/D group of a prompt's length bucket and the
+/// least loaded group, with the prompt added to the latter. Above this ratio, the prompt goes to
+/// the least loaded group.
 const MAX_IMBALANCE: f64 = 2.0;
 
 #[derive(Debug, Default)]
@@ -98,8 +99,8 @@ impl OtherPolicies {
     }
 }
 
-/// Returns the responding engine with the lowest key, and the prefill engine of its group with the
-/// lowest key.
+/// Returns the engine with the lowest `key` among those that can generate a response, and the
+/// prefill engine with the lowest `key` in the same P/D group, if there is one.
 fn lowest_route(
     candidates: &Candidates,
     usable: &Usable,

@@ -1,4 +1,5 @@
-//! Prices a pull as one more way for an engine to get a prefix.
+//! Estimates the cost of a *pull*, in which an engine (the *puller*) fetches a prefix from the host
+//! tier of another engine (the *source*) instead of computing it.
 //!
 //! ```text
 //! saving = the work for the tokens that the pull brings
@@ -6,8 +7,9 @@
 //! copy   = fill⁸ × the work for those of the tokens that a candidate has already
 //! ```
 //!
-//! An engine pulls if `price + copy < saving`. In its cost, `1.5 × price + copy` replaces the saved
-//! work if that is less.
+//! Here, `fill` is the share of the host tiers (CPU memory) that conversations occupy. An engine
+//! pulls if `price + copy < saving`. When engines are compared, a puller is charged the lower of
+//! `1.5 × price + copy` and the work that the pull saves.
 //!
 //! For example, A has 50,000 tokens of a prompt, and a backlog of 2 s. B is idle, and would compute
 //! those tokens in 3.5 s. Pulling them takes 0.3 s, so B wins. But both then have the conversation.
@@ -24,7 +26,8 @@ use crate::work::Work;
 
 /// Minimum size of a pull. Computing fewer tokens takes less than one engine step.
 const MIN_PULL_TOKENS: u32 = 256;
-/// Minimum size of a trial pull. The duration of a smaller one would be lost in the noise.
+/// Minimum size of a trial pull, which is made to measure how long pulls take. The duration of a
+/// smaller one would be lost in the noise.
 const MIN_TRIAL_TOKENS: u32 = 1024;
 /// Maximum number of distinct prefix lengths to consider, longest first. Bounds the time that a
 /// choice takes.
@@ -40,7 +43,8 @@ const FILL_POWER: i32 = 8;
 /// pulls, so a small gain does not justify moving it.
 const PRICE_IN_CHOICE: f64 = 1.5;
 
-/// Readable pull sources whose host tiers hold the same number of the prompt's tokens.
+/// Engines that may currently be pulled from, and whose host tiers hold the same number of the
+/// prompt's tokens.
 #[derive(Debug)]
 pub(super) struct Holders {
     tokens: u32,
@@ -51,7 +55,7 @@ pub(super) struct Holders {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PricedPull {
     pub(super) source: EngineId,
-    /// The source's prefix, and the part of it that the puller lacks.
+    /// Length in tokens of the source's prefix, and of the part of it that the puller lacks.
     pub(super) prefix_tokens: u32,
     pub(super) tokens: u32,
     saving: f64,

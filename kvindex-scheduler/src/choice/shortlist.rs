@@ -1,11 +1,13 @@
 //! Finds the few engines of a large fleet that are worth an exact price.
 //!
-//! The cost is nearly linear in a prompt's work. So each engine has a *rough cost*,
-//! `fixed + per_work × work`, which is computed again only when the engine changes. A scan of these
-//! takes a few nanoseconds for each engine.
+//! The cost of sending a request to an engine is nearly linear in the prompt's work (its prefill
+//! time on a typical engine). So each engine has a *rough cost*, `fixed + per_work × work`, which
+//! is recomputed only when the engine's state changes. Scanning the rough costs takes a few
+//! nanoseconds per engine.
 //!
-//! The rough cost ignores prompts in flight and adapters. A separate table maps their hashes to
-//! engines.
+//! The rough cost ignores prompts in flight and LoRA adapters. A separate table maps adapters and
+//! *anchors* (hashes of a prompt's prefixes at selected lengths) to the engine that received them
+//! last.
 
 use foldhash::HashMap;
 use std::cmp::Ordering;
@@ -19,7 +21,8 @@ use crate::request::Request;
 
 /// Length of a shortlist. With at most this many engines, all are priced exactly.
 pub(super) const SHORTLIST: usize = 32;
-/// The anchor table keeps between one and two times this many recent entries: about 2,000 prompts.
+/// Capacity of each of the anchor table's two generations (recent and older), in entries: enough
+/// for about 2,000 prompts.
 const TABLE_ENTRIES: usize = 50_000;
 /// Number of engines that a prompt's longest known anchors add to a shortlist.
 const ENGINES_BY_ANCHOR: usize = 4;
@@ -223,7 +226,8 @@ fn is_large(ledger: &Ledger) -> bool {
 
 /// Returns all engines of a small set, and an evenly spaced sample of a large one.
 pub(super) fn sample_engines(engines: &EngineSet) -> Vec<EngineId> {
-    // Use an odd step, to avoid always sampling the same rank of engines with 2, 4 or 8 ranks.
+    // Each data-parallel rank has its own `EngineId`. Use an odd step, to avoid always sampling the
+    // same rank of servers with 2, 4 or 8 ranks.
     let step = match engines.len().div_ceil(SHORTLIST) {
         0 | 1 => 1,
         step => step | 1,

@@ -19,8 +19,9 @@ pub(crate) struct Usable {
 }
 
 impl Usable {
-    /// Returns the usable engines for a request. If admission restricts it to some engines and one
-    /// of them is still usable, only those compute the prompt.
+    /// Returns the usable engines for a request. If admission by cache capacity restricts the
+    /// request to some engines and at least one of them is still usable, only those engines may
+    /// compute the prompt.
     pub(crate) fn for_request(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
         let usable = Self::from_wanted(pending, ledger)?;
         let Some(admitted) = &pending.admitted_to else {
@@ -37,8 +38,9 @@ impl Usable {
         })
     }
 
-    /// Returns the usable engines, except those that are stalled or became unwanted while the
-    /// request waited. Falls back to those if no others remain.
+    /// Returns the usable engines, skipping those that are stalled or were marked as unwanted (for
+    /// example, drained) while the request waited. Falls back to the skipped engines if no others
+    /// remain.
     fn from_wanted(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
         let with =
             |engines: &EngineSet| Self::new(&pending.offer, engines, pending.request.always_split);
@@ -48,7 +50,8 @@ impl Usable {
             if avoided.is_empty() {
                 return Ok(all);
             }
-            // Keep the last prefill engine: its decode engines may be unable to compute a prompt.
+            // Keep the stalled engines if avoiding them would leave no prefill engine, because
+            // decode engines may be unable to compute a prompt.
             match with(&engines.difference(avoided)) {
                 Ok(working) if working.prefill.is_empty() == all.prefill.is_empty() => Ok(working),
                 _ => Ok(all),
@@ -61,8 +64,9 @@ impl Usable {
         among(&ledger.available().difference(&withdrawn)).or_else(|_| among(ledger.available()))
     }
 
-    /// Partitions the offer's available engines. With `always_split`, a decode engine without a
-    /// prefill engine is used only if no other engine can decode.
+    /// Partitions the request's candidate engines (`offer`) that are `available`. With
+    /// `always_split`, a decode engine without a prefill engine in its P/D group is used only if no
+    /// other engine can decode.
     pub(crate) fn new(
         offer: &Offer,
         available: &EngineSet,

@@ -8,7 +8,10 @@
 //!      + first × sequences ÷ (4 + mean sequences)        balance, for what the estimates miss
 //! ```
 //!
-//! Failures and adapters add to it. A new engine and a prefix in flight get a credit.
+//! Here, `slot` is the wait for a batch slot, `work` and `usual work` are the prefill times on this
+//! engine and on a typical one, and `first` and `whole` are the mean TTFT and the mean total
+//! latency. Recent failures and loading a LoRA adapter add to the cost. A credit lowers it for a
+//! new engine, and for an engine that is already computing the prompt's prefix.
 //! `docs/scheduling.md` works through an example, and decision 0051 has the measurements.
 
 use super::Estimator;
@@ -18,25 +21,29 @@ use crate::ledger::{EngineAccount, Ledger};
 use crate::prefix::Prefix;
 use crate::work::Work;
 
-/// Weight of a prompt's work at an engine whose cache is as full as the fleet's mean.
+/// Cost of the evictions that a prompt causes, per second of its work, at an engine whose cache is
+/// as full as the fleet's mean.
 const FILL_WEIGHT: f64 = 0.5;
 /// Upper bound on a cache's fill, as a multiple of the fleet's mean.
 const MAX_FILL: f64 = 4.0;
-/// Lower bound on the fleet's mean fill (context ÷ capacity). An emptier cache evicts nothing.
+/// Lower bound on the fleet's mean cache fill, which is an engine's context (the tokens of its
+/// conversations) ÷ its capacity. An emptier cache evicts nothing.
 const MIN_MEAN_FILL: f64 = 0.125;
 /// A cache counts as crowded if its context exceeds this share of its capacity.
 const CROWDED_FILL: f64 = 0.5;
 /// Offset added to the mean number of sequences in the balance term, because a few requests do not
 /// slow an engine down.
 const FEW_SEQUENCES: f64 = 4.0;
-/// Warm-up credit for each request by which a new engine is below its share, in multiples of the
-/// mean TTFT. The requests that lose least from a cache miss move there first.
+/// Warm-up credit of a new engine, in multiples of the mean TTFT, for each request by which it
+/// falls short of its share of the traffic. The requests that lose least from a cache miss move to
+/// the new engine first.
 const WARM_UP_CREDIT: f64 = 4.0;
 /// Cache capacity in tokens to assume if no engine has reported one. Represents a small cache.
 const DEFAULT_CACHE_TOKENS: f64 = 32_768.0;
-/// Credit for each second of backlog that computes the request's own prefix. Another engine would
-/// take as long for that prefix, and the fleet would compute it twice. A busy fleet needs no
-/// credit, because the delay to its waiting prompts already penalizes extra work.
+/// Credit for each second that an engine will spend on earlier prompts computing a prefix that this
+/// request shares. Another engine would take as long for that prefix, and the fleet would compute
+/// it twice. A busy fleet needs no credit, because the delay to its waiting prompts already
+/// penalizes extra work.
 const SHARING_CREDIT: f64 = 0.5;
 /// Seconds for loading an adapter into the GPU.
 const ADAPTER_SECONDS: f64 = 0.1;
@@ -208,8 +215,9 @@ impl<'a> CostModel<'a> {
 
         // Each batch slot is freed once in the time of a typical answer.
         let slot_wait = (occupancy_with(engine, job) - 1.0).max(0.0) * usual_answer;
-        // A request starts when its first sequence does. Waiting caused by its other sequences is
-        // no reason to shed it.
+        // Compute `wait` for the request's first sequence only, because the request starts when
+        // that sequence does. Load shedding uses `wait`, and should not reject a request for a
+        // delay that its own other sequences cause.
         let first_sequence = AnswerJob {
             sequences: 1.0,
             ..job
@@ -258,7 +266,8 @@ impl<'a> CostModel<'a> {
     }
 }
 
-/// Returns an engine's occupancy with the request added. Results below 1 may be overestimates.
+/// Returns an engine's occupancy with the request added: the used share of its batch slots or of
+/// its KV memory, whichever is higher. Results below 1 may be overestimates.
 fn occupancy_with(engine: &EngineAccount, job: AnswerJob<'_>) -> f64 {
     let batch_slots = engine.slot_use(job.queued_ahead.sequences + job.sequences);
     let memory_with = |tokens: u32| engine.memory_use(job.queued_ahead.tokens + f64::from(tokens));

@@ -4,9 +4,9 @@
 //! alike. Each coefficient is kept as a multiple of its prior, which gives the three the same order
 //! of magnitude.
 //!
-//! For example, two engines need 30 ms and 5 µs for each token. One gets prompts of 1,500 tokens,
-//! and the other of 30,000. Their times for a token differ fourfold, but one line fits both, so
-//! both factors are 1.
+//! For example, two engines both need 30 ms per prompt plus 5 µs per token. One gets prompts of
+//! 1,500 tokens, and the other of 30,000. Their mean times per token differ fourfold, but one line
+//! fits both, so both factors are 1.
 
 use std::time::Duration;
 

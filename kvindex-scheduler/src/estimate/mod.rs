@@ -32,7 +32,7 @@ pub(crate) struct Estimator {
     pub(crate) speeds: Speeds,
     pub(crate) traffic: Traffic,
     pub(crate) popularity: Popularity,
-    /// The mean of `waiting` over the fleet.
+    /// The mean of `EngineHistory::waiting` over the available engines.
     mean_waiting: f64,
     /// Per-engine statistics, indexed by `EngineId`.
     histories: Vec<EngineHistory>,
@@ -69,7 +69,8 @@ impl Estimator {
         engine.other_waiting() * self.traffic.computed_tokens.get()
     }
 
-    /// Learns from a request that is about to be reserved.
+    /// Updates the statistics of popular prefixes with a request whose engines are about to be
+    /// reserved.
     pub(crate) fn record_choice(&mut self, ledger: &Ledger, request: &Request) {
         let is_continued = match request.conversation {
             Some(_) => ledger.last_turn(request).is_some(),
@@ -90,8 +91,8 @@ impl Estimator {
         self.traffic.computed_tokens.add_claim(work.tokens.max(1.0));
     }
 
-    /// Learns an engine's step time from the growth of an answer. `flight` must still hold the
-    /// previous report.
+    /// Learns an engine's decode step time from the tokens that a request generated between two
+    /// reports. Call it before `output` is stored, while `flight` still holds the previous report.
     pub(crate) fn record_output(&mut self, ledger: &Ledger, flight: &Flight, output: Output) {
         let first_token = flight.prefilled_at.map(|at| Output { tokens: 1, at });
         let Some(before) = flight.output.or(first_token) else {

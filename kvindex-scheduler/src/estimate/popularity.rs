@@ -4,8 +4,8 @@
 //! requests. The cost model therefore treats it as cached everywhere until enough engines hold it.
 //!
 //! For example, 10 % of the conversations of a fleet of 20 engines begin with one system prompt. It
-//! deserves 3 × 0.1 × 20 = 6 copies. Only the first turn of a conversation counts, or one agent
-//! would copy its own history.
+//! deserves 3 × 0.1 × 20 = 6 copies. Only the first turn of a conversation counts, because one
+//! agent's many turns would otherwise make its own history look popular.
 
 use foldhash::HashMap;
 use std::collections::VecDeque;
@@ -26,7 +26,8 @@ pub(crate) struct Popularity {
     turns: VecDeque<Prefix>,
     /// Serial number of the oldest entry in `turns`.
     first_serial: u64,
-    /// Usage of each anchor in `turns`, keyed by anchor hash.
+    /// Usage of each anchor in `turns`, keyed by anchor hash. An *anchor* is a prompt's prefix at
+    /// one of a few fixed lengths.
     uses: HashMap<u64, AnchorUse>,
 }
 

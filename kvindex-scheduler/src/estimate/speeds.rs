@@ -7,19 +7,22 @@ use crate::engine_set::EngineId;
 use crate::ledger::{EngineAccount, PrefillSample};
 use crate::work::Work;
 
-/// Prior for the prefill time, in seconds per prompt, per token and per attention pair. Based on a
-/// dense model of about 30 B parameters on one current GPU.
+/// Prior for the prefill time, in seconds per prompt, per token and per attention pair (a token and
+/// an earlier one that it attends to). Based on a dense model of about 30 B parameters on one
+/// current GPU.
 const PREFILL_PRIOR: [f64; 3] = [0.03, 40e-6, 1.2e-9];
 /// Prior for the decode time, in seconds per step, per sequence and per attended token. Based on
 /// the same engine as `PREFILL_PRIOR`.
 const DECODE_PRIOR: [f64; 3] = [0.012, 40e-6, 20e-9];
 /// Until the prefill time is learnt, an engine may be this many times slower than the prior.
 const PRIOR_UNCERTAINTY: u32 = 5;
-/// Safety factor on the queue's prefill estimates until the first sample. Lower than
-/// `PRIOR_UNCERTAINTY`, so that prompts of 1,000 tokens still count as short.
+/// Safety factor on the prefill time estimates that the scheduler's queue uses, until the first
+/// prefill is measured. Lower than `PRIOR_UNCERTAINTY`, so that the queue still treats prompts of
+/// 1,000 tokens as short.
 const FIRST_UNCERTAINTY: f64 = 3.0;
-/// Maximum duration of a prefill sample, even if prompts remain. The first samples are shorter,
-/// because they are needed sooner.
+/// Maximum duration of a prefill sample (a timed period of continuous prefilling), even if the
+/// engine has more prompts to compute. The first samples are shorter, because they are needed
+/// sooner.
 const MAX_SAMPLE: Duration = Duration::from_secs(5);
 const MAX_FIRST_SAMPLE: Duration = Duration::from_millis(500);
 

@@ -41,8 +41,9 @@ pub(crate) struct Traffic {
     /// Prompt tokens computed per request. Also the assumed size of other clients' waiting
     /// requests.
     pub(crate) computed_tokens: Mean,
-    /// TTFT in seconds, excluding queueing. Measured times would create a feedback loop: a queue
-    /// would raise the weight that causes it.
+    /// Estimated TTFT in seconds, excluding queueing. This value weights terms of the routing cost,
+    /// so measured TTFTs would create a feedback loop: queueing would raise the weight, which would
+    /// cause more queueing.
     pub(super) ttft: Mean,
     /// Seconds from arrival to the last token.
     pub(super) whole: Mean,

@@ -1,10 +1,12 @@
-//! Decides whether the ledger accepts requests that callers announce for an engine.
+//! Decides whether the ledger (the scheduler's record of requests in flight) accepts
+//! *announcements* for an engine. An announcement is a caller's report of a request that it placed
+//! without this scheduler.
 //!
-//! For example, a caller announces a new request at an idle engine twice a second, and ends the
-//! previous one. None is ever old enough to be discounted. But after three scrapes that do not show
-//! them, the ledger ignores announcements for this engine for as long as they keep coming. A real
-//! request appears in the metrics, which restores trust, and its caller repeats the announcement
-//! within a second.
+//! For example, a caller falsely announces a new request at an idle engine twice a second, and ends
+//! the previous one. None is ever old enough to be checked individually against the engine's
+//! metrics. But after three scrapes that do not show them, the ledger ignores announcements for
+//! this engine for as long as they keep coming. A real request appears in the metrics, which
+//! restores trust, and its caller repeats the announcement within a second.
 
 use std::time::Duration;
 

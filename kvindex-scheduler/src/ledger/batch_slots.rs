@@ -11,8 +11,8 @@ const SIGHTINGS: u32 = 2;
 /// Why sequences wait in an engine's own queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bottleneck {
-    /// No sequence waits, or the ledger explains the wait by other prompts or by the tokens in the
-    /// cache.
+    /// No sequence waits, or the scheduler's own records explain the wait: other prompts are being
+    /// computed, or a KV cache of known capacity is full.
     None,
     /// The KV cache is full, and its capacity is unknown.
     Memory,

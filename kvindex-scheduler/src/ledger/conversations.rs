@@ -1,4 +1,5 @@
-//! The last turn of each recent conversation.
+//! The last turn (request) of each recent conversation. The tokens of these turns, decayed by age,
+//! add up to each engine's *context*, which estimates how full its cache is.
 
 use foldhash::HashMap;
 use std::time::Duration;
@@ -23,8 +24,8 @@ pub(super) fn context_left(elapsed: Duration) -> f64 {
 pub(crate) struct PlacedTurn {
     pub(super) request: RequestId,
     pub(crate) engine: EngineId,
-    /// The engine's incarnation at the time. A restart invalidates the turn, because the cache is
-    /// lost.
+    /// The engine's restart counter when the turn was sent. A restart invalidates the turn, because
+    /// the cache is lost.
     pub(super) incarnation: u32,
     pub(crate) tokens: u32,
     /// Tokens that the turn added to its engine's context.

@@ -1,4 +1,5 @@
-//! The load of one engine: the requests that were sent to it, corrected by its metrics.
+//! One engine's account in the ledger (the scheduler's record of requests in flight): the requests
+//! that were sent to the engine, corrected by its metrics.
 
 use std::time::Duration;
 
@@ -48,7 +49,8 @@ pub(crate) struct EngineAccount {
     /// Decaying count of recent failures. Without it, an engine that fails immediately would look
     /// idle.
     pub(crate) faults: f64,
-    /// The engine counts as working until this time, based on its last progress.
+    /// The engine counts as working, rather than possibly hung, until this time. Each sign of
+    /// progress extends it.
     pub(super) working_until: Duration,
     /// Serial number of the engine's most recent reservation.
     pub(crate) last_chosen: u64,
@@ -63,7 +65,8 @@ pub(crate) struct EngineAccount {
     output_tokens: u64,
     /// Peak of `own_sequences` since the last scrape.
     peak_sequences: u32,
-    /// Reservations that the metrics do not show.
+    /// Requests that are reserved on this engine, but do not count as load because its metrics do
+    /// not show them.
     pub(super) discounted: Discounted,
     pub(super) announcements: Announcements,
     pub(super) batch_slots: BatchSlots,
@@ -78,7 +81,8 @@ pub(crate) struct EngineAccount {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WarmUp {
     pub(super) until: Duration,
-    /// The ledger's `even_share` when the engine joined.
+    /// The ledger's `even_share` (requests per engine so far, if spread evenly) when the engine
+    /// joined.
     pub(super) even_share_before: f64,
     pub(super) requests: f64,
 }
@@ -125,10 +129,11 @@ pub(super) struct RankScrape {
     pub(super) scrape: EngineScrape,
     /// Number of the rank's sequences that the ledger does not account for.
     pub(super) surplus: f64,
-    /// Whether discounted reservations are too few to explain the surplus.
+    /// Whether other clients appear to use the engine: `surplus` is more than the requests in
+    /// `EngineAccount::discounted` can explain.
     pub(super) has_other_clients: bool,
-    /// Whether the scrape is the mean of several ranks. A mean reveals no limit, because one rank
-    /// may be full while the others are idle.
+    /// Whether the scrape is the mean of several data-parallel ranks. A mean reveals no batch slot
+    /// or memory limit, because one rank may be full while the others are idle.
     pub(super) is_mean: bool,
 }
 
@@ -327,8 +332,9 @@ impl EngineAccount {
         self.measured.has_queue = scrape.waiting > 0;
         self.measured.was_ahead_of_estimate = scrape.waiting == 0 && self.prefills.len() > 1;
         self.measured.valid_until = now + SCRAPE_TTL;
-        // Assume other clients only after two scrapes in a row. A single scrape may show a request
-        // that was just aborted, or one that is not announced yet.
+        // Assume that other clients use the engine only if two scrapes in a row show their
+        // requests. A single scrape may show a request that was just aborted, or one that a router
+        // has not yet reported to the scheduler.
         if rank.has_other_clients && self.measured.had_other_clients {
             self.measured.shared_until = now + SCRAPE_TTL;
         }
@@ -339,8 +345,9 @@ impl EngineAccount {
                 .record(scrape.running, self.bottleneck(scrape));
         }
         let bottleneck = self.bottleneck(scrape);
-        // If the index shows the ends of prefills late, the engine seems busy during its pauses. A
-        // sample would then measure the arrival rate, not the engine's speed.
+        // Some prefills count as ended only when their blocks appear in the index. If the index
+        // lags, an idle engine still seems busy. Discard the sample of prefill speed in that case,
+        // because it would measure the arrival rate of requests instead.
         let may_have_paused =
             scrape.waiting == 0 && self.prefills.awaiting_index() > OVERLAPPING_PROMPTS;
         if bottleneck != Bottleneck::None || rank.has_other_clients || may_have_paused {
@@ -349,7 +356,7 @@ impl EngineAccount {
     }
 
     /// Corrects the expected KV usage with a scrape. The ledger cannot see other clients,
-    /// non-streamed answers, or prefixes shared between unmatched prompts.
+    /// non-streamed answers, or prefixes shared between prompts whose block hashes are unknown.
     fn correct_memory(&mut self, scrape: EngineScrape) {
         let (Some(usage), Some(capacity)) = (scrape.kv_usage, self.cache_tokens) else {
             return;
@@ -367,14 +374,15 @@ impl EngineAccount {
     }
 
     fn bottleneck(&self, scrape: EngineScrape) -> Bottleneck {
-        // An engine shows a request as waiting while it pulls.
+        // An engine reports a request as waiting while it pulls (fetches) the request's prefix from
+        // a peer, so such requests do not indicate a bottleneck.
         if scrape.waiting as usize <= self.prefills.pulling() {
             return Bottleneck::None;
         }
         let is_cache_full = scrape.kv_usage.is_some_and(|usage| usage >= USABLE_CACHE);
         match self.cache_tokens {
-            // The ledger counts this engine's memory in tokens, which is more exact than a number
-            // of sequences.
+            // The cache is full, but do not derive a sequence limit from that. The capacity is
+            // known, so the ledger counts this engine's memory in tokens, which is more exact.
             Some(_) if is_cache_full || self.memory_use(0.0) >= 1.0 => Bottleneck::None,
             None if is_cache_full => Bottleneck::Memory,
             _ if self.decoding() >= DECODING_SHARE * f64::from(scrape.running) => {

@@ -1,4 +1,4 @@
-//! A request in flight.
+//! A request in flight, as recorded in the ledger (the scheduler's record of each engine's load).
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub(crate) enum Origin {
     /// This scheduler placed the request.
     Scheduled {
         arrived: Duration,
-        /// The tokens that were charged to its flow.
+        /// The tokens that were charged to the request's flow (its fair-share group).
         charge: u64,
     },
     /// A caller reported placing the request. It counts as load, but the estimator does not learn
@@ -39,10 +39,12 @@ pub(crate) struct Flight {
     pub(super) confirmed_at: Option<Duration>,
     /// The latest report of generated tokens.
     pub(crate) output: Option<Output>,
-    /// The engine whose metrics do not show the request. If set, the request counts as load on no
-    /// engine.
+    /// Set if the request is missing from the metrics of an engine that it was placed on, and names
+    /// that engine. The request is then *discounted*: it is presumed not to be running, and counts
+    /// as load on no engine.
     pub(crate) discounted_by: Option<EngineId>,
-    /// The request's contribution to its engine's context, and the turn that it replaced.
+    /// `turn` records this request as the latest turn of its conversation, with the tokens that it
+    /// adds to its engine's cache. `previous_turn` is the record that `turn` replaced.
     pub(super) turn: PlacedTurn,
     pub(super) previous_turn: Option<PlacedTurn>,
 }
@@ -63,8 +65,9 @@ impl Flight {
         }
     }
 
-    /// Returns true if the request was sent as planned, and its engine has shown no sign of it.
-    /// A pair's prefill may end unseen unless the request is streamed.
+    /// Returns true if the caller confirmed sending the request to the engines that this scheduler
+    /// chose, but no prefill progress has been observed. Returns false for a non-streamed request
+    /// on a prefill/decode pair, because its prefill may end unobserved.
     pub(super) fn awaits_first_step(&self) -> bool {
         let has_begun = self.prefilled_at.is_some() || self.confirmed_at.is_some();
         let may_end_unseen = self.placement.plan.is_pair() && !self.request.is_streamed;

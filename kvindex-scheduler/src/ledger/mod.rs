@@ -1,8 +1,10 @@
 //! The ledger: the requests in flight at each engine, and the engine that served each conversation
-//! last.
+//! last. An engine's *context* is the total tokens of the conversations that it served last,
+//! decayed by age.
 //!
-//! Callers' reports fill it, the index shows the progress of prefills, and the engines' metrics
-//! correct it (`scrapes.rs`). It counts tokens and sequences; the estimate turns them into seconds.
+//! Callers' reports fill the ledger, and the engines' metrics correct it (`scrapes.rs`). A
+//! prefill's progress is inferred from its blocks appearing in the index. The ledger counts tokens
+//! and sequences; the `estimate` module turns them into seconds.
 
 mod announcements;
 mod batch_slots;
@@ -34,8 +36,9 @@ use prefills::PrefillProgress;
 pub(crate) use prefills::PrefillSample;
 use stalls::Stalls;
 
-/// How long offers may still name a removed engine. Its id is not reused while a request with such
-/// an offer waits.
+/// How long after an engine's removal new requests may still list it in their offer (their
+/// candidate engines). Its id is not reused while a request submitted before the end of that period
+/// still waits.
 const REUSE_DELAY: Duration = Duration::from_secs(600);
 /// Fraction of an even share of the requests that a new engine should receive during its warm-up.
 const WARM_UP_SHARE: f64 = 0.75;
@@ -65,7 +68,9 @@ pub(crate) struct Ledger {
     even_share: f64,
     /// The time up to which the contexts are decayed.
     aged_at: Duration,
-    /// Until this time, requests missing from the ledger may belong to another scheduler.
+    /// End of the grace period after a failover. Until then, requests that an engine reports but
+    /// the ledger lacks may have been placed by another scheduler, so they do not indicate other
+    /// clients.
     incomplete_until: Duration,
     pub(crate) stalled_prefills: u64,
     pub(crate) stalls: Stalls,
@@ -219,7 +224,8 @@ impl Ledger {
 }
 
 impl Ledger {
-    /// Returns the request's previous turn, unless its engine has lost it.
+    /// Returns the previous turn (request) of this request's conversation, unless that turn's
+    /// engine has since restarted or been removed.
     pub(crate) fn last_turn(&self, request: &Request) -> Option<PlacedTurn> {
         let turn = self.conversations.get(request.conversation?)?;
         self.is_current(turn).then_some(turn)
@@ -238,9 +244,10 @@ impl Ledger {
 
     /// Ends the prefill of the previous turn if `request` repeats that turn and adds to it.
     ///
-    /// Such a request contains the previous answer, so it overtook the report of that answer. At an
-    /// engine in `unseen_caches`, only a report can end a prefill, so the engine would still look
-    /// busy with the whole prompt.
+    /// Such a request contains the previous answer, so that turn has ended, although the caller's
+    /// report has not arrived yet. If the index cannot see the engine's cache (`unseen_caches`),
+    /// only a report can end a prefill, so the engine would otherwise still look busy with the
+    /// whole prompt.
     pub(crate) fn end_answered_turn(
         &mut self,
         now: Duration,
@@ -360,14 +367,15 @@ impl Ledger {
         }
     }
 
-    /// Keeps a reserved prompt after its request ends, because the index cannot see the engine's
-    /// cache.
+    /// Keeps treating a request's prompt as cached on `engine` after the request ends. Used when
+    /// the index cannot see that engine's cache.
     pub(crate) fn keep_prompt(&mut self, id: RequestId, engine: EngineId) {
         self.engine_mut(engine).recent_prompts.keep(id);
     }
 
-    /// Reserves the engines that a caller named, unless the metrics of one of them contradicted
-    /// recent announcements.
+    /// Reserves the engines for a request that a caller placed itself (an *announcement*). Does
+    /// nothing if recently announced requests were repeatedly missing from the metrics of one of
+    /// those engines.
     pub(crate) fn announce(
         &mut self,
         now: Duration,
@@ -386,7 +394,8 @@ impl Ledger {
         }
     }
 
-    /// Records the tokens of a prompt that the index shows on an engine's device.
+    /// Records that the index shows the first `tokens` of a request's prompt in an engine's GPU
+    /// cache.
     pub(crate) fn record_cached(
         &mut self,
         now: Duration,
@@ -405,8 +414,8 @@ impl Ledger {
             self.changed.insert(engine_id);
         }
         if let Some(flight) = self.flights.get_mut(&id) {
-            // Check the flight too, not only `progress`: the prefill may count as ended before the
-            // index first shows it.
+            // Detect the prompt's first new blocks from `flight` too. The prefill may count as
+            // ended before they appear in the index, and `progress` then reports no change.
             let is_first_sign = flight.confirmed_at.is_none()
                 && flight.placement.first() == engine_id
                 && tokens > flight.placement.cached.device;
@@ -424,8 +433,8 @@ impl Ledger {
         }
     }
 
-    /// Records the end of a prefill. Returns a sample of the engine's speed if the engine now
-    /// pauses, or was busy for `max_period`.
+    /// Records the end of a prefill. Returns a sample of the engine's prefill speed if the engine
+    /// has no more prompts to compute, or has been prefilling for `max_period`.
     pub(crate) fn end_prefill(
         &mut self,
         now: Duration,
@@ -511,8 +520,9 @@ impl Ledger {
         if let Some(key) = flight.request.conversation {
             let last_turn = self.conversations.get(key);
             if last_turn != Some(flight.turn) {
-                // A retry may be reserved before the end of its first attempt is known. If the
-                // retry fails too, it must not restore that attempt as the last turn.
+                // A later request, such as a retry reserved before this attempt's end was known,
+                // may have replaced this one as the last turn. Remove this attempt from its
+                // `previous_turn`, so that the attempt is not restored if the retry fails too.
                 if let Some(later) = last_turn.and_then(|turn| self.flights.get_mut(&turn.request))
                     && later.previous_turn == Some(flight.turn)
                 {
@@ -569,8 +579,8 @@ impl Ledger {
         self.stalls.end(engine);
     }
 
-    /// Recomputes which stalled engines are discredited or avoided. O(engines) while an engine is
-    /// stalled.
+    /// Recomputes which stalled engines are discredited (their matches are ignored) or avoided.
+    /// O(engines) while an engine is stalled.
     fn update_stalls(&mut self, now: Duration) {
         if self.stalls.is_empty() {
             return;
@@ -585,8 +595,9 @@ impl Ledger {
         self.stalls.update(now, working_engines);
     }
 
-    /// Ages contexts, faults and scrapes. `oldest_match` is a lower bound on the times at which the
-    /// waiting requests were matched. O(engines).
+    /// Decays each engine's context and failure count, and expires its stale metrics.
+    /// `oldest_match` is a lower bound on the times of the waiting requests' index lookups.
+    /// O(engines).
     pub(crate) fn age(&mut self, now: Duration, oldest_match: Duration) {
         let elapsed = now.saturating_sub(self.aged_at);
         self.aged_at = now;

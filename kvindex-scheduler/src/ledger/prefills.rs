@@ -1,4 +1,6 @@
-//! The prompts that one engine has yet to compute.
+//! The prompts that one engine has yet to compute. The blocks of a prompt appear in the index as
+//! the engine computes them, so the prompt's *match* (its cached prefix) shows the progress of its
+//! prefill.
 
 use std::time::Duration;
 
@@ -10,14 +12,14 @@ use crate::work::Work;
 /// Maximum number of prefills tracked in an engine's backlog. Bounds the cost of each update.
 const MAX_PREFILLS: usize = 1024;
 /// A prefill expires when its engine has shown no progress for this long, plus `STALL_FACTOR` times
-/// the backlog.
+/// the estimated duration of its prefill backlog.
 const STALL_TIME: Duration = Duration::from_secs(2);
 const STALL_FACTOR: u32 = 3;
-/// The longest time that vLLM waits for the source of a pull: 8 s for the lookup, 10 s for the
-/// load, 5 s for its abort.
+/// The longest time that vLLM waits for a peer from which it pulls (fetches) a cached prefix: 8 s
+/// for the lookup, 10 s for the load, 5 s for aborting the load.
 const PULL_TIMEOUT: Duration = Duration::from_secs(23);
-/// Number of prompts that the index must show after missing one, before it is trusted again to
-/// signal the end of prefills.
+/// After one prompt has failed to appear in the index, this many must appear before the index is
+/// trusted again to signal the end of prefills.
 const PROMPTS_TO_REGAIN_TRUST: u32 = 20;
 
 /// The duration and work of a period in which an engine computed prompts without a pause.
@@ -81,8 +83,8 @@ enum PullState {
     None,
     /// The pull is expected to deliver this many tokens beyond the match.
     Expected(u32),
-    /// The index shows more than the engine's original match, so the match alone determines the
-    /// remaining work.
+    /// The pull counts as finished, because the index shows more than the engine's original match.
+    /// The match alone now determines the remaining work.
     Over,
 }
 
@@ -299,9 +301,9 @@ impl Prefills {
         self.add_up();
     }
 
-    /// Records that a prompt is overdue in the index, and switches to estimating the ends of
-    /// prefills. The engine may send no events, or use different tokens than the caller, so
-    /// requests would wait for ends that never appear.
+    /// Records that a prompt has not appeared in the index in time, and switches to estimating when
+    /// prefills end. The engine may send no KV events, or tokenize differently than the caller, and
+    /// queued requests would otherwise wait for prefills that never appear to end.
     pub(super) fn record_missed(&mut self, id: RequestId) {
         let position = self.position(id);
         if position.is_none_or(|position| self.list[position].end != EndSignal::Index) {
@@ -360,8 +362,8 @@ impl Prefills {
         // A short prompt may share its step with a long one, so the whole backlog counts.
         let mut limit = STALL_TIME + STALL_FACTOR * time_of(self.left);
         if first.is_pulling() {
-            // Allow for a failed pull, which is not this engine's fault: it waits for the timeout
-            // and then computes those tokens too.
+            // Allow time for a failed pull, which is not this engine's fault. The engine then waits
+            // for the timeout, and also computes the tokens that it should have pulled.
             let whole = Work::for_prompt(first.tokens, first.cached);
             limit += PULL_TIMEOUT + STALL_FACTOR * time_of(whole);
         }

@@ -1,4 +1,5 @@
-//! The prompts that an engine is about to cache, or has cached since a request was matched.
+//! The prompts recently sent to an engine. They count as cached there although a request's index
+//! lookup may have missed them, because the engine had not cached them yet.
 //!
 //! If the index cannot see an engine's cache, its prompts stay here, so that requests about the
 //! same document match each other without KV events.
@@ -15,8 +16,8 @@ use crate::request::{Request, RequestId};
 const COMPARED_PROMPTS: usize = 64;
 /// How long a computed prompt counts as cached while the index does not show it.
 const UNCONFIRMED_TIME: Duration = Duration::from_secs(2);
-/// How long a prompt still counts as cached after the index shows it. A request may have been
-/// matched just before.
+/// How long a prompt still counts as cached here after the index shows it. This covers a request
+/// whose index lookup happened just before the prompt appeared.
 const CONFIRMED_TIME: Duration = Duration::from_millis(100);
 
 /// The prompts recently sent to one engine, newest first.
@@ -28,7 +29,8 @@ struct RecentPrompt {
     id: RequestId,
     prefix: Prefix,
     visible_tokens: u32,
-    /// The time from which a match from the index is authoritative for this prompt.
+    /// Index lookups from this time on are trusted to show whether the prompt is cached. Earlier
+    /// lookups may have missed it.
     indexed_at: Duration,
     /// Whether the prompt is retained because the index cannot see the engine's cache.
     is_kept: bool,
@@ -111,7 +113,8 @@ impl RecentPrompts {
         self.0.retain(|prompt| prompt.id != id);
     }
 
-    /// Removes the prompts for which the index was already authoritative at `oldest_match`.
+    /// Removes the prompts that no waiting request's index lookup can have missed, unless they are
+    /// marked `is_kept`. `oldest_match` is a lower bound on the times of those lookups.
     pub(super) fn forget_indexed(&mut self, oldest_match: Duration) {
         self.0
             .retain(|prompt| prompt.is_kept || prompt.indexed_at > oldest_match);

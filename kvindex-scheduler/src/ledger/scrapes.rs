@@ -1,4 +1,5 @@
-//! Reconciles the ledger with an engine's metrics, which take precedence over callers' reports.
+//! Reconciles the ledger (the scheduler's record of requests in flight) with an engine's metrics,
+//! which take precedence over callers' reports.
 //!
 //! If the engine shows more sequences than the ledger, other clients use it, and they count as
 //! load. If it shows fewer, a caller invented or abandoned a reservation. The metrics do not
@@ -6,8 +7,9 @@
 //! their callers end them, but do not count as load. A real request that is discounted by mistake
 //! still counts through the engine's metrics.
 //!
-//! A caller could evade this by replacing or moving its announced requests before they are due. So
-//! the ledger stops accepting announcements for an engine at which they are repeatedly missing
+//! Callers may also *announce* requests that they placed themselves. A caller could evade
+//! discounting by replacing or moving those before they are expected in the metrics. So the ledger
+//! stops accepting announcements for an engine at which they are repeatedly missing
 //! (`announcements.rs`).
 
 use std::cmp::Reverse;
@@ -23,14 +25,15 @@ use crate::request::RequestId;
 /// The time that a request may need to appear in its engine's metrics: it is sent and tokenized
 /// first.
 const TRANSIT_TIME: Duration = Duration::from_secs(1);
-/// The time that a request sent as planned may need to appear in the metrics. vLLM updates its
-/// gauges only after a step, and a step with a prefill can take seconds.
+/// The time that a request may need to appear in the metrics if its caller confirmed sending it to
+/// the engine that the scheduler chose. vLLM updates its gauges only after a step, and a step with
+/// a prefill can take seconds.
 const FIRST_STEP_TIME: Duration = Duration::from_secs(15);
-/// How long progress in the index proves that a request is at its engine, regardless of the
-/// metrics.
+/// How long the appearance of a prompt's blocks in the index proves that its request is at the
+/// engine, regardless of the metrics.
 const PROOF_TIME: Duration = Duration::from_secs(3);
-/// The time that callers have to announce their open requests after a failover. They do so once a
-/// second.
+/// The time that callers have to announce their open requests to a new scheduler after a failover.
+/// They announce once a second.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(3);
 /// Cap on the sequence counts in a scrape, above that of any real engine. Keeps sums from
 /// overflowing.
@@ -51,8 +54,8 @@ struct ExpectedRequest {
 enum ClaimSupport {
     /// The only evidence is the caller's announcement.
     Announced,
-    /// The request may be in a step that has not ended. It explains missing sequences, but is not
-    /// discounted.
+    /// The engine may still be in the request's first step, and updates its metrics only after that
+    /// step. Such a request explains missing sequences, but is not discounted.
     InFirstStep,
     Scheduled,
     /// The index shows that the engine is computing the prompt, or it did so earlier and the answer
@@ -79,8 +82,9 @@ impl Ledger {
         self.incomplete_until = now + ANNOUNCEMENT_TIME;
     }
 
-    /// Reconciles the ledger with a scrape that covers `ranks`. The scrape may include `connecting`
-    /// extra requests, which open connections for pulls. O(requests of these ranks).
+    /// Reconciles the ledger with a scrape that covers `ranks`. `connecting` is the number of extra
+    /// requests that the scrape may include, which only open connections between engines for KV
+    /// transfers. O(requests of these ranks).
     pub(crate) fn record_scrape(
         &mut self,
         now: Duration,
@@ -103,8 +107,8 @@ impl Ledger {
         self.discount_missing(now, &ranks, shown);
         self.check_announcements(now, &ranks, shown);
 
-        // Use the peak of own sequences since the last scrape, because the metrics may still show a
-        // request that has ended.
+        // Compare the scrape with the ledger's peak sequence count since the last scrape, because
+        // the metrics may still show a request that has ended.
         let mut own = connecting;
         let mut discounted = 0_u32;
         for rank in &ranks {
@@ -170,8 +174,9 @@ impl Ledger {
         }
     }
 
-    /// Removes announced prompts from a shared engine's backlog if they are unconfirmed after
-    /// `PROOF_TIME`. Other clients' requests would mask an invented one in the sequence count.
+    /// Removes announced prompts from an engine's prefill backlog if the index has not confirmed
+    /// them after `PROOF_TIME`. Used for an engine shared with other clients, whose requests would
+    /// mask an invented one in the sequence count.
     fn drop_unproven_prompts(&mut self, now: Duration, engine: EngineId) {
         for request in self.expected_requests(now, &[engine]) {
             let is_old = self.flights[&request.id].reserved_at + PROOF_TIME <= now;
@@ -190,8 +195,8 @@ impl Ledger {
             for running in &self.engine(engine).requests {
                 let flight = &self.flights[&running.id];
                 match flight.expected_since(engine) {
-                    // An older request explains only one sequence, because its other answers may
-                    // have ended.
+                    // Count only one sequence for an older request, even if it asked for several
+                    // answers, because the other answers may have ended.
                     Some(since) if since + TRANSIT_TIME <= now => {
                         unexplained = unexplained.saturating_sub(1);
                     }
@@ -247,8 +252,9 @@ impl Ledger {
                 if request.evidence == ClaimSupport::InFirstStep {
                     continue;
                 }
-                // Missing requests can indicate a hung rank, whose gauges are frozen. A sum over
-                // several ranks does not identify which one hangs.
+                // Missing requests can indicate a hung rank, whose gauges are frozen. Mark a stall
+                // only if the scrape covers a single rank, because a sum over several ranks does
+                // not identify which one hangs.
                 let is_stalled = ranks.len() == 1 && self.flights[&request.id].awaits_first_step();
                 if is_stalled && self.is_present(request.engine) {
                     let since = now.max(self.engine(request.engine).working_until);
@@ -285,8 +291,9 @@ impl Ledger {
             return;
         };
         if flight.placement.plan.is_pair() && flight.prefilled_at.is_none() {
-            // A pair's prefill may have ended unobserved. Assume so, and let the decode engine's
-            // metrics verify the request.
+            // With separate prefill and decode engines, the request may be missing because its
+            // prefill ended unobserved. Assume so, and let the decode engine's metrics verify the
+            // request.
             flight.prefilled_at = Some(now);
             self.engine_mut(engine).remove_request(now, id);
         } else if flight.discounted_by.is_none() {

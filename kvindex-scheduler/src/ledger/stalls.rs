@@ -1,15 +1,16 @@
 //! Tracks the engines that failed to compute a prompt and have shown no progress since.
 //!
-//! A router's circuit breaker covers a whole address, so healthy ranks mask a hung one. The hung
-//! rank still has the best match for its conversations, and would receive all their retries. The
-//! cost of a *stalled* engine therefore ignores its cache and its conversations.
+//! Each data-parallel rank counts as an engine here. A router's circuit breaker covers all ranks at
+//! one address, so healthy ranks mask a hung one. The hung rank still has the best match (longest
+//! cached prefix) for its conversations, and would receive all their retries. The routing cost of a
+//! *stalled* engine therefore ignores its cache and its conversations.
 //!
 //! A hung rank also looks idle, because its gauges are frozen and its clients leave. So it is also
 //! avoided, except for one trial request every 10 to 30 s. The trial's first token ends the stall.
 //!
 //! A fleet-wide pause does not indicate a fault in one engine. The matches of stalled engines
-//! therefore still count while no other engine works, and stalled engines are avoided only while at
-//! least as many others work.
+//! therefore still count while no other engine works, and stalled engines are avoided only while
+//! they do not outnumber the working ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

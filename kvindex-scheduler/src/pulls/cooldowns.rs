@@ -1,10 +1,12 @@
-//! Temporarily excludes an engine from pulls after a failed or slow pull.
+//! Temporarily excludes an engine from pulls after a failed or slow pull. In a *pull*, one engine
+//! (the *puller*) fetches a cached prefix from another (the *source*).
 //!
 //! One bad pull does not show whether the source, the puller or the request was at fault. The
 //! source enters cooldown immediately, because a frozen source delays each request by seconds. Two
 //! rules limit the harm if that is wrong:
 //!
-//! - At most half of a mesh is in cooldown. A further source replaces the one whose cooldown would
+//! - At most half of a *mesh* (a set of engines that are all connected to each other) is in
+//!   cooldown. If one more source fails at that limit, it replaces the source whose cooldown would
 //!   end first.
 //! - If a puller fails with a third source in a row, the puller gets the cooldown instead.
 

@@ -1,9 +1,10 @@
-//! How much of a prompt peers could pull from each engine.
+//! How much of a prompt each engine has available for other engines (its peers) to pull, that is,
+//! to fetch instead of computing.
 
 use crate::engine_set::{EngineId, EngineSet};
 
-/// The prefixes of one prompt that engines have on their host tier alone. Engines with equal
-/// lengths form one group.
+/// The prefix of one prompt that each engine has cached, counting only its host tier (CPU memory).
+/// Engines with equal lengths form one group.
 ///
 /// A peer can read only that tier. So these lengths can be shorter than
 /// [`Cached::host`](crate::Cached::host), which includes the blocks on the GPU.

@@ -18,7 +18,8 @@ struct Link {
     receives_until: Duration,
 }
 
-/// The expected use of two links by one pull.
+/// The period in which one pull (a transfer of a cached prefix) is expected to occupy the links of
+/// the sending `source` and the receiving `puller`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Transfer {
     pub(super) source: EngineId,

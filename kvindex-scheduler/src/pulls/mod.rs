@@ -38,8 +38,9 @@ pub(crate) struct Pulls {
 }
 
 impl Pulls {
-    /// Returns the maximum expected loss in seconds that is acceptable for a trial pull of
-    /// `tokens`.
+    /// Returns the largest expected loss, in seconds, that is acceptable for a trial pull of
+    /// `tokens`. A *trial* is planned although it seems slower than computing, in order to measure
+    /// how long pulls take.
     pub(crate) fn trial_budget(&self, tokens: u32) -> f64 {
         if self.open.is_empty() {
             self.price.trial_budget() + self.price.benefit_of_doubt(tokens)
@@ -48,8 +49,8 @@ impl Pulls {
         }
     }
 
-    /// Returns the `holders` that a request may pull from. `matched_at` is when their prefixes were
-    /// looked up.
+    /// Returns those `holders` (engines that cache a prefix of the prompt) that a request may pull
+    /// from. `matched_at` is when their prefixes were looked up in the index.
     pub(crate) fn readable(
         &self,
         now: Duration,
@@ -76,10 +77,11 @@ impl Pulls {
         self.peers.connected_to(puller)
     }
 
-    /// Returns the connections to open now.
+    /// Returns the connections between engines that the caller should open now, to enable later
+    /// pulls.
     ///
-    /// Sources in cooldown are skipped. They may be frozen, and the connecting request would
-    /// succeed regardless.
+    /// Sources in cooldown are skipped. They may be frozen, and the request that opens a connection
+    /// would report success even then.
     pub(crate) fn take_connections(&mut self, now: Duration, ledger: &Ledger) -> Vec<Connection> {
         let in_cooldown: EngineSet = self.cooldowns.sources_in_cooldown(now).collect();
         let healthy = self.peers.sources().difference(&in_cooldown);

@@ -1,4 +1,5 @@
-//! Follows each pull from its plan to its outcome.
+//! Follows each pull from its plan to its outcome. In a *pull*, one engine (the *puller*) fetches a
+//! cached prefix from another (the *source*). A pull's *price* is its expected duration.
 //!
 //! Engines do not report individual pulls, so a pull's duration and size are inferred.
 //!
@@ -27,15 +28,15 @@ use crate::reports::Ending;
 use crate::request::{Request, RequestId};
 use crate::work::Work;
 
-/// A pull is slow if it takes this many seconds longer than both its price and the computing of its
-/// tokens. That is more than a step of a busy source, and well below the 8 s that vLLM waits for a
-/// frozen one.
+/// A pull is slow if it exceeds both its price and the time to compute its tokens by this many
+/// seconds. That margin is more than one engine step of a busy source, and well below the 8 s that
+/// vLLM waits for a frozen source.
 const SLOW_SECONDS: f64 = 3.0;
 /// Factor by which the puller's own prefills may exceed their expected time before the source is
 /// blamed.
 const PULLER_ALLOWANCE: f64 = 2.0;
-/// Number of scrapes after the first token within which the counter must show a pull. The first of
-/// them may have been read before that token.
+/// Number of scrapes after the request's first token within which the counter of pulled tokens must
+/// show a pull. One is not enough, because the first scrape may have been read before that token.
 const SCRAPES_TO_COUNT: u32 = 2;
 /// How long a finished pull waits for scrapes of its counter.
 const COUNTER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -137,18 +138,18 @@ struct OpenPull {
     /// The part of `tokens` that the index confirmed. The rest is an estimate, so its absence does
     /// not prove a failure.
     indexed_tokens: u32,
-    /// The puller's match without the pull.
+    /// Length in tokens of the prefix that the puller had cached without the pull.
     own_tokens: u32,
     planned_at: Duration,
     /// The work for the rest of the prompt, and the work that the pull saves.
     rest: Work,
     saved: Work,
-    /// The puller's backlog of other prompts, and its cumulative prefill work, when the pull was
-    /// planned.
+    /// The puller's state when the pull was planned: `ahead` is its backlog of other prompts, and
+    /// `given_before` is the total prefill work sent to it until then.
     ahead: Work,
     given_before: Work,
-    /// Whether the puller was full at some point. The request may then have queued for an unknown
-    /// time.
+    /// Whether the puller's batch slots or KV cache were full at some point. The request may then
+    /// have queued for an unknown time.
     was_full: bool,
     /// Whether the puller's counter was known before the pull.
     is_counted: bool,
@@ -338,7 +339,8 @@ impl Pulls {
         }
     }
 
-    /// Records the `cached_tokens` of a response. The counter can still overrule them.
+    /// Records the `cached_tokens` of a response as evidence of the pull's size. The engine's
+    /// counter of pulled tokens can still overrule this value.
     pub(crate) fn record_claim(&mut self, now: Duration, key: PullKey, cached_tokens: u32) {
         let Some(pull) = self.open.in_flight_mut(key) else {
             return;
@@ -456,7 +458,8 @@ impl Pulls {
 }
 
 impl Pulls {
-    /// Puts an engine into cooldown for a failed or slow pull, at most once per pull.
+    /// Puts the source or the puller of a failed or slow pull into cooldown, which temporarily
+    /// excludes it from pulls. Does so at most once per pull.
     fn blame(&mut self, now: Duration, key: PullKey) {
         let Some(pull) = self.open.pulls.get_mut(&key) else {
             return;
@@ -473,7 +476,7 @@ impl Pulls {
         }
         let blame = self.cooldowns.record_failure(now, source, puller, mesh);
         pull.blame = Some(blame);
-        // vLLM closes the connection to a source that does not answer.
+        // vLLM closes the connection to a source that does not answer, so mark it for reopening.
         self.peers.disconnect_pair(source, puller);
         if let PullBlame::Repeated(engine) = blame {
             self.peers.disconnect(engine);

@@ -1,11 +1,13 @@
-//! Which engines may pull from each other, and which of them are connected.
+//! Which engines may pull (fetch cached prefixes) from each other, and which of them are connected.
 //!
 //! The first pull between two engines only opens their connection, and transfers nothing. So the
-//! scheduler asks its owner to open each connection in advance. An engine keeps a limited number of
-//! connections, so a large group is split into fully connected *meshes*.
+//! scheduler asks its *owner*, the program that embeds it, to open each connection in advance. An
+//! engine keeps a limited number of connections, so a large group is split into fully connected
+//! *meshes*.
 //!
-//! For example, the 97th engine of a group splits it into meshes of 48 and 49. Further engines join
-//! the smaller one. If both shrink to 72 together, they become one again.
+//! For example, when a 97th engine joins a group, the group is split into meshes of 48 and 49.
+//! Further engines join the smaller mesh. If the combined size of the two meshes drops to 72, they
+//! are merged again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -32,14 +34,17 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// consecutive failure.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// Share of an active conversation's tokens that its engine's context reflects, given the decay
-/// between turns. With this value, copying stops where it began to cost more than it gained in the
-/// simulation.
+/// Share of an active conversation's tokens that remains in its engine's `context`, a count of
+/// conversation tokens that decays between turns. The estimated fill of the host tiers is divided
+/// by this share to undo the decay. With this value, pulls stop copying prefixes at the fill where
+/// copies began to cost more than they gained in the simulation.
 const CONTEXT_WEIGHT: f64 = 0.7;
-/// A restart is remembered for this long, so a request with older matches does not pull.
+/// How long an engine's restart is remembered. A request whose matches are older than this never
+/// pulls, because its source may have restarted since.
 pub(super) const RESTART_RETENTION: Duration = Duration::from_secs(300);
 
-/// Declares that an engine can pull from its peers' host tiers, and they from its own.
+/// Declares that an engine and its peers can pull from each other's host tiers (KV caches in CPU
+/// memory).
 ///
 /// ```
 /// use kvindex_scheduler::PeerTier;
@@ -72,7 +77,7 @@ impl PeerTier {
 pub struct Connection {
     /// The engine to send a one-token request to.
     pub from: EngineId,
-    /// The engine that this request names as its source.
+    /// The engine that the one-token request names as the source to pull from.
     pub to: EngineId,
     /// When the attempt times out. Also distinguishes it from an earlier attempt, such as one
     /// before a restart.
@@ -100,8 +105,9 @@ pub struct PeerStatus {
     /// The remaining time for which the engine is not used as a source, after a failed or slow pull
     /// from it.
     pub cooldown: Option<Duration>,
-    /// The estimated share of the engine's and its peers' host tiers that recent conversations
-    /// fill. At 1 or above, no prefix is copied.
+    /// The estimated share of host tier capacity that recent conversations fill, across the engine
+    /// and its peers. At 1 or above, the engine does not pull a prefix from an engine that could
+    /// serve the request itself.
     pub host_fill: f64,
 }
 

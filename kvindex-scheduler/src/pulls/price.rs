@@ -1,4 +1,5 @@
-//! Learns how long a pull takes: `fixed + per_token × tokens`.
+//! Learns the *price* of a pull, which is the time that an engine needs to fetch a cached prefix
+//! from a peer: `fixed + per_token × tokens`.
 //!
 //! Each timed pull scales the price part of the way towards the measured duration. The two terms
 //! share the adjustment in proportion to their parts of the pull's price, so short pulls mostly
@@ -93,7 +94,8 @@ impl Price {
         }
     }
 
-    /// Adds to the trial budget for the prefill of a request that was offered pull sources.
+    /// Adds `TRIAL_SHARE` of a request's prefill time to the trial budget. Called for requests
+    /// whose prefix some engine holds in host memory, from where it could be pulled.
     pub(crate) fn earn_trial(&mut self, prefill_seconds: f64) {
         self.trial_budget += TRIAL_SHARE * prefill_seconds;
     }
@@ -124,8 +126,8 @@ impl Price {
         let step = error.ln() / (weight + 1.0);
         let fixed_share = self.fixed / expected;
         let token_share = 1.0 - fixed_share;
-        // With this divisor, the price of this pull moves by the whole step, however the terms
-        // share it.
+        // Normalize by the sum of the squared shares, so that the price of this pull moves by the
+        // whole `step`, regardless of how the step is split between the two terms.
         let squares = fixed_share * fixed_share + token_share * token_share;
         let factor = |share: f64| (step * share / squares).exp();
         self.fixed = (self.fixed * factor(fixed_share)).clamp(MIN_FIXED, MAX_FIXED);

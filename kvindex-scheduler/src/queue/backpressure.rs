@@ -6,8 +6,8 @@
 //!
 //! - It computes one long prompt at a time.
 //! - Once it has a long prefill backlog, it gets only very short prompts.
-//! - While it is full, it gets no request that has a *rival*: a higher priority or another flow,
-//!   which may need the batch slot.
+//! - While it is full, it gets no request that has a *rival*: a higher priority or another flow
+//!   (fair-share group of requests) that may need the batch slot.
 //!
 //! Requests that reach their queue timeout are still sent to an engine, and lengthen its backlog. A
 //! more urgent request does not wait for that backlog: the engine may order by priority itself, and
@@ -27,10 +27,11 @@ const LONG_REFILLS: f64 = 3.0;
 /// Minimum remaining work of a long prompt, in seconds. The order of shorter prompts matters too
 /// little.
 const MIN_LONG_SECONDS: f64 = 0.15;
-/// An engine is full of prompts if this many seconds of work wait behind its longest one.
+/// An engine is full of prompts if its prefill backlog, excluding the longest prompt, exceeds this
+/// many seconds of work.
 const FULL_BACKLOG_SECONDS: f64 = 0.3;
 /// An engine is full of requests if this many wait in its own queue. They fill each batch slot as
-/// soon as it is free, and reveal whether the engine has more slots than the ledger assumes.
+/// soon as it is free, and reveal whether the engine has more slots than the scheduler assumes.
 const SPARE_SEQUENCES: u32 = 2;
 
 /// The conditions that make requests wait for an engine.
@@ -79,8 +80,8 @@ impl Backpressure {
         let prefills = &engine.prefills;
         let refill_seconds =
             speeds.overhead() + speeds.step_seconds(id, Batch::from_engine(engine));
-        // The first samples may come from short prompts, which reveal the time per step but not the
-        // time per token.
+        // Use the fixed minimum until the speed estimate has settled. The first samples may come
+        // from short prompts, which reveal the time per step but not the time per token.
         let long_seconds = if speeds.is_settled() {
             MIN_LONG_SECONDS.max(LONG_REFILLS * refill_seconds)
         } else {
@@ -92,8 +93,8 @@ impl Backpressure {
         let behind_longest = speeds.seconds(id, prefills.observed - prefills.longest);
         let is_full_of_prompts = prefills.sequences > SPARE_SEQUENCES
             && speeds.seconds(id, engine.credible_backlog(now) - prefills.longest) > full_seconds;
-        // Requests that were sent cannot be taken back, so an engine counts as slow until a prompt
-        // has been timed.
+        // Assume that the engine is slow until the first prefill has been timed, because requests
+        // that were sent cannot be taken back.
         let uncertainty = speeds.first_uncertainty();
         let has_long_backlog = uncertainty * behind_longest > full_seconds;
         let highest_urgency = has_long_backlog

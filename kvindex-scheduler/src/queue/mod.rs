@@ -1,5 +1,6 @@
 //! The queue: which requests wait (`backpressure.rs`), in which order (`order.rs`), and for which
-//! engines (`destinations.rs`).
+//! engines (`destinations.rs`). Each request belongs to a *flow*, a group of requests with one fair
+//! share, and its tokens are *charged* to that flow.
 //!
 //! A request waits either for its best engine, or for [admission](crate::admission). The latter
 //! kind is *held*. Held requests have no engine yet, so they count as no engine's load and are
@@ -31,12 +32,14 @@ use positions::{SavedPosition, SavedPositions};
 const MAX_BYTES: usize = 32 << 20;
 /// Estimated bytes of a waiting request in the queue's tables.
 const TABLE_BYTES: usize = 256;
-/// Cap on a request's claimed age, for ordering and for the reported wait.
+/// Cap on a request's *claimed age*, the time that its caller says it has already waited. Applies
+/// to the queue order and to the reported wait.
 const MAX_AGE: Duration = Duration::from_secs(3600);
-/// A sheddable request is refused if its expected or actual wait exceeds this. Users notice such a
-/// wait.
+/// A sheddable request (one that may be dropped under load) is refused if its expected or actual
+/// wait exceeds this. Users notice such a wait.
 pub(crate) const SHEDDING_WAIT: Duration = Duration::from_secs(2);
-/// Interval at which waiting requests are repriced when engines change but no backpressure eases.
+/// Interval at which waiting requests are *repriced* (their best engine is chosen again) when
+/// engines change but no backpressure eases.
 const REPRICING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A request that has no engine yet.
@@ -45,10 +48,10 @@ pub(crate) struct Pending {
     pub(crate) id: RequestId,
     pub(crate) request: Request,
     pub(crate) offer: Offer,
-    /// The arrival time, which is also when the request was matched.
+    /// The arrival time, which is also when the request's prompt was looked up in the index.
     pub(crate) arrived: Duration,
-    /// The engines that were unwanted when the request arrived. The offer already accounts for
-    /// them.
+    /// The engines that were drained or probably down when the request arrived. The caller already
+    /// accounted for them when it listed the candidates in `offer`.
     pub(crate) unwanted: Arc<EngineSet>,
     /// The engines that may compute the prompt, if admission restricts them.
     pub(crate) admitted_to: Option<EngineSet>,
@@ -124,13 +127,14 @@ struct Entry {
     key: OrderKey,
     awaited: Awaited,
     bytes: usize,
-    /// Whether a short prompt overtook this request to join a long backlog, after this request had
-    /// waited longer than its own prefill time.
+    /// Whether a short prompt overtook this request to join its engine's long prefill backlog,
+    /// after this request had waited longer than its own prefill time. If so, this request stops
+    /// waiting, unless it competes with another flow or a higher priority.
     is_passed: bool,
 }
 
-/// Sort key for each engine's requests: by priority, then as within a flow. Claimed ages are
-/// ignored, because this order spans flows.
+/// Sort key for each engine's requests: by priority, then by the `OrderKey` that orders requests
+/// within a flow. Claimed ages are ignored, because they must give no advantage over other flows.
 type EngineKey = (EngineId, Reverse<i32>, OrderKey);
 
 impl Entry {
@@ -145,8 +149,8 @@ impl Entry {
 pub(crate) struct Queue {
     entries: HashMap<RequestId, Entry>,
     order: Order,
-    /// The order of the held requests. Charged like `order`, so that flows share admissions in the
-    /// same way as tokens.
+    /// The order of the held requests. Receives the same charges as `order`, so that flows get the
+    /// same fair share of admissions as of computed tokens.
     held_order: Order,
     held: HeldLoad,
     saved_positions: SavedPositions,
@@ -292,7 +296,9 @@ impl Queue {
     /// Creates a request's entry, registering its deadline and memory use.
     fn new_entry(&mut self, pending: Pending, key: OrderKey, awaited: Awaited) -> Entry {
         let bytes = pending.bytes();
-        // A held request is never sent at its deadline, because it would evict an admitted context.
+        // Register a held request's deadline only if the request is to be refused at that deadline.
+        // A held request is never sent just because it timed out, as it would evict an admitted
+        // conversation from the cache.
         if matches!(awaited, Awaited::Engine(_)) || pending.is_refused_at_deadline() {
             self.deadlines.insert((pending.deadline(), pending.id));
         }

@@ -1,10 +1,12 @@
-//! The order of the waiting requests: priority first, then the flow's share, then size and age.
+//! The order of the waiting requests: priority first, then the flow's share, then size and age. A
+//! *flow* is a group of requests with one fair share, such as those of one user. The flows of one
+//! priority form a *level*.
 //!
-//! Shares follow start-time fair queueing (Goyal, Vin and Cheng, 1996), with tokens for bytes. Each
-//! flow counts the tokens that were computed for it, and the flow with the lowest count goes next.
-//! A flow that had nothing waiting starts at the level's *clock*, which follows that lowest count.
-//! So it can neither save up a share, nor be punished for using an idle fleet, nor start far behind
-//! the flows that wait.
+//! Shares follow start-time fair queueing (Goyal, Vin and Cheng, 1996), with tokens in place of
+//! bytes. Each flow counts the tokens that were computed for it (is *charged* for them), and the
+//! flow with the lowest count goes next. A flow that had nothing waiting starts at the level's
+//! *clock*, which follows that lowest count. So such a flow can neither save up a share, nor be
+//! punished for using an idle fleet, nor start far behind the flows that wait.
 //!
 //! For example, flow A has 30 prompts of 5,000 tokens waiting, and its count and the clock are at
 //! 100,000. Flow B arrives with one prompt, and starts at 100,000. At most one prompt of A goes
@@ -20,16 +22,17 @@ use crate::request::{FlowId, Precedence, RequestId};
 
 /// A flow or a priority counts as active for this long after its last request.
 const ACTIVE_TIME: Duration = Duration::from_secs(10);
-/// Maximum number of tokens by which a refund can put a flow below the clock: the answers of a few
-/// dozen requests. Without this cap, the flow would be refunded for charges that the clock has
-/// already caught up with.
+/// Maximum number of tokens by which a refund (the correction of an overestimated charge) can put a
+/// flow below the clock. This is about the output of a few dozen requests. Without this cap, the
+/// flow would be refunded for charges that the clock has already caught up with.
 const MAX_CREDIT_TOKENS: u64 = 16_384;
 
 /// A request's queue position within its flow. Lower goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct OrderKey {
     pub(super) request_priority: Reverse<i64>,
-    /// `due` minus the claimed age, plus a constant that prevents underflow shortly after startup.
+    /// `due` minus the time that the caller says the request has already waited (its claimed age),
+    /// plus a constant that prevents underflow shortly after startup.
     pub(super) aged_due: Duration,
     /// The arrival time plus the prefill time, so that only requests arriving within that prefill
     /// time can overtake this one.
@@ -84,7 +87,8 @@ struct Flow {
     /// Maps each waiting request to the tokens that it will be charged.
     waiting: BTreeMap<OrderKey, u64>,
     active_until: Duration,
-    /// The highest active request priority, and when it expires.
+    /// The highest `request_priority` among the flow's recent requests, and when it stops counting
+    /// as active.
     top_priority: i64,
     top_until: Duration,
 }
@@ -168,8 +172,8 @@ impl Order {
         }
     }
 
-    /// Returns true if a higher priority is configured or active, or another flow of the same
-    /// priority is active.
+    /// Returns true if a request with this `precedence` has competition: a higher priority is
+    /// configured or active, or another flow of the same priority is active.
     pub(super) fn has_rival(&self, now: Duration, precedence: Precedence) -> bool {
         if precedence.is_outranked {
             return true;

@@ -1,4 +1,5 @@
-//! Saved queue positions of held requests that left the queue without being admitted.
+//! Saved queue positions of *held* requests (those waiting for free KV cache capacity) that left
+//! the queue without being admitted.
 //!
 //! A held request may be refused at its timeout, or its client may give up earlier. A retry regains
 //! the old queue position. It would otherwise start at the back each time, and might never reach
@@ -20,7 +21,7 @@ pub(super) struct SavedPosition {
     pub(super) conversation: Option<u64>,
     pub(super) since: Duration,
     pub(super) claimed_age: Duration,
-    /// Distinguishes the rollouts of one task, which share a conversation key.
+    /// Distinguishes parallel runs (rollouts) of one task, which share a conversation key.
     pub(super) id: RequestId,
     pub(super) prompt_tokens: u32,
 }

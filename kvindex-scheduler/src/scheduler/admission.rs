@@ -1,5 +1,6 @@
-//! Applies [admission](crate::admission) to requests: holds them on arrival, and admits them when
-//! an engine has free capacity.
+//! Applies [admission](crate::admission) to requests: *holds* a request in the queue if its
+//! *context* (its conversation's tokens) fits into no engine's cache, and admits it when an engine
+//! has free capacity.
 
 use std::time::Duration;
 
@@ -17,16 +18,16 @@ use crate::queue::{HeldRequest, Pending};
 use crate::request::{Hint, Request, RequestId};
 use crate::work::Work;
 
-/// A request is short if its unshared tokens fill at most this share of a KV cache, so that it
-/// evicts little.
+/// A request is *short*, and is never held, if the tokens that it shares with no other conversation
+/// fill at most this share of a KV cache. Such a request evicts little.
 const SHORT_SHARE: f64 = 0.01;
 /// In a small cache, a request is also short if it needs at most `SHORT_TOKENS` and at most
 /// `1 / SHORT_PARTS` of the capacity. Recomputing it takes about 0.1 s.
 const SHORT_TOKENS: u64 = 2048;
 const SHORT_PARTS: u64 = 16;
-/// An engine that has admitted no held request for this long admits one without free capacity, so
-/// that endless conversations cannot starve others. That evicts an admitted conversation, which is
-/// then held in turn.
+/// Minimum *time slice*. An engine that has admitted no held request for one time slice admits one
+/// even if it does not fit, so that endless conversations cannot starve others. That evicts an
+/// admitted conversation, which is then held in turn.
 const MIN_TIME_SLICE: Duration = Duration::from_secs(60);
 /// Minimum time slice as a multiple of the request's prefill time, so that swapping conversations
 /// takes little of an engine's time.
@@ -125,16 +126,18 @@ impl Scheduler {
             .into_iter()
             .flatten();
         let mut previous = self.admission.find_previous(&self.ledger, request, engines);
-        // A request that was held has no context, and must not take that of another rollout.
+        // A retry of a held request has no context of its own, and must not take over that of a
+        // parallel run with the same conversation key.
         previous.take_if(|_| self.queue.has_held_before(request));
 
-        // The match alone does not show how much capacity a request adds: a conversation that grows
-        // in small steps always has a match.
+        // Deduct only the tokens shared with other conversations from the needed capacity.
+        // Deducting the whole cached prefix would understate the need, because a conversation that
+        // grows in small steps always finds its own earlier turns cached.
         let in_contexts = self
             .admission
             .shared_tokens(chosen.engine, &request.prefix, previous);
-        // Without a conversation key, a conversation's own turns would make its prompt look
-        // popular.
+        // Subtract a popular prefix only if the request has a conversation key. Without one, a
+        // conversation's own turns would make its prompt look popular.
         let popular = match request.conversation {
             Some(_) => self.estimator.popularity.shared_tokens(&request.prefix),
             None => 0,
@@ -205,8 +208,8 @@ impl Scheduler {
 
     /// Admits the held requests that fit into a cache, in queue order.
     ///
-    /// A request that does not fit blocks later ones from the engine with the most free capacity.
-    /// Smaller contexts would otherwise take all capacity as soon as it is freed.
+    /// If a request fits nowhere, later requests may not use the engine with the most free
+    /// capacity. Smaller contexts would otherwise take all capacity as soon as it is freed.
     pub(super) fn admit_held(&mut self, now: Duration, decisions: &mut Decisions) {
         let mut unclaimed = self.ledger.available().clone();
         let mut free_capacities = FreeCapacities::default();

@@ -1,4 +1,6 @@
-//! Dequeues requests when their engine can accept them, or at their deadline.
+//! Dequeues requests when their engine can accept them, or at their deadline. A *pass* over the
+//! queue *prices* waiting requests again: it estimates their cost on the engines, and chooses the
+//! cheapest.
 
 use std::time::Duration;
 
@@ -34,8 +36,9 @@ impl Scheduler {
                 return;
             }
         }
-        // Some engines can still accept requests, because the front of the queue prefers other
-        // engines or may not use these. Look further back for requests planned for them.
+        // The engines left in `open` can still accept requests, because the requests at the front
+        // of the queue prefer other engines or may not use these. Look further back for requests
+        // that wait for them.
         for engine in open {
             while !self.queue.backpressure(engine).is_active()
                 && let Some(id) = self.queue.first_planned_at(engine)
@@ -87,8 +90,9 @@ impl Scheduler {
             decisions.push((id, choice.map(|choice| refusal(&choice))));
             return;
         }
-        // The timed-out request overtakes the whole queue. To keep their share, other flows and
-        // priorities at the front may first send as many tokens.
+        // The timed-out request overtakes the whole queue. To stay fair, first dispatch the
+        // requests of other flows (fair-share groups) and priorities at the front, until they add
+        // up to as many tokens as the timed-out request.
         let mut allowance = self.queue.planned_tokens(id);
         for first in self.queue.front(FRONT_LENGTH) {
             let first_precedence = self.queue.get(first).map(|other| other.request.precedence);

@@ -1,4 +1,5 @@
-//! Combines the ledger, the estimator, admission and the queue.
+//! Combines the ledger (the record of requests in flight), the cost estimator, admission (holding
+//! conversations until they fit into a cache) and the queue.
 
 mod admission;
 mod dispatch;
@@ -25,7 +26,8 @@ use crate::reports::{AdmissionLoad, Ending, EngineLoad, EngineScrape, QueueLoad}
 use crate::request::{Request, RequestId};
 use crate::work::Work;
 
-/// Time between two updates of contexts, speeds and means.
+/// Interval at which `tick` updates the decaying statistics: cache contents, engine speeds and
+/// moving averages.
 const AGEING_INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds on the `retry_after` of a refused request.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -125,9 +127,9 @@ impl Scheduler {
         self.ledger.set_available(engine, is_available);
     }
 
-    /// Sets the engines that are drained or probably down. A waiting request avoids those that have
-    /// become so since its arrival, unless it has no others. For a new request, only its offer
-    /// counts.
+    /// Sets the engines that are drained or probably down. A waiting request avoids the engines
+    /// that were added to this set after it arrived, unless it has no other candidates. A new
+    /// request ignores this set, and may use any engine that its `Offer` allows.
     pub fn set_unwanted(&mut self, engines: &EngineSet) {
         self.ledger.set_unwanted(engines);
     }
@@ -153,8 +155,9 @@ impl Scheduler {
     }
 
     /// Records that another scheduler is in charge. Call it before each scrape while that is the
-    /// case. That scheduler's requests then count as load, but not as other clients, so that
-    /// requests can wait here right after a failover.
+    /// case. That scheduler's requests then count as load, but do not mark their engines as shared
+    /// with other clients. Requests never wait for a shared engine, so this lets the queue work
+    /// right after a failover.
     pub fn stand_by(&mut self, now: Duration) {
         self.ledger.expect_announcements(now);
     }
@@ -163,8 +166,9 @@ impl Scheduler {
     /// with numbers that the engine has really published: they correct the scheduler's own count of
     /// the requests at each engine.
     ///
-    /// Requests that the scheduler does not know count as load, and no request waits for such an
-    /// engine. Requests that the engine does not know stop counting after two scrapes.
+    /// If the metrics show requests that the scheduler does not know, those count as load, and no
+    /// request waits in the queue for that engine. Reserved requests that are missing from the
+    /// metrics stop counting as load after two scrapes.
     ///
     /// It takes O(requests at these ranks).
     ///
@@ -203,9 +207,9 @@ impl Scheduler {
 impl Scheduler {
     /// Assigns, refuses or queues a new request. Cancels an earlier request with the same id.
     ///
-    /// A waiting request needs no new matches, because the ledger knows the prompts that were sent
-    /// meanwhile. The call takes a few nanoseconds for each candidate, and does not depend on the
-    /// length of the queue.
+    /// A waiting request needs no new index lookup, because the scheduler knows the prompts that
+    /// were sent meanwhile. The call takes a few nanoseconds for each candidate, and does not
+    /// depend on the length of the queue.
     ///
     /// ```
     /// # use kvindex_scheduler::*;
@@ -339,7 +343,8 @@ impl Scheduler {
 }
 
 impl Scheduler {
-    /// Updates the backpressure and the rough costs of the engines that changed.
+    /// Updates two cached values for each engine whose state changed: its backpressure (which
+    /// requests must wait for it), and the approximate cost used to shortlist it.
     fn absorb_changes(&mut self, now: Duration) {
         let changed = self.ledger.take_changed();
         for id in changed.iter() {
@@ -488,8 +493,9 @@ impl Scheduler {
     /// Records a request that was placed without this scheduler, or moves a known one to other
     /// engines.
     ///
-    /// With the placement that this scheduler has assigned, the call confirms that the request was
-    /// sent. Only such a request can mark its engine as [stalled](EngineLoad::stalled_since).
+    /// If `placement` is the one that this scheduler assigned, the call confirms that the request
+    /// was sent. Only a confirmed request can mark its engine as
+    /// [stalled](EngineLoad::stalled_since).
     ///
     /// Repeat the call once a second while the request runs, because the scheduler may ignore it.
     /// If three [scrapes](Self::record_scrape) in a row lack the requests that were announced for
@@ -497,13 +503,14 @@ impl Scheduler {
     /// that may be the announced ones.
     ///
     /// The call does nothing if the placement sends the request to an unknown engine.
-    /// [`placement`](Self::placement) shows whether the request is recorded. A pull lowers the
-    /// request's work, but nothing is learnt from it. If a request was sent without its planned
-    /// pull, announce that, so that the source is not blamed.
+    /// [`placement`](Self::placement) shows whether the request is recorded. A pull (fetching a
+    /// prefix from another engine) in the placement lowers the request's estimated work, but the
+    /// scheduler does not learn from it. If a request was sent without its planned pull, announce
+    /// the placement without the pull, so that the source engine is not blamed for a failure.
     ///
-    /// A repetition for a recorded request is O(1). Otherwise O(requests at its engines + log
-    /// waiting requests), plus a comparison of its prefix with those of a bounded number of these
-    /// requests.
+    /// Repeating the call for a recorded request is O(1). Any other call is O(requests at its
+    /// engines + log waiting requests), plus a comparison of the request's prefix with those of a
+    /// bounded number of requests at its engines.
     ///
     /// ```
     /// # use kvindex_scheduler::*;
@@ -554,8 +561,9 @@ impl Scheduler {
         }
     }
 
-    /// Records how many tokens of a prompt the index shows on its engine's device. The prefill ends
-    /// with the last block. Returns false when further calls are of no use.
+    /// Records how many tokens of a request's prompt the index shows in its engine's GPU cache. The
+    /// prefill counts as ended once the prompt's last block appears. Returns false when further
+    /// calls for this request are of no use.
     ///
     /// O(requests at the engine).
     ///
@@ -722,7 +730,8 @@ impl Scheduler {
                 answers.map_or(charge, |answers| u64::from(prompt) + answers as u64)
             }
             (Ending::Failed, _) => 0,
-            // Keep the charge: a client that disconnects still caused work for its engine.
+            // Keep the tokens charged against the client's fair share: a client that disconnects
+            // still caused work for its engine.
             _ => charge,
         };
         self.queue

@@ -1,4 +1,5 @@
-//! The calls that let engines pull prefixes from each other.
+//! The scheduler methods for *pulls*, in which an engine fetches a cached prefix from the host tier
+//! (KV cache in CPU memory) of another engine, the *source*.
 
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ impl Scheduler {
     /// Sets the group of peers with which an engine may exchange prefixes. With `None`, it neither
     /// pulls nor is a source.
     ///
-    /// An engine that changes its group loses its connections. If its peers must reach it at
-    /// another address, set `None` first. The call does nothing for an engine that was removed.
+    /// An engine that changes its group loses its connections. If only its address has changed, set
+    /// `None` and then the tier again, so that its connections are reopened. The call does nothing
+    /// for an engine that was removed.
     ///
     /// O(log engines) if the group stays the same.
     ///
@@ -61,10 +63,11 @@ impl Scheduler {
     /// [`record_connection`](Self::record_connection). Pulls are planned only between connected
     /// engines.
     ///
-    /// Each engine gets at most one such request at a time and four each second, and at most 256
-    /// are open. Both ends are [sources](Self::set_sources) that are not in cooldown, and the
-    /// engine that gets the request is available and wanted. Do not announce these requests: the
-    /// scheduler expects them in the engine's metrics.
+    /// A connection is opened by sending a one-token request to one of its engines. Each engine
+    /// gets at most one such request at a time and four each second, and at most 256 are in flight
+    /// in total. Both engines are [sources](Self::set_sources) that are not in cooldown after a bad
+    /// pull, and the engine that gets the request is available and not marked as unwanted. Do not
+    /// announce these requests: the scheduler expects them in the engine's metrics.
     ///
     /// O(engines with a peer tier).
     #[must_use = "each connection is returned once, and then only after a minute without a report"]

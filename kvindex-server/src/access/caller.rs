@@ -26,8 +26,8 @@ pub(crate) enum Right {
     Schedule,
     /// Publish events of registered workers.
     Publish,
-    /// Register and unregister workers. A token with access to all tenants may also make cluster
-    /// calls.
+    /// Register and unregister workers. A token with access to all tenants may also inspect and
+    /// manage the cluster.
     Admin,
     /// Read `/metrics`. Requires access to all tenants, because the metrics contain their names.
     Metrics,
@@ -135,7 +135,7 @@ impl Caller {
         }
     }
 
-    /// Returns a caller with all rights that belongs to no node, for tests and fuzzing.
+    /// Returns a caller that has all rights and is not tied to a node, for tests and fuzzing.
     pub(crate) fn unrestricted() -> Self {
         static CAPACITY: LazyLock<Arc<Capacity>> =
             LazyLock::new(|| Capacity::new(&Config::defaults(), Default::default()));
@@ -152,7 +152,8 @@ impl Caller {
         }
     }
 
-    /// Returns the part of the node's capacity that this call holds.
+    /// Returns the budget that tracks this call's use of the node's limited resources, such as
+    /// memory for its request and answer.
     pub(crate) fn budget(&self) -> &Arc<CallBudget> {
         &self.budget
     }
@@ -166,8 +167,8 @@ impl Caller {
         self.token().map(|token| token.name.as_str())
     }
 
-    /// Returns the identity to which a scheduler attributes this call's claims, such as
-    /// reservations.
+    /// Returns the identity (token name and client address) to which the scheduler attributes what
+    /// this call claims, such as a reservation of an engine.
     pub(crate) fn claimant(&self) -> Claimant {
         Claimant {
             token: self.name().map(str::to_owned),
@@ -257,8 +258,8 @@ impl Caller {
     }
 
     /// Checks that the caller may register a worker of `tenant` under this id. All tenants share
-    /// one id namespace. Ids registered by callers that are limited to tenants must start with
-    /// `tenant/`, so that they can neither take nor detect another tenant's ids.
+    /// one id namespace. If the caller's token is restricted to specific tenants, the id must start
+    /// with `tenant/`, so that the caller can neither take nor detect another tenant's ids.
     ///
     /// # Errors
     /// Returns an error if the id does not start with the tenant and a slash.
@@ -374,7 +375,7 @@ impl Caller {
         Some(Arc::clone(&tenant.registration_lock).lock_owned().await)
     }
 
-    /// Counts an open stream for each of the caller's tenants.
+    /// Counts an open watch stream against the limit of each of the caller's tenants.
     ///
     /// # Errors
     /// Returns the tenant whose limit is reached, and the limit.

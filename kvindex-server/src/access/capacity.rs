@@ -20,19 +20,20 @@ use crate::config::Config;
 /// 600 ms each on busy engines.
 const MAX_TOKENIZE_CALLS: usize = 64;
 
-/// Work, in bytes to hash, above which a call is *long* and moves off the runtime's threads. The
-/// move wakes another thread, which can take as long as the work itself: for a prompt of 100,000
-/// tokens, hashed in 60 µs, it accounted for a third of the p99 latency.
+/// Amount of work, expressed as bytes to hash, above which a call is *long* and moves off the async
+/// runtime's threads. The threshold is high because the move wakes another thread, which can take
+/// as long as the work itself: for a prompt of 100,000 tokens, hashed in 60 µs, the move accounted
+/// for a third of the p99 latency.
 pub(crate) const LONG_WORK: usize = 1 << 20;
 
 /// A group of callers that receives one share of the node's capacity.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Account {
-    /// All tokens that are limited to this one tenant.
+    /// All access tokens that are limited to this one tenant.
     Tenant(Arc<str>),
     /// A token with access to several tenants, or to all.
     Token(Arc<str>),
-    /// A client of a node without an access file.
+    /// One client address, on a node that has no access file and so requires no tokens.
     Address(IpAddr),
     /// All clients without a token, on a node with an access file.
     Anonymous,
@@ -72,9 +73,9 @@ fn per_resource(amount: impl Fn(Resource) -> usize) -> Amounts {
 }
 
 impl Resource {
-    /// Returns how many units an account may hold per free unit. At 1, a lone account can use half
-    /// of the limit. At 9 it can use nine tenths, so that one proxy can forward the calls of all
-    /// clients.
+    /// Returns how many units an account may hold for each unit that remains free. At 1, a lone
+    /// account can use half of the limit. At 9 it can use nine tenths, so that one proxy can
+    /// forward the calls of all clients.
     fn held_per_free(self) -> usize {
         match self {
             Self::Calls | Self::Streams => 9,

@@ -1,11 +1,12 @@
-//! The identity to which a scheduler attributes a claim, such as a reservation.
+//! The identity to which the scheduler attributes what a caller claims, such as the reservation of
+//! an engine for a request.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// A token and the address from which it is used. Many gateways may share both, and so may a
-/// gateway and an attacker.
+/// A token and the address from which it is used. This does not identify one client: several
+/// gateways, or a gateway and an attacker, may have the same token and address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Claimant {
     /// The token's name; `None` if the node has no access file.

@@ -8,18 +8,19 @@
 //!
 //! The expected wait is the work queued ahead of the query, multiplied by the time that a unit of
 //! work holds a slot. This time is measured only while queries wait. It is reset to a low value
-//! when the queue is empty, because earlier queries are a poor predictor of the next burst. The
-//! expected wait is ignored until queries have been waiting for as long as the new query could
-//! wait. A query that finds a free slot always runs.
+//! when the queue is empty, because earlier queries are a poor predictor of the next burst. No
+//! query is refused for its expected wait during a grace period, which lasts until the queue has
+//! been non-empty for as long as that query is allowed to wait. A query that finds a free slot
+//! always runs.
 //!
-//! Each account has its own queue. Any account may use free slots. Under contention, each account
-//! with queries is entitled to an equal share of the slots, at least one. It receives that share
-//! immediately, on top of the other accounts' running queries, because those cannot be interrupted
-//! and may take seconds.
+//! Each account (a tenant, token or client address) has its own queue. Any account may use free
+//! slots. Under contention, each account with queries is entitled to an equal share of the slots,
+//! at least one. It receives that share immediately, on top of the other accounts' running queries,
+//! because those cannot be interrupted and may take seconds.
 //!
-//! Receiving a request needs no slot. Unread requests wait in sockets, where they cannot be
-//! counted. A query that acquires a slot therefore first yields to all ready tasks, at most once
-//! per [`YIELD_INTERVAL`].
+//! Receiving a request needs no slot, but requests that are still unread in sockets cannot be
+//! counted as queued. To let them be read, a query that acquires a slot first yields to all ready
+//! tasks, at most once per [`YIELD_INTERVAL`].
 
 use foldhash::HashMap;
 use parking_lot::Mutex;
@@ -34,11 +35,11 @@ use super::capacity::Account;
 /// How long a query without a timeout waits for a slot.
 const DEFAULT_WAIT: Duration = Duration::from_millis(20);
 
-/// Share of the caller's timeout that is reserved for answering, as a divisor. Without this
+/// The last 1/`ANSWER_SHARE` of the caller's timeout is reserved for answering. Without this
 /// reserve, an overloaded node would start each query just before its caller gives up.
 const ANSWER_SHARE: u32 = 4;
 
-/// Bytes to hash that count as one more unit of work.
+/// Each query counts as one unit of work, plus one for every `UNIT_BYTES` bytes that it must hash.
 const UNIT_BYTES: usize = 16 << 10;
 
 /// Initial estimate of how long a unit of work holds a slot, in seconds.
@@ -336,15 +337,15 @@ impl QueueState {
         }
     }
 
-    /// Returns whether a query that arrives now would start too late. O(waiting queries with a
-    /// later latest start).
+    /// Returns whether a query that arrives now would start too late. O(waiting queries that would
+    /// be queued behind it).
     fn is_late(&self, now: Instant, latest_start: Instant) -> bool {
         let limit = latest_start.saturating_duration_since(now);
         let queued_for = self
             .waiting_since
             .map_or(Duration::ZERO, |since| now - since);
-        // The first queries of a burst take longer than the others, because the burst is still
-        // being received.
+        // Refuse nothing on arrival during the grace period. The first queries of a burst run
+        // slowly while the rest is still being received, so the expected wait would be too high.
         if self.running < self.slots || queued_for < limit.min(MAX_GRACE_PERIOD) {
             return false;
         }
@@ -363,7 +364,7 @@ impl QueueState {
     }
 
     fn enter(&mut self, now: Instant, latest_start: Instant, units: u64) -> EnterOutcome {
-        // Another account may have released slots.
+        // Start waiting queries first, because another account may have released slots.
         self.start_waiting(now);
         if self.running < self.slots {
             self.running += 1;

@@ -189,7 +189,8 @@ mod tests {
             .iter()
             .map(|entry| HostPattern::parse(entry).unwrap())
             .collect();
-        // An invalid host is refused as part of its endpoint.
+        // A host that cannot be parsed counts as refused, because endpoint validation would reject
+        // it.
         Host::parse(host).is_ok_and(|host| check_host(&entries, &host).is_ok())
     }
 

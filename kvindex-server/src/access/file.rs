@@ -26,7 +26,7 @@ pub(super) const MAX_FILE_BYTES: u64 = 4 << 20;
 /// Maximum number of tokens. Each call's token is compared with all of them.
 const MAX_TOKENS: usize = 1024;
 
-/// Maximum number of tenants in the file, and of one token.
+/// Maximum number of entries in `[[tenants]]`, and also in one token's `tenants` list.
 const MAX_TENANTS: usize = 4096;
 
 /// Maximum number of entries in a tenant's `engines`.
@@ -106,7 +106,7 @@ pub(super) struct Token {
     pub(super) rights: Vec<Right>,
     /// The tenants that the token may access; `None` means all.
     pub(super) tenants: Option<Vec<Arc<Tenant>>>,
-    /// The account that the token's calls are charged to.
+    /// The account (group of callers) whose share of the node's capacity the token's calls use.
     pub(super) account: Account,
     /// The token's rate limiter. Preserved across reloads of the file, unless the rate changes.
     pub(super) bucket: Option<Arc<Bucket>>,
@@ -125,7 +125,7 @@ pub(super) struct Tenant {
     pub(super) bucket: Option<Arc<Bucket>>,
     /// Hosts that the tenant's callers may register as engines.
     pub(super) engines: Vec<HostPattern>,
-    /// Number of open streams. Preserved across reloads of the file.
+    /// Number of open watch streams. Preserved across reloads of the file.
     pub(super) streams: Arc<AtomicUsize>,
     /// Lock held while registering a worker of the tenant, so that concurrent calls cannot exceed
     /// `max_workers`.
@@ -184,7 +184,8 @@ impl AccessTable {
         self.tenants.get(tenant)?.max_event_streams
     }
 
-    /// Parses an access file. Limits that are also in `before` keep their current usage.
+    /// Parses an access file. On a reload, `before` is the previous table; limits that are in both
+    /// tables keep their current usage.
     pub(super) fn parse(text: &str, before: Option<&Self>) -> Result<Self, AccessError> {
         let raw: RawFile =
             parse_toml(text).map_err(|error| AccessError::Malformed(error.to_string()))?;
@@ -204,8 +205,8 @@ impl AccessTable {
             }
         }
         let limits = Arc::new(tenants);
-        // Tenants without limits are added to this copy below, so that tokens share their state
-        // too.
+        // Tenants that are named only by tokens have no limits. They are added to this copy below,
+        // so that all tokens of such a tenant share its state too.
         let tenants = (*limits).clone();
         let mut table = Self {
             tokens: Vec::new(),

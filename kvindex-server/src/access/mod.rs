@@ -100,8 +100,8 @@ impl Access {
 
     /// Returns a caller without a token, which has all rights. `client` is its address.
     pub(crate) fn anonymous(&self, client: IpAddr) -> Caller {
-        // With an access file, all anonymous clients share one account, so that they cannot gain
-        // capacity by using more addresses.
+        // With an access file, all anonymous clients are charged to one account, which has a single
+        // share of the node's capacity, so that they cannot gain more by using more addresses.
         let account = if self.is_open() {
             Account::Address(client)
         } else {
@@ -126,10 +126,12 @@ impl Access {
         Ok(())
     }
 
-    /// Checks where a change comes from, in addition to [`Self::check_origin`].
+    /// Checks where a call that changes state, such as a registration, comes from, in addition to
+    /// [`Self::check_origin`].
     ///
     /// # Errors
-    /// Returns an error if the change needs no token and comes from another machine.
+    /// Returns an error if the call comes from another machine, and this node neither requires
+    /// tokens nor allows `remote_changes`.
     pub(crate) fn check_change_origin<B>(
         &self,
         request: &Request<B>,

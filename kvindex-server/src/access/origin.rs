@@ -1,6 +1,6 @@
 //! Checks where a request comes from. Without an access file, these checks are a node's only
-//! protection: it accepts changes only from its own machine, and must distinguish them from
-//! requests that a local browser sends on behalf of a web page.
+//! protection: it accepts changes only from its own machine, and must distinguish requests of local
+//! programs from those that a local browser sends on behalf of a web page.
 
 use axum::http::Request;
 

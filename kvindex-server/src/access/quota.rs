@@ -35,8 +35,8 @@ pub(crate) struct RateLimited {
 }
 
 impl RateLimited {
-    /// Extends `retry_after` by the refill time of one query. That query was already charged, but a
-    /// retry charges it again.
+    /// Extends `retry_after` by the refill time of one query. Used when a call was charged for one
+    /// query and then refused for its extra cost: a retry must pay for that first query again.
     pub(super) fn with_one_more(self) -> Self {
         let interval = Duration::from_secs(1) / self.rate.per_second.get();
         Self {
@@ -45,7 +45,8 @@ impl RateLimited {
         }
     }
 
-    /// Returns the reason's name in metrics.
+    /// Returns the metrics label for this refusal, which says whether the tenant's or the token's
+    /// limit was exceeded.
     pub(crate) fn metric_label(&self) -> &'static str {
         if self.is_tenant {
             "rate_tenant"

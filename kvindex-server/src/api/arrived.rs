@@ -55,13 +55,15 @@ impl Arrived {
         Some(self.timeout?.saturating_sub(self.elapsed()))
     }
 
-    /// Returns how long to wait for a pool or another node: half of the time until the caller's
-    /// deadline. If they do not respond, an answer without their data still arrives in time.
+    /// Returns how long to wait for a shared KV-cache pool or another node: half of the time until
+    /// the caller's deadline. If they do not respond, an answer without their data still arrives in
+    /// time.
     pub(super) fn remote_wait_limit(self) -> Option<Duration> {
         Some(self.time_left()? / 2)
     }
 
-    /// Returns how long a query that has just been received completely may wait for its slot.
+    /// Returns how long a query that has just been received completely may wait for a slot of the
+    /// node's concurrency limit.
     pub(super) fn wait_limit(self) -> WaitLimit {
         WaitLimit::new(self.at, self.timeout)
     }

@@ -133,7 +133,8 @@ async fn read_events(api: &Api, request: Request) -> Result<Bytes, ApiError> {
 }
 
 /// Reads and parses the body of a query. Its size is limited to `call_limit` or `limits.max_body`,
-/// whichever is smaller. Long bodies are parsed in a query slot.
+/// whichever is smaller. Parsing a long body counts as a running query against the node's
+/// concurrency limit.
 pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     api: &Api,
     request: Request,
@@ -158,7 +159,7 @@ pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     parse(&bytes)
 }
 
-/// Returns the caller, which the guard adds to every request.
+/// Returns the caller, which the authentication middleware adds to every request.
 fn request_caller(request: &Request) -> Result<Caller, ApiError> {
     let caller = request.extensions().get().cloned();
     caller.ok_or_else(|| {

@@ -1,6 +1,6 @@
-//! Wrappers that count request bodies and unread answers toward their caller's share, and limit the
-//! time for receiving a request. They bound the memory that slow clients can occupy, and for how
-//! long.
+//! Wrappers that count request bodies and unread answers toward their caller's share of the node's
+//! capacity, and limit the time for receiving a request. They bound the memory that slow clients
+//! can occupy, and for how long.
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;
@@ -35,11 +35,12 @@ pub(super) fn discard(body: Body, max_bytes: usize, limit: Duration) {
     }));
 }
 
-/// Wraps an answer so that its call stays counted until the answer is sent or the client
-/// disconnects. Its real size replaces the memory that was reserved for it.
+/// Wraps an answer so that its call counts toward the caller's share until the answer is sent or
+/// the client disconnects. The caller is now charged for the answer's actual size instead of the
+/// estimate that was reserved earlier.
 ///
 /// # Errors
-/// Returns an error if the account's unread answers would exceed its share.
+/// Returns an error if the caller's unread answers would exceed its share of the node's capacity.
 pub(super) fn count_response(
     budget: &Arc<CallBudget>,
     response: Response,
@@ -86,8 +87,8 @@ impl BodyLimiter {
         taken.map_err(|exceeded| Status::resource_exhausted(exceeded.to_string()))?;
         self.received_bytes += chunk.len();
         if self.received_bytes > LONG_WORK {
-            // Mark the call as long here, because tonic decodes the message before any handler
-            // runs.
+            // Mark the call as long, which moves it off the runtime's threads. This must happen
+            // here, because tonic decodes the message before any handler runs.
             self.budget.mark_long();
         }
         Ok(())
@@ -163,7 +164,8 @@ impl CountedResponseBody {
         let first = if body.is_end_stream() {
             None
         } else {
-            // If pending, the server polls the body again with its own waker.
+            // A no-op waker suffices: if the body is pending, the server polls it again with its
+            // own waker.
             match Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(polled) => Some(polled),
                 Poll::Pending => None,

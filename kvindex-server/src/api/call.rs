@@ -1,9 +1,10 @@
-//! Call metadata for the guard, the metrics and the limits.
+//! Call metadata for the access-control middleware, the metrics and the limits.
 
 use super::message_limits::{LEAF, MessageShape};
 use crate::access::Right;
 
-/// The category of a call, which determines the right that it needs and how it is charged.
+/// The category of a call, which determines the access right that it needs and how it is charged to
+/// the caller's rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallKind {
     /// A health check. It needs no token, and is answered under any load.
@@ -15,7 +16,8 @@ pub(crate) enum CallKind {
     Metrics,
     /// A query, which may be refused when the node is overloaded.
     Query,
-    /// Several queries, which are charged once their number is known.
+    /// Several queries in one call. They are charged to the rate limit once the body is decoded and
+    /// their number is known.
     Batch,
     /// A long-lived stream of changes.
     Watch,
@@ -24,8 +26,8 @@ pub(crate) enum CallKind {
     Report,
     /// A query that also reserves engines.
     Schedule,
-    /// A poll for scheduling decisions. It is not charged as a query, because its requests were
-    /// charged when they were scheduled.
+    /// A poll for the scheduler's decisions on waiting requests. It is not charged as a query,
+    /// because those requests were charged with their `Schedule` calls.
     Poll,
     Publish,
     /// Changes workers or the cluster.
@@ -58,7 +60,7 @@ impl CallKind {
     }
 }
 
-/// A call of the native API or of a dialect.
+/// A call of the native API or of a dialect (a compatible implementation of another project's API).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CallSpec {
     /// Name in metrics and traces.

@@ -1,5 +1,6 @@
-//! Implementation of the calls, shared by gRPC, HTTP/JSON and the dialects: convert the request,
-//! query the node, convert the answer.
+//! Implementation of the calls, shared by gRPC, HTTP/JSON and the dialects (other projects' APIs):
+//! convert the request, query the node, convert the answer. A query slot is a permit of the node's
+//! concurrency limit. A pool is an external KV-cache store that engines share.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -118,7 +119,8 @@ impl Api {
         let mut answers = Vec::with_capacity(found);
         for query in queries {
             answers.push(match query {
-                // If the answers do not fit into the caller's share, the whole batch fails.
+                // If the answers exceed the caller's share of the node's memory for answers, the
+                // whole batch fails.
                 Ok(query) => Ok(self.find_now(caller, &query, decode_us)?),
                 Err(error) => Err(error),
             });
@@ -192,8 +194,8 @@ impl Api {
         } else {
             FreshnessDetail::Summary
         };
-        // Read the freshness before querying the index, so that the answer is at least as fresh as
-        // reported.
+        // Read the freshness (this node's replication lag) before querying the index, so that the
+        // answer is at least as fresh as reported.
         let freshness = self.freshness(caller, detail);
         let options = FindOptions {
             group_rollup: validated.group_rollup,
@@ -235,8 +237,8 @@ impl Api {
     ) -> Result<v1::ExplainResponse, ApiError> {
         let decode_us = arrived.micros();
         self.wait_fresh(request.consistency).await?;
-        // Move off the runtime's threads, because explaining searches the journal and all
-        // namespaces.
+        // Move off the runtime's threads, because explaining is slow: it searches the index's
+        // journal of recent removals and all namespaces.
         caller.budget().continue_long().await;
         let validated = ValidatedQuery::from_explain(request, &self.limits, caller)?
             .with_model_name(&self.node);
@@ -295,10 +297,11 @@ impl Api {
                 && tenant.is_none_or(|tenant| tenant == its_tenant)
                 && caller.can_access(its_tenant)
         };
-        // Read the version first, so that the list is at least as new as its version.
+        // Read the worker list's version before the list itself, so that the list is at least as
+        // new as the version reported with it.
         let list_version = self.list_version();
-        // Read the awaited workers before the registered ones, so that a worker that registers
-        // concurrently is not missing from both lists.
+        // Read the workers that await registration before the registered ones, so that a worker
+        // that registers concurrently is not missing from both lists.
         let mut awaited = self.node.awaited_workers();
         awaited.retain(|worker| is_listed(&worker.spec.tenant, &worker.spec.model));
         let awaited = awaited.into_iter().map(|worker| v1::AwaitedWorker {
@@ -401,7 +404,8 @@ impl Api {
                 .node
                 .registered_worker(&definition.spec.id)
                 .map(|known| known.definition);
-            // Do not map errors to `Unavailable`, which would make clients avoid this node.
+            // Ask the engine for the missing fields. Do not report a failure as `Unavailable`,
+            // which would make clients avoid this node.
             definition = Box::pin(self.engines.complete(&definition, registered.as_ref()))
                 .await
                 .map_err(|error| {
@@ -427,8 +431,8 @@ impl Api {
         let without_events = definition.lacks_events();
         let pair_problem = self.node.pair_problem(&definition);
         let cluster = Arc::clone(&self.cluster);
-        // Spawn a task, because the tenant's lock must be held until the worker is counted, even if
-        // the caller disconnects.
+        // Register in a separate task, because the tenant's registration lock must be held until
+        // the worker counts toward `max_workers`, even if the caller disconnects.
         let registered = tokio::spawn(async move {
             let _guard = guard;
             cluster
@@ -462,7 +466,8 @@ impl Api {
             .as_ref()
             .is_some_and(|tenant| !caller.can_access(tenant))
         {
-            // Only possible if an operator registered the worker under an id reserved for another
+            // The id belongs to a worker of a tenant that the caller may not access. This is only
+            // possible if an operator registered that worker under an id reserved for the caller's
             // tenant.
             return Err(ApiError::for_field(
                 ApiErrorKind::Exists,
@@ -477,8 +482,8 @@ impl Api {
         for endpoint in endpoints.flatten().filter(|_| !caller.has_all_tenants()) {
             match Endpoint::remote_host(endpoint) {
                 Some(host) => caller.check_engine_host(&spec.tenant, &host)?,
-                // The endpoint is a local port or path. Binding it would reveal whether it is in
-                // use, or take it from another worker.
+                // The endpoint is a local port or path, so require admin rights on all tenants.
+                // Binding it would reveal whether it is in use, or take it from another worker.
                 None => {
                     caller.require_global(Right::Admin, "an endpoint on the node's own machine")?;
                 }
@@ -487,7 +492,7 @@ impl Api {
         if let Some(address) = definition.address() {
             caller.check_engine_host(&spec.tenant, &address.host)?;
         }
-        // Check the peer host too, because other engines connect to it.
+        // Check `peer_host` too, because other engines connect to it to transfer KV blocks.
         if let Some(stated) = &definition.transfer.stated
             && let Some(Ok(host)) = stated.peer_host.as_deref().map(Host::parse)
         {
@@ -511,7 +516,8 @@ impl Api {
         Ok(())
     }
 
-    /// Checks that this node can bind the worker's new endpoints to which engines connect.
+    /// Checks that this node can bind each new endpoint on which it must listen for the worker's
+    /// engine.
     fn check_bound_endpoints(&self, definition: &WorkerDefinition) -> Result<(), ApiError> {
         let known = self.node.registered_worker(&definition.spec.id);
         let held = known.iter().flat_map(|known| &known.definition.streams);
@@ -549,7 +555,8 @@ impl Api {
         let worker = WorkerId::new(request.worker_id)
             .map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
         if !self.is_visible_worker(caller, &worker).await? {
-            // Respond as for an unknown worker.
+            // Respond as for an unknown worker, so that the caller cannot detect another tenant's
+            // workers.
             return Ok(v1::UnregisterResponse { removed: false });
         }
         Ok(v1::UnregisterResponse {
@@ -660,8 +667,8 @@ impl Api {
     }
 }
 
-/// Adds the result of the pool lookup to an answer. Waiting for the pool's master needs no query
-/// slot.
+/// Adds the result of the pool lookup to an answer. Waiting for the pool's metadata server (its
+/// master) needs no query slot.
 async fn with_pool(answer: MatchAnswer, lookup: PoolLookup, arrived: Arrived) -> MatchAnswer {
     let workers = answer.found.rows().collect();
     let pool = lookup.run(workers, arrived.remote_wait_limit()).await;

@@ -21,10 +21,12 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Name of the cluster resource in access-denied errors.
 const CLUSTER_RESOURCE: &str = "the cluster";
 
-/// Level of detail of an answer's freshness.
+/// Level of detail of an answer's freshness, which reports how far this node lags behind the
+/// replicated logs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FreshnessDetail {
-    /// The age and the number of entries behind.
+    /// The staleness of the stalest shard, and the number of committed log entries that this node
+    /// has not applied yet.
     Summary,
     /// The summary, plus the last applied entry of each shard.
     WithApplied,
@@ -88,8 +90,8 @@ impl Api {
         };
         let lags = replica.internal().lags().iter();
         let positions = lags.zip(0..).map(|(lag, shard)| {
-            // Report no position for a diverged shard. Its registry may be wrong or partly copied,
-            // regardless of its log position.
+            // Report no position for a shard whose state has diverged from the other replicas. Its
+            // list of workers may be wrong or partly copied, regardless of its log position.
             if replica.internal().agreement(ShardId(shard)) == Agreement::Diverged {
                 return v1::ShardPosition::default();
             }

@@ -1,5 +1,5 @@
 //! Estimates the cost of queries. A query's work determines its weight in the rate limits and the
-//! concurrency limit, and its memory counts toward the caller's share.
+//! concurrency limit, and its memory counts toward the caller's share of the node's capacity.
 //!
 //! Work is measured in bytes to hash. Other kinds of work are converted at the rates below.
 
@@ -13,15 +13,15 @@ use super::error::ApiError;
 use crate::access::{Caller, QuerySlot, Resource, units};
 use crate::node::TrustedMatch;
 
-/// Work of matching one stream and describing it in an answer.
+/// Work of matching one stream (the cache of one engine rank) and describing it in an answer.
 const STREAM_WORK: usize = 1 << 10;
 
-/// Work of one byte that is parsed as JSON, decoded as an event, hashed for a pool, or looked up as
-/// an engine hash.
+/// Work of one byte that is parsed as JSON, decoded as an event, hashed for a lookup in a shared
+/// KV-cache pool, or looked up as an engine hash.
 pub(super) const SLOW_BYTE_WORK: usize = 4;
 
-/// Work that counts as one more query in rate limits. A prompt of 100,000 tokens for 1,000 engines
-/// takes a third of it.
+/// Each multiple of this amount of work is charged to the rate limits as one extra query. Matching
+/// a prompt of 100,000 tokens against 1,000 engines takes a third of this amount.
 const WORK_PER_QUERY: usize = 4 << 20;
 
 /// Memory of a stream's match while a query runs, in bytes.
@@ -63,10 +63,11 @@ impl Cost {
         let of_prompt = |prompt: &v1::Prompt| {
             let tokens = token_bytes(prompt);
             let slow = 8 * prompt.engine_block_hashes.len();
-            // Receiving a prompt is work even if no worker serves its model.
+            // Count at least the bytes of the token ids: if no worker serves the model, nothing is
+            // hashed, but receiving the prompt is still work.
             hashed_bytes.max(tokens) + 8 * prompt.sequence_hashes.len() + slow * SLOW_BYTE_WORK
         };
-        // A short name costs about as much as 16 bytes.
+        // Even a short candidate name costs about as much as hashing 16 bytes.
         let of_candidates: usize = candidates.iter().map(|name| name.len().max(16)).sum();
         Self {
             work: prompt.map_or(0, of_prompt) + of_candidates + streams * STREAM_WORK,
@@ -85,8 +86,8 @@ fn token_bytes(prompt: &v1::Prompt) -> usize {
 }
 
 impl Api {
-    /// Charges a query's cost to the rate limits. The guard already charged the caller's token for
-    /// one query.
+    /// Charges a query's cost to the rate limits. The `guard` middleware already charged the
+    /// caller's token for one query.
     pub(super) fn charge_cost(
         &self,
         caller: &Caller,
@@ -98,7 +99,8 @@ impl Api {
             .map_err(|limited| self.rate_limited(limited))
     }
 
-    /// Waits for a query slot, at most as long as the caller waits for the answer.
+    /// Waits for a query slot (a permit of the node's concurrency limit), but no longer than the
+    /// caller's timeout allows.
     pub(crate) async fn query_slot(
         &self,
         caller: &Caller,

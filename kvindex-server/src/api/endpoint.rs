@@ -1,5 +1,5 @@
-//! Builds a row of the call table. A row derives its gRPC and HTTP handlers from one function that
-//! maps a request message to a response.
+//! Builds a row of the table that lists all API calls. A row describes one call, and derives its
+//! gRPC and HTTP handlers from one function that maps a request message to a response.
 
 use axum::extract::{FromRequestParts, Request};
 use axum::http::Extensions;
@@ -44,7 +44,7 @@ pub(crate) struct RequestContext {
 
 impl RequestContext {
     /// Reads the caller and arrival time that the middleware stored in a request's extensions.
-    /// Fails if the request did not pass the guard.
+    /// Fails if the request did not pass through the authentication middleware.
     pub(crate) fn from_extensions(
         api: &Arc<Api>,
         extensions: &Extensions,
@@ -103,7 +103,8 @@ impl<R, F: Future<Output = Result<R, ApiError>> + Send + 'static> Answering<R> f
 /// Optional function that derives a call's name in metrics from its response.
 type Rename<R> = Option<fn(&R) -> CallName>;
 
-/// Starts a row of the call table. Set its limits before its handlers.
+/// Starts a row of the call table. Set the row's request limits (`small` or `large`) before adding
+/// its handlers.
 pub(super) fn call(name: &'static str, kind: CallKind) -> NativeCall {
     NativeCall {
         spec: CallSpec::new(name, kind),
@@ -129,7 +130,8 @@ impl NativeCall {
         }
     }
 
-    /// Declares the repeated fields to check in a request without prompts or events.
+    /// Declares which repeated fields have their size checked before decoding, for a request
+    /// without prompts or events.
     pub(super) fn small(self, shape: &'static MessageShape) -> Self {
         Self {
             spec: CallSpec { shape, ..self.spec },
@@ -137,7 +139,7 @@ impl NativeCall {
         }
     }
 
-    /// Declares the repeated fields to check in a request with prompts or events.
+    /// Like `small`, for a request with prompts or events, which has a higher size limit.
     pub(super) fn large(self, shape: &'static MessageShape) -> Self {
         Self {
             spec: CallSpec {

@@ -293,8 +293,8 @@ impl From<NoSlot> for ApiError {
     }
 }
 
-/// Converts an error in reading a request's body. If a limit refused the body, its status is
-/// somewhere in the error's chain of sources.
+/// Converts an error in reading a request's body. If the body exceeded a time or memory limit, the
+/// `tonic::Status` of that refusal is somewhere in the error's chain of sources.
 impl From<axum::Error> for ApiError {
     fn from(error: axum::Error) -> Self {
         let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);

@@ -19,8 +19,8 @@ use super::Api;
 use super::endpoint::{RequestContext, grpc_server};
 use super::table::CALLS;
 
-/// Size and time limits for a health check request. Health checks need no token, so no caller's
-/// budget covers them.
+/// Size and time limits for a health check request. Health checks are not authenticated, so the
+/// usual per-caller limits do not apply to them.
 const MAX_HEALTH_BYTES: usize = 1024;
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -24,7 +24,8 @@ pub(super) async fn guard<F: Future<Output = Response>>(
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    // tonic accepts any method, but only POST calls are recognized as queries and charged.
+    // Reject other HTTP methods here. tonic would accept them, but only POST calls are recognized
+    // as queries and charged.
     if method.is_grpc && request.method() != axum::http::Method::POST {
         return ApiError::new(ApiErrorKind::MethodNotAllowed, "gRPC calls must use POST")
             .into_response();
@@ -47,8 +48,9 @@ pub(super) async fn guard<F: Future<Output = Response>>(
         }
     };
     let verdict = api.check_call(&caller, method, &request, connection);
-    // A temporary refusal still counts as authorized. A request for the status page does not,
-    // because it needs no token.
+    // Mark the connection as authorized, which exempts it from the idle timeout, even if this call
+    // is refused temporarily, for example by a rate limit. A request for the status page does not
+    // count, because it needs no token.
     if method.spec.kind != CallKind::Page && !verdict.as_ref().is_err_and(ApiError::is_denied) {
         mark_authorized(request.extensions());
     }
@@ -99,7 +101,8 @@ impl Api {
         request: &Request,
         connection: ConnectionInfo,
     ) -> Result<(), ApiError> {
-        // Other pages may link to the status page, whose files contain no data.
+        // Skip the origin check for the status page, so that other sites can link to it. Its files
+        // contain no data.
         if method.spec.kind != CallKind::Page {
             self.access.check_origin(request, connection)?;
         }
@@ -124,10 +127,12 @@ impl Api {
         self.take(caller, Resource::Calls, 1)
     }
 
-    /// Counts an answer toward the caller's share until it is read, or replaces it by a refusal.
+    /// Counts an answer's bytes toward the caller's share of memory until the client has read it.
+    /// Returns a refusal instead if the share would be exceeded.
     fn count_answer(&self, caller: &Caller, method: Method, response: Response) -> Response {
         if method.spec.kind == CallKind::Watch {
-            // Streams have their own limit, and each of their messages is charged separately.
+            // A watch stream does not count as an open call. Streams have their own limit, and each
+            // of their messages is charged separately.
             caller.budget().release(Resource::Calls, 1);
             return response;
         }
@@ -176,8 +181,8 @@ impl Api {
         limited.into()
     }
 
-    /// Counts a call that the guard refused. Reasons other than a denial are counted where they are
-    /// detected.
+    /// Counts a call that the guard refused. Of the reasons for a refusal, only denied access is
+    /// counted here; the others, such as overload, are counted where they are detected.
     fn record_refused(&self, caller: &Caller, error: &ApiError) {
         if error.is_denied() {
             self.access.metrics().record_refusal("denied");

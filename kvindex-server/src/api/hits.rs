@@ -1,4 +1,5 @@
-//! Implements the `Hits` call.
+//! Implements the `Hits` call, which returns each model's cache hit rate and the causes of its
+//! misses, from the hit statistics of all nodes.
 
 use kvindex_core::StreamId;
 use kvindex_core::limits::MAX_PROMPT_TOKENS;
@@ -15,9 +16,11 @@ use crate::hits::{
 };
 use crate::node::EngineProblem;
 
-/// Default window in minutes. Equals that of `Traffic`, so that all views cover the same period.
+/// Default time window of the statistics, in minutes. Equals the window of the `Traffic` call, so
+/// that both calls cover the same period.
 const DEFAULT_MINUTES: u32 = kvindex_traffic::MAX_MINUTES;
-/// Minimum share of prompts that a prefix break must affect to be listed.
+/// Minimum share of prompts that a prefix break (a token position at which prompts stop matching)
+/// must affect to be listed.
 const MIN_BREAK_SHARE: f64 = 0.05;
 
 /// Returns a query's context for the hit statistics, or `None` if the request sets `skip_hits`.
@@ -37,15 +40,16 @@ pub(super) fn capped(tokens: u64) -> u64 {
 }
 
 impl Api {
-    /// Returns this node's id; 0 before it is a member.
+    /// Returns this node's id; 0 until the node has joined a cluster.
     pub(super) fn node_id(&self) -> u64 {
         self.cluster
             .replica()
             .map_or(0, |replica| replica.identity().node.0)
     }
 
-    /// Returns the public id of a sample. The upper 32 bits identify this node, so that any node
-    /// can accept the report and forward it here.
+    /// Returns the public id of a query that was sampled for the hit statistics. The upper 32 bits
+    /// identify this node, so that any node can accept the caller's report about that query and
+    /// forward it here.
     pub(super) fn sample_id(&self, sample: u32) -> u64 {
         self.node_id() << 32 | u64::from(sample)
     }
@@ -190,7 +194,8 @@ fn model_hits(
         requests: total
             .requests
             .iter()
-            // Skip empty groups, which remain when a group's only sample is withdrawn.
+            // Skip empty groups of requests. One remains if its only sampled request was later
+            // removed from the statistics.
             .filter(|(_, sum)| sum.requests >= 0.5)
             .map(|(scope, sum)| request_group(scope, sum.requests, sum.tokens))
             .collect(),
@@ -207,8 +212,9 @@ fn model_hits(
     described
 }
 
-/// Adds an alarm if some streams store blocks that the index cannot match. Also replaces the
-/// summary's advice, which would otherwise blame the prompts for tokens that were never seen.
+/// Adds an alarm if some streams (engine ranks) store blocks that the index cannot match. The
+/// statistics count the tokens of such blocks as never seen before, so the summary's advice would
+/// wrongly blame the prompts; this function replaces that advice too.
 fn add_unplaced_streams(hits: &mut v1::ModelHits, unplaced: &[(StreamId, EngineProblem)]) {
     let Some(((first, problem), others)) = unplaced.split_first() else {
         return;
@@ -234,8 +240,8 @@ fn as_sentence(text: &str) -> String {
     first.into_iter().chain(letters).chain(['.']).collect()
 }
 
-/// Replaces the generic remedy of the eviction finding, if there is one. Also updates the
-/// corresponding cache loss, which has the same cause.
+/// If one of the findings in `hits` is about eviction, replaces its generic remedy with `remedy`.
+/// Also updates the remedy of the entry in `hits.losses` that has the same cause.
 fn set_eviction_remedy(hits: &mut v1::ModelHits, remedy: &str) {
     let mut findings = hits.findings.iter_mut();
     let Some(finding) = findings.find(|found| found.cause == Bin::Evicted.name()) else {
@@ -245,7 +251,8 @@ fn set_eviction_remedy(hits: &mut v1::ModelHits, remedy: &str) {
     let may_be_eviction = |loss: &&mut v1::CacheLoss| {
         [v1::LossCause::Evicted, v1::LossCause::Unexplained].contains(&loss.cause())
     };
-    // The losses are ranked, so the first match is the larger of the two causes.
+    // The losses are sorted by size, so this finds the larger of the `Evicted` and `Unexplained`
+    // losses.
     let Some(loss) = hits.losses.iter_mut().find(may_be_eviction) else {
         return;
     };

@@ -1,4 +1,5 @@
-//! Keeps long calls off the runtime's threads, which receive and answer the calls of all accounts.
+//! Keeps long calls off the async runtime's threads, which receive and answer the calls of all
+//! clients.
 //!
 //! A call becomes *long* when its body is large or it expects a lot of work, see
 //! [`CallBudget::expect_work`]. All its remaining steps then run on another thread, including the
@@ -11,8 +12,9 @@ use std::task::Poll;
 use crate::access::CallBudget;
 use crate::node::in_place;
 
-/// Runs a call to completion. Once the call is long, each poll first acquires one of its account's
-/// thread permits.
+/// Runs a call to completion. Once the call is long, each poll first acquires a permit, which
+/// limits the number of threads that the caller's account (tenant, token or client address) can
+/// occupy.
 pub(super) async fn run_call<F: Future>(budget: &CallBudget, mut call: Pin<&mut F>) -> F::Output {
     loop {
         let polled = if budget.is_long() {

@@ -9,7 +9,8 @@ use std::fmt;
 /// Maximum length of a string in bytes. Bodies up to this size need no check.
 pub(crate) const MAX_STRING_BYTES: usize = 1 << 20;
 
-/// Fields that are exempt from the limit. They are strings in every HTTP body that contains them.
+/// Fields that are exempt from the limit. Every request type that has one of these fields expects a
+/// string there, so serde never quotes the value in a type error.
 const LONG_FIELDS: [&str; 4] = ["token_ids_le", "payload", "text", "request"];
 
 /// A deserialization target that accepts any value whose strings are within the limit.

@@ -16,11 +16,12 @@ const SMALL_BODY_BYTES: usize = 1 << 20;
 /// Memory of a string in addition to its bytes.
 const STRING_BYTES: usize = size_of::<String>();
 
-/// Memory of a map entry: two strings and their share of the tree.
+/// Memory of one entry of a decoded map: two strings, plus the entry's share of the map's own
+/// nodes.
 const ENTRY_BYTES: usize = 3 * STRING_BYTES;
 
-/// Memory of the largest element. Used for every element of a JSON body, because the type is known
-/// only after parsing.
+/// Memory of the largest type of element in any repeated field, in bytes. Assumed for every object
+/// or list in a JSON body, because their types are known only after parsing.
 const MAX_ELEMENT_BYTES: usize = {
     let request = size_of::<v1::MatchRequest>();
     let event = size_of::<v1::PublishEvent>();
@@ -376,8 +377,8 @@ pub(crate) fn check_json(body: &[u8], limits: &ApiLimits) -> Result<(), ApiError
     }
     let parts = count(body, |byte| byte == b'{' || byte == b'[').saturating_mul(MAX_ELEMENT_BYTES);
     let texts = (count(body, |byte| byte == b'"') / 2).saturating_mul(STRING_BYTES);
-    // Numbers are separated by commas and take at most eight bytes each. Their text is already part
-    // of the body's length.
+    // Estimate the count of numbers from the commas; each takes at most eight bytes when decoded.
+    // Subtract the body's length, so that only memory beyond their text counts.
     let numbers = count(body, |byte| byte == b',')
         .saturating_mul(size_of::<u64>())
         .saturating_sub(body.len());

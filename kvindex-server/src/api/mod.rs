@@ -65,7 +65,8 @@ pub(crate) struct Api {
     schedulers: Arc<Schedulers>,
     pools: Pools,
     engines: Arc<Engines>,
-    /// The render service of each model that has one.
+    /// The render service (a server that converts requests to token ids) of each model that has
+    /// one.
     render_services: BTreeMap<String, EngineAddress>,
     access: Arc<Access>,
     /// Limits the number of queries running at the same time.
@@ -77,7 +78,7 @@ pub(crate) struct Api {
     body_timeout: Duration,
     limits: ApiLimits,
     dialects: DialectsConfig,
-    /// Calls of the enabled dialects.
+    /// Calls of the enabled dialects, which emulate the APIs of other indexers.
     dialect_calls: Vec<DialectCall>,
     gap_policy: kvindex_core::command::GapPolicy,
     /// Shutdown signal, which ends long-lived calls when it becomes true.
@@ -124,7 +125,8 @@ impl Api {
         &self.dialects
     }
 
-    /// Calls `visit` for each registered worker that the caller may see. Takes no query slot.
+    /// Calls `visit` for each registered worker that the caller may see. Does not count against the
+    /// limit on concurrent queries.
     pub(crate) fn for_each_worker(
         &self,
         caller: &Caller,
@@ -137,8 +139,8 @@ impl Api {
         });
     }
 
-    /// Returns a registered worker of any tenant. Answers must not depend on workers that the
-    /// caller may not see.
+    /// Returns a registered worker of any tenant, without an access check. Code that uses the
+    /// result must not let an answer depend on a worker that the client may not see.
     pub(crate) fn definition(&self, worker_id: &str) -> Option<WorkerDefinition> {
         let id = WorkerId::new(worker_id).ok()?;
         self.node

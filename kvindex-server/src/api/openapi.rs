@@ -136,7 +136,8 @@ fn add_schemas(name: &str, all: Vec<(String, RefOr<Schema>)>, schemas: &mut Sche
 fn parameters(message: &RefOr<Schema>, place: &str) -> Value {
     let message = json!(message);
     let parameter = |(name, field): (&String, &Value)| {
-        // An optional field may be null, but a parameter can only be absent.
+        // Remove `null` from the type: an optional field may be null, but a parameter can only be
+        // absent.
         let mut schema = json!({"type": field["type"].get(0).unwrap_or(&field["type"])});
         for key in ["format", "minimum", "maximum"]
             .into_iter()

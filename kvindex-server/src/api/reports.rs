@@ -1,4 +1,6 @@
-//! Implements the `Report` call. One report may have up to three readers:
+//! Implements the `Report` call, with which routers report the progress and outcome of their
+//! requests. Depending on its fields, a report is read by up to three components, for which the
+//! caller needs these access rights:
 //!
 //! | the report has | reader | right |
 //! |---|---|---|
@@ -25,10 +27,11 @@ use crate::hits::{ReportedLoss, RouteReport, UnmatchedRequest};
 use crate::node::TrafficKey;
 use crate::schedule::{ModelKey, Report, SchedulerCall, SchedulerReply};
 
-/// Timeout for forwarding reports to the nodes that own their samples. An unresponsive node must
-/// not delay the caller's next reports.
+/// Timeout for forwarding each report to the node that sampled its query for the hit statistics. An
+/// unresponsive node must not delay the caller's next reports.
 const STATISTICS_TIMEOUT: Duration = Duration::from_millis(20);
-/// Work of one report, in bytes to hash (see `cost.rs`).
+/// Estimated cost of processing one report, expressed as the number of bytes that could be hashed
+/// in the same time (see `cost.rs`).
 const REPORT_WORK: usize = 1 << 10;
 /// Maximum length of `unmatched`, the reason why a request was routed without an index query.
 const MAX_REASON_BYTES: usize = 32;
@@ -52,8 +55,8 @@ pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Converts a request's plan to a report for the hit statistics. Returns `None` if no worker
-/// computes its prompt.
+/// Converts a request's plan (the engines chosen for it) to a report for the hit statistics.
+/// Returns `None` if the plan names no worker that computes the prompt.
 pub(super) fn route_report(
     request: &v1::RoutedRequest,
     state: RequestState,
@@ -151,8 +154,9 @@ impl<'a> ReceivedReport<'a> {
         let Self { report, request } = self;
         let state = report.state();
         let is_counted = request.sample_id != 0 || !request.unmatched.is_empty();
-        // `Schedule` already recorded the route of a scheduled request, so its lease renewals add
-        // no information.
+        // For a scheduled request, count only the final report. The `Schedule` call already
+        // recorded the request's route, so the earlier reports, which keep its reservation from
+        // expiring, add nothing to the statistics.
         let is_news = state.is_end() || self.has_state() && !self.has_reservation();
         if !is_counted || !is_news {
             return None;
@@ -161,7 +165,8 @@ impl<'a> ReceivedReport<'a> {
         route.cached_tokens = report.cached_tokens;
         route.has_usage = report.prompt_tokens.or(report.cached_tokens).is_some();
         route.prompt_tokens = report.prompt_tokens.map(capped).or(route.prompt_tokens);
-        // A request that is aborted after its first token still used the cache.
+        // Count a request that was aborted after its first token as ended, because it still used
+        // the cache.
         if state.is_end() && state != RequestState::Ended && report.ttft_ms.is_some() {
             route.state = RequestState::Ended;
             route.is_unverified = true;

@@ -32,7 +32,8 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// Returns the routes of the public port: the native ones and those of `dialects`.
+    /// Returns the routes of the public port: those of kvindex's own API, and those in `dialects`,
+    /// which emulate the APIs of other indexers.
     pub(crate) fn public(api: &Arc<Api>, dialects: Router) -> Self {
         Self::with_status_page(api, dialects, |_| true)
     }
@@ -92,7 +93,7 @@ impl Routes {
     /// Returns the call of a request, and its handler if it is a native gRPC call.
     fn identify(&self, request: &Request) -> (Method, Option<&'static Handler>) {
         let path = request.uri().path();
-        // For gRPC, the guard rejects all methods but POST.
+        // Match gRPC calls by path alone, because `guard` rejects all HTTP methods but POST.
         if let Some(&call) = self.calls.iter().find(|call| call.rpc == Some(path)) {
             return (
                 Method {

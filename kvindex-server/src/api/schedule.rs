@@ -26,10 +26,11 @@ use crate::schedule::{
     SchedulerReply, SubmittedPrompt, SubmittedRequest,
 };
 
-/// Number of best matches whose ends are looked up in a pool.
+/// Number of workers, those with the best matches in the index, for which a shared KV-cache pool is
+/// asked whether it holds the blocks that follow the worker's match.
 const POOL_ROWS: usize = 16;
-/// Fixed work per candidate name, in addition to its length, and work per exclusion. In bytes to
-/// hash (see `cost.rs`).
+/// Estimated cost of each candidate engine's name, in addition to its length, and of each excluded
+/// candidate. Both are expressed as a number of bytes to hash (see `cost.rs`).
 const CANDIDATE_WORK: usize = 64;
 const EXCLUSION_WORK: usize = 8;
 
@@ -80,8 +81,8 @@ impl Api {
             reply
         } else {
             let on_wait = || release_body(caller, other_bytes);
-            // Box the blocking path, so that the future stays small for client libraries, which
-            // poll instead.
+            // Box this future, which waits for the decision, so that it does not enlarge the future
+            // of every call. Client libraries do not take this path; they poll for decisions.
             Box::pin(
                 self.schedulers
                     .decide(&key, submission, arrived.deadline(), on_wait),
@@ -131,8 +132,8 @@ impl Api {
             SchedulerReply::BadCandidates(CandidateError::UnknownList) => {
                 return Ok(v1::ScheduleResponse {
                     unknown_candidates: true,
-                    // Include the freshness, or the client would consider this node stale and avoid
-                    // it.
+                    // Include the freshness (this node's replication lag), or the client would
+                    // consider this node stale and avoid it.
                     freshness: Some(self.freshness(caller, FreshnessDetail::Summary)),
                     ..v1::ScheduleResponse::default()
                 });
@@ -146,14 +147,15 @@ impl Api {
     /// Removes data that the caller may not see, and records the chosen route in the hit
     /// statistics.
     fn complete_response(&self, caller: &Caller, response: &mut v1::ScheduleResponse) {
-        // Hide the number of log entries, because the log contains the changes of all tenants.
+        // Hide how many entries of the replicated log this node has yet to apply, because the log
+        // contains the changes of all tenants.
         if let Some(freshness) = &mut response.freshness
             && !caller.has_all_tenants()
         {
             freshness.entries_behind = 0;
         }
-        // Record the route only for this node's samples. Another node's sample receives its route
-        // with the request's final report.
+        // Record the route only if this node sampled the request. If another node did, that node
+        // learns the route from the request's final report.
         if let Some(request) = &response.reservation
             && request.sample_id != 0
             && request.sample_id == self.sample_id(request.sample_id as u32)

@@ -1,6 +1,6 @@
-//! Watchers, the only long-lived calls. Each is a task with a bounded queue to its client.
-//! `ApiLimits::streams` limits their number, and the queued answers count toward their caller's
-//! share of memory.
+//! Watchers: calls that stream changes of the index to a client, and the only long-lived calls.
+//! Each is a task with a bounded queue to its client. `ApiLimits::streams` limits their number, and
+//! the queued answers count toward their caller's share of the node's memory.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -70,8 +70,8 @@ impl StreamCaller {
         }
     }
 
-    /// Waits until the caller loses access to the stream: its token, the right, or a tenant.
-    /// Returns the error for the caller.
+    /// Waits until the caller loses access to the stream: its token expires or is removed, or loses
+    /// the `read` right or one of its tenants. Returns the error for the caller.
     async fn access_revoked(&mut self) -> ApiError {
         loop {
             self.api

@@ -29,7 +29,7 @@ pub(super) static CALLS: LazyLock<Vec<NativeCall>> = LazyLock::new(|| {
     .collect()
 });
 
-/// Returns the call with this name in metrics.
+/// Returns the call named `name`, which is the name that labels its metrics.
 ///
 /// # Panics
 /// Panics if there is none.

@@ -1,6 +1,7 @@
 //! Implements the `Tokenize` call, which converts an inference request to a query prompt in the
-//! same steps as the picker. Used by the command line, the status page and InferNex's
-//! `/match_sort`.
+//! same steps as the endpoint picker. Used by the command line, the status page and InferNex's
+//! `/match_sort`. To *render* a request is to have an engine or a render service compute its token
+//! ids.
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
@@ -22,8 +23,8 @@ use super::Api;
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Resource, Right};
 
-/// Time limit for one engine, and number of engines tried. Both attempts fit into a client's
-/// default timeout, unless the prompt is long.
+/// Time limit for one engine to render a request, and the maximum number of engines tried. Two
+/// attempts fit into a client's default timeout, unless the prompt is long.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 2;
 /// Additional timeout per request byte. An idle engine needs less than half of this.
@@ -38,8 +39,9 @@ const MAX_LISTED_MODELS: usize = 10;
 /// Error message for a model without an engine that can tokenize.
 const NO_ADDRESS: &str = "no worker of this model is a vLLM or an SGLang with an HTTP address";
 
-/// Caveat for requests with both an adapter and media. With this flag, vLLM adds a prefix to media
-/// hashes that the render route's hashes lack.
+/// Caveat for requests with both a LoRA adapter and media. With `--enable-tower-connector-lora`,
+/// vLLM adds a prefix to the media hashes in its cache, but not to those that its render route
+/// returns.
 const ADAPTER_WITH_MEDIA: &str = "if the engine runs with --enable-tower-connector-lora, a match of an adapter ends at the first image";
 
 /// Request fields that must not be sent to an engine with the node's API key, each with the reason.
@@ -370,8 +372,9 @@ impl Api {
     /// of its engines.
     fn tokenizers(&self, model: &RenderingModel<'_>) -> Vec<(EngineAddress, HeaderMap)> {
         let engines = model.engines;
-        // Use the render service only for the operator's engines, because a tenant's own model may
-        // have the same name.
+        // Use the operator's render service only if the operator registered at least one of the
+        // engines. Engines that a tenant registered may serve a different model under the same
+        // name.
         let service = self
             .render_services
             .get(model.indexed)
@@ -407,7 +410,7 @@ fn time_limit(bytes: usize) -> Duration {
     ENGINE_TIMEOUT + Duration::from_micros(MICROS_PER_BYTE * bytes as u64)
 }
 
-/// Returns the API and the body of the request to render.
+/// Returns the inference API (chat, completions, etc.) and the body of the request to render.
 fn read_body(request: &v1::TokenizeRequest) -> Result<(EngineApi, RequestBody), ApiError> {
     let json = match (request.text.as_str(), request.request.as_str()) {
         (text, "") if !text.is_empty() => json!({"prompt": text}).to_string(),

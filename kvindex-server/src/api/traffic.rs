@@ -1,4 +1,5 @@
-//! Implements the `Traffic` call.
+//! Implements the `Traffic` call, which reports recent request statistics per model and engine,
+//! summed over all nodes.
 
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_proto::v1::{self, EngineStatus};
@@ -30,7 +31,8 @@ impl Api {
             model: request.model.clone(),
             window,
         };
-        // Query the peers before acquiring a slot, so that an unresponsive node cannot tie it up.
+        // Query the other nodes before acquiring a slot of the concurrency limit, so that an
+        // unresponsive node cannot tie up the slot.
         let of_peers = traffic_of_peers(&self.cluster, selection.clone()).await;
         let _slot = self.report_slot(caller, arrived).await?;
         let mut counts: BTreeMap<_, _> =

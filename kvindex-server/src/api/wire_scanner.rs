@@ -19,8 +19,8 @@ use kvindex_net::size_hint_with;
 /// Size of the gRPC header before each message: a compression flag and the length.
 const HEADER_BYTES: usize = 5;
 
-/// Nesting depth of checked messages: a publish request, its events, their blocks' keys, and one
-/// key.
+/// Maximum nesting depth of checked messages. The four levels are a publish request, one of its
+/// events, the keys of one block, and a single key.
 const MAX_DEPTH: usize = 4;
 
 /// Maximum number of checked fields in one message.
@@ -140,7 +140,8 @@ impl WireScanner {
             self.levels.push(Level::new(self.bounds.shape, length));
             self.end_field();
         } else {
-            // Compressed messages are refused by the service.
+            // Skip a compressed message without checking it, because the gRPC service refuses it
+            // anyway.
             self.skip(length);
         }
         Ok(())
@@ -150,7 +151,7 @@ impl WireScanner {
     fn read_varint_byte(&mut self, byte: u8) -> Result<(), ApiError> {
         let level = self.levels.last_mut().ok_or_else(malformed)?;
         level.left = level.left.checked_sub(1).ok_or_else(malformed)?;
-        // The tenth byte contains only one bit.
+        // The tenth byte may contain only one bit, because the first nine hold 63 of the 64.
         if self.bits == 63 && byte > 1 {
             return Err(malformed());
         }
@@ -320,8 +321,9 @@ impl HttpBody for ScannedBody {
             return Poll::Ready(Some(Err(axum::Error::new(Status::from(refused)))));
         }
         if starts_message && !this.scanner.is_between_messages() && chunk.len() > HEADER_BYTES {
-            // Forward the header separately, so that tonic grows its buffer while the buffer holds
-            // nothing to copy.
+            // Forward the header before the payload. tonic grows its buffer to fit the whole
+            // message when it reads the header, and would have to copy any payload already in the
+            // buffer.
             this.next = Some(chunk.slice(HEADER_BYTES..));
             return Poll::Ready(Some(Ok(Frame::data(chunk.slice(..HEADER_BYTES)))));
         }

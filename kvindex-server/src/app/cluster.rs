@@ -22,12 +22,13 @@ use crate::config::{ClusterConfig, Config, DescriptorBudget};
 use crate::node::{Metrics, Node};
 use kvindex_net::{HostPort, IpFamily, PeerTls, TaskFailure, Tasks, advertised_address};
 
-/// Time limit for a change of a worker or node.
+/// Time limit for an administrative change, such as registering a worker or removing a node.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time between two comparisons of digests.
+/// Interval at which the nodes compare digests (hashes) of their shards, to detect diverged
+/// replicas.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-/// Log size in bytes above which entries are discarded on a node with no peers and no data
-/// directory, where they are never read again.
+/// Raft log size in bytes above which a node with no peers and no data directory discards entries.
+/// Such a node never reads them again.
 const UNREAD_LOG_BYTES: u64 = 256 << 10;
 /// Growth of an in-memory log, in bytes, that triggers a snapshot. If the shard's last snapshot is
 /// larger, its size is the threshold instead; the sizing guide accounts for that.
@@ -39,9 +40,10 @@ const IN_MEMORY_KEEP_ENTRIES: u64 = 16;
 /// Number of tasks that an ingest thread polls before it resumes tasks that yielded, unless it runs
 /// out of work first.
 ///
-/// A stream yields before it proposes, so that all streams of a tick share a log entry. With
-/// tokio's default of 61, one of 64 streams resumes in the middle of most ticks, and a cluster
-/// writes nearly twice as many entries.
+/// The task of each event stream yields before it proposes its events to the Raft log, so that all
+/// streams woken by the same timer tick share a log entry. With tokio's default interval (61 tasks)
+/// and 64 streams, a task usually resumes before all the others have run, and a cluster writes
+/// nearly twice as many entries.
 const INGEST_EVENT_INTERVAL: u32 = 4096;
 
 /// The cluster part of a running node.
@@ -253,10 +255,12 @@ fn cluster_deps(
     ingest: &Arc<Ingest>,
     transport: Arc<dyn Transport>,
 ) -> Result<ClusterDeps, StartError> {
-    // Use the operating system's random source, because two starts must never draw the same nonce.
+    // This nonce identifies the process. Use the operating system's random source, because two
+    // starts of a node must never draw the same value.
     let run = getrandom::u64()?;
-    // The upper bound is also the lease. No node becomes a candidate before the old leader's lease
-    // is over, so an election follows after six to eight heartbeats of silence.
+    // The maximum election timeout is also the duration of the leader's lease. No node becomes a
+    // candidate before the old leader's lease is over, so an election starts after six to eight
+    // heartbeat intervals of silence.
     let election_timeout = config.heartbeat * 2..config.heartbeat * 4;
     let mut raft = RaftSettings::default()
         .with_heartbeat(config.heartbeat)
@@ -353,7 +357,8 @@ impl ClusterRuntime {
 
     /// Stops the cluster's tasks, ingest, and then the shards.
     pub(crate) async fn shutdown(mut self) -> Result<(), TaskFailure> {
-        // Stop the tasks first, so that the stream assignment opens no new subscriptions.
+        // Stop the tasks before ingest, because one of them opens new subscriptions to engines'
+        // event streams.
         let stopped = self.tasks.stop().await;
         self.ingest.shutdown().await;
         self.cluster.shutdown().await;

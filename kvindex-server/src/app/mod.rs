@@ -81,7 +81,8 @@ pub enum StopError {
     Cluster(String),
 }
 
-// With `#[from]`, the failure would also be the error's source, and be printed twice.
+// Implemented by hand, because `#[from]` would also make the failure the error's source, and it
+// would be printed twice.
 impl From<TaskFailure> for StopError {
     fn from(failure: TaskFailure) -> Self {
         Self::Task(failure)
@@ -107,9 +108,9 @@ impl TenantStreamLimits for Access {
 pub struct App;
 
 impl App {
-    /// Starts a node on bound listeners; it is serving when this returns. A node without a peer
-    /// port is also ready then. Until then it answers only probes and metrics, and other calls
-    /// wait. Binds the metrics listener if it is configured but missing in `listeners`.
+    /// Starts a node on bound listeners. When this returns, the node is serving, and a node without
+    /// a peer port is also ready. While it starts, the node answers only probes and metrics, and
+    /// other calls wait. Binds the metrics listener if it is configured but missing in `listeners`.
     ///
     /// # Errors
     /// Returns an error if the stored data cannot be read, an address cannot be bound, or another
@@ -121,7 +122,8 @@ impl App {
         Self::start_with_engine_trust(config, listeners, ServerTrust::AnyCertificate)
     }
 
-    /// Like [`Self::start`], but the node's HTTP calls go only to the engines in `engine_trust`.
+    /// Like [`Self::start`], but the node makes HTTP calls only to engines that `engine_trust`
+    /// accepts.
     ///
     /// # Errors
     /// Returns the errors of [`Self::start`].
@@ -291,7 +293,7 @@ impl RunningApp {
         &self.member.cluster
     }
 
-    /// Returns the current configuration, which may change in part at run time.
+    /// Returns the current configuration. Some of its settings may change at run time.
     #[must_use]
     pub fn live_config(&self) -> &LiveConfig {
         &self.live
@@ -335,8 +337,8 @@ impl RunningApp {
     /// Returns an error if a task has failed.
     pub fn shutdown(mut self) -> BoxFuture<'static, Result<(), StopError>> {
         Box::pin(async move {
-            // Hand over while ingest still runs, so that no event is lost while other nodes take
-            // over.
+            // Hand over shard leadership while ingest still runs, so that no event is lost while
+            // other nodes take over.
             self.member.cluster.prepare_stop().await;
             let stopped = self.tasks.stop().await;
             Ok(stopped.and(self.member.shutdown().await)?)

@@ -27,7 +27,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// Creates the services, and spawns the pool probes in `tasks`.
+    /// Creates the services, and spawns the tasks that probe shared KV-cache pools in `tasks`.
     ///
     /// # Errors
     /// Returns an error if the access file or the engines' key file cannot be used.
@@ -86,7 +86,8 @@ impl Services {
         Some(self.schedulers.existing(&model_key(tenant, model))?.state())
     }
 
-    /// Returns true if this node is known to schedule a model.
+    /// Returns true if, as far as this node knows, it is the node that schedules the model's
+    /// requests.
     #[must_use]
     pub fn schedules(&self, tenant: &str, model: &str) -> bool {
         self.schedulers

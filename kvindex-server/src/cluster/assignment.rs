@@ -1,10 +1,11 @@
-//! Stream assignment: the leader of a worker's shard proposes the worker's events. Followers
-//! subscribe as well and buffer them (standby).
+//! Assigns streams to nodes. A stream is the event feed of one engine rank. The leader of a
+//! worker's shard *leads* the worker's streams: it proposes their events to the Raft log. Followers
+//! subscribe as well, but only buffer the events (*standby*).
 //!
 //! One task reconciles the actual assignment with the desired one. It runs a *round* whenever
 //! workers, leaders or streams change, and once a second. A new leader first commits an empty
-//! entry. After that, every proposal of an earlier leader is either applied or discarded, and the
-//! streams resume from the index's position.
+//! entry. After that, every proposal of an earlier leader is either applied or discarded, and each
+//! stream resumes after its last event batch in the index.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -31,7 +32,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// wait meanwhile.
 const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of times that `FIRST_ENTRY_TIMEOUT` is doubled, once after each round that times
-/// out. The result is about the timeout of other entries.
+/// out. The longest timeout is then about the same as for other log entries.
 const MAX_DOUBLINGS: u32 = 4;
 /// Delay before the next round if a shard's first entry is not committed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -41,7 +42,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 pub(super) struct StreamAssignment {
     pub(super) streams: Arc<dyn Streams>,
     assignments: tokio::sync::Mutex<Assignments>,
-    /// Workers whose streams are paused, each with its number of changes in progress.
+    /// Maps each worker whose streams are paused to the number of changes to that worker in
+    /// progress.
     paused: Mutex<BTreeMap<WorkerId, usize>>,
     /// Streams that cannot be subscribed to, with the last error.
     failed: Mutex<BTreeMap<StreamId, String>>,
@@ -54,7 +56,8 @@ pub(super) struct StreamAssignment {
 /// Notifications that trigger the next reconciliation round.
 #[derive(Debug, Default)]
 pub(super) struct Wakeups {
-    /// Streams that fell back to standby on their own.
+    /// Streams that *fell back*: they switched to standby by themselves, because their proposals
+    /// were not committed.
     fallen_back: Mutex<BTreeSet<StreamId>>,
     wake: Notify,
 }
@@ -70,13 +73,14 @@ impl Wakeups {
 #[derive(Debug, Default)]
 struct Assignments {
     subscriptions: BTreeMap<StreamId, OpenSubscription>,
-    /// The term of each shard that this node leads and in which it has applied all earlier entries.
+    /// Maps each ready shard to its current Raft term. A shard is ready if this node leads it and
+    /// has applied all its entries from earlier terms.
     ready: BTreeMap<ShardId, u64>,
     /// Number of times that [`FIRST_ENTRY_TIMEOUT`] is doubled in the next round.
     doublings: u32,
-    /// Streams whose events must be reread when this node next leads them, to verify a hash
-    /// profile. A stream is added when its worker is redefined with a profile while this node leads
-    /// its shard.
+    /// Streams whose events must be reread when this node next leads them, to verify a hash profile
+    /// (the declared settings of the engine's block hashes). A stream is added when its worker is
+    /// redefined with a profile while this node leads its shard.
     to_reread: BTreeSet<StreamId>,
 }
 
@@ -271,8 +275,8 @@ impl StreamAssignment {
         all_ready
     }
 
-    /// Puts each stream that fell back on standby. Its proposals may still be committed, so its
-    /// shard must commit another empty entry.
+    /// Moves each stream that reported a fallback to standby. Its proposals may still be committed,
+    /// so its shard must commit another empty entry.
     async fn stand_by_fallen_back(
         &self,
         assignments: &mut Assignments,
@@ -282,7 +286,8 @@ impl StreamAssignment {
         for stream in fallen_back {
             assignments.ready.remove(&shard_of(&stream));
             let subscription = assignments.subscriptions.get_mut(&stream);
-            // Request standby explicitly, because the fallback may predate the last call to `lead`.
+            // Request standby explicitly: `lead` may have been called after the stream fell back,
+            // in which case it is proposing again.
             if subscription
                 .and_then(|subscription| subscription.leader_term.take())
                 .is_some()
@@ -327,8 +332,8 @@ impl StreamAssignment {
             if decline_new_leadership(cluster, replica, *shard).await {
                 return None;
             }
-            // Wait for the proposer's turn, because a stream whose move to standby was cancelled
-            // may still be proposing.
+            // Wait until no other proposal of this shard is in progress, because a stream whose
+            // move to standby was cancelled may still be proposing.
             let _turn = timeout(time_limit, proposer.turn(*shard)).await.ok()?;
             let remaining = time_limit.saturating_sub(began.elapsed());
             let done = replica
@@ -421,8 +426,9 @@ impl StreamAssignment {
             subscription.leader_term = leader_term;
             match leader_term {
                 Some(_) => {
-                    // To reread a stream, clear its payload digest. There is then no evidence of
-                    // the engine's generation, so the stream starts over.
+                    // To reread a stream, clear the digest of its last batch. Ingest then cannot
+                    // confirm that the engine has not restarted, so it reads the stream from the
+                    // start.
                     let rereads = assignments.to_reread.remove(&stream);
                     let mut resume = proposer.position(&stream);
                     if rereads && let Some(resume) = &mut resume {
@@ -533,7 +539,8 @@ mod tests {
         );
     }
 
-    /// A round may take seconds, so a node may lose a shard and lead it again between two rounds.
+    /// A round may take seconds, so a node may lose and regain a shard's leadership before the next
+    /// round notices.
     #[test]
     fn streams_led_in_an_earlier_term_are_overtaken() {
         let mut assignments = Assignments::default();

@@ -1,11 +1,12 @@
 //! Bootstrap and joining: a node without data founds a cluster with others, or joins an existing
-//! one.
+//! one. The *directory* is the cluster's replicated list of nodes.
 //!
-//! A node without data greets all configured peers. If one of them is a member, the node asks it
-//! for an id. If none is, and enough nodes are configured for the same cluster, the node with the
-//! lowest address founds it. That node assigns the ids, stores the plan, waits for every other
-//! founder to store it, and only then starts the shards' first election. If it crashes in between,
-//! it continues from the stored plan.
+//! A node without data *greets* all configured peers: it exchanges its identity and settings with
+//! each. If one of them is a member, the node asks that member for a node id. If none is, and
+//! enough nodes are configured for the same cluster, the node with the lowest address founds the
+//! cluster. That node stores the *plan* (the founding nodes and the ids that it assigned them),
+//! waits for every other founder to store it, and only then starts the shards' first election. If
+//! it crashes in between, it continues from the stored plan.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,10 +34,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between checks that this node still belongs to the cluster.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node waits for an up-to-date directory. On timeout, it announces its address even if
-/// the directory may already contain it, and refuses to accept a joining node.
+/// How long a node waits for its directory to be up to date. If this times out while the node
+/// checks its own address, it announces the address anyway. If it times out during another node's
+/// join request, the request is refused.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of rounds after which an unchanged reason for waiting is logged again.
+/// Interval, in failed attempts to join, at which an unchanged reason for waiting is logged again.
 const LOG_EVERY_ROUNDS: u32 = 30;
 
 /// Why this node cannot join or create a cluster yet.
@@ -113,14 +115,14 @@ impl Cluster {
         }
     }
 
-    /// Returns true if this node is a member, and is not cut off from any shard.
+    /// Returns true if this node is a member, and currently receives the log of every shard.
     pub(super) fn is_up_to_date(&self) -> bool {
         self.replica()
             .is_some_and(|replica| !replica.internal().lags().iter().any(is_cut_off))
     }
 
-    /// Greets all configured peers. Ignores this process itself, and the members of a replaced
-    /// cluster.
+    /// Greets all configured peers. Ignores this process itself, and the members of an old cluster
+    /// that a recovery has replaced.
     pub(super) async fn greet(&self, own: Greeting) -> GreetingReplies {
         let addresses = discovery::addresses(&self.settings.peers).await;
         let request = NodeRequest::Hello(own.clone());
@@ -339,8 +341,8 @@ impl Cluster {
         };
         for (_, founder) in nodes.iter().filter(|(id, _)| **id != identity.node) {
             let address = &founder.address.peer;
-            // Stop once the cluster exists: an empty node at this address is then a replacement,
-            // and must not receive the old id.
+            // Stop sending the plan once the cluster exists: a node without data at this address is
+            // then a replacement, and must not receive the founder's id.
             while self.directory().is_empty()
                 && !matches!(
                     self.call_peer(address, &NodeRequest::Found(plan.clone()), GREETING_TIMEOUT)
@@ -392,7 +394,9 @@ impl Cluster {
                 .get(node)
                 .map(|known| known.address.clone());
             match known {
-                // An outdated directory may contain this address from before an earlier move.
+                // Trust the listed address only if the directory is up to date. The node may have
+                // moved away from this address and back, and an outdated directory would show
+                // neither move.
                 Some(known)
                     if known == address && self.directory_is_fresh(&member.replica).await =>
                 {
@@ -446,10 +450,10 @@ impl Cluster {
             .is_ok()
     }
 
-    /// Returns once this node is removed from the cluster. The process normally keeps running,
-    /// because a service manager would restart it, and it would immediately join as a new node. It
-    /// stops only if that restart is wanted: the node was removed before it started, or because a
-    /// new node was accepted at its address.
+    /// Returns once this node is removed from the cluster. The process normally keeps running: if
+    /// it exited, a service manager would restart it, and it would immediately join as a new node.
+    /// It stops only if that restart is wanted, which is the case if the node was removed before it
+    /// started, or was replaced by a new node at its address.
     async fn watch_membership(&self) {
         let Some(member) = self.member.get() else {
             return;
@@ -507,15 +511,15 @@ impl Cluster {
     }
 
     pub(super) fn handle_hello(&self, other: &Greeting) -> NodeResponse {
-        // Refuse new nodes while departing, so that they neither wait for this node to accept them
-        // nor count it as a founder.
+        // Refuse new nodes while this node is leaving the cluster, so that they neither wait for it
+        // to accept them nor count it as a founder.
         if other.member.is_none() && readiness::is_departing(self) {
             return NodeResponse::Refused(NotReady::Stopping.to_string());
         }
         if let (Some(member), Some((cluster, node))) = (self.member.get(), other.member)
             && cluster == member.replica.identity().cluster
-            // The other node discards its data when it receives `Removed`, so no shard may still
-            // need its vote.
+            // Answer `Removed` only once no shard needs the other node's vote, because that node
+            // then discards its data.
             && membership::has_left(&member.replica, &member.machine.directory(), node)
         {
             return NodeResponse::Removed;
@@ -579,7 +583,8 @@ impl Cluster {
                 member: Some((cluster, node)),
                 ..
             })) => Err(format!("{peer} is already {node} of cluster {cluster}")),
-            // Allow an unreachable peer, because other nodes may be able to reach it.
+            // Let the node join even if it is unreachable from here, because other nodes may be
+            // able to reach it.
             Ok(_) | Err(_) => Ok(()),
         }
     }
@@ -603,9 +608,10 @@ impl Cluster {
         if self.directory().is_empty() {
             return NodeResponse::Refused("the cluster is still being created; retry later".into());
         }
-        // Refuse unless there is a quorum. An entry proposed without one is committed when the
-        // voters return, and would then remove a voter that came back at this address with its
-        // data. The request must not wait for their return either.
+        // Refuse the join unless there is a quorum. Otherwise the join's log entry would be
+        // committed only when the missing voters return. If one of them returned with its data at
+        // the joining node's address, the entry would remove that voter. For the same reason, the
+        // request must not wait for a quorum.
         if !self.is_up_to_date() || !self.directory_is_fresh(replica).await {
             return NodeResponse::Refused(
                 "the cluster has no quorum; start the voters that are down with their data, or see `kvindex cluster \

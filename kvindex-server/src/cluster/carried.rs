@@ -1,5 +1,5 @@
-//! Lets the application look up a shard's leader, and forwards its calls to other nodes as opaque
-//! bytes.
+//! Lets the application (code outside the cluster module, such as the scheduler) look up a shard's
+//! leader, and forwards the application's calls to other nodes as opaque bytes.
 
 use bytes::Bytes;
 use kvindex_core::replication::{NodeId, ShardId};
@@ -42,7 +42,7 @@ impl Cluster {
         }
     }
 
-    /// Returns all nodes in the directory except this one.
+    /// Returns all nodes of the cluster except this one.
     pub(crate) fn other_nodes(&self) -> Vec<NodeId> {
         let me = self.replica().map(|replica| replica.identity().node);
         let directory = self.directory();

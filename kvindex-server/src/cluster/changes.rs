@@ -61,7 +61,7 @@ pub enum WorkerError {
     Register(#[from] RegisterError),
 }
 
-/// Reason why a pushed batch was not applied.
+/// Reason why an event batch that a client pushed was not applied.
 #[derive(Debug, thiserror::Error)]
 pub enum PushError {
     /// The cluster could not make the change.
@@ -178,7 +178,7 @@ impl Cluster {
         Ok(was_registered)
     }
 
-    /// Applies one pushed batch on every node.
+    /// Applies one event batch that a client pushed, on every node.
     ///
     /// # Errors
     /// See [`PublishError`] and [`ClusterError`].
@@ -271,9 +271,9 @@ impl Cluster {
         }
     }
 
-    /// Commits a change as the shard's leader. Pauses a worker's streams while it is replaced or
-    /// removed, because none of its events may be in flight then. Returns when this node's
-    /// subscriptions reflect the change.
+    /// Commits a change as the shard's leader. While a worker is being replaced or removed, pauses
+    /// its event streams, because none of its events may be in flight then. Returns when this
+    /// node's event subscriptions reflect the change.
     async fn change_as_leader(
         &self,
         replica: &Replica,

@@ -1,5 +1,6 @@
-//! The digests that a node recorded at the checkpoint entries of one shard. All nodes apply a
-//! checkpoint entry at the same log position, so their digests at that position must be equal.
+//! The digests (hashes of a shard's workers and blocks) that a node recorded at the checkpoint
+//! entries of one shard. All nodes apply a checkpoint entry at the same log position, so their
+//! digests at that position must be equal.
 
 use std::collections::VecDeque;
 
@@ -45,8 +46,8 @@ impl Checkpoints {
         self.has_new_changes
     }
 
-    /// Returns the latest checkpoint, or `None` if none was recorded since the state was loaded by
-    /// a start or an import.
+    /// Returns the latest checkpoint, or `None` if none was recorded since the node started or
+    /// imported a snapshot.
     pub(super) fn latest(&self) -> Option<Checkpoint> {
         self.recent.back().copied()
     }

@@ -1,11 +1,12 @@
 //! Compares this node's replica of each shard with those of the voters, and copies the shard again
 //! if it has diverged. See decision 0049.
 //!
-//! A leader periodically proposes a checkpoint entry while its shard changes. A node without a
-//! checkpoint, for example after a start or an import, proposes one itself. After each checkpoint,
-//! a node asks the voters for their digests at that entry until it agrees with a majority. The
-//! [`Verdict`] sets the replica's [`Agreement`], which affects trust states and the choice of
-//! leaders.
+//! A checkpoint is a log entry at which every node records its digest (a hash) of the shard. A
+//! leader periodically proposes one while its shard changes. A node without a checkpoint, for
+//! example after a start or a snapshot import, proposes one itself. After each checkpoint, a node
+//! asks the voters for their digests at that entry until it agrees with a majority. The [`Verdict`]
+//! sets the replica's [`Agreement`], which affects the trust state reported with matches, and the
+//! choice of leaders.
 
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ use crate::node::is_cut_off;
 
 /// Maximum interval between two comparison rounds of a shard.
 const PERIOD: Duration = Duration::from_millis(500);
-/// How long a node waits to apply a checkpoint that another node asks about, or that it has
-/// proposed.
+/// How long this node waits for a checkpoint entry to be applied locally, after proposing it or
+/// being asked for its digest.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of the request for a digest. It includes [`APPLY_TIMEOUT`].
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -150,7 +151,8 @@ impl ShardComparison<'_> {
         let is_periodic = status.role == Role::Leader
             && has_new_changes
             && Instant::now() >= self.next_checkpoint;
-        // A node that is far behind would propose many checkpoints before it applies the first.
+        // A node that is far behind proposes no checkpoint, because it would propose many before it
+        // applies the first.
         if is_cut_off(status.lag) || (latest.is_some() && !is_periodic) {
             return;
         }
@@ -195,7 +197,8 @@ impl ShardComparison<'_> {
         let before = self.replica.internal().agreement(shard);
         let agreement = match verdict {
             Verdict::Unknown => return,
-            // Stay diverged: a copy source going down does not make this replica correct.
+            // Stay diverged. The verdict may be undecided only because a node to copy from went
+            // down, which does not make this replica correct.
             Verdict::Undecided if before == Agreement::Diverged => return,
             Verdict::Agrees => Agreement::Agrees,
             Verdict::Undecided | Verdict::Reference => Agreement::Disputed,
@@ -235,7 +238,8 @@ impl ShardComparison<'_> {
                     self.sources.clear();
                     break;
                 }
-                // A leader cannot copy its shard. Wait for the leadership task to transfer it.
+                // A leader cannot replace its shard with a copy. Wait for the leadership task to
+                // make another node the leader.
                 Err(CopyError::Leads) => return,
                 Err(error) => {
                     tracing::warn!(%shard, %source, %error, "copying the shard failed; retrying");
@@ -243,8 +247,9 @@ impl ShardComparison<'_> {
             }
         }
         self.copy_pause.start();
-        // Forget the checkpoints even after a failed copy, which may have replaced some workers.
-        // The next checkpoint also causes a source to build a new snapshot.
+        // Forget the checkpoints even after a failed copy, which may have replaced some workers'
+        // state. This node then proposes a new checkpoint, which also makes the source node build a
+        // new snapshot for the next copy.
         self.checkpoints.send_modify(Checkpoints::forget);
     }
 }

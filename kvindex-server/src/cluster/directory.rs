@@ -19,14 +19,16 @@ pub struct KnownNode {
     pub voter: bool,
 }
 
-/// The cluster's nodes, the last assigned node id, and the cluster version.
+/// The cluster's nodes, the last assigned node id, and the cluster version, which selects the
+/// formats and rules that all nodes use.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Directory {
     last_id: u64,
     nodes: BTreeMap<NodeId, KnownNode>,
     version: Option<Version>,
     revision: u64,
-    /// Number of voters after an operator last changed that number; 0 if no operator did.
+    /// Number of voters that resulted from the last operator command that changed the voter count;
+    /// 0 if there was no such command.
     chosen_voters: usize,
 }
 
@@ -61,8 +63,8 @@ pub enum DirectoryChange {
         /// The first version of the cluster.
         version: Version,
     },
-    /// Accepts a node without data. The node replaces any previous node at its address, whose data
-    /// is lost, and inherits that node's vote.
+    /// Accepts a node without data. If another node is listed at the same address, that node has
+    /// lost its data: the new node replaces it and inherits its vote.
     Admit {
         /// Addresses of the node.
         address: NodeAddress,
@@ -109,10 +111,10 @@ pub enum DirectoryChange {
         node: NodeId,
         /// Addresses of the node.
         address: NodeAddress,
-        /// The highest id that the node knows. Other shards may contain an id that the directory
-        /// lacks.
+        /// The highest node id that the surviving node knows. The memberships of other shards may
+        /// contain an id that the directory lacks.
         last_id: NodeId,
-        /// The newest version in the node's logs.
+        /// The newest cluster version in the surviving node's Raft logs.
         version: Version,
     },
 }
@@ -124,7 +126,8 @@ pub enum DirectoryAnswer {
     Admitted(NodeId),
     /// The change is applied.
     Done,
-    /// The directory does not contain the node, or contains a node that the change does not list.
+    /// The directory does not contain the node to change or, for an upgrade, contains a node that
+    /// the upgrade does not list.
     Unknown,
     /// The nodes changed after the command was validated. Nothing is applied.
     Outdated,
@@ -194,9 +197,10 @@ impl Directory {
         }
     }
 
-    /// Applies a change by the rules of its log entry's version, which are the same in all versions
-    /// so far. A changed rule must not depend on [`version`](Self::version) instead: the entry may
-    /// be older.
+    /// Applies a change. `_version` is the cluster version under which the change's log entry was
+    /// written; so far, all versions apply changes by the same rules. If a rule ever changes,
+    /// select it by this argument and not by [`version`](Self::version), because the entry may
+    /// predate an upgrade.
     pub fn apply(&mut self, change: DirectoryChange, _version: Version) -> DirectoryAnswer {
         let before = self.nodes.clone();
         let answer = self.apply_to_nodes(change);
@@ -428,7 +432,7 @@ mod tests {
         assert_eq!(admit(&mut directory, 1, 1), DirectoryAnswer::NotFounded);
         assert!(directory.is_empty());
         let mut directory = founded();
-        // A founding node that asked to join before it received the plan keeps its id.
+        // A founding node keeps its id if it asked to join before it learned that it is a founder.
         assert_eq!(
             admit(&mut directory, 2, 2),
             DirectoryAnswer::Admitted(NodeId(2))

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use kvindex_net::canonical;
 
-/// Prefix of an entry whose DNS name resolves to many nodes.
+/// Prefix that marks an entry of `cluster.peers` as a DNS name that resolves to many nodes.
 const DNS_PREFIX: &str = "dns:";
 
 /// Resolves the configured peers to the addresses to contact. Names that cannot be resolved are
-/// skipped, and tried again in the next round.
+/// skipped, and tried again on the next call.
 pub(super) async fn addresses(peers: &[String]) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for peer in peers {

@@ -1,10 +1,11 @@
 //! Eviction: keeps every node's index below that node's memory cap.
 //!
 //! Replicas must stay equal, so only a shard's leader selects the blocks to evict there, and
-//! proposes their removal as ordinary entries. Memory use differs between nodes (tables, hashes,
-//! caps), the number of index entries does not. So a node above its cap computes how many entries
-//! each tenant may keep in each shard, and sends each [`ShardLimit`] to that shard's leader. A
-//! limit that is already met evicts nothing, so repeated and concurrent requests do not add up.
+//! proposes their removal as ordinary log entries. Memory use differs between nodes (tables,
+//! hashes, caps), but the number of index entries does not. So a node above its cap computes how
+//! many index entries each tenant may keep in each shard, and sends each [`ShardLimit`] to that
+//! shard's leader. A limit that is already met evicts nothing, so repeated and concurrent requests
+//! do not add up.
 
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -23,11 +24,13 @@ use crate::node::in_place;
 
 /// Interval between two checks of the index's memory use.
 const PERIOD: Duration = Duration::from_millis(100);
-/// Time limit for each request, barrier and proposal.
+/// Time limit for each step of an eviction: the request to the leader, the wait for committed
+/// entries to be applied, and each proposal.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between two log lines about evictions for the same node.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Approximate number of blocks in one entry: 128 KiB, applied in about ten milliseconds.
+/// Approximate number of blocks in one log entry. Such an entry takes 128 KiB, and is applied in
+/// about ten milliseconds.
 const BLOCKS_PER_ENTRY: usize = 16_384;
 /// Maximum number of blocks that a shard evicts in one round. Memory use is then measured again.
 const MAX_BLOCKS_PER_ROUND: usize = 1 << 20;
@@ -173,7 +176,8 @@ async fn evict(
     request: &EvictionRequest,
 ) -> Result<(), String> {
     let EvictionRequest { node, shard, limit } = request;
-    // A round is running already; the requesting node measures again afterwards.
+    // Ignore the request if a round is already running. The requesting node will measure its memory
+    // again, and ask again if necessary.
     let Some(_round) = cluster.evictions.try_start(*shard) else {
         return Ok(());
     };

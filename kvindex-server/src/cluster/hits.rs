@@ -1,5 +1,6 @@
-//! Cluster-wide statistics: forwards route reports to the node that sampled the query, and collects
-//! counts from all nodes.
+//! Cluster-wide statistics: collects counts from all nodes, and forwards *route reports*. A route
+//! report names the engine to which a router sent a request, and goes to the node that sampled the
+//! request's query for hit statistics.
 
 use futures_util::future::join_all;
 use kvindex_core::replication::NodeId;
@@ -11,8 +12,8 @@ use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::{AgedScrape, TrafficCounts, TrafficKey, TrafficSelection};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for fetching scrapes from another node. A later reply would be of little use, because
-/// each engine is scraped once a second.
+/// Timeout for fetching another node's scrapes of engine metrics. A later reply would be of little
+/// use, because each engine is scraped once a second.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Forwards a route report to another node, without retries.

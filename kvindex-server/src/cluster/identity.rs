@@ -245,7 +245,8 @@ pub(super) fn awaits_log(directory: &Path) -> bool {
     matches!(read(directory), Ok(Some((_, stored))) if stored.log == LogPhase::Awaited)
 }
 
-/// Records that the log exists. From now on, a missing log is damage.
+/// Records that the Raft log exists. From now on, a missing log means that the data directory is
+/// damaged.
 pub(super) fn confirm_log(directory: &Path) -> Result<(), IdentityError> {
     match read(directory)? {
         Some((_, mut stored)) if stored.log == LogPhase::Awaited => {

@@ -1,9 +1,10 @@
 //! Decides whether a shard's leader transfers leadership, and to which voter. All rules are in one
 //! pure function, so that they cannot conflict.
 //!
-//! Only the leader's subscriptions feed the index. A voter *receives* a stream if it is connected
-//! to the engine and has not fallen silent while batches reached other voters. The stream is
-//! *settled* there if that connection is also old enough to cover all batches that the index still
+//! A stream is the event feed of one engine rank. All voters subscribe to it, but only the leader's
+//! subscription feeds the index. A voter *receives* a stream if it is connected to the engine, and
+//! that connection has not been silent while batches reached other voters. The stream is *settled*
+//! there if the connection is also old enough to have delivered all batches that the index still
 //! lacks. The first rule that applies decides:
 //!
 //! | cause | the shard goes to |
@@ -28,8 +29,9 @@ use tokio::time::Instant;
 
 use crate::node::MAX_DELAY;
 
-/// Age at which a connection covers all batches that the index still lacks. It is longer than an
-/// election, and than the time that batches are queued on a busy node.
+/// Age from which a voter's connection to an engine has delivered all batches that the index still
+/// lacks. It exceeds both the duration of an election and the time that batches are queued on a
+/// busy node.
 pub(super) const MIN_CONNECTION_AGE: Duration = Duration::from_secs(5);
 /// How long another voter must continuously have better connections before a transfer. Together
 /// with [`MIN_CONNECTION_AGE`], this exceeds the maximum reconnect delay, so an engine restart
@@ -37,8 +39,9 @@ pub(super) const MIN_CONNECTION_AGE: Duration = Duration::from_secs(5);
 const MIN_ADVANTAGE: Duration = Duration::from_secs(5);
 /// Minimum time that a leader keeps a shard before transferring it for load balancing.
 const MIN_TENURE: Duration = Duration::from_secs(5);
-/// How long a stream that the preferred voter lacks still blocks a balancing transfer after the
-/// leader also stops receiving it. Long enough to cover an engine restart.
+/// A balancing transfer is blocked by any stream that the leader receives but that is not settled
+/// at the preferred voter. This is how long it stays blocked after the leader stops receiving that
+/// stream too. Long enough to cover an engine restart.
 const UNREACHED_RETENTION: Duration = Duration::from_secs(10 * 60);
 
 /// How well a node could lead a shard, as reported by that node.
@@ -68,7 +71,8 @@ pub(super) struct ConnectedStream {
 }
 
 impl ConnectedStream {
-    /// Returns the time since the last batch or, if that is shorter, since the connection was made.
+    /// Returns the time since the last batch or since the connection was made, whichever is
+    /// shorter.
     fn silence(&self) -> Duration {
         self.last_batch
             .map_or(self.age, |(_, age)| age.min(self.age))
@@ -102,7 +106,7 @@ pub(super) struct OtherVoter {
 #[derive(Debug, Clone)]
 pub(super) struct Voters {
     pub(super) leader: Candidacy,
-    /// The other voters that responded to the survey.
+    /// The other voters that responded when the leader asked for their candidacies.
     pub(super) others: Vec<OtherVoter>,
     /// The voter that leads the shard if the shards are spread evenly.
     pub(super) preferred: Option<NodeId>,
@@ -127,8 +131,8 @@ pub(super) struct Transfer {
 /// Whether a leader already proposes the events of its shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LeaderStage {
-    /// The leader is not proposing events yet. Without a replay socket, batches that it did not
-    /// receive are lost once it starts.
+    /// The leader is not proposing events yet. Once it starts, any batches that it did not receive
+    /// are lost, unless the engine can replay them.
     Elected,
     Established,
 }
@@ -236,7 +240,7 @@ impl Tenure {
         }
     }
 
-    /// Records the connections of a round, and returns the transfer that is due.
+    /// Records the voters' current engine connections, and returns the transfer that is due.
     pub(super) fn next_transfer(&mut self, voters: &Voters, now: Instant) -> Option<Transfer> {
         self.record_unreached(voters, now);
         self.due(voters.choose(LeaderStage::Established), now)
@@ -256,7 +260,7 @@ impl Tenure {
         });
     }
 
-    /// Records the choice of a round, and returns the transfer if it is due.
+    /// Records the latest result of `Voters::choose`, and returns that transfer if it is due.
     fn due(&mut self, choice: Option<Transfer>, now: Instant) -> Option<Transfer> {
         let outdone_since = self.outdone_since.take().unwrap_or(now);
         let transfer = choice?;

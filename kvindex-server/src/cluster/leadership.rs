@@ -26,15 +26,16 @@ use crate::node::{MAX_DELAY, is_cut_off};
 const PERIOD: Duration = Duration::from_millis(500);
 /// Timeout of a survey request to another voter.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Survey timeout for a newly elected leader. The shard's streams wait during this survey.
+/// Survey timeout for a newly elected leader. No engine events are proposed in the shard during
+/// this survey.
 const ELECTED_SURVEY_TIMEOUT: Duration = Duration::from_millis(200);
 /// A node that lacks at most this number of entries counts as caught up.
 const MAX_LAG_ENTRIES: u64 = 100;
 /// How long a stopping node waits for other nodes to take over leadership. Also limits the wait for
 /// the node that an operator chose as leader.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long load balancing does not return a shard to a node that transferred it to a voter with
-/// better connections.
+/// After a node has transferred a shard to a voter with better engine connections, load balancing
+/// does not return the shard for this long.
 const PAUSE_AFTER_YIELDING: Duration = Duration::from_secs(300);
 
 /// State that this node keeps between leadership surveys.
@@ -46,8 +47,8 @@ pub(super) struct Leadership {
 }
 
 /// Returns why this node must not lead the shard; `None` if it may. Such a node gives up leadership
-/// at once, and is never the target of a transfer. The text follows "node 2 must not lead shard 0:
-/// ".
+/// at once, and is never the target of a transfer. The text completes a message such as "node 2
+/// must not lead shard 0: ".
 fn reason_not_to_lead(cluster: &Cluster, shard: ShardId) -> Option<String> {
     let status = cluster.replica()?.shard_status(shard)?;
     if let Some(cause) = status.stopped {
@@ -87,8 +88,8 @@ fn streams_by_shard(cluster: &Cluster, replica: &Replica) -> BTreeMap<ShardId, V
     streams
 }
 
-/// Handles a leader's survey: records the streams whose batches the leader misses, and returns this
-/// node's candidacies for the given shards.
+/// Handles a leader's survey: records the event streams whose batches do not reach the leader, and
+/// returns this node's candidacy (how well it could lead) for each of the given shards.
 pub(super) fn answer_survey(
     cluster: &Cluster,
     replica: &Replica,
@@ -219,7 +220,8 @@ fn other_voter(status: &ShardStatus, node: NodeId, candidacy: Candidacy) -> Othe
     let matched = status.members.get(&node).and_then(|member| member.matched);
     OtherVoter {
         node,
-        // A leader that was just elected does not know yet which entries the others hold.
+        // Also use the position that the voter reports itself, because a newly elected leader does
+        // not know yet which entries the others hold.
         is_caught_up: is_caught_up(status, node) || is_near_end(status, candidacy.applied),
         matched: matched.max(candidacy.applied),
         candidacy,
@@ -256,8 +258,8 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
         let surveyed = survey(&cluster, replica, led, SURVEY_TIMEOUT).await;
         for (status, voters) in &surveyed {
             let streams: BTreeSet<StreamId> = voters.missed_by_leader().cloned().collect();
-            // Clear the missed streams only if all voters responded, because a silent voter may
-            // hold the missed batches.
+            // Clear the set of streams whose batches the leader missed only if all voters
+            // responded, because a silent voter may hold such batches.
             let have_all_answered = voters.others.len() + 1 >= voter_ids(status).count();
             if have_all_answered || !streams.is_empty() {
                 cluster.leadership.missed.set(status.shard, streams);
@@ -287,7 +289,8 @@ async fn start_transfer(
     Transfer { to, cause }: Transfer,
 ) -> bool {
     let shard = status.shard;
-    // During a change of voters, the shard may still need the vote of a node that is about to stop.
+    // During a change of voters, postpone the transfer if it only balances load, or if this node is
+    // stopping. The shard may still need the stopping node's vote.
     let is_stopping = cluster.lifecycle.is_stopping();
     if status.changing_voters && (is_stopping || cause == TransferCause::Balance) {
         return false;

@@ -25,7 +25,8 @@ pub(super) const MAX_MESSAGE: usize = MAX_BODY + 64;
 /// second.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// Time without connection attempts after which an unchanged result is logged again.
+/// If no connection was attempted for this long, the next attempt's result is logged even if it is
+/// unchanged.
 const LOG_AFTER_QUIET: Duration = Duration::from_secs(10);
 
 /// Timeouts of links to other nodes.

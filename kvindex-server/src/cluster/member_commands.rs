@@ -1,9 +1,9 @@
 //! Runs an operator's membership commands: remove, promote and demote.
 //!
-//! A command has three phases. The node *validates* it against each shard's actual voters, and
-//! which of them respond. It then *records* the command in the directory, unless the directory
-//! changed after the validation. Finally it *waits* until every shard's leader has applied the
-//! change, so that the operator may stop a node at once.
+//! A command has three phases. The node *validates* it by checking which of each shard's actual
+//! voters respond. It then *records* the command in the directory (the cluster's replicated list of
+//! nodes), unless the directory changed after the validation. Finally it *waits* until every
+//! shard's leader has applied the change, so that the operator may stop a node at once.
 //!
 //! A node without a data directory [leaves](leave) by the same commands when it stops.
 
@@ -21,7 +21,8 @@ use super::membership::{has_majority, voter_set};
 use super::messages::{MemberRequest, NodeResponse};
 use super::{Cluster, ClusterError, Directory, NotReady};
 
-/// Time after which a command stops waiting. Clients allow 30 s.
+/// Time after which a command stops waiting for the shards to apply it. It is below the clients'
+/// timeout of 30 s.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which a stopping node gives up leaving its cluster. Service managers allow 30 s or
 /// more for a stop.
@@ -53,7 +54,8 @@ pub enum MemberError {
     /// A shard would have no voter.
     #[error("{0} is the last voter; promote another node first")]
     LastVoter(NodeId),
-    /// A shard would have no live majority.
+    /// After the command, a shard would have no majority of *live* voters: those that respond and
+    /// are up to date.
     #[error(
         "only {live} of the {voters} other voters of {shard} respond and are up to date; start or remove the others first"
     )]
@@ -68,7 +70,8 @@ pub enum MemberError {
     /// The node to promote is not live.
     #[error("{0} does not respond or has not caught up; promote it when it is ready")]
     NotLive(NodeId),
-    /// The shards are still applying the opposite change.
+    /// The shards are still applying the opposite change: a demotion of the node to promote, or a
+    /// promotion of the node to demote.
     #[error("the last change of the vote of {0} is not complete; wait for it, or remove the node")]
     VoteIsChanging(NodeId),
     /// The command cannot be validated without a quorum. Nothing was changed.
@@ -132,8 +135,8 @@ async fn try_to_leave(cluster: &Cluster) -> Result<(), MemberError> {
     let me = replica.identity().node;
     let removal = MemberCommand::Remove(me);
     let mut deadline = Instant::now() + QUORUM_TIMEOUT;
-    // Retry on errors: no operator can repeat this command, and another node may have missed only
-    // one probe.
+    // Retry on errors. No operator is there to repeat this command, and it may have failed only
+    // because another node missed a single probe.
     while !cluster.directory().asks_for(removal) {
         let error = match record_departure_step(cluster, me).await {
             Ok(command) if command == removal => break,
@@ -193,8 +196,9 @@ async fn record(
 ) -> Result<(), MemberError> {
     cluster.replica().ok_or(ClusterError::NotJoined)?;
     loop {
-        // A removal is final, so even a stale directory proves it. A removed node receives no
-        // further directory updates.
+        // If this node's copy of the directory already shows the removal, succeed without waiting
+        // for the copy to be up to date. A removal is final, and a removed node receives no further
+        // directory updates.
         if matches!(command, MemberCommand::Remove(_)) && cluster.directory().asks_for(command) {
             return Ok(());
         }
@@ -280,8 +284,8 @@ fn judge(
         MemberCommand::Promote(_) => Some(MemberCommand::Demote(node)),
         MemberCommand::Demote(_) => Some(MemberCommand::Promote(node)),
     };
-    // Refuse while the opposite change is in progress. A leader could otherwise apply a step of it
-    // after this command appears complete.
+    // Refuse a promotion while the node's demotion is in progress, and vice versa. A leader could
+    // otherwise apply a step of the earlier change after this command appears complete.
     if let Some(opposite) = opposite
         && !shards.iter().all(|status| shows(status, opposite))
     {
@@ -295,8 +299,8 @@ fn judge(
         let present = voter_set(status);
         let mut voters = present.clone();
         voters.retain(|voter| directory.get(*voter).is_some_and(|known| known.voter));
-        // An earlier change may be stuck because nodes failed after it began. Removing those nodes
-        // unblocks it.
+        // An earlier change may be stuck because nodes failed after it began. Allow removing or
+        // demoting those nodes even without a live majority, because that unblocks the change.
         let helps_earlier_change = voters != present && !live.contains(&node);
         voters.remove(&node);
         if voters.is_empty() {

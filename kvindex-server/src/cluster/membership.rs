@@ -1,5 +1,6 @@
-//! Reconciles each shard's membership with the directory. The shard's leader does this in steps,
-//! and never takes a step that would leave the shard without a live majority.
+//! Reconciles each shard's membership with the directory, the list of the cluster's nodes that
+//! shard 0 replicates. The shard's leader does this in steps, and never takes a step that would
+//! leave the shard without a live majority.
 //!
 //! For example, node 3 of three loses its data and joins again as node 4. The directory then lists
 //! 1, 2 and 4, and each leader takes these steps (`*` marks a voter):
@@ -11,8 +12,8 @@
 //! | drop 3 | `1* 2* 4` |
 //! | give 4 its vote, once it has caught up | `1* 2* 4*` |
 //!
-//! A quorum of two voters needs the same two nodes as a quorum of three with one lost, so no step
-//! reduces the shard's fault tolerance.
+//! No step reduces the shard's fault tolerance: with node 3 lost, a quorum needs both 1 and 2,
+//! whether or not 3 still counts as a voter.
 //!
 //! A removed node stays a learner of shard 0 until it has left all other shards. It therefore still
 //! receives the directory, and hands over the shards that it leads.
@@ -94,8 +95,9 @@ fn due_step(cluster: &Cluster, replica: &Replica, shard: ShardId) -> Option<Step
         return None;
     }
     let me = replica.identity().node;
-    // This node is stopping after it failed to leave, so take no step. A new voter would become
-    // ready, and lose its quorum a moment later.
+    // Take no step if this node is stopping for good but failed to leave the cluster. A learner
+    // promoted now would report that it is ready, and then be without a quorum as soon as this node
+    // exits.
     if cluster.lifecycle.is_stopping()
         && readiness::is_departing(cluster)
         && !directory.was_removed(me)
@@ -141,7 +143,7 @@ pub(super) fn has_left(replica: &Replica, directory: &Directory, node: NodeId) -
     directory.was_removed(node) && !members.is_empty() && !members.contains_key(&node)
 }
 
-/// One step from a shard's members towards the directory.
+/// One change that brings a shard's membership closer to the directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Step {
     /// Completes a change of voters that an earlier leader began.
@@ -223,8 +225,8 @@ impl LeaderView<'_> {
         let mut wanted: BTreeSet<NodeId> = listed.map(|(node, _)| node).collect();
         wanted
             .retain(|node| present.contains(node) || (live.contains(node) && self.can_vote(*node)));
-        // A leader that must give up its vote transfers leadership first, and its successor removes
-        // the vote.
+        // Never remove the leader's own vote. A leader that must give it up transfers leadership
+        // first, and its successor removes the vote.
         if present.contains(&self.leader) {
             wanted.insert(self.leader);
         }
@@ -249,8 +251,8 @@ impl LeaderView<'_> {
         live
     }
 
-    /// Returns true if a learner has caught up, and receives the directory, which it needs as a
-    /// leader.
+    /// Returns true if a learner may become a voter: it has caught up, and it receives the
+    /// directory, which it would need if elected leader.
     fn can_vote(&self, node: NodeId) -> bool {
         let receives_directory = self
             .all_shards

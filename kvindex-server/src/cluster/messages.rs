@@ -42,7 +42,7 @@ pub(crate) struct Greeting {
     pub(crate) size: u16,
     /// True if, in every shard, the node recently had contact with a leader that has a quorum.
     pub(crate) led: bool,
-    /// Versions that the node's binary supports.
+    /// Cluster versions (of formats and rules) that the node's binary supports.
     pub(crate) versions: Versions,
     /// Version of the node's cluster, if known.
     pub(crate) cluster_version: Option<Version>,
@@ -63,11 +63,12 @@ pub enum HostCommand {
     Worker(WorkerChange),
     /// Changes the directory of nodes; only in shard 0.
     Directory(DirectoryChange),
-    /// Makes every node record its digest of the shard.
+    /// Makes every node record its digest (a hash) of the shard, so that replicas can be compared.
     Checkpoint,
 }
 
-/// Request that every node accepts, also one that belongs to another cluster or to none.
+/// Request that a node accepts from any sender, even one that belongs to another cluster or to
+/// none.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum NodeRequest {
@@ -87,12 +88,13 @@ pub(crate) enum NodeRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum MemberRequest {
-    /// Asks the shard's leader to propose a [`HostCommand`], which has the format of the log.
+    /// Asks the shard's leader to propose a [`HostCommand`]. `command` is encoded as in a log
+    /// entry.
     Change { shard: ShardId, command: Bytes },
     /// Asks the shard's leader to transfer leadership to `to`.
     HandOver { shard: ShardId, to: NodeId },
-    /// Asks how well the receiver could lead some of the sender's shards. Each shard maps to the
-    /// streams whose batches do not reach the sender.
+    /// Asks how well the receiver could lead some of the shards that the sender leads. Each shard
+    /// maps to the engine event streams whose batches do not reach the sender.
     Candidacies {
         shards: BTreeMap<ShardId, BTreeSet<StreamId>>,
     },
@@ -100,7 +102,8 @@ pub(crate) enum MemberRequest {
     Evict(EvictionRequest),
     /// Asks for the receiver's digest of a shard at the checkpoint entry `index`.
     Digest { shard: ShardId, index: u64 },
-    /// Forwards a router's report about a query that the receiver sampled.
+    /// Forwards a router's report of where it sent a request, whose query the receiver sampled for
+    /// hit statistics.
     Report(RouteReport),
     /// Asks for the receiver's hit statistics of some tenants' models.
     Hits {
@@ -116,16 +119,17 @@ pub(crate) enum MemberRequest {
     CanVote(NodeId),
     /// Asks for the shards' progress in applying a membership command.
     Progress(MemberCommand),
-    /// Asks the leader of shard 0 to count a worker's streams against the limits before the worker
-    /// is changed.
+    /// Asks the leader of shard 0 for a *claim*: a reservation that counts a worker's event streams
+    /// against the stream limits before the worker is changed.
     ClaimStreams(StreamClaim),
     /// Notifies the node that granted a claim that the worker change has finished.
     ReleaseStreams { ticket: u64 },
-    /// Asks for the receiver's engine scrapes that are newer than `last_id`.
+    /// Asks for the receiver's scrapes of engine metrics that are newer than the scrape `last_id`.
     Scrapes { last_id: Option<u64> },
     /// Asks for the receiver's recent traffic counts.
     Traffic(TrafficSelection),
-    /// Forwards the block hashes of a query that the sender sampled for prefix recovery.
+    /// Forwards the block hashes of a query that the sender sampled for prefix recovery, which
+    /// restores blocks that are missing from the index.
     SampledChains(SampledChains),
 }
 
@@ -164,7 +168,8 @@ pub(crate) enum NodeResponse {
     Candidacies(BTreeMap<ShardId, Candidacy>),
     /// The replying node cannot write to its disk. Contains its id, the cause and the remedy.
     DiskFault(String),
-    /// The ticket of a granted claim.
+    /// Reply to `ClaimStreams`: the ticket with which to release the claim, or the limit that it
+    /// would exceed.
     StreamsClaimed(Result<u64, StreamLimitError>),
     Scrapes(Vec<AgedScrape>),
     Traffic(Vec<(TrafficKey, TrafficCounts)>),
@@ -182,7 +187,8 @@ impl NodeResponse {
 }
 
 impl HostCommand {
-    /// Encodes the command for a log entry, as msgpack. The entry's version covers this format.
+    /// Encodes the command for a log entry, as msgpack. The encoding has no version of its own; the
+    /// log entry's cluster version identifies it.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         // Writing into memory does not fail.

@@ -75,8 +75,8 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
     registry
 }
 
-/// Registers disk metrics from the log's last probe. A scrape must not access the disk, which may
-/// hang.
+/// Registers disk metrics from the Raft log store's last check of the disk. A scrape must not
+/// access the disk, which may hang.
 fn disk(registry: &mut Registry, replica: &Replica) {
     let fault = replica.internal().disk_fault();
     let faults = Family::<FaultLabels, Gauge>::default();

@@ -1,6 +1,7 @@
-//! Tracks streams whose batches do not reach their shard's leader. The leader detects them in one
-//! survey and reports them to the other voters in the next, because a voter whose own connection is
-//! silent cannot see the delay.
+//! Tracks *missed streams*: the engines' event streams whose batches do not reach their shard's
+//! leader. The leader detects them by periodically asking the other voters what they have received
+//! (a *survey*), and sends the list with its next survey. Without the list, a voter that misses the
+//! same batches could not see that the index is behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

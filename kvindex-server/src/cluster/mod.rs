@@ -100,7 +100,7 @@ pub enum JoinError {
     /// The shards cannot be started.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// This node does not support its cluster's version.
+    /// This node does not support the version of formats and rules that its cluster uses.
     #[error(transparent)]
     Version(#[from] VersionError),
     /// A node without a peer port cannot create its cluster.
@@ -135,7 +135,7 @@ pub enum JoinError {
     /// A recovered cluster has replaced the one that the stored data belong to.
     #[error(transparent)]
     Replaced(#[from] Replaced),
-    /// A recovery changed the stored identity after this node read it.
+    /// `kvindex cluster recover` changed the stored identity after this node read it.
     #[error("server.data_dir was recovered while this node started: start the node again")]
     RecoveredMeanwhile,
     /// Another process runs as this node.
@@ -202,10 +202,11 @@ pub struct Cluster {
     /// new node.
     removed: OnceLock<String>,
     evictions: eviction::EvictionRounds,
-    /// Error that stops this node, set once it encounters a cluster that was recovered from its
-    /// own.
+    /// Error that stops this node. Set when the node learns that `kvindex cluster recover` has
+    /// replaced its cluster with a new one.
     replaced: OnceLock<Replaced>,
-    /// Notified on each request from a member of a cluster that this node's cluster replaced.
+    /// Notified on each request from a node that still belongs to the old cluster from which this
+    /// one was recovered.
     former_member_seen: tokio::sync::Notify,
     assignment: StreamAssignment,
     leadership: leadership::Leadership,
@@ -347,8 +348,8 @@ impl Cluster {
             self.settings.snapshot_content,
         ));
         let backend = self.storage.logs()?;
-        // Read the identity again: a recovery could have changed it until opening the log locked
-        // the data directory.
+        // Read the identity again. The data directory was not locked before the log was opened, so
+        // `kvindex cluster recover` may have changed it.
         let stored = self.storage.load().map_err(StorageError::from)?;
         if stored.is_some_and(|stored| stored.identity != identity) {
             return Err(JoinError::RecoveredMeanwhile);
@@ -410,8 +411,8 @@ impl Cluster {
         &self.settings
     }
 
-    /// Checks whether this node is ready: it can answer, and its cluster does not depend on the
-    /// node that it replaces.
+    /// Checks whether this node is ready: it can answer queries and, if it replaces a lost node,
+    /// the cluster no longer counts on that node's vote.
     ///
     /// # Errors
     /// Returns the first reason why it is not.
@@ -439,7 +440,8 @@ impl Cluster {
             .unwrap_or_default()
     }
 
-    /// Returns the reason if a shard has stopped, or has other members that cannot reach this node.
+    /// Returns why this node must stop: a shard has stopped, or a shard has other members although
+    /// this node has no peer port.
     #[must_use]
     fn stop_reason(&self) -> Option<String> {
         let why = |status: ShardStatus| {
@@ -485,7 +487,7 @@ impl Cluster {
     }
 
     /// Handles a message from another node and returns the reply. `application` answers the calls
-    /// that the cluster only carries.
+    /// that the cluster forwards without interpreting them, such as the scheduler's.
     pub async fn handle(&self, request: Bytes, application: &dyn PeerHandler) -> Bytes {
         requests::handle(self, &request, application)
             .await
@@ -521,8 +523,9 @@ impl Cluster {
         requests::send(&*self.transport, address, request, timeout).await
     }
 
-    /// Returns true if this node's digest of a shard has differed from a voter's, and has not
-    /// agreed with a majority since. The shard's streams are then suspect on this node.
+    /// Returns true if this node's digest (hash) of a shard has differed from a voter's, and has
+    /// not agreed with a majority since. This node then marks the matches of the shard's workers as
+    /// suspect.
     #[must_use]
     pub fn has_diverged(&self, shard: ShardId) -> bool {
         self.replica()

@@ -2,9 +2,10 @@
 //! proposed only after the previous one is applied here, so that no command is committed without
 //! the earlier ones.
 //!
-//! The streams of a shard take turns. The one whose turn it is also proposes the commands of those
-//! that wait, so a busy shard writes few large entries. A committed entry arrives in
-//! `state_machine.rs`, on every node.
+//! Each stream (the event feed of one engine rank) has its own task, and the streams of a shard
+//! take turns to propose. The stream whose turn it is also proposes the commands of the waiting
+//! streams, so a busy shard writes a few large entries. Every node applies a committed entry in
+//! `state_machine.rs`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -27,14 +28,14 @@ use kvindex_ingest::{CommandSink, Rejected, Resume};
 use super::assignment::Wakeups;
 use crate::node::is_cut_off;
 
-/// Time limit for commands, including the wait for their turn. When it expires, their streams fall
-/// back to standby.
+/// Time limit for committing commands, including the wait for their turn. When it expires, their
+/// streams fall back to standby, where they buffer events without proposing them.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts of a leader that has no recent contact with a quorum.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 
-/// Maximum size of an entry in bytes, unless a single batch is larger. A follower receives, writes
-/// and confirms such an entry well within an election timeout.
+/// Maximum size of a log entry in bytes, unless a single event batch is larger. A follower
+/// receives, writes and confirms such an entry well within an election timeout.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
 /// Maximum number of blocks in an entry, unless a single batch has more.
 const MAX_ENTRY_BLOCKS: usize = 65_536;
@@ -189,7 +190,7 @@ impl ShardQueue {
     }
 }
 
-/// The sink of all streams of a node.
+/// Receives the commands of all of a node's streams, and proposes them to the shards' logs.
 #[derive(Debug)]
 pub(super) struct Proposer {
     replica: Arc<Replica>,
@@ -230,7 +231,8 @@ impl Proposer {
             deadline: Instant::now() + PROPOSE_TIMEOUT,
             committed,
         });
-        // Yield so that the other streams of this tick can add their commands to the same entry.
+        // Yield so that other streams that woke at the same time can add their commands to the same
+        // entry.
         tokio::task::yield_now().await;
         let _turn = queue.turn.lock().await;
         loop {
@@ -333,7 +335,8 @@ mod tests {
         )
     }
 
-    /// Numbers of removals and blocks, from none to more than an entry holds.
+    /// Generates the number of removals in a batch and of blocks per removal, from zero to more
+    /// than a log entry holds.
     fn size() -> impl Strategy<Value = (usize, usize)> {
         prop_oneof![
             4 => (0usize..4, 0usize..300),
@@ -379,9 +382,10 @@ mod tests {
         }
     }
 
-    /// Replicated events may count as evidence of the engine's current generation only once all
-    /// events that a leader received before this node connected to the engine are applied here or
-    /// discarded.
+    /// After this node connects to an engine, the log may still deliver events that a leader
+    /// received earlier, possibly before an engine restart. The node attributes replicated events
+    /// to the engine's current run only once the connection is `SETTLED_MS` old, so all earlier
+    /// events must be applied or discarded by then.
     #[test]
     fn settling_time_covers_the_longest_replication_delay() {
         assert!(Duration::from_millis(SETTLED_MS) >= CUT_OFF_AFTER + PROPOSE_TIMEOUT);

@@ -175,8 +175,8 @@ impl Lifecycle {
         is_member
     }
 
-    /// Waits for all joins, by this node or through it, that [began](begin_join) before its
-    /// departure.
+    /// Waits for all joins that [began](begin_join) before this node's departure: its own, and
+    /// those of nodes that it is accepting.
     pub(super) async fn until_joins_have_ended(&self) {
         drop(self.joins.write().await);
     }

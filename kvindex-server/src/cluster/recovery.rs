@@ -7,8 +7,8 @@
 //! 2. Entries that make this node the only member are appended to every shard's log.
 //! 3. `node.json` is rewritten with the new cluster id and without the mark.
 //!
-//! This order ensures that no node ever runs with the new members under the old id, and that an
-//! interrupted recovery can be repeated.
+//! This order ensures that no node ever runs with the new membership under the old cluster id, and
+//! that an interrupted recovery can be repeated.
 
 use futures_util::future::BoxFuture;
 use std::path::{Path, PathBuf};
@@ -101,8 +101,8 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Locks a stopped node's data directory and reads all of it. This takes the time and the
-    /// memory of a node's start.
+    /// Locks a stopped node's data directory and reads all of it. This takes as much time and
+    /// memory as starting the node.
     ///
     /// # Errors
     /// Returns an error if the directory is empty, in use, damaged or unreadable.
@@ -193,8 +193,8 @@ impl Recovery {
                 .make_only_member(old.node, &self.address, DIRECTORY_SHARD, command)
                 .await
                 .map_err(|error| unfinished(path, error))?;
-            // The damage note no longer applies: the whole log was readable, and missing entries
-            // are part of the accepted data loss.
+            // Delete the file that records damage found in an earlier run. It no longer applies:
+            // the whole log was readable, and a recovery accepts the loss of any missing entries.
             delete_damage_note(path).map_err(|error| unfinished(path, error))?;
             let record = NodeRecord {
                 identity: NodeIdentity { cluster, ..old },

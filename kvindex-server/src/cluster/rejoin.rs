@@ -77,7 +77,7 @@ pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
     };
     match started {
         Err(error) if error.is_damage() => {
-            // Snapshots of some shards may already be loaded.
+            // Discard the partly loaded index: snapshots of some shards may already be loaded.
             cluster.node.remove_all_workers();
             replace_damaged_data(cluster, ours, error.to_string()).await
         }

@@ -1,5 +1,7 @@
-//! Hashes this node's sampled queries for prefix recovery, and sends the hashes to all other nodes.
-//! Only a shard's leader inserts recovered prefixes, but a router may query any node.
+//! Computes the block hashes (*chains*) of a sample of this node's queries, and sends them to all
+//! other nodes. Prefix recovery uses them to find cached prefixes whose events the index missed.
+//! They must be sent because only a shard's leader inserts recovered prefixes, but a router may
+//! query any node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +17,8 @@ use super::messages::MemberRequest;
 /// Time limit of a call. Lost chains are not sent again, because later queries have the same
 /// prefixes.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of samples in flight. It exceeds the sampling budget for one timeout, so an
-/// unresponsive node does not delay the chains for other nodes.
+/// Maximum number of sampled queries being sent at once. Fewer than this are sampled within one
+/// `TIMEOUT`, so an unresponsive node does not delay the chains for other nodes.
 const MAX_IN_FLIGHT: usize = 256;
 
 pub(super) async fn run(cluster: Arc<Cluster>) {

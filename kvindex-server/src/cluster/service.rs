@@ -23,7 +23,8 @@ use crate::config::{Config, DescriptorBudget};
 /// How long open calls may continue after shutdown begins.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
-/// Maximum number of running calls. HTTP/2 limits only those that the caller has not cancelled.
+/// Maximum number of running calls. HTTP/2's stream limit is not enough, because it does not count
+/// cancelled calls, which keep running.
 const MAX_CALLS: usize = 8 * Remote::Peer.http2().max_streams as usize;
 
 /// Handles calls from other nodes.

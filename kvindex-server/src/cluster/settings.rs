@@ -7,8 +7,8 @@ use kvindex_core::replication::{NodeAddress, RaftSettings};
 /// Cluster settings of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
-    /// Addresses at which other nodes and clients reach this node. The first is empty without a
-    /// peer port.
+    /// Addresses at which other nodes and clients reach this node. The peer address is empty if the
+    /// node has no peer port.
     pub address: NodeAddress,
     /// Peers to contact: `host:port`, or `dns:host:port` for every address of a DNS name.
     pub peers: Vec<String>,
@@ -21,9 +21,10 @@ pub struct ClusterSettings {
     pub raft: RaftSettings,
     /// Content of the node's snapshots.
     pub snapshot_content: SnapshotContent,
-    /// Time limit for a change.
+    /// Time limit for a replicated change, such as registering a worker or adding a node.
     pub change_timeout: Duration,
-    /// Time between two comparisons of the digests of a shard that changes.
+    /// Interval at which the replicas of a shard compare hashes of their state, as long as the
+    /// shard keeps changing.
     pub checkpoint_interval: Duration,
 }
 

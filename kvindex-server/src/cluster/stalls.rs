@@ -1,5 +1,6 @@
-//! Detects shards whose log entries are not being applied, for example because the disk hangs. A
-//! pushed batch waits only in the log, so no stream task notices its delay.
+//! Detects shards whose log entries are not being applied, for example because the disk hangs.
+//! Subscriber tasks notice when their own events are delayed, but batches that engines push go
+//! straight into the log and have no such task.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -30,7 +31,8 @@ impl LogEnds {
         let Some((_, old_end)) = self.0.front().copied().filter(is_old) else {
             return false;
         };
-        // A new leader may have truncated the log since that check.
+        // Also compare with the current end of the log, because a new leader may have truncated the
+        // log since the old check.
         status.lag.applied < old_end.min(status.last)
     }
 }

@@ -41,17 +41,19 @@ pub struct NodeStateMachine {
     shards: u16,
     snapshot_content: SnapshotContent,
     directory: RwLock<Directory>,
-    /// The newest version seen in the directory, an entry or a snapshot. It may appear in another
-    /// shard before it does in shard 0.
+    /// The newest cluster version (of formats and rules) seen in the directory, a log entry or a
+    /// snapshot. Another shard may show a new version before shard 0, which holds the directory.
     version: AtomicU8,
-    /// Recorded checkpoints, indexed by shard.
+    /// Recorded checkpoints (a shard's digest at a log index, which replicas compare), indexed by
+    /// shard.
     checkpoints: Vec<watch::Sender<Checkpoints>>,
     /// Incremented after the workers' streams may have changed.
     changed: watch::Sender<u64>,
 }
 
-/// Header of a snapshot piece, with everything except the index. A piece consists of this header as
-/// one line of JSON, followed by the index export.
+/// Header of a snapshot *piece*: the part of a snapshot that covers a range of streams (one stream
+/// per engine rank). A piece consists of this header as one line of JSON, followed by the index
+/// export. The header holds everything except the index.
 #[derive(Debug, Serialize, Deserialize)]
 struct SnapshotHeader {
     version: Version,
@@ -157,7 +159,7 @@ impl NodeStateMachine {
         Ok(())
     }
 
-    /// Returns the ids of a shard's workers that overlap a range, in order.
+    /// Returns the ids of the shard's workers whose streams overlap `range`, in order.
     fn workers_in(&self, shard: ShardId, range: &StreamRange) -> Vec<WorkerId> {
         let mut ids = Vec::new();
         self.node.for_each_worker(|definition| {

@@ -21,7 +21,8 @@ const SNAPSHOTS: &str = "snapshots";
 /// File that describes damage detected at runtime. It is inside the log directory, so that it is
 /// moved or deleted with the log.
 const DAMAGE_NOTE: &str = "log/damaged";
-/// Name prefix of the numbered folders that hold data that was moved aside.
+/// Name prefix of the numbered folders to which a node moves its old data when it joins under a new
+/// id.
 const ASIDE_PREFIX: &str = "aside-";
 
 /// Reason why a node's storage cannot be used.
@@ -170,8 +171,8 @@ impl DataDirectory {
         self.path.join(format!("{ASIDE_PREFIX}{number}"))
     }
 
-    /// Moves log and snapshots to a new `aside-N`. The identity is only copied, because a directory
-    /// without one could found an empty cluster after a crash.
+    /// Moves log and snapshots to a new `aside-N`. The identity file is copied instead, because a
+    /// node that crashed and restarted without one could create a new, empty cluster.
     fn move_aside(&self) -> io::Result<PathBuf> {
         let last = self.aside_numbers()?.pop().unwrap_or(0);
         let aside = self.aside(last.saturating_add(1));
@@ -252,7 +253,7 @@ impl NodeStorage for DataDirectory {
             let damage = String::from_utf8_lossy(&damage);
             return Some(format!("{damage} (noted in {})", note.display()));
         }
-        // Opening the log reports any other error.
+        // Check only whether the log is missing. Opening it reports any other error.
         let marker = self.path.join(LOG).join("log-store");
         let is_missing = matches!(marker.try_exists(), Ok(false));
         if is_missing && !identity::awaits_log(&self.path) {

@@ -1,13 +1,13 @@
 //! Prevents concurrent worker changes from jointly exceeding the event stream limits.
 //!
 //! Workers are in different shards, so no log orders their registrations. A node therefore first
-//! claims a worker's new streams at the leader of shard 0, which counts the open claims in memory.
-//! After the change, the node releases its claim. The leader keeps a claim until it has applied the
-//! change, or until the change must have ended.
+//! claims (reserves) a worker's new streams at the leader of shard 0, which counts the open claims
+//! in memory. After the change, the node releases its claim. The leader keeps a claim until it has
+//! applied the change, or until the change's time limit has passed.
 //!
-//! If that leader does not respond, a node checks the claim by itself, and a new leader knows no
-//! claims. The limits can then be exceeded, but no node follows more streams than it has
-//! descriptors for.
+//! The limits can still be exceeded in two cases: if that leader does not respond, a node checks
+//! its claim locally, and a new leader does not know the earlier claims. Even then, no node
+//! subscribes to more streams than it has file descriptors for.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -128,7 +128,8 @@ pub(super) async fn grant(cluster: &Cluster, claim: &StreamClaim) -> Result<u64,
     if let Ok(ticket) = try_grant(cluster, claim) {
         return Ok(ticket);
     }
-    // Catch up and retry: this node may not have applied a removal that was already acknowledged.
+    // Catch up with the logs and retry: this node may not have applied an acknowledged worker
+    // removal that frees streams.
     let _ = cluster
         .barrier(ReadLevel::Linearizable, BARRIER_TIMEOUT)
         .await;
@@ -147,7 +148,8 @@ fn try_grant(cluster: &Cluster, claim: &StreamClaim) -> Result<u64, StreamLimitE
     let ticket = table.last_ticket;
     let granted = GrantedClaim {
         claim: claim.clone(),
-        // A forwarded change may take up to twice the timeout.
+        // Allow twice the timeout, because a change that is forwarded to its shard's leader may
+        // take that long.
         expires_at: now + 2 * cluster.settings.change_timeout,
     };
     table.by_ticket.insert(ticket, granted);

@@ -1,5 +1,5 @@
-//! Subscriptions to the engines' event streams, as controlled by the stream assignment. Ingest
-//! implements them; a simulation wraps it to observe the calls.
+//! Interface through which the cluster controls its subscriptions to the engines' event streams.
+//! `Ingest` implements it; a simulation wraps `Ingest` to observe the calls.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -26,7 +26,8 @@ pub trait Streams: Debug + Send + Sync + 'static {
     /// Unsubscribes. Once this resolves, no further events of the stream are proposed.
     fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()>;
 
-    /// Starts proposing the stream's events. `resume` is the index's position in the stream.
+    /// Starts proposing the stream's events to the Raft log. `resume` is the position up to which
+    /// the index has applied the stream.
     fn lead(&self, stream: &StreamId, resume: Option<Resume>);
 
     /// Moves the stream to standby. Once this resolves, no further events of the stream are

@@ -1,8 +1,10 @@
-//! Keeps the members of a lost cluster apart from the cluster that was recovered from it.
+//! Keeps the members of a cluster that lost its majority ("former members") apart from the cluster
+//! that was recovered from one surviving node.
 //!
-//! Both clusters have the same `cluster.peers`, so their nodes greet each other. The cluster ids
-//! show which one is newer (see [`ClusterId::replaces`]), and that cluster always wins: its members
-//! and new nodes ignore the former members, and a former member stops.
+//! Both clusters have the same `cluster.peers`, so their nodes greet each other (exchange their
+//! identities). The cluster ids show which cluster is newer (see [`ClusterId::replaces`]), and that
+//! cluster always wins: its members and new nodes ignore the former members, and a former member
+//! stops.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,9 +34,9 @@ pub struct Replaced {
     address: String,
 }
 
-/// Greets the peers whenever a former member sends a request, which causes that member to stop.
+/// Greets the peers whenever a former member sends a request. The greeting makes that member stop.
 /// Former members that form a majority send no greetings themselves, but their leaders keep sending
-/// to the survivor's address.
+/// requests to the surviving node's address.
 pub(super) async fn run(cluster: Arc<Cluster>) {
     loop {
         cluster.former_member_seen.notified().await;

@@ -1,8 +1,9 @@
-//! Raises the cluster's version to the newest one that all members support.
+//! Raises the cluster's version, which selects the formats and rules that all nodes use, to the
+//! newest one that all members support.
 //!
-//! The leader of shard 0 asks every member, and only the answers of running processes count. A
-//! member that is down may restart with an older binary, so it blocks the upgrade until it responds
-//! or is removed.
+//! The leader of shard 0 asks every member which versions it supports, and only the answers of
+//! running processes count. A member that is down may restart with an older binary, so it blocks
+//! the upgrade until it responds or is removed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +53,7 @@ async fn possible_upgrade(cluster: &Cluster) -> Option<DirectoryChange> {
     let newest = greetings
         .into_iter()
         .map(|greeting| Some(greeting?.versions.newest));
-    // `None` is less than any version.
+    // `None` is less than any version, so one member that did not respond prevents the upgrade.
     let version = newest.min().flatten()?;
     let nodes = directory.nodes().map(|(node, _)| node).collect();
     (Some(version) > directory.version()).then_some(DirectoryChange::Upgrade { version, nodes })

@@ -1,7 +1,8 @@
-//! Decides from the voters' digests at one checkpoint whether a node's replica of a shard is right.
+//! Decides whether a node's replica of a shard is correct, by comparing the digests (hashes of the
+//! shard) that the voters recorded at the same log entry, a *checkpoint*.
 //!
-//! For example, node 1 asks, and node 3 leads. Letters are digests, and `-` is a voter that did not
-//! answer:
+//! For example, these are the verdicts for node 1 while node 3 leads. Letters are digests, and `-`
+//! is a voter that did not answer:
 //!
 //! | voters 1, 2, 3 | verdict |
 //! |---|---|

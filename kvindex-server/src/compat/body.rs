@@ -329,7 +329,7 @@ mod tests {
                 .a,
             7
         );
-        // A complete value, the beginning of one, and an invalid byte.
+        // Trailing bytes to test: a complete value, the beginning of one, and an invalid byte.
         for behind in [
             &b"\x80"[..],
             b"\x01",

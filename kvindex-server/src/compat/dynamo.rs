@@ -93,7 +93,7 @@ pub(super) struct DynamoUnregisterBody {
 pub(super) struct DynamoAnswer {
     /// Cached tokens on the device, by instance and rank.
     scores: BTreeMap<String, BTreeMap<u32, u64>>,
-    /// Query counts of the blocks, which kvindex does not record.
+    /// How often each block was queried. Always empty, because kvindex does not record this.
     frequencies: [u64; 0],
     instances: BTreeMap<String, DynamoInstanceMatch>,
 }
@@ -162,8 +162,8 @@ pub(super) struct DynamoQuery {
 }
 
 impl DynamoQuery {
-    /// Reads a query by token ids or by local hashes. Local hashes do not depend on preceding
-    /// blocks; kvindex's sequence hashes are computed from them.
+    /// Reads a query by token ids or by local hashes. A local hash covers only one block's content;
+    /// kvindex chains them into sequence hashes, which also cover all preceding blocks.
     pub(super) fn read(body: DialectBody<'_>, by: QueryBy) -> Result<Self, Refusal> {
         let DynamoQueryBody {
             model_name: model,
@@ -239,8 +239,8 @@ impl DynamoQuery {
         if found.workers.is_empty() {
             return Err(no_indexer(&model, &found.tenant));
         }
-        // Workers without a match are omitted. If no worker has one, the answer is based on all of
-        // them.
+        // Omit workers without a match. If no worker has a match, keep them all, so that the
+        // response's trust header still shows whether their index data is reliable.
         if found.workers.iter().any(|worker| worker.matched_tokens > 0) {
             found.workers.retain(|worker| worker.matched_tokens > 0);
         }
@@ -351,8 +351,8 @@ fn conflict(message: String) -> Refusal {
     Refusal::new(StatusCode::CONFLICT, "invalid_registration", message)
 }
 
-/// Checks that an instance belongs to only one model and routing group, and that their workers all
-/// use the same block size.
+/// Checks that an instance belongs to only one model and routing group, and that all workers of
+/// that model and group use the same block size.
 fn check_consistent(
     ctx: &RequestContext,
     rank: &RankRegistration<'_>,

@@ -13,7 +13,7 @@ pub(super) const INSTANCE_LABEL: &str = "kvindex.io/instance";
 /// Cached tokens of a prompt on one rank of an instance.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct RankMatch {
-    /// Length of the longest cached prefix on any medium.
+    /// Length of the longest cached prefix on any storage medium (device, host, disk or external).
     pub(super) matched: u64,
     /// Tokens of that prefix on each medium, contiguous or not.
     pub(super) on_device: u64,
@@ -77,8 +77,8 @@ pub(super) fn has_other_block_size(worker: &v1::WorkerMatch, requested: u32) -> 
     size != 0 && size != requested
 }
 
-/// Returns a worker's rank. Workers without events are listed as rank 0, so their rank is read from
-/// the id.
+/// Returns a worker's data-parallel rank. An answer lists a worker that has sent no events as rank
+/// 0, so its real rank is read from the worker id.
 fn rank_number(worker: &v1::WorkerMatch) -> u32 {
     let has_rank_in_id = worker.block_size == 0 && worker.labels.contains_key(INSTANCE_LABEL);
     let rank_from_id = has_rank_in_id

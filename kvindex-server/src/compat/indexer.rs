@@ -1,6 +1,6 @@
-//! Handles the paths that Mooncake's, Dynamo's and kv-conductor's APIs share. The first two may be
-//! served together: Dynamo's field for the model is `model_name`, and Mooncake's is `model` or
-//! `modelname`.
+//! Handles the paths that Mooncake's, Dynamo's and kv-conductor's APIs (the *dialects*) share. The
+//! first two may be served together, because the body identifies the API: Dynamo's field for the
+//! model is `model_name`, and Mooncake's is `model` or `modelname`.
 
 use axum::Router;
 use axum::extract::rejection::QueryRejection;
@@ -177,8 +177,8 @@ fn parse_query(
             ),
         )
     };
-    // Each dialect has its own error for a body above a limit, so such a body must reach its parser
-    // whole.
+    // Bypass the separate parsing of token lists below if the body exceeds a limit. Each dialect
+    // has its own error for that, so its parser must see the whole body.
     if body.wire.is_msgpack() || check_json(body.bytes, body.limits).is_err() {
         return parse(body.bytes);
     }
@@ -204,8 +204,8 @@ fn parse_query(
 /// Handles `/query` and `/query_by_hash`.
 async fn handle_query(ctx: RequestContext, request: Request, by: QueryBy) -> Response {
     let header_format = WireFormat::from_headers(&ctx.api, request.headers());
-    // Parse inside this closure, so that the slot that a large body waits for covers all of the
-    // parsing.
+    // A request with a large body first acquires a slot of the node's concurrency limit, and holds
+    // it while this closure runs. Do all of the parsing here, so that the limit covers it.
     let read = |bytes: &Bytes| {
         let body = DialectBody {
             wire: header_format,

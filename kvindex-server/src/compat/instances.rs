@@ -1,6 +1,7 @@
-//! Registers ranks of instances as workers. Other indexers register each data-parallel rank
-//! separately, but a worker whose streams change loses its blocks. Therefore each rank becomes a
-//! worker, with a label that names its instance.
+//! Registers the ranks of engine instances as workers. Other indexers register each data-parallel
+//! rank separately. Adding a rank to an existing worker would change the worker's event streams,
+//! which drops its indexed blocks. Therefore each rank becomes a worker, with a label that names
+//! its instance.
 
 use kvindex_proto::v1;
 use std::collections::BTreeMap;
@@ -12,8 +13,8 @@ use crate::api::{ApiError, ApiErrorKind, RequestContext};
 use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 use kvindex_net::Endpoint;
 
-/// Label with the LoRA adapter given at registration. It is only returned in lists, because events
-/// name their adapter themselves.
+/// Label with the LoRA adapter given at registration. It appears only in worker listings and does
+/// not affect matching, because events name their adapter themselves.
 pub(super) const LORA_LABEL: &str = "kvindex.io/lora-name";
 
 /// A rank to register.
@@ -34,14 +35,14 @@ pub(super) struct RankRegistration<'a> {
     pub(super) replace: bool,
 }
 
-/// Returns the id of a rank's worker. It begins with the tenant, which callers restricted to
-/// tenants must use as a prefix.
+/// Returns the id of a rank's worker. The id begins with the tenant, because a caller that is
+/// restricted to certain tenants may only use ids with such a prefix.
 pub(super) fn worker_id(tenant: &str, instance: &str, rank: u32) -> String {
     format!("{tenant}/{instance}/{rank}")
 }
 
-/// Returns the name of a worker's instance. A worker that was registered natively has its id as the
-/// name.
+/// Returns the name of a worker's instance. For a worker registered through kvindex's own API, that
+/// is the worker id.
 pub(super) fn instance_name(worker: &v1::Worker) -> &str {
     worker
         .labels
@@ -113,7 +114,8 @@ impl RequestContext {
 
     /// Registers a rank. Returns true if it is new.
     pub(super) async fn register(&self, rank: RankRegistration<'_>) -> Result<bool, Refusal> {
-        // The other indexers always connect to the engine; kvindex would bind to this endpoint.
+        // Reject an endpoint that kvindex would bind to, because the other indexers always connect
+        // to the engine.
         if Endpoint::parse(rank.endpoint).is_ok_and(|endpoint| endpoint.binds()) {
             let message = format!("{:?} has no host to connect to", rank.endpoint);
             return Err(Refusal::for_field("endpoint", "invalid_value", message));
@@ -190,7 +192,7 @@ impl RequestContext {
 }
 
 impl Refusal {
-    /// Replaces native field names in the error with the dialects' names.
+    /// Replaces kvindex's own field names in the error with those of the other indexers' APIs.
     fn with_dialect_field(mut self) -> Self {
         let Some(field) = self.field.take() else {
             return self;

@@ -70,7 +70,7 @@ struct KvConductorQueryBody {
     cache_identity: Option<IgnoredAny>,
 }
 
-/// A query by token ids or by local block hashes, which are the same as Dynamo's.
+/// A query by token ids, or by hashes of each block's own content, computed as in Dynamo.
 #[derive(Debug)]
 pub(super) struct KvConductorQuery {
     pub(super) prompt: v1::Prompt,
@@ -201,7 +201,8 @@ pub(super) struct KvConductorRegisterBody {
 }
 
 impl KvConductorRegisterBody {
-    /// Returns the one endpoint at which the rank publishes the events of all its media.
+    /// Returns the one endpoint at which the rank publishes the events of all its storage media
+    /// (cache tiers).
     fn device_endpoint(&self) -> Result<&str, Refusal> {
         let unsupported = |field, message: &str| Refusal::for_field(field, "unsupported", message);
         // Motor's client sends an empty string for a medium without an endpoint.

@@ -46,7 +46,8 @@ pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
     routes.copied().collect()
 }
 
-/// Returns the routes of all enabled dialects. The guard of the native API must wrap them.
+/// Returns the routes of all enabled dialects. The caller must wrap them in the native API's guard,
+/// the middleware that checks access.
 pub(crate) fn router(api: &Arc<Api>) -> Router {
     let config = api.dialects();
     let mut routes = Router::new();

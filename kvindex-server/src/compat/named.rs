@@ -1,5 +1,5 @@
-//! Determines the model for dialects whose requests have no field for it: from a header or the
-//! configuration.
+//! Determines the model from a header or the configuration, for dialects (APIs of other indexers)
+//! whose requests have no model field.
 
 use axum::http::HeaderMap;
 use kvindex_core::limits::MAX_NAME_BYTES;

@@ -1,4 +1,4 @@
-//! Translates a dialect's queries into native queries.
+//! Translates the queries of a dialect (another indexer's API) into kvindex's native queries.
 
 use axum::http::{HeaderMap, HeaderValue};
 use kvindex_proto::v1;
@@ -8,8 +8,8 @@ use crate::access::Right;
 use crate::api::RequestContext;
 use crate::config::ApiLimits;
 
-/// Header with the worst trust state of the workers in an answer, for which dialects' bodies have
-/// no field.
+/// Response header with the worst trust state (how reliable a match is) among the workers in an
+/// answer. The dialects' bodies have no field for it.
 const TRUST_HEADER: &str = "x-kvindex-trust";
 
 /// Result of a query.
@@ -26,8 +26,8 @@ impl RequestContext {
         self.api.limits()
     }
 
-    /// Runs a native match query. The native API rejects empty prompts, so they are replaced by a
-    /// prompt of one token, and the result lists all workers without a match.
+    /// Runs a native match query. The native API rejects an empty prompt, so a prompt of one token
+    /// is sent instead, and every worker is then reported with a match of zero tokens.
     pub(super) async fn query(&self, mut prompt: v1::Prompt) -> Result<QueryResult, Refusal> {
         let is_empty = prompt.token_ids.is_empty()
             && prompt.token_ids_le.is_empty()

@@ -1,4 +1,5 @@
-//! Errors of dialects' calls, from which each dialect creates its own error body.
+//! Errors of calls to dialects (the APIs of other indexers). Each dialect converts them to its own
+//! error body.
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
@@ -64,7 +65,8 @@ impl From<ApiError> for Refusal {
         let body = error.to_message();
         // Status and headers are those of the native answer.
         let native = error.into_response();
-        // In dialects the prompt's fields are not nested.
+        // Strip `prompt.` from field names, because dialects have the prompt's fields at the top
+        // level.
         let unnest = |text: &str| text.strip_prefix("prompt.").unwrap_or(text).to_owned();
         let mut headers = native.headers().clone();
         headers.remove(axum::http::header::CONTENT_TYPE);

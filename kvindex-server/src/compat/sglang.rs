@@ -41,7 +41,7 @@ const MATCH: &str = "/kv_indexer.v1.KVIndexer/MatchExternalKvPrefix";
 
 const NOT_SERVED: CallSpec = CallSpec::new("sglang_not_served", CallKind::Report);
 
-/// Label with a worker's URL, if it differs from `http://` and its address.
+/// Label with a worker's URL, if that is not `http://` followed by the worker's address.
 const URL_LABEL: &str = "kvindex.io/url";
 
 /// Tiers known to SGLang's indexer. A match is truncated where it continues on any other tier.
@@ -63,7 +63,8 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
         ))
 }
 
-/// Applies the message size limit for calls without a prompt to the calls that are not served.
+/// Limits the message size of the calls that kvindex does not implement. They have the same small
+/// limit as kvindex's own calls that carry no prompt.
 async fn limit_message(State(limits): State<ApiLimits>, request: HttpRequest) -> HttpRequest {
     let is_served = request.uri().path() == MATCH;
     if is_served {
@@ -159,16 +160,16 @@ fn to_match_request(
     })
 }
 
-/// Converts the result into an answer, with one entry for each URL: its rank with the longest
-/// prefix.
+/// Converts the result into an answer with one entry per worker URL. If several ranks share a URL,
+/// the one with the longest prefix is used.
 fn answer(workers: &[v1::WorkerMatch], hashes: usize) -> wire::MatchExternalKvPrefixResponse {
     let mut matched: Vec<_> = workers
         .iter()
         .filter_map(|worker| Some((url(worker)?, (blocks(worker), worker.worker_id.clone()))))
         .filter(|(_, (blocks, _))| *blocks > 0)
         .collect();
-    // The native result is sorted by the tokens of all tiers. The sort is stable, so equal entries
-    // keep that order.
+    // Sort again, because the native result is sorted by matches that include tiers unknown to
+    // SGLang. The sort is stable, so ties keep the native order.
     matched.sort_by_key(|(_, (blocks, _))| std::cmp::Reverse(*blocks));
     let mut seen = HashSet::new();
     let matches: Vec<_> = matched

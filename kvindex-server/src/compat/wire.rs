@@ -178,8 +178,8 @@ impl WireFormat {
         )
     }
 
-    /// Marks the response of a Dynamo call with the call's name for metrics, because its path is
-    /// ambiguous.
+    /// Marks the response of a Dynamo call with the call's name for metrics, because Mooncake's API
+    /// has the same paths.
     pub(super) fn with_call_name(self, mut response: Response, name: &'static str) -> Response {
         if self == Self::Dynamo {
             response.extensions_mut().insert(CallName(name));

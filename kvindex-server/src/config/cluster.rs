@@ -17,7 +17,8 @@ use kvindex_net::{AddressScope, HostPort};
 
 /// Number of shards of a new cluster if none is configured. Each of three nodes then leads one.
 ///
-/// Every shard costs a Raft round for each tick. `docs/sizing.md` says which fleets need more.
+/// The default is small because each shard needs its own Raft round each time that received events
+/// are proposed. `docs/sizing.md` says which fleets need more.
 pub const DEFAULT_SHARDS: u16 = 3;
 /// Largest number of shards.
 pub const MAX_SHARDS: u64 = 256;
@@ -120,15 +121,16 @@ impl ClusterConfig {
     }
 }
 
-/// Returns why other machines cannot reach an advertised address, if they cannot. The port defaults
-/// to that of `bound`. A loopback address is accepted only if `bound` is one too.
+/// Returns why other machines cannot reach an advertised address, if they cannot. `bound` is the
+/// listener's address, and supplies the default port. A loopback address is accepted only if the
+/// listener is also bound to loopback.
 fn why_unreachable(text: &str, bound: SocketAddr) -> Option<String> {
     let address = match HostPort::parse_or(text, bound.port()) {
         Ok(address) => address,
         Err(error) => return Some(error.to_string()),
     };
-    // Reject only an explicit port 0. An inherited 0 stands for the port that the system will
-    // choose for the listener.
+    // Reject only an explicit port 0. A 0 taken from `bound` stands for the port that the system
+    // will choose for the listener.
     if address.port == 0 && text.ends_with(":0") {
         return Some("has port 0".into());
     }

@@ -16,8 +16,8 @@ use super::Config;
 /// Descriptors of runtimes, listeners, links to peers, DNS lookups and files that are reloaded. An
 /// idle node has about 35.
 const BASE_DESCRIPTORS: usize = 96;
-/// One descriptor in this many stays free for ZeroMQ's contexts, and for sockets that are being
-/// opened or closed.
+/// The open file limit divided by this number stays free for ZeroMQ's contexts, and for sockets
+/// that are being opened or closed.
 const LIMIT_PER_SPARE: usize = 32;
 /// Number of shards to reserve files for if `cluster.shards` is not set. An existing cluster may
 /// have more shards than a new one.
@@ -37,7 +37,7 @@ const MAX_LIMIT: u64 = 1 << 30;
 pub struct DescriptorBudget {
     /// Connections to the public port.
     pub public_connections: usize,
-    /// Connections to the metrics port, and as many to the peer port.
+    /// Connections to the metrics port. The peer port has a separate limit of the same size.
     pub side_connections: usize,
     /// HTTP connections to engines and pools.
     pub outgoing_connections: usize,

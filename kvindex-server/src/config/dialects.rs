@@ -37,7 +37,7 @@ section! {
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum L3Source {
-    /// All blocks in the pool.
+    /// All blocks in the shared KV-cache pool.
     Pool,
     /// The blocks in the memory that the pod contributes to the pool.
     Segment,
@@ -54,7 +54,8 @@ pub struct Dialects {
     pub dynamo: bool,
     /// SGLang's KV indexer.
     pub sglang: bool,
-    /// InferNex's cache-indexer, with its bodies of `/healthz` and `/readyz`.
+    /// InferNex's cache-indexer. `/healthz` and `/readyz` then also answer with InferNex's response
+    /// bodies.
     pub infernex: bool,
 }
 

@@ -249,7 +249,7 @@ impl<T: TryFrom<u64> + TryInto<u64> + Copy> ValueSyntax<T> for ByteSize {
     }
 }
 
-/// A duration in a range of milliseconds, written with a unit.
+/// A duration, written with a unit. The field is the accepted range in milliseconds.
 pub(super) struct Time(pub(super) RangeInclusive<u64>);
 
 /// Range of most timeouts and intervals, in milliseconds.

@@ -11,7 +11,8 @@ use super::load::Reader;
 
 /// Maximum number of ingest threads. One thread receives the events of about 500 busy engines.
 const MAX_THREADS: usize = 8;
-/// Minimum size of the backlog, so that a single large batch fits.
+/// Lower bound of the memory limit for the backlog (event batches received but not yet applied), so
+/// that a single large batch fits.
 const MIN_BACKLOG_BYTES: u64 = 16 << 20;
 
 section! {

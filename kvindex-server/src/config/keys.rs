@@ -24,7 +24,7 @@ const SECTIONS: [&str; 8] = [
     "discovery",
 ];
 
-/// Sections whose names are not part of flags and variables.
+/// Sections whose names are omitted from the names of flags and environment variables.
 const WITHOUT_PREFIX: [&str; 2] = ["server", "limits"];
 
 /// Minimum similarity, from 0 to 1, at which a key is suggested for an unknown one.
@@ -232,8 +232,8 @@ pub trait Section: Sized {
     }
 }
 
-/// A part of the configuration whose type differs from its keys, for example because some keys need
-/// others.
+/// A part of the configuration that is built from a separate struct of keys, for example because
+/// some keys are valid only together with others.
 pub(super) trait FromKeys: Sized {
     /// The section that defines the keys.
     type Keys: Section;
@@ -259,10 +259,11 @@ impl<C: FromKeys> Section for C {
     }
 }
 
-/// Defines a struct and its keys: `pub field: Type = "section.key", "default", form;`, with the
-/// marks `essential` and `live` after the form. `pub field: Type;` contains further keys.
-/// `pub field: Type => value;` has no key: only programs that embed a node, such as tests, change
-/// it.
+/// Defines a struct and its keys. A field is written in one of three ways.
+/// `pub field: Type = "section.key", "default", form;` defines a key: `form` is its `ValueSyntax`,
+/// and may be followed by the marks `essential` and `live`. `pub field: Type;` nests a struct with
+/// further keys. `pub field: Type => value;` has no key: only programs that embed a node, such as
+/// tests, change it.
 macro_rules! section {
     (@read $from:ident, $type:ty => $fixed:expr) => { $fixed };
     (@show $to:ident, $value:expr, $type:ty => $fixed:expr) => {};
@@ -321,7 +322,8 @@ pub(super) use section;
 #[derive(Debug, Clone)]
 pub struct Flags<S = Config> {
     pub(super) values: BTreeMap<&'static str, String>,
-    /// Engines that become static workers.
+    /// Engines given on the command line. They become static workers, like those listed in the
+    /// file.
     pub(super) engines: Vec<RawWorker>,
     pub(super) reads_environment: bool,
     section: PhantomData<S>,
@@ -382,7 +384,8 @@ impl<S: Section> clap::FromArgMatches for Flags<S> {
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         for key in Key::all() {
-            // Keys of other sections are not defined in this command.
+            // Ignore the lookup error for a key of another section, which this command does not
+            // define.
             if let Ok(Some(text)) = matches.try_get_one::<String>(key.name) {
                 self.values.insert(key.name, text.clone());
             }

@@ -18,14 +18,14 @@ pub(super) const INDEX_CAP: &str = "limits.max_index";
 /// Key whose default depends on [`INDEX_CAP`].
 pub(super) const WORKER_LIMIT: &str = "limits.max_workers";
 
-/// Lower bound of `held_bytes`. Large responses need this much memory, however small the requests
-/// are.
+/// Lower bound of `held_bytes`, the memory limit for buffered requests and for buffered responses.
+/// Large responses need this much memory, however small the requests are.
 const MIN_HELD_BYTES: usize = 64 << 20;
 
 const MAX_WORKERS: u64 = 65_536;
 
-/// Minimum memory cap of the index. In a smaller index, the journal and empty tables would use most
-/// of the memory.
+/// Minimum memory cap of the index. In a smaller index, fixed overhead (the change journal and
+/// empty tables) would use most of the memory.
 const MIN_INDEX_BYTES: u64 = 16 << 20;
 
 /// Bytes of the index's memory cap per worker, from which the default worker limit is derived.

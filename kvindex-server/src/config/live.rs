@@ -111,9 +111,10 @@ impl Config {
         }
     }
 
-    /// Copies the values of the keys that are marked `live`; a test checks this function against
-    /// the marks. All other keys configure components that are created once, when the node starts.
-    /// Discovery is restarted.
+    /// Copies the values of the keys that are marked `live` (changeable without a restart); a test
+    /// checks that exactly those are copied. All other keys configure components that are created
+    /// once, when the node starts. Discovery can have live keys because it is restarted when they
+    /// change.
     fn apply_live_keys(&mut self, new: &Self) {
         self.log.filter.clone_from(&new.log.filter);
         self.drain = new.drain;

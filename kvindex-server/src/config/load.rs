@@ -30,7 +30,7 @@ const OTHER_VARIABLES: [&str; 10] = [
     "SERVER_NAME",
 ];
 
-/// Lists of tables, which exist only in the file.
+/// Names of the TOML arrays of tables. They can be set only in the file, not by flags or variables.
 const LISTS: [&str; 2] = ["workers", "pools"];
 
 /// Sections that users may expect but that do not exist, each with a hint where the settings
@@ -233,8 +233,8 @@ impl Reader {
 
 impl Config {
     /// Reads `file`, then `KVINDEX_*` variables, then `flags`; later ones win. Empty variables are
-    /// ignored. The size of the backlog and the default size of the index follow from the
-    /// [`MemoryLimit`].
+    /// ignored. The memory for event batches that wait to be applied, and the index's default
+    /// memory cap, follow from the [`MemoryLimit`].
     ///
     /// # Errors
     /// Returns an error if the file cannot be read, a key is unknown, or a value is not accepted.

@@ -40,7 +40,8 @@ impl PlannedMemory {
     }
 }
 
-/// Divisor of the memory limit that gives the default size of the event backlog.
+/// The memory limit divided by this number is the default maximum size of the event backlog:
+/// batches that are received but not yet applied.
 const BACKLOG_DIVISOR: u64 = 8;
 
 /// The memory that a process may use.

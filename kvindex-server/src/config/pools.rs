@@ -1,5 +1,5 @@
-//! Pools, defined in the file as `[[pools]]`, and the keys under which engines store blocks there.
-//! docs/pools.md describes the fields.
+//! Pools (Mooncake KV-cache stores that engines share), defined in the file as `[[pools]]`, and the
+//! keys under which engines store blocks there. docs/pools.md describes the fields.
 
 use kvindex_core::engine::{Release, parse_version};
 use kvindex_core::internal::mirror::HashProfile;
@@ -25,7 +25,7 @@ const MAX_TEMPLATE_BYTES: usize = 512;
 const MAX_LAYERS: u16 = 160;
 /// The first release of vLLM whose keys name layers.
 const KEYS_WITH_LAYERS: Release = Release::new(0, 36, 0);
-/// Default of a master's `--metrics_port`.
+/// Default `--metrics_port` of a Mooncake master, the pool's metadata server.
 pub(crate) const MASTER_PORT: u16 = 9003;
 
 /// A Mooncake store that the engines of one model share.
@@ -111,11 +111,12 @@ pub(crate) enum PoolKeyForm {
 pub(crate) type KeyTemplates = Vec<String>;
 
 impl PoolKeys {
-    /// Returns the possible variants of a block's key templates. The last key of each variant
-    /// distinguishes it from the others.
+    /// Returns the alternative sets of key templates (*variants*) that the engines may use for a
+    /// block. The last key of each variant distinguishes it from the others.
     ///
-    /// Only vLLM has several variants. Release 0.36 writes the layer range of each pipeline stage,
-    /// and the node does not know the model's layer count. Earlier releases write the stage's rank.
+    /// Only vLLM has several variants. Release 0.36 puts the layer range of each pipeline stage
+    /// into the key. The node does not know the model's layer count, so there is one variant for
+    /// each possible count. Earlier releases use the stage's rank instead.
     pub(crate) fn variants(&self, release: Option<Release>) -> Vec<KeyTemplates> {
         let Some(form) = self.form else {
             return vec![self.templates.clone()];

@@ -1,5 +1,6 @@
-//! Parses TOML files via a JSON value. TOML's own deserializer would be instantiated several times
-//! per struct, once for each kind of table and each of its special types.
+//! Parses TOML files via a JSON value, to keep the compiled code small. TOML's own deserializer
+//! would be instantiated several times per struct, once for each kind of table and each of its
+//! special types.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -1,8 +1,8 @@
 //! Opens connections between peer engines ahead of their first pull, for the models that this node
-//! schedules.
+//! schedules. In a pull, an engine fetches a cached prefix from a peer's host memory.
 //!
-//! A model's scheduler decides which connections are due, and limits their rate. Each connection is
-//! opened by a one-token request.
+//! A model's scheduler decides which connections are due, and limits their rate. To open one, the
+//! node sends an engine a one-token request that names the peer.
 
 use axum::http::StatusCode;
 use futures_util::StreamExt;
@@ -23,11 +23,11 @@ use crate::schedule::{ConnectionOrder, ConnectionResult, ModelScheduler, Schedul
 const ORDER_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of a connecting request, which may queue behind other requests at a busy engine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for acquiring one of the tenant's call turns. Together with the request timeout, it
-/// stays below the 60 s that a scheduler waits.
+/// Timeout for acquiring a turn: one of the tenant's permits for concurrent engine calls. Together
+/// with the request timeout, it stays below the 60 s that a scheduler waits for the result.
 const TURN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time allowed for vLLM's handshake, which runs concurrently with the request and may finish after
-/// it. A pull during the handshake would count as failed.
+/// Time allowed for vLLM's handshake between the two engines, which may finish after the request
+/// that triggered it. A pull during the handshake would count as failed.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
 
 /// Sends the requests that connect peers.
@@ -87,7 +87,8 @@ impl ConnectionOpener {
             return ConnectionResult::NotSent;
         };
         let worker = worker.definition;
-        // The worker id may now refer to another engine, even one of another tenant.
+        // Send nothing if the worker's pull settings differ from those in `order`. Its id may now
+        // refer to another engine, even one of another tenant.
         if worker.pull_key().ok() != Some(order.key) {
             return ConnectionResult::NotSent;
         }

@@ -1,14 +1,15 @@
 //! Detects a frozen metrics endpoint, for example one behind a caching proxy.
 //!
-//! A frozen endpoint may report zero requests forever. The scheduler would then discount every
-//! request that it sends there, so the engine would look idle and attract all other requests. An
-//! engine that publishes events is computing, so its counters must advance too.
+//! A frozen endpoint may report zero requests forever. The scheduler stops counting requests that
+//! an engine's metrics do not show, so the engine would look idle and attract all other requests.
+//! An engine that publishes events is computing, so its endpoint is frozen if events arrive while
+//! the counters stay the same.
 
-/// Number of scrapes with new events but unchanged counters after which an endpoint counts as
-/// frozen. A single one may only mean that the events lagged behind the scrape.
+/// Number of *contradictions* (scrapes with new events but unchanged counters) after which an
+/// endpoint counts as frozen. A single one may only mean that the events lagged behind the scrape.
 const CONTRADICTIONS: u32 = 2;
-/// Number of scrapes without new events after which the contradiction count resets. An idle
-/// engine's events may have been replayed.
+/// Number of scrapes without new events after which the contradiction count resets. The earlier
+/// events may have been a replay from an idle engine, whose counters rightly stay the same.
 const QUIET_SCRAPES: u32 = 10;
 
 /// Two values that change while an engine is processing requests.

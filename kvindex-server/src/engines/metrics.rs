@@ -1,8 +1,9 @@
-//! Exports the engines' own metrics, under the same names for every kind of engine. Only the node
-//! that scraped a target exports it, so sums over nodes are correct.
+//! Exports the engines' own metrics, under the same names for every kind of engine. Each *target*
+//! (an engine's metrics endpoint) is exported only by the node that scraped it, so sums over nodes
+//! are correct.
 //!
-//! The counters come from the engines, so their ratio is the true hit rate, regardless of what
-//! responses report. A value that an engine does not report has no series.
+//! The counters come from the engines, so the ratio of cached to prompt tokens is the true hit
+//! rate, regardless of what responses report. A value that an engine does not report has no series.
 
 use kvindex_engines::PullCounters;
 use kvindex_scheduler::Role;
@@ -49,7 +50,8 @@ impl ScrapeSeries {
         if let Some(waiting) = metrics.waiting {
             self.waiting.get_or_create(&labels).set(waiting as f64);
         }
-        // Skip decode workers, which would count each prompt a second time, and as cached.
+        // Skip decode workers. The prefill worker has already counted each prompt, and they would
+        // count it again as cached.
         if role == Role::Decode {
             return;
         }

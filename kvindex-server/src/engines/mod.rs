@@ -32,9 +32,9 @@ pub(crate) use poller::Poller;
 pub(crate) use scrapes::{MetricsReader, scrape_targets};
 use turns::{CallQueue, CallTurn, Turns};
 
-/// Time limit for the follow-up calls about KV transfers during a registration. Together with
-/// `DESCRIBE_TIMEOUT`, it fits into the deadline of a `Register` call. The poller later repeats
-/// calls that take longer.
+/// Time limit during a registration for the extra calls that ask an engine for its KV transfer
+/// settings. Together with `DESCRIBE_TIMEOUT`, it fits into the deadline of a `Register` call. The
+/// poller later repeats calls that take longer.
 const REGISTRATION_TRANSFER_TIME: Duration = Duration::from_millis(800);
 
 /// The file with the engines' API key cannot be used.
@@ -172,7 +172,7 @@ impl Engines {
     }
 
     /// Asks an engine to render a prompt to token ids for a tenant. `time_limit` starts once the
-    /// call has acquired its turn.
+    /// call has acquired its turn (a permit of the tenant's concurrency limit).
     pub(crate) async fn token_ids(
         &self,
         tenant: &str,
@@ -232,9 +232,10 @@ impl Engines {
             .unwrap_or_else(timed_out)
     }
 
-    /// Fills in the fields that a definition leaves to its engine. If the engine does not respond
-    /// and the definition is usable without it, these fields keep their values from the
-    /// `registered` worker, so that the worker keeps its blocks; the poller completes them later.
+    /// Fills in the fields of a worker definition that are to be read from its engine. If the
+    /// engine does not respond and the definition is usable without it, these fields keep their
+    /// values from the `registered` worker, so that the worker keeps its blocks; the poller
+    /// completes them later.
     ///
     /// # Errors
     /// Returns an error with the remedy if the engine does not report what the definition needs.

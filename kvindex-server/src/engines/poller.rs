@@ -2,8 +2,9 @@
 //! engine in sync with what it reports.
 //!
 //! One task runs a future for each worker. Model names and adapters are polled often, with one
-//! request. Everything else changes only on a restart, so it is fetched after a sign of a restart,
-//! and otherwise rarely. Discovery candidates are polled in the same way.
+//! request. Everything else (the full description) changes only on a restart, so it is fetched
+//! after a sign of a restart, and otherwise rarely. Discovery candidates, which are engine pods
+//! that are not registered yet, are polled in the same way.
 
 use arc_swap::ArcSwap;
 use futures_util::StreamExt;
@@ -24,17 +25,19 @@ use crate::cluster::Cluster;
 use crate::node::{ConfirmedTransfer, EngineProblem, EngineReport, Node, ScrapeTarget};
 use kvindex_engines::workers::{EndpointUsers, WorkerDefinition};
 
-/// Mean interval between requests for an engine's model names. Shorter than the time for which an
-/// idle connection is reused.
+/// Mean interval between requests for an engine's model names. Shorter than the idle timeout of
+/// HTTP connections, so that they are reused.
 const NAMES_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between requests for an engine's full description.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between full descriptions after a failure, and while a closed stream could not reveal a
-/// restart, because a stream is not connected or the worker has none.
+/// Interval between full descriptions after a failure. Also used while the worker has no event
+/// streams or one is not connected, because a restart then does not show as a closed connection.
 const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Time limit for the follow-up calls about KV transfers. No caller waits for them.
+/// Time limit for the extra calls that ask an engine for its KV transfer settings. It can be long,
+/// because no client waits for them.
 const TRANSFER_TIME: Duration = Duration::from_secs(8);
-/// Debounce delay for worker changes, because each reconciliation reads all workers.
+/// Delay between a worker change and the update of the polls. It batches changes, because each
+/// update reads all workers.
 const CHANGE_DELAY: Duration = Duration::from_millis(50);
 
 /// Polls the engines of all workers.
@@ -129,8 +132,8 @@ impl Poller {
             .unwrap_or_default();
         let follows_engine = !worker.from_engine.is_empty() || worker.transfer.reported.is_some();
         if report.description.is_some() && follows_engine {
-            // The worker was just updated, so wait first. An engine that keeps changing its answer
-            // must not flood the log.
+            // The poll restarted because the worker was just updated, so wait first. An engine that
+            // keeps changing its answer must not flood the log with updates.
             sleep(NAMES_INTERVAL).await;
         }
         if report.models.is_none() && self.node.is_registered(&worker.spec.id) {
@@ -196,7 +199,8 @@ impl Poller {
         before: &WorkerDefinition,
         after: WorkerDefinition,
     ) -> Result<(), String> {
-        // Discovery registers its candidates itself.
+        // Skip unregistered workers: they are discovery candidates, which discovery registers
+        // itself.
         if !self.node.is_registered(&before.spec.id) {
             return Ok(());
         }
@@ -295,7 +299,9 @@ impl WorkerPoll<'_> {
         };
         let is_outdated =
             |at: Instant| at.elapsed() >= interval || self.may_have_restarted_since(at);
-        // Another engine that reports the same event endpoint may have been added or removed.
+        // An event endpoint that several engines report may be left out of the worker's streams.
+        // Adding or removing such an engine can change those streams, which requires a new
+        // description.
         let has_other_streams =
             self.poller.without_shared_streams(self.worker.clone()) != self.worker;
         self.described_at.is_none_or(is_outdated)
@@ -307,9 +313,9 @@ impl WorkerPoll<'_> {
                 .is_none_or(|before| before.names != models.names)
     }
 
-    /// Returns true if the worker has KV transfer settings, and a stream connected after `time`.
-    /// Pulls and pairs depend on these settings, which a restart changes, so they are fetched again
-    /// at once.
+    /// Returns true if the worker has KV transfer settings, and one of its event streams has
+    /// connected since `time`. A restart changes these settings, so they are fetched again at once.
+    /// Engines need them to fetch prefixes from each other, and to form prefill/decode pairs.
     fn may_have_restarted_since(&self, time: Instant) -> bool {
         !self.worker.transfer.is_empty() && self.poller.node.has_connected_since(&self.worker, time)
     }
@@ -358,7 +364,8 @@ impl WorkerPoll<'_> {
         let current = match completed.map(|completed| self.poller.without_shared_streams(completed))
         {
             Ok(completed) if completed == *worker => {
-                // vLLM may report the size of its host tier only after its first request.
+                // Ask again soon if the size of the host tier (the KV cache in CPU memory) is
+                // missing: vLLM may report it only after its first request.
                 let lacks_size = worker.pull_key().is_ok() && worker.host_tier_tokens().is_none();
                 self.is_unsettled =
                     concerns_worker && (reported.transfer.gap.is_some() || lacks_size);

@@ -57,8 +57,9 @@ pub(super) fn scrape_problem(outcome: &ScrapeOutcome) -> Option<EngineProblem> {
     Some(EngineProblem::warning(message, remedy))
 }
 
-/// Returns a problem if the bootstrap server stopped responding. The definition then keeps the
-/// engine ids that were reported earlier, so the P/D pair check finds no fault.
+/// Returns a problem if the engine's bootstrap server for KV transfers stopped responding. The
+/// check of prefill/decode pairs misses this case, because the worker's definition keeps the engine
+/// ids that this server reported earlier.
 fn silent_bootstrap(
     worker: &WorkerDefinition,
     reported: &EngineDescription,
@@ -135,8 +136,9 @@ fn unfollowed_events(
     let kind = reported.kind?;
     let gain = EngineFlag::KvEvents.gain();
     if worker.spec.pod.is_some() {
-        // Disabled events are reported as a missing flag, and ranks in other pods may have workers
-        // of their own.
+        // Report only a pod that has no event stream although its events are not disabled. Disabled
+        // events are reported as a missing flag, and ranks in other pods may have workers of their
+        // own.
         let is_off =
             UnusableEvents::from_description(reported, &address) == Some(UnusableEvents::Off);
         let message = "discovery has found no port at which the pod publishes KV events; `kvindex discover --explain` \
@@ -249,7 +251,8 @@ fn stream_problem(
             .iter()
             .find(|stream| stream.dp_rank.0 == source.rank)
     };
-    // In Kubernetes, the other ranks belong to the workers of other pods.
+    // Do not compare rank counts in Kubernetes, where the engine's other ranks belong to the
+    // workers of other pods.
     let ranks = worker.ranks().len();
     if worker.spec.pod.is_none() && sources.len() > ranks {
         let message = format!(
@@ -258,7 +261,8 @@ fn stream_problem(
         );
         return Some(EngineProblem::warning(message, REGISTER_AGAIN));
     }
-    // A connected stream may use another port: that of a relay, or one that a container maps.
+    // Do not compare ports if all streams are connected. A working stream may use another port than
+    // the engine reports: that of a relay, or one that a container maps.
     if connected == Connected::AllStreams {
         return None;
     }

@@ -2,9 +2,9 @@
 //! engines, and the other nodes fetch the results from it. While a model has no known scheduling
 //! node, every node scrapes its engines.
 //!
-//! A target is scraped whether or not its model has requests, because even the first request must
-//! avoid a sleeping engine. Each new scrape is passed to the model's scheduler and to the hit
-//! statistics.
+//! A target (an engine's metrics endpoint) is scraped whether or not its model has requests,
+//! because even the first request must avoid a sleeping engine. Each new scrape is passed to the
+//! model's scheduler and to the hit statistics.
 
 use axum::http::StatusCode;
 use futures_util::StreamExt;
@@ -35,7 +35,8 @@ pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_READ_INTERVAL: Duration = Duration::from_secs(8);
 /// Time limit for a scrape.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval for fetching another node's scrapes. It adds to their age at a gateway.
+/// Interval for fetching another node's scrapes. A scrape can be this much older by the time it
+/// reaches a gateway.
 const FETCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval for checking whether the workers changed. Short, so that a new engine is scraped before
 /// its first requests.

@@ -13,8 +13,9 @@ use tokio::time::{Instant, sleep_until};
 const MAX_TURNS: usize = 32;
 /// Number of variants of [`CallQueue`].
 const QUEUES: usize = 4;
-/// Minimum interval between the starts of a tenant's scrapes, because the meter counts responses
-/// but not calls. With more than 1,000 engines, each is scraped less than once a second.
+/// Minimum interval between the starts of a tenant's scrapes. The call rate needs this limit of its
+/// own, because the tenant's `ReadMeter` limits only the reading of responses. With more than 1,000
+/// engines, each is scraped less than once a second.
 const SCRAPE_PAUSE: Duration = Duration::from_millis(1);
 
 /// A class of engine calls. Each class has its own queue per tenant.
@@ -26,7 +27,8 @@ pub(super) enum CallQueue {
     Failing,
     /// Calls for which a client waits: for a registration, or for `Tokenize`.
     Registration,
-    /// Requests that connect peer engines. They may queue for a long time at a busy engine.
+    /// Requests that make an engine connect to another for KV transfers. They may queue for a long
+    /// time at a busy engine.
     Connection,
 }
 

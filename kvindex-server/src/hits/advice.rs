@@ -1,5 +1,6 @@
 //! Generates text from a model's hit counts: a summary, and the causes of lost hits with their
-//! remedies.
+//! remedies. A *bin* counts the prompt tokens with one cache outcome, such as reused or evicted.
+//! The *curve* estimates the hit rate for other cache sizes.
 
 use kvindex_engines::{BlindReason, TOO_SHORT};
 use kvindex_traffic::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, whole_percent as percent};
@@ -10,24 +11,28 @@ use super::losses::with_commas;
 use super::rate::{HitRate, RateSource};
 use super::requests::{NO_EVENTS, QueryScope};
 
-/// Minimum number of samples for shares to be meaningful.
+/// Minimum number of sampled queries for shares of tokens or prompts to be meaningful.
 const MIN_SAMPLES: f64 = 20.0;
-/// Minimum number of tracked, computed blocks for the recomputed share to be meaningful.
+/// Minimum number of sampled blocks that engines must have computed for `recomputed_share` to be
+/// meaningful.
 const MIN_COMPUTED_BLOCKS: u64 = 100;
 /// Minimum share of the tokens for a bin to be reported as a cause.
 const MIN_TOKEN_SHARE: f64 = 0.1;
 /// Minimum share of the prompts for a prompt pattern to be reported as a cause.
 const MIN_PROMPT_SHARE: f64 = 0.3;
-/// Minimum number of failed checks for an alarm. The chart's alerts use the same number and shares.
+/// Minimum number of failed checks for an alarm. A check fails if the index lacks a sampled prompt
+/// at the engine that served it. The Helm chart's alerts use the same number and shares.
 const MIN_FAILED_CHECKS: f64 = 5.0;
 const MIN_MISMATCHED_SHARE: f64 = 0.05;
-/// Minimum share of failed checks for the stale-stream alarm. Lower than `MIN_MISMATCHED_SHARE`,
-/// because only one of many streams may fail.
+/// Minimum share of failed checks for the alarm that an engine's events do not reach the index.
+/// Lower than `MIN_MISMATCHED_SHARE`, because just one of many event streams may be affected.
 const MIN_STALE_SHARE: f64 = 0.01;
-/// Minimum share of tokens without `cached_tokens`, or matched by a known prefix, for the text to
-/// mention it.
+/// The text mentions estimates only if they cover at least this share of the tokens. Hits are
+/// estimated if a response lacks `cached_tokens`, or if only a known prefix (the part that the
+/// router saw in an earlier request) was matched.
 const MIN_ESTIMATED_SHARE: f64 = 0.1;
-/// Maximum relative error of a prompt length that is estimated from the bytes of its text.
+/// Maximum relative error of a prompt's token count, if that is estimated from the text's size in
+/// bytes.
 const MAX_LENGTH_ERROR: f64 = 0.3;
 /// Remedies for responses whose `usage` lacks `cached_tokens`, and for responses without a `usage`.
 const ASK_FOR_CACHED_TOKENS: &str =
@@ -44,19 +49,22 @@ pub(crate) const UNRELIABLE: &str =
 
 /// Name of the finding about tokens that another worker had cached.
 pub(super) const ROUTED_PAST: &str = "routed_past";
-/// Minimum hit rate gain from quadrupling the caches for evictions to be attributed to cache size.
+/// Evictions are attributed to the cache size only if quadrupling the caches would raise the hit
+/// rate by at least this much.
 const MIN_CACHE_GAIN: f64 = 0.05;
 /// Doubling the caches counts as sufficient if quadrupling them would add less than this to the hit
 /// rate.
 const MAX_FURTHER_GAIN: f64 = 0.03;
-/// Minimum share of the tokens for unexplained losses to count as evictions. A chat template that
-/// rewrites the previous turn loses far less.
+/// Minimum share of the prompt tokens at which unexplained losses (tokens that a conversation turn
+/// did not reuse from its previous turn, for no known cause) count as evictions. A chat template
+/// that rewrites the previous turn loses far less.
 const MIN_UNEXPLAINED_SHARE: f64 = 0.25;
 /// KV cache size of one token in an 8B model such as Llama 3.1, in bfloat16. Engines do not report
 /// this size for their own model.
 const EXAMPLE_TOKEN_KIB: u64 = 128;
 
-/// Remedies for the causes that appear both as a bin and as a loss of a conversation turn.
+/// Remedies for the causes that are counted in two places: in a bin, and among the tokens that
+/// conversation turns failed to reuse.
 pub(super) const EVICTION_REMEDY: &str = "Unless engines have restarted, add a host tier or enlarge it, add engines, or \
     let batch agents take turns with --admission.";
 pub(super) const DETOUR_REMEDY: &str = "A few moves are the price of an even load. If there are many, add engines, and \
@@ -146,7 +154,8 @@ pub fn summary(counts: &HitCounts) -> String {
             " Of the tokens that engines computed, {} were cached at another engine.",
             percent(share)
         );
-        // Only the scheduler plans pulls, so suggest them only if a router is in use.
+        // Only the scheduler plans pulls (one engine fetching a cached prefix from another), so
+        // suggest them only if a router is in use.
         let is_routed = counts.hit_rate().is_some();
         if share >= MIN_TOKEN_SHARE && is_routed && !has_pulls(counts) {
             text +=
@@ -282,8 +291,8 @@ fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
     all
 }
 
-/// Returns a finding about the prefill that cache-aware routing would save, unless a router reports
-/// its routes.
+/// Returns a finding about the prefill that cache-aware routing would save; `None` if a router
+/// already reports which workers it chooses.
 fn missing_router(counts: &HitCounts) -> Option<HitFinding> {
     if counts.hit_rate().is_some() || counts.running_tokens >= 1.0 {
         return None;
@@ -433,9 +442,10 @@ pub(crate) fn with_uneven_caches(
 
 /// Returns a finding for evictions that the bins do not capture.
 ///
-/// An engine evicts a context from its end, and may do so while its request is queued. A match by a
-/// known prefix detects neither. If responses include `cached_tokens`, such turns appear as
-/// unexplained losses. Otherwise the engines count fewer hits than kvindex.
+/// An engine evicts a conversation's blocks starting from the end, and may evict them while the
+/// request is queued. Matching only a known prefix misses both kinds of eviction. If responses
+/// include `cached_tokens`, such turns appear as unexplained losses. Otherwise the engines count
+/// fewer hits than kvindex.
 fn hidden_evictions(counts: &HitCounts) -> Option<HitFinding> {
     if counts.samples < MIN_SAMPLES || known_prefix_share(counts) < MIN_ESTIMATED_SHARE {
         return None;
@@ -443,7 +453,8 @@ fn hidden_evictions(counts: &HitCounts) -> Option<HitFinding> {
     let evicted = counts.share(Bin::Evicted);
     let hidden = if HitRate::from_counts(counts).is_disputed {
         let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
-        // If the index shows hardly any evictions, the difference has another cause.
+        // If the index shows hardly any evictions, they do not explain why kvindex counts a higher
+        // hit rate than the engines.
         (own > theirs && evicted >= MIN_CACHE_GAIN).then_some(own - theirs)?
     } else {
         let unexplained = counts.losses.unexplained_tokens() as f64;
@@ -655,7 +666,7 @@ mod tests {
     }
 
     /// Returns the counts of a fleet in which 30 % of the tokens were evicted `age` turnovers
-    /// before their request.
+    /// before their request. In one turnover, an engine stores as many blocks as its cache holds.
     fn with_evictions(age: f64) -> HitCounts {
         let mut counts = HitCounts {
             samples: 100.0,

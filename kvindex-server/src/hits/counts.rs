@@ -14,13 +14,16 @@ use super::requests::{QueryScope, RequestGroups, UnmatchedRequest};
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 
-/// Cache outcome of a prompt token. Each token counts in the first bin that applies.
+/// Cache outcome of a prompt token. Each token counts in the first bin that applies. Several bins
+/// depend on the router's report, which names the chosen worker and may include the response's
+/// `cached_tokens`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "snake_case")]
 #[allow(missing_docs)] // see `description`
 pub enum Bin {
     Reused,
-    /// Reused beyond the chosen worker's own match, in a request whose plan included a pull.
+    /// Reused beyond the chosen worker's own match, in a request for which that worker was
+    /// instructed to pull (fetch) cached blocks from another worker.
     Pulled,
     Unused,
     /// `Reused` and `Unused` combined, if the report has no `cached_tokens`.
@@ -35,7 +38,8 @@ pub enum Bin {
     Cleared,
     NeverSeen,
     PartialBlock,
-    /// Computed, in a request or a part of a request that was not queried.
+    /// Computed by the engine, in a request or a part of a request that the router did not look up
+    /// in the index.
     NotQueried,
     /// `Reused` and `NotQueried` combined, if the report has no `cached_tokens`.
     Unknown,
@@ -143,7 +147,7 @@ pub struct ComputedTokens {
     pub all: f64,
     /// The part that another engine had cached.
     pub recomputed: f64,
-    /// Number of tracked blocks that the estimates are based on.
+    /// Number of sampled (*tracked*) blocks from which `all` and `recomputed` are extrapolated.
     pub(super) blocks: u64,
 }
 
@@ -173,8 +177,8 @@ impl ComputedTokens {
     }
 }
 
-/// The counts of one period. Tokens and prompts are estimates for all traffic; samples and checks
-/// are not scaled.
+/// The counts of one period. Token and prompt counts are scaled up from the sampled queries to
+/// estimate all traffic; the numbers of samples and checks are not scaled.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct HitCounts {
     pub(super) bins: [f64; Bin::VARIANTS.len()],
@@ -182,25 +186,27 @@ pub struct HitCounts {
     pub(super) routed_tokens: f64,
     /// The part of `routed_tokens` whose responses had `cached_tokens`.
     pub(super) measured_tokens: f64,
-    /// The part of `routed_tokens` whose responses had no `usage` at all, such as streams that do
-    /// not ask for it.
+    /// The part of `routed_tokens` whose responses had no `usage` at all, such as streamed
+    /// responses whose request did not ask for it.
     pub(super) tokens_without_usage: f64,
     /// Tokens of scheduled requests whose end has not been reported. They are in no bin.
     pub(super) running_tokens: f64,
     pub(crate) requests: RequestGroups,
-    /// Lost prefixes by cause. Counted for all requests, and separately from the bins.
+    /// Tokens that conversation turns failed to reuse from their previous turn, by cause. Counted
+    /// for all requests, and separately from the bins.
     pub(crate) losses: Losses,
     pub(super) curve: CurveSums,
     pub(crate) samples: f64,
     pub(crate) prompts: f64,
     /// Tokens per block; 0 if no engine has announced a block.
     pub(crate) block_size: u32,
-    /// Samples that found no announced block, although a worker should publish events.
+    /// Sampled queries for which no engine had reported any block yet, although at least one worker
+    /// should publish events.
     pub(super) blockless_samples: f64,
     pub(super) short_prompts: f64,
     /// Prompts that miss from token 0 on, and whose text was seen with another salt.
     pub(super) resalted_prompts: f64,
-    /// Prompt counts by the token position at which the first new block starts.
+    /// Prompt counts by the token position at which the first never-seen block starts.
     pub(crate) breaks: TopSums<u32>,
     /// The part of `breaks` whose remaining text was seen before, after a different prefix.
     pub(crate) repeats: TopSums<u32>,
@@ -287,7 +293,7 @@ impl HitCounts {
         bins
     }
 
-    /// Returns true if the plan of a sampled request had a pull.
+    /// Returns true if a worker was instructed to pull blocks for any sampled request.
     pub(super) fn has_planned_pulls(&self) -> bool {
         Bin::VARIANTS
             .iter()
@@ -328,12 +334,12 @@ impl HitCounts {
     }
 
     /// Returns kvindex's own figure for the share of the prompt tokens that were not computed
-    /// again; `None` if most routes were not reported. It may be an estimate, so users are shown
-    /// the figure that `rate.rs` selects.
+    /// again; `None` if most routes were not reported. It may be an estimate, so `rate.rs` may show
+    /// users the engines' own figure instead.
     #[must_use]
     pub fn hit_rate(&self) -> Option<f64> {
-        // A query without a report is left out: its request may be running, or be counted as
-        // unmatched because the answer came too late.
+        // Leave out queries without a route report. Such a request may still be running, or may
+        // already count as unmatched because the query's answer reached the router too late.
         let hit_bins = Bin::VARIANTS.iter().filter(|bin| bin.is_hit());
         let hits: f64 = hit_bins.map(|bin| self.bins[*bin as usize]).sum();
         if self.routed_tokens.round() < self.tokens(Bin::Unreported) as f64 {

@@ -6,8 +6,8 @@
 //! to *t*. Source: the average eviction time model (Hu et al., USENIX ATC 2016). Unlike reuse
 //! distances, ages can be measured on a sample of the queries.
 //!
-//! Time is measured in *turnovers*: one passes while a stream stores as many blocks as its cache
-//! holds.
+//! Time is measured in *turnovers*. In one turnover, a stream (one engine rank) stores as many
+//! blocks as its cache holds.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,8 +18,8 @@ pub(super) const LARGEST_CACHE_FACTOR: f64 = 4.0;
 const BUCKETS: usize = 24;
 /// Upper bound of the first bucket, in turnovers.
 const FIRST_AGE: f64 = 1.0 / 32.0;
-/// Largest relative size that the eviction time model may predict for the current cache: 1, plus a
-/// margin for noise.
+/// Largest cache size, as a multiple of the current one, that the ages of the blocks still cached
+/// may imply: 1, plus a margin for noise.
 const MAX_SIZE_TODAY: f64 = 1.1;
 /// Lower bound on miss rates, which keeps their ratios finite.
 const MIN_MISS_RATE: f64 = 0.001;
@@ -112,7 +112,8 @@ pub(super) struct CurveSums {
     pub(super) best: MatchedTokens,
     /// Mean match of all workers: the result of random routing.
     pub(super) mean: MatchedTokens,
-    /// Tokens of queries with a route report. The following fields also cover only these queries.
+    /// Tokens of the queries whose router reported its *route*: the worker that it chose. The
+    /// following fields also cover only these queries.
     pub(super) reported: f64,
     pub(super) hits: f64,
     /// How far the chosen worker's match exceeds the mean.
@@ -153,8 +154,9 @@ impl CurveSums {
         self.best_gain += other.best_gain;
     }
 
-    /// Returns the curve; empty if caches were never full. `output` is the number of tokens that
-    /// engines store besides the missed ones, per queried token.
+    /// Returns the curve; empty if caches were never full. `output` is the number of tokens, such
+    /// as generated ones, that engines store in addition to missed prompt tokens, per queried
+    /// token.
     pub(super) fn points(&self, output: f64) -> Vec<CurvePoint> {
         if self.asked < 1.0 {
             return Vec::new();
@@ -197,17 +199,17 @@ impl CurveSums {
                 |buckets| self.changed(|ages| -ages.cached[buckets..oldest].iter().sum::<f64>());
             self.grow(size, oldest, output, kept)
         };
-        // Blocks that seem too old for the current cache had uses that the history missed. Treat
-        // them as young.
+        // If a block is still cached but seems too old for a cache of the current size, it had a
+        // later use that was not recorded. Treat such blocks as young.
         let oldest = (1..BUCKETS)
             .find(|oldest| grow(MAX_SIZE_TODAY, *oldest).is_some())
             .unwrap_or(BUCKETS);
         grow(size, oldest).unwrap_or_else(|| self.today())
     }
 
-    /// Extends the retention time until it needs `space` times the current cache size, and returns
-    /// the hit rates at that point; `None` if all `buckets` need less. `kept` returns the hit rates
-    /// if blocks are kept for a given number of buckets.
+    /// Extends the time for which blocks are kept until they fill `space` times the current cache
+    /// size, and returns the hit rates at that point; `None` if even the ages of all `buckets` fill
+    /// less. `kept(n)` returns the hit rates if blocks are kept for the first `n` age buckets.
     fn grow(
         &self,
         mut space: f64,
@@ -248,9 +250,9 @@ impl CurveSums {
             expected
         };
         let hit_rate = |affinity| (today + range.at(affinity) - expected).clamp(0.0, 1.0);
-        // Routers skip the longest match to balance the load. Assume that the odds of this grow
-        // linearly as the miss rate rises. They fall quadratically as it drops, because an engine
-        // is then busy less often, and for a shorter time.
+        // Routers sometimes skip the longest match to balance the load. Assume that the odds of
+        // skipping grow linearly as the miss rate rises. The odds fall quadratically as the miss
+        // rate drops, because an engine is then busy less often, and for a shorter time.
         let mut routed = hit_rate(affinity);
         for _ in 0..3 {
             let load = (1.0 - routed).max(MIN_MISS_RATE) / (1.0 - today).max(MIN_MISS_RATE);
@@ -267,8 +269,8 @@ mod tests {
     /// Prompts of one block each, drawn uniformly from four times as many as the cache holds.
     #[test]
     fn uniform_requests_hit_in_proportion_to_the_cache_size() {
-        // Times between uses are exponentially distributed. The cache stores 3/4 of the requests,
-        // so the requests of one turnover number 4/3 of the cache size.
+        // Times between uses are exponentially distributed. 3/4 of the requests miss and store a
+        // block, so one turnover takes 4/3 as many requests as the cache has blocks.
         let mean_age = 3.0;
         let eviction_age = 3.0 * (4.0_f64 / 3.0).ln();
         let mut matched = MatchedTokens {

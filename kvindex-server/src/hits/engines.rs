@@ -14,7 +14,8 @@ const MAX_SCRAPE_GAP_MS: u64 = 300_000;
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EngineCounters {
     pub(crate) prompts: PromptCounters,
-    /// Pull counters; all 0 if the engine has no peer tier.
+    /// Counters of the blocks that the engine pulled (fetched) from other engines' caches; all 0 if
+    /// it is not configured to pull.
     pub(crate) pulls: PullCounters,
 }
 

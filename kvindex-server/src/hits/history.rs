@@ -1,5 +1,6 @@
 //! The history of a sample of one model's blocks: which streams hold them, and when they were used
-//! or removed.
+//! or removed. A *stream* is one engine rank with its cache, and a *copy* is the record of one
+//! block at one stream.
 //!
 //! A block is *tracked* if its sequence hash is below a threshold, which falls when the history is
 //! full. Source: fixed-size SHARDS (Waldspurger et al., FAST 2015).
@@ -26,16 +27,18 @@ use super::counts::ComputedTokens;
 use super::curve::{AgeHistogram, BlockAge};
 use super::{MAX_HISTORY, RETENTION_MS};
 
-/// Maximum number of copies visited for one command, query or report. Only input that repeats a
-/// block reaches it.
+/// Maximum number of copies visited for one index update (*command*), query or router report. Only
+/// input that repeats a block reaches it.
 const MAX_VISITS: usize = 4 * MAX_HISTORY;
-/// Maximum number of prefix blocks to search for a tracked block, per stored block.
+/// When an engine stores blocks, the prefix before them is searched backwards for a tracked block
+/// to mark as used. This is the maximum number of blocks searched, per stored block.
 const MAX_SEARCH_PER_BLOCK: usize = 32;
 /// Number of spans between a position and twice that position. A span is therefore at most a
 /// sixteenth of the prefix before it.
 const SPANS_PER_DOUBLING: usize = 16;
 
-/// Tier indices. All named tiers share the index of the disk tier.
+/// Tier indices. Non-standard tiers, which an engine names itself, share the index of the disk
+/// tier.
 const DEVICE: usize = 0;
 const EXTERNAL: usize = 3;
 const TIERS: usize = 4;
@@ -123,7 +126,7 @@ fn spans_backwards(prefix: &[SequenceHash], threshold: u64) -> impl Iterator<Ite
 enum BlockChange {
     Stored(BlockKey, usize),
     Removed(BlockKey, usize),
-    /// A request continued the block's chain.
+    /// A request stored new blocks after this one, so it must have used this block.
     Used(BlockKey),
     Cleared(Option<usize>),
 }
@@ -168,7 +171,8 @@ impl BlockChanges {
         }
     }
 
-    /// Records a change of the index. Of a hybrid model's groups, only the first is tracked.
+    /// Records a change of the index. A hybrid model has several KV-cache groups, of which only the
+    /// first is tracked.
     #[inline]
     pub fn record(&mut self, change: ChangeEvent<'_>) {
         let is_tracked = |block: &&SequenceHash| block.0 <= self.threshold;
@@ -250,7 +254,8 @@ pub(super) struct StreamHistory {
     pub(super) clock: u64,
     /// Size of the cache in blocks; `None` until it is full.
     pub(super) capacity: Option<usize>,
-    /// Blocks that were evicted for requests whose own blocks are not stored yet.
+    /// Number of blocks that the engine evicted to make space for running requests whose own blocks
+    /// are not stored yet.
     reserved: usize,
     pub(super) stored_ms: u64,
     pub(super) cleared_ms: u64,
@@ -266,7 +271,8 @@ pub(super) struct StreamHistory {
 #[derive(Debug, Clone, Copy)]
 struct BlockCopy {
     stream: StreamKey,
-    /// One bit for each tier that has not removed the block. Clears are not included, see `epoch`.
+    /// One bit for each tier that has not removed the block. A cache clear leaves the bits set, and
+    /// is detected by comparing `epoch` with the stream's epochs.
     tiers: u8,
     epoch: u32,
     /// The stream's clock at the last known use, or at the removal from the last tier.
@@ -294,9 +300,9 @@ impl BlockCopy {
         self.seen_ms + RETENTION_MS < now_ms && !self.is_held(stream)
     }
 
-    /// Returns the age of the block at `position` of a prompt; `None` if the cache size makes no
-    /// difference. `last_use` is the stream's clock at the last use of the blocks after this one,
-    /// and is updated.
+    /// Returns the age of the block at `position` of a prompt; `None` if the cache size does not
+    /// affect whether the block is a hit. `last_use` is the stream's clock at the last use of the
+    /// prompt's later blocks, and is updated.
     fn age(
         &self,
         stream: &StreamHistory,
@@ -318,7 +324,8 @@ impl BlockCopy {
             return None;
         }
         *last_use = self.clock.max(*last_use);
-        // Engines evict a prompt from its end, and must also reserve space for running requests.
+        // Add the block's position and the reserved blocks to its age, because engines evict a
+        // prompt from its end, and must also reserve space for running requests.
         let ahead = (position + stream.reserved) as u64;
         Some(BlockAge::Cached(turnovers(
             stream.clock.saturating_sub(*last_use) + ahead,
@@ -359,8 +366,8 @@ pub(super) struct BlockHistory {
     pub(super) hashing: Option<(u32, HashScheme)>,
     blocks: HashMap<BlockKey, SmallVec<[BlockCopy; 1]>>,
     pub(super) copies: usize,
-    /// Counter that increases with each clear and each new stream, so that a clear need not visit
-    /// blocks.
+    /// Counter that increases with each cache clear and each new stream. A copy with an older epoch
+    /// than its tier's last clear counts as cleared, so a clear need not visit blocks.
     epoch: u32,
 }
 
@@ -613,7 +620,8 @@ impl BlockHistory {
                     youngest = youngest.filter(|known| *known < age).or(Some(age));
                 }
             }
-            // A matched block has no cached copy here if it came from a snapshot.
+            // Ignore an eviction age for a matched block. Such a block is cached, but the history
+            // lacks the cached copy if the index loaded it from a snapshot.
             if let Some(age) =
                 youngest.filter(|age| is_missed || matches!(age, BlockAge::Cached(_)))
             {

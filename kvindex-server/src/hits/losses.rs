@@ -2,8 +2,9 @@
 //! text.
 //!
 //! Pickers and routers detect each loss and its cause, because only they see the requests. The
-//! total for each cause is exact. Clients choose their own names, so each cause keeps only its
-//! largest *sources*: combinations of request part and client.
+//! total for each cause is exact. A *source* is a combination of changed request part and client
+//! name. Clients choose their names freely, so the number of sources is unbounded, and each cause
+//! keeps only its largest ones.
 
 use kvindex_engines::{ClientName, PartPath};
 use kvindex_proto::v1::{self, LossCause, PartEdit};
@@ -20,8 +21,8 @@ use super::rate::HitRate;
 const MAX_SOURCES: usize = 8;
 /// Maximum number of sources per cause in an answer.
 const SHOWN_SOURCES: usize = 5;
-/// Minimum share of the prompt tokens that changed requests must lose to be reported as a finding.
-/// At a hit rate of 90 %, this is a fifth of the computed tokens.
+/// Minimum share of the prompt tokens that one kind of request change must cost to be reported as a
+/// finding. At a hit rate of 90 %, this is a fifth of the computed tokens.
 const MIN_FINDING_SHARE: f64 = 0.02;
 
 /// A validated report of one request's lost prefix.
@@ -60,8 +61,8 @@ struct LossSum {
 struct SourceSum {
     name: SourceName,
     sum: LossSum,
-    /// Tokens of the sources that this source replaced. Used only to choose the next source to
-    /// replace.
+    /// When the list is full, a new source replaces the smallest one and inherits its tokens here.
+    /// Used only to choose the next source to replace.
     inherited_tokens: u64,
 }
 
@@ -335,8 +336,9 @@ impl Losses {
         }
     }
 
-    /// Returns the losses that may be shown beside `rate`. If the engines contradict the rate,
-    /// estimated losses are omitted, because they are based on matches.
+    /// Returns the losses that may be shown beside `rate`. If the engines' own counters contradict
+    /// kvindex's hit rate, estimated losses are omitted, because they too are based on the index's
+    /// matches.
     pub(crate) fn supported(&self, rate: HitRate) -> Self {
         let mut losses = self.clone();
         if rate.is_disputed {
@@ -357,7 +359,8 @@ impl Losses {
         cause.map_or(0, |cause| cause.sum.tokens)
     }
 
-    /// Returns the causes, largest first. Skips causes that only a later version knows.
+    /// Returns the causes, largest first. Skips unknown causes, which come from a later version of
+    /// kvindex.
     pub(crate) fn ranked(&self) -> Vec<v1::CacheLoss> {
         let mut ranked = Vec::new();
         for (number, sum) in &self.0 {
@@ -519,7 +522,8 @@ mod tests {
 
     #[test]
     fn flood_of_names_hides_no_large_source_and_changes_no_sum() {
-        // Each single request of the flood is larger than one of the real client.
+        // Many one-off client names flood the list, and each of their requests loses more tokens
+        // than a request of the real client.
         let round = |number| {
             [
                 changed_tool(&format!("flood{number}"), 300),

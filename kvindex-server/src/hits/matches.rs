@@ -1,4 +1,4 @@
-//! The matches of a sampled query at all streams of its model.
+//! The matches of a sampled query at all streams (engine ranks) of its model.
 
 use foldhash::HashSet;
 use kvindex_core::internal::StreamRef;
@@ -7,8 +7,8 @@ use kvindex_scheduler::Role;
 
 use super::history::{StreamKey, stream_key};
 
-/// The match of every stream, including those that the query's filter excludes, because the bins
-/// compare the chosen worker with all others.
+/// The match of every stream, including those that the query's filter excludes, because the hit
+/// statistics compare the worker that the router chose with all others.
 #[derive(Debug, Default)]
 pub struct FleetMatches {
     pub(super) streams: Vec<FleetMatch>,

@@ -9,9 +9,9 @@
 //! lost their prefix. `counts.rs` adds up the results, `curve.rs` extends them to other cache
 //! sizes, and `rate.rs` decides which hit rate is shown. `advice.rs` puts all that into words.
 //!
-//! Every node sees all events, but only its own queries. So the bins of a cluster are the sum of
-//! its nodes' bins. This module reads no clock: `now_ms` is always the caller's Unix time in
-//! milliseconds. Method and limits: docs/reference/hits.md.
+//! Every node sees all events, but only its own queries. So the bins of a cluster (its prompt
+//! tokens by cache outcome) are the sum of its nodes' bins. This module reads no clock: `now_ms` is
+//! always the caller's Unix time in milliseconds. Method and limits: docs/reference/hits.md.
 
 mod advice;
 mod counts;
@@ -52,8 +52,8 @@ pub const RETENTION_MS: u64 = 24 * 3_600_000;
 
 /// Maximum number of models across all tenants. Additional models are not tracked.
 const MAX_MODELS: usize = 256;
-/// Maximum number of block copies in the history of one model. A model's other limits follow from
-/// it.
+/// Maximum number of block copies (one block at one engine rank) in the history of one model. A
+/// model's other limits follow from it.
 const MAX_HISTORY: usize = 100_000;
 /// Maximum number of block copies in the histories of all models together.
 const MAX_HISTORIES: usize = 4 * MAX_HISTORY;

@@ -1,10 +1,11 @@
 //! Follows the sampled queries of one model: from the answer, through the router's reports, to the
-//! check that the chosen engine has stored the prompt.
+//! check that the chosen engine has stored the prompt. A sample's tokens are divided among *bins*,
+//! one for each cache outcome. A *stream* is one engine rank with its cache and events.
 //!
 //! The sample of a `Schedule` call counts only when its caller reports the request's end under the
 //! sample's id. If the answer came too late or got lost, the caller does not know that id, and
-//! reports the request as unmatched. So each request counts once, in whichever order the calls
-//! arrive.
+//! reports the request as unmatched. So each request counts once, whether the `Schedule` call or
+//! the report arrives first.
 
 use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
@@ -42,11 +43,14 @@ const END_TIMEOUT_MS: u64 = 1_800_000;
 const EVENT_DELAY_MS: u64 = 2_000;
 /// Time until a failed check is repeated, because events or this node may lag.
 const RECHECK_DELAY_MS: u64 = 8_000;
-/// Cost of one stream's match, in the sampler's unit of work: visits of a block copy.
+/// Cost of matching one stream, which the sampler uses to adapt its rate. The unit is one visit of
+/// a *block copy*: the history's record of one block at one stream.
 const WORK_PER_STREAM: usize = 16;
-/// Maximum of a [`Surplus`], in tracked blocks.
+/// Maximum of a [`Surplus`], in *tracked* blocks: the subset of blocks that the history records,
+/// each of which represents many.
 const MAX_SURPLUS_BLOCKS: f64 = 16.0;
-/// Memory for open samples, per block copy that the history may hold.
+/// Bytes allowed for open samples (those awaiting a report or a check), per block copy that the
+/// history may hold.
 const OPEN_BYTES_PER_COPY: usize = 64;
 
 /// Information from a router about the request behind a query.
@@ -112,7 +116,8 @@ impl RouteReport {
 pub struct StoredPrefix {
     /// Length of the match.
     pub tokens: usize,
-    /// Whether the stream's trust state is `live`.
+    /// Whether the stream's trust state is `live`, which means that the index is up to date with
+    /// its events.
     pub is_live: bool,
 }
 
@@ -122,7 +127,8 @@ pub struct ModelHits {
     pub(crate) tenant: String,
     pub(crate) model: String,
     sampler: QuerySampler,
-    /// The history's threshold, for reading without the lock.
+    /// Copy of the hash threshold below which the history tracks a block, for reading without the
+    /// lock.
     threshold: AtomicU64,
     /// Block history, samples and counts. Never lock this while holding an index lock.
     pub(super) state: Mutex<ModelState>,
@@ -152,8 +158,9 @@ pub(super) struct ModelState {
     total: HitCounts,
 }
 
-/// Carry-over of a bin's estimated tokens that did not fit into their prompt, because one tracked
-/// block represents many. They replace tokens of later prompts that would count as never seen.
+/// Estimated evicted or cleared tokens that are carried over to later prompts. One tracked block
+/// represents many, so the estimate can exceed the tokens that a prompt missed. The excess replaces
+/// tokens of later prompts that would count as never seen.
 #[derive(Debug, Default)]
 struct Surplus(f64);
 
@@ -196,8 +203,9 @@ struct QuerySample {
     route: Option<ChosenStream>,
 }
 
-/// Extrapolates a match of a known prefix to the rest of the previous turn, which was last used
-/// together with that prefix.
+/// Extrapolates a match when the router queried only a known prefix of a conversation. If that
+/// prefix is cached, the rest of the previous turn is assumed to be cached too, because both were
+/// last used together.
 #[derive(Debug, Clone, Copy, Default)]
 struct RepeatedPart {
     /// Minimum match length at which the known prefix counts as cached.
@@ -232,7 +240,8 @@ struct ChosenStream {
     key: StreamKey,
     is_decoder: bool,
     events: EventSupply,
-    /// The stream's clock when it may have released the prompt's blocks.
+    /// The stream's clock (its count of stored blocks) at the time when the engine may have
+    /// released the prompt's blocks.
     clock: u64,
     has_failed_check: bool,
 }
@@ -242,7 +251,7 @@ impl ChosenStream {
     /// order.
     fn is_replaced_by(&self, worker: &WorkerSpec) -> bool {
         match (self.is_decoder, is_decoder(worker)) {
-            // In a P/D pair, the report about the prefill worker takes precedence.
+            // In a prefill/decode pair, the report about the prefill worker takes precedence.
             (true, false) => true,
             (false, true) => false,
             // Until the request ends, a retry may choose another worker.
@@ -328,11 +337,12 @@ impl ModelHits {
         now_ms: u64,
     ) -> Option<kvindex_traffic::TokenSums> {
         let state = &mut *self.state.lock();
-        // Scrapes arrive even without requests, so check for idleness here. The first requests
-        // after a busy period are then all sampled again.
+        // Reset the sampling rate here if the model is idle, because scrapes arrive even without
+        // requests. Otherwise the low rate of a past busy period would apply to the next requests.
         self.sampler.reset_if_idle(&mut state.window, now_ms);
         let increase = state.engines.read(&worker.id, address, counters, now_ms)?;
-        // Skip decode workers, which would count each prompt a second time, and as cached.
+        // Skip decode workers. The prefill worker has already counted each prompt, and they would
+        // count it again as cached.
         if is_decoder(worker) {
             return None;
         }
@@ -358,7 +368,7 @@ impl ModelHits {
         state.total.add_unmatched(request, 1.0);
     }
 
-    /// Records the tokens of its previous turn that a conversation turn failed to reuse.
+    /// Records how many tokens a conversation turn failed to reuse from the previous turn.
     pub(crate) fn record_loss(&self, loss: &ReportedLoss, now_ms: u64) {
         self.state.lock().timeline.at(now_ms).losses.add(loss);
     }
@@ -485,7 +495,8 @@ impl ModelHits {
                 now_ms,
             );
         }
-        // A prefill worker releases the blocks long before the response ends.
+        // For a prefill worker, keep the clock of the earlier report, because it releases the
+        // blocks long before the response ends.
         let is_prefill = Role::from_label(worker.role.as_deref()) == Role::Prefill;
         let clock = match earlier.filter(|_| is_prefill) {
             Some(route) => route.clock,
@@ -515,8 +526,9 @@ impl ModelHits {
             has_failed_check: false,
         });
         sample.count(counts, 1.0);
-        // Drop the other streams' matches, which matter only if the request moves. Otherwise memory
-        // pressure would close the sample before a long response ends.
+        // Drop the other streams' matches, which matter only if the request moves to another
+        // stream. If they were kept, the memory limit would discard the sample before a long
+        // response ends.
         if is_memory_short && sample.is_scheduled {
             state.open_bytes -= sample.bytes();
             sample.matches.retain(|(stream, _)| *stream == key);
@@ -576,15 +588,15 @@ impl ModelHits {
         if !route.report.is_verified() || route.events == EventSupply::Absent {
             return None;
         }
-        // With speculative decoding, engines may leave out the last block.
+        // Do not check the last block, because engines with speculative decoding may not store it.
         let (_, hashes) = sample
             .hashes
             .split_last()
             .filter(|(_, hashes)| !hashes.is_empty())?;
         let stream = history.streams.get(&route.key);
         if let Some(stream) = stream {
-            // Assume that evictions can start after half of the cache, because they are only
-            // roughly in LRU order.
+            // Assume that the prompt may be evicted once it and the blocks stored after it fill
+            // half of the cache, because evictions are only roughly in LRU order.
             let stored_since = stream.clock.saturating_sub(route.clock) as usize;
             let may_have_evicted = stream
                 .capacity
@@ -632,7 +644,7 @@ impl ModelHits {
         self.state.lock().timeline.window(window_ms, now_ms)
     }
 
-    /// Returns the bins, checks and computed tokens since the start, for counters.
+    /// Returns the bins, checks and computed tokens since tracking began, for Prometheus counters.
     pub(crate) fn total(&self) -> HitCounts {
         self.state.lock().total.clone()
     }
@@ -764,7 +776,8 @@ impl ModelState {
         let Prompt::Tokens { tokens, salt, .. } = query.prompt else {
             return;
         };
-        // The text differs somewhere in the first new block, so the search begins after that block.
+        // Search for previously seen text only after the first new block, because the prompt
+        // differs from the known ones somewhere inside that block.
         let searched = start + block_size
             ..(start + block_size + SEARCHED_TOKENS).min(sample.hashes.len() * block_size);
         let text = tokens.slice(searched.start, searched.end).to_vec();
@@ -911,8 +924,8 @@ impl QuerySample {
         let chosen = self.chosen_match();
         let pull = report.map_or(0.0, |report| report.pull_tokens as f64);
         let has_pull = pull > 0.0;
-        // Do not extrapolate if the engine had the prefix and reported its cached tokens: there is
-        // no evidence of why it missed part of the rest.
+        // Do not extrapolate the match beyond the known prefix if the engine had that prefix and
+        // reported its cached tokens. If it missed later tokens, there is no evidence of the cause.
         let available = if has_pull { reused } else { chosen };
         let has_prefix = available.is_some_and(|length| length >= self.repeated.least_match);
         let repeated = if has_prefix && reused.is_some() {
@@ -932,8 +945,8 @@ impl QuerySample {
                 } else {
                     extend_to(Bin::Reused, reused);
                 }
-                // The engine reused less than an estimated match, so the matches cannot explain the
-                // rest of the prompt.
+                // If the match was only an estimate and the engine reused less, the matches cannot
+                // explain the rest of the prompt. Count that rest as not queried.
                 if reused < chosen && !self.is_match_certain() {
                     extend_to(Bin::NotQueried, tokens);
                 }

@@ -11,12 +11,12 @@ use kvindex_core::internal::HeldPrefix;
 /// Number of counters per model. Every prefix with more than 1/256 of the queries has one.
 const COUNTERS: usize = 256;
 
-/// Maximum number of new prefixes per query. Chains branch in few places, and the end of a prompt
-/// is mostly unique.
+/// Maximum number of new prefixes per query. A few suffice, because cached prompts diverge at few
+/// positions, and the end of a prompt is mostly unique.
 const MAX_NEW_PER_QUERY: usize = 4;
 
-/// Maximum number of block hashes that a model's counters keep, so that their prefixes can be
-/// explained: 256 KiB.
+/// Maximum number of block hashes (256 KiB) that a model's counters keep, so that their prefixes
+/// can be passed to the `Explain` call.
 const MAX_KEPT_HASHES: usize = 1 << 15;
 
 /// Time after which the weight of a query has halved.
@@ -47,8 +47,8 @@ struct PrefixCounter {
     hash: SequenceHash,
     /// Weighted number of queries that begin with the prefix. Later queries weigh more.
     count: f64,
-    /// Maximum overcount in `count`: the count of the prefix that previously used this counter,
-    /// plus the other queries that the first sample represented.
+    /// Maximum overcount in `count`: the count inherited from the prefix that previously used this
+    /// counter, plus all but one of the queries that this prefix's first sample represented.
     error: f64,
     held_by: usize,
     /// Hash of the next shorter prefix that has a counter.
@@ -76,7 +76,7 @@ pub struct HotPrefix {
     pub share: f64,
     /// Number of these queries per second.
     pub per_s: f64,
-    /// Number of streams that held the whole prefix at the last sampled query.
+    /// Number of streams (engine ranks) that had the whole prefix cached at the last sampled query.
     pub held_by: usize,
 }
 
@@ -144,7 +144,8 @@ impl Sketch {
             .branch_points()
             .filter(|blocks| !known.iter().any(|(known, _)| known == blocks));
         let mut new: Vec<usize> = new.collect();
-        // Always count the whole prefix: its length shows how much of the prompt is cached.
+        // Always add a counter for the longest cached prefix: its length shows how much of the
+        // prompt is cached.
         let last = new.pop();
         new.truncate(MAX_NEW_PER_QUERY - 1);
         for blocks in new.into_iter().chain(last) {

@@ -2,11 +2,13 @@
 //!
 //! There are two hit rates. kvindex counts the requests that routers report; its rate is measured
 //! where responses include `cached_tokens`, and estimated elsewhere. The engines count all their
-//! requests, but up to a second later, and only if they expose metrics. Their rate is shown,
-//! because it needs no sampling and no estimate, unless they counted too few tokens and do not
-//! contradict kvindex. [`SourceComparison`] makes that decision, also for `Traffic`.
+//! requests, but up to a second later, and only if they expose metrics. The engines' rate is
+//! normally shown, because it needs no sampling and no estimate. kvindex's rate is shown if the
+//! engines counted too few tokens and do not contradict it. [`SourceComparison`] makes that
+//! decision, also for the `Traffic` call.
 //!
-//! For example, kvindex has measured 80 % of 1,000 tokens:
+//! For example, kvindex has measured a hit rate of 80 % over 1,000 tokens. The *bins* are kvindex's
+//! token counts by cache outcome:
 //!
 //! | the engines have counted | shown | because |
 //! |---|---|---|
@@ -42,8 +44,8 @@ pub(crate) struct HitRate {
     /// Hit rate from 0 to 1; `None` if the source has counted nothing.
     pub(crate) share: Option<f64>,
     pub(crate) source: RateSource,
-    /// Whether the engines' counters contradict kvindex's own hit rate. The bins then do not
-    /// explain the rate.
+    /// Whether the engines' counters contradict kvindex's own hit rate. The bins (kvindex's token
+    /// counts by cache outcome) then do not explain the rate.
     pub(crate) is_disputed: bool,
 }
 
@@ -58,7 +60,8 @@ impl HitRate {
         };
         let routed = counts.routed_tokens;
         let served = counts.engines.prompt as f64;
-        // The engines count a request at its first token, and kvindex at its end.
+        // Running requests may explain part of the difference, because the engines count a request
+        // at its first token, and kvindex at its end.
         let running = ratio(counts.running_tokens.min(served - routed), served).unwrap_or(0.0);
         let at_most = own + counts.routed_share(Bin::Unknown);
         let comparison = SourceComparison {

@@ -2,8 +2,8 @@
 //! prompt, which prevents reuse of the rest of that prompt, from the end of the system prompt,
 //! where requests differ anyway.
 //!
-//! An *anchor* is the hash of 16 consecutive tokens. The hash itself selects one anchor in eight,
-//! so a text has the same anchors at any position.
+//! An *anchor* is the hash of 16 consecutive tokens. Only one in eight is kept, selected by its
+//! hash value, so a text has the same anchors at any position.
 
 use kvindex_core::SequenceHash;
 

@@ -1,10 +1,10 @@
-//! Groups requests by how much of their prompt a router has queried.
+//! Groups requests by how much of their prompt a router has looked up in the index.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Maximum number of groups before new reasons are merged into one. Routers define the reasons; the
-/// picker has about a dozen.
+/// Maximum number of groups. Beyond it, unmatched requests with a new reason share one group.
+/// Routers define the reasons; kvindex's own router (the picker) has about a dozen.
 const MAX_GROUPS: usize = 24;
 /// Catch-all reason for groups beyond `MAX_GROUPS`.
 const OTHER: &str = "other";
@@ -19,9 +19,9 @@ const REMEMBERED_ENDS: usize = 4096;
 pub(crate) enum QueryScope {
     /// The whole prompt.
     Whole,
-    /// A prefix, by the hashes of an earlier prompt.
+    /// Only a prefix, queried by the hashes of an earlier prompt.
     KnownPrefix,
-    /// A prefix, by tokens.
+    /// Only a prefix, queried by its tokens.
     PartialPrompt,
     /// No part of the prompt, for the given reason.
     Unmatched(String),
@@ -95,7 +95,8 @@ impl RequestGroups {
         }
     }
 
-    /// Returns the groups: matched, estimated, and then unmatched ones.
+    /// Returns the groups in the order of `QueryScope`: whole prompts, prefixes, and then unmatched
+    /// requests.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&QueryScope, RequestSum)> {
         self.0.iter().map(|(scope, sum)| (scope, *sum))
     }

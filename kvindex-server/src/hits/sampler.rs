@@ -1,7 +1,8 @@
 //! Selects the queries to analyse, with a probability in proportion to their length.
 //!
-//! A counter holds the tokens until the next sample. The query that reaches it is sampled, and adds
-//! whole steps to the counter. The added tokens are the sample's *weight*. So the weights of all
+//! A counter holds the number of tokens until the next sample, and each query subtracts its tokens.
+//! A query with more tokens than remain is sampled, and refills the counter by whole *steps* (the
+//! sampling interval in tokens). The added tokens are the sample's *weight*. So the weights of all
 //! samples add up to the tokens of all queries, plus less than a step.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -12,7 +13,8 @@ const WINDOW_MS: u64 = 8_000;
 const MAX_SAMPLES: usize = 128;
 /// Target number of samples per window if they are expensive.
 const MIN_SAMPLES: usize = 8;
-/// Work budget for the samples of one window, in visits of a block copy.
+/// Work budget for analysing the samples of one window. One unit is a visit of one entry in the
+/// block history that the hit statistics keep.
 const MAX_WORK: usize = 512 << 10;
 
 #[derive(Debug, Default)]

@@ -1,7 +1,8 @@
 //! Applies commands to the index, and passes their changes on to watchers and statistics.
 //!
-//! A panic drops only the blocks of its command's worker. It would otherwise crash every replica,
-//! and again on each replay of the log. See decision 0033.
+//! If a command panics, the panic is caught, and only the blocks of that command's worker are
+//! dropped. An uncaught panic would crash every replica, and again on each replay of the log. See
+//! decision 0033.
 
 use std::sync::Arc;
 
@@ -43,7 +44,8 @@ impl<'a> NodeWriter<'a> {
         }
     }
 
-    /// Applies a command for a worker of the shard, by the rules of `version`.
+    /// Applies a command for a worker of the shard. `version` is the cluster version, which selects
+    /// the rules for applying a log entry.
     pub(super) fn apply(&mut self, command: &Command, version: Version) -> Outcome {
         if self.watched.len().max(self.counted.len()) >= MAX_PENDING {
             self.pass_on();
@@ -120,8 +122,8 @@ impl<'a> NodeWriter<'a> {
         tracing::error!(%worker, panic, "applying a command panicked; dropping the worker's blocks; report this bug");
         let recovered = catch_panic(|| self.shard.recover(failed, version));
         let Recovery { lost, error, .. } = recovered.unwrap_or_else(|panic| {
-            // Abort: without the stream positions, this node could accept different batches than
-            // its peers.
+            // Abort: without the last applied batch of each event stream, this node could accept
+            // different batches than its peers.
             tracing::error!(%worker, %panic, "recovery of workers and stream positions panicked; aborting the process");
             std::process::abort()
         });

@@ -1,6 +1,6 @@
-//! Log entries other than index commands: registered and removed workers, and pushed batches. The
-//! outcome is decided when the entry is applied, from the state at that point, so that all nodes
-//! decide alike.
+//! Log entries other than index commands: registered and removed workers, and event batches that
+//! engines push. A stream is the event feed of one engine rank. The outcome is decided when the
+//! entry is applied, from the state at that point, so that all nodes decide alike.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -110,15 +110,16 @@ pub enum ChangeAnswer {
         /// Number of the next batch.
         expected: BatchSeq,
     },
-    /// The stream is already in a later generation.
+    /// The batch is from before an engine restart: the stream is already in a later generation.
     OldGeneration {
         /// Generation of the stream.
         current: Generation,
     },
     /// The worker is not registered.
     UnknownWorker,
-    /// The worker was registered again after the batch was pushed, or just before through another
-    /// node.
+    /// The change refers to a registration of the worker other than the current one. For a pushed
+    /// batch, the worker was registered again either after the push, or through another node just
+    /// before the push.
     OtherRegistration,
     /// Result of [`WorkerChange::Clear`]: the number of removed blocks.
     Cleared(u64),
@@ -196,7 +197,7 @@ impl ChangeAnswer {
 pub(crate) struct AppliedEntry {
     /// Index of the entry in its shard's log.
     pub(crate) index: u64,
-    /// Version whose rules apply.
+    /// The entry's cluster version, which selects the rules for applying it.
     pub(crate) version: Version,
 }
 
@@ -210,8 +211,8 @@ impl AppliedEntry {
 }
 
 impl Node {
-    /// Applies a change by the rules of its entry's version. Nodes with equal state return equal
-    /// results.
+    /// Applies a change by the rules of its log entry's cluster version. Nodes with equal state
+    /// return equal results.
     pub(crate) fn apply_change(&self, change: WorkerChange, at: AppliedEntry) -> ChangeAnswer {
         let version = at.version;
         match change {
@@ -353,8 +354,9 @@ impl Node {
                     duplicate: true,
                 };
             }
-            // Only later batches must be consecutive. A sender that attaches to a running engine
-            // starts above 0, which the index records as a gap.
+            // The first batch of a generation may have any number, but later ones must be
+            // consecutive. A sender that attaches to a running engine starts above 0, which the
+            // index records as a gap.
             Some(_) if seq != expected => {
                 self.delays.record_push_gap(events.stream, &stamp);
                 return ChangeAnswer::PublishGap { expected };
@@ -377,8 +379,8 @@ impl Node {
             .published(&events)
     }
 
-    /// Imports a snapshot piece: replaces the workers in `before` with those of the piece, and
-    /// replaces their streams in the piece's range.
+    /// Imports a snapshot piece, which covers a range of streams: replaces the workers in `before`
+    /// with the piece's workers, and the streams in that range with the piece's streams.
     pub(crate) fn import(
         &self,
         before: &[WorkerId],
@@ -432,8 +434,8 @@ impl Node {
             .map(|known| known.origin)
     }
 
-    /// Registers a worker in the index with the entry's index as its number, or updates its
-    /// definition if it is registered. Returns its registration number.
+    /// Registers a worker in the index, with the log entry's position as its registration number,
+    /// or updates its definition if it is already registered. Returns its registration number.
     fn register_in_index(&self, definition: &WorkerDefinition, at: AppliedEntry) -> Registration {
         let number = Registration(at.index);
         let register = Command::Register(Box::new(definition.indexed_spec()), number);

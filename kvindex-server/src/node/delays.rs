@@ -1,5 +1,6 @@
-//! Event delays that a stream's own task cannot detect. The cluster's tasks report them, so that
-//! the trust stamps reflect them.
+//! Delays of an engine rank's event stream that the task receiving the stream cannot detect. The
+//! cluster's tasks report them, so that they show in the trust stamps, which state how reliable
+//! each match is.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,16 +51,18 @@ impl Delays {
         self.stalled_shards.store(Arc::new(shards));
     }
 
-    /// Sets the streams whose batches have reached other nodes, but not their leader.
+    /// Sets the streams whose batches have reached other nodes, but not the leader of the stream's
+    /// shard.
     pub(crate) fn set_missed_streams(&self, streams: Vec<StreamId>) {
         let streams = streams.into_iter().collect();
         self.missed_streams.store(Arc::new(streams));
     }
 
-    /// Records that a pushed batch was refused because it does not follow `stamp`.
+    /// Records that a pushed batch was refused because it does not follow the last applied batch,
+    /// which `stamp` holds.
     pub(super) fn record_push_gap(&self, stream: StreamId, stamp: &StreamStamp) {
-        // Skip a stream without an applied batch: it has no blocks, and may not count against any
-        // limit yet.
+        // Skip a stream without an applied batch: it has no blocks, and might not count against any
+        // limit yet, so `push_gaps` could grow without bound.
         if stamp.applied.is_some() {
             self.push_gaps.write().insert(stream, PushGap::after(stamp));
         }

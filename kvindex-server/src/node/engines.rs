@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::registry::RegisteredWorker;
 
-/// A node counts as cut off from a shard if its last confirmed state is older than this. Long
-/// enough for several elections.
+/// A node counts as cut off from a shard if its replica was last confirmed to be current longer ago
+/// than this. Long enough for several Raft elections.
 pub(crate) const CUT_OFF_AFTER: Duration = Duration::from_secs(3);
 
 /// Returns true if the node does not receive the shard's log.

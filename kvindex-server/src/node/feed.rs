@@ -26,7 +26,7 @@ pub enum FeedKind {
     Stored,
     /// Blocks were removed.
     Removed,
-    /// All blocks of a tier, or of a stream, were removed.
+    /// All blocks of a tier, or of a whole engine rank, were removed.
     Cleared,
     /// Batches were lost.
     Gap,
@@ -67,7 +67,8 @@ pub struct FeedEvent {
     pub block_size: u32,
     /// Sequence hashes of the blocks.
     pub blocks: Vec<SequenceHash>,
-    /// Number of blocks or batches.
+    /// Number of blocks that were stored, removed or cleared; for a gap, the number of lost
+    /// batches.
     pub count: u64,
 }
 

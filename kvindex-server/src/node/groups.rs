@@ -1,4 +1,5 @@
-//! The best workers of each P/D group, so that a router can select a pair with one call.
+//! The best workers of each prefill/decode (P/D) group, so that a router can select a prefill and a
+//! decode worker with one call.
 
 use kvindex_scheduler::Role;
 use std::collections::BTreeMap;

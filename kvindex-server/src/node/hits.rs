@@ -27,8 +27,9 @@ impl NodeHits<'_> {
         let spec = &worker.definition.spec;
         let now_ms = self.node.unix_ms();
         self.node.hits.add(&spec.tenant, &spec.model, now_ms);
-        // Count pushed events from the node's start: only its own log replays old ones, and new
-        // ones may reach another node before this node has registered the worker.
+        // Count a worker's pushed events from the node's start instead of from now, because new
+        // events may reach another node before this node has registered the worker. Old events are
+        // replayed only from this node's own log, so they predate its start.
         let since_ms = if worker.definition.streams.is_empty() {
             self.node.started_ms
         } else {
@@ -101,16 +102,16 @@ impl NodeHits<'_> {
         }
     }
 
-    /// Records a gateway's report about a turn that has lost its prefix. Ignores a model without
-    /// statistics.
+    /// Records a gateway's report that a conversation turn did not reuse the cached prefix of the
+    /// previous turn. Ignores a model without statistics.
     pub(crate) fn report_loss(self, tenant: &str, model: &str, loss: &ReportedLoss) {
         if let Some(hits) = self.node.hits.get(tenant, model) {
             hits.record_loss(loss, self.node.unix_ms());
         }
     }
 
-    /// Counts an answered query. Returns the id of its sample if it is sampled and a report will
-    /// follow.
+    /// Counts an answered query. Returns its sample id if the query is sampled and the router will
+    /// report where it sent the request.
     pub(super) fn count_query(
         self,
         query: &Query<'_>,
@@ -279,7 +280,8 @@ impl NodeHits<'_> {
             let health = self.node.health_lookup()(StreamRef::from(&found));
             let state = health.trust(&found.stream).state;
             (state != TrustState::Rebuilding).then_some(StoredPrefix {
-                // Exclude the shared store, which may hold blocks of other engines.
+                // Exclude matches in a KV store that engines share, because other engines may have
+                // stored those blocks.
                 tokens: found.local_tokens(),
                 is_live: state == TrustState::Live,
             })

@@ -1,4 +1,5 @@
-//! The matches of all streams in short form: streams with equal matches share one entry.
+//! The matches of all streams (engine ranks) in short form: streams with equal matches share one
+//! entry.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,8 +11,8 @@ use kvindex_proto::v1;
 use super::TrustState;
 use super::trust::{StreamHealth, api_trust_state};
 
-/// Groups streams with equal matches. Returns the groups, longest first, and the trust state of
-/// each stream. O(streams × log groups).
+/// Groups streams with equal matches. Returns the groups, longest match first, and each stream's
+/// trust state (how reliable its match is). O(streams × log groups).
 pub(super) fn group_lengths<'a>(
     streams: impl Iterator<Item = StampedLength<'a>>,
     health: impl Fn(StreamRef<'_>) -> StreamHealth,

@@ -1,5 +1,5 @@
 //! Index queries for the scheduler: hashing a prompt, and reading the condition of a model's
-//! streams.
+//! streams (the event feeds of its engine ranks).
 
 use kvindex_core::ids::Generation;
 use kvindex_core::internal::{PreparedQuery, PromptKeys, StreamRef};
@@ -15,7 +15,8 @@ use crate::hits::QueryContext;
 #[derive(Debug)]
 pub(crate) struct HashedPrompt {
     pub(crate) keys: PromptKeys,
-    /// False if the index has no block that a prompt of this adapter and block size could match.
+    /// False if the index has no block that a prompt with the query's LoRA adapter and block size
+    /// could match.
     pub(crate) is_indexed: bool,
     /// The query's `top_k` best matches.
     pub(crate) best: Vec<WorkerMatch>,
@@ -35,7 +36,7 @@ pub(crate) struct StreamCondition {
 
 impl Node {
     /// Hashes a prompt, and runs the other parts of a query that need its tokens.
-    /// `usual_block_size` supplies the block size until the first event arrives.
+    /// `usual_block_size` supplies the block size until the index learns it from a KV event.
     pub(crate) fn hash_prompt(
         &self,
         query: &Query<'_>,

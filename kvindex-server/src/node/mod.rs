@@ -97,7 +97,7 @@ pub struct Node {
     /// Notified after a change of the registry.
     registry_changed: Notify,
     awaited: AwaitedWorkers,
-    /// Maps each worker in the configuration to its weights label.
+    /// Maps each worker in the configuration to the label that identifies its model weights.
     configured_labels: RwLock<BTreeMap<WorkerId, Option<String>>>,
     reports: EngineReports,
     scrapes: Scrapes,
@@ -163,8 +163,9 @@ impl Node {
         (self.clock)()
     }
 
-    /// Applies a log entry's commands by the rules of its version, preserving their order within
-    /// each shard. Yields a shard to queries after every thousand blocks or so.
+    /// Applies a log entry's commands, preserving their order within each shard. The cluster
+    /// version, `version`, selects the rules for applying them. Unlocks the shard after every
+    /// thousand blocks or so, so that queries can run.
     pub(crate) fn apply(&self, commands: &[Command], version: Version) -> Outcome {
         let index = self.index.load();
         let mut total = Outcome::default();
@@ -207,13 +208,15 @@ impl Node {
         }
     }
 
-    /// Returns the stream's position in the index; `None` if nothing was ever applied for it.
+    /// Returns how far the index has applied a stream (the event feed of one engine rank); `None`
+    /// if nothing was ever applied for it.
     #[must_use]
     pub fn stream_stamp(&self, stream: &StreamId) -> Option<StreamStamp> {
         self.index.load().stream(stream)
     }
 
-    /// Returns the number of (block, owner) entries in the index.
+    /// Returns the number of (block, owner) entries in the index. An owner is one tier and KV-cache
+    /// group of an engine rank.
     #[must_use]
     pub fn entry_count(&self) -> usize {
         self.index.load().entry_count()
@@ -246,7 +249,7 @@ impl Node {
     }
 
     /// Returns a digest of one shard's index and registered workers. Equal on nodes that applied
-    /// the same entries there. O(its streams + all workers).
+    /// the same entries of that shard's log. O(the shard's streams + all workers).
     #[must_use]
     pub fn shard_digest(&self, shard: u16) -> u64 {
         in_place(|| {
@@ -305,7 +308,8 @@ impl Node {
         &self.reports
     }
 
-    /// Replaces the [candidates](EngineReports::candidates).
+    /// Replaces the [candidates](EngineReports::candidates): discovered workers whose engines are
+    /// polled even before they are registered.
     pub(crate) fn set_candidates(&self, candidates: BTreeMap<WorkerId, WorkerDefinition>) {
         if *self.reports.candidates() != candidates {
             self.reports.set_candidates(candidates);
@@ -321,7 +325,8 @@ impl Node {
             .filter(|_| self.block_sizes(tenant, name).is_empty())
     }
 
-    /// Returns the table to which ingest must report, for the trust stamps.
+    /// Returns the table to which ingest must report the status of each event stream. It feeds the
+    /// trust stamps, which state how reliable each match is.
     #[must_use]
     pub fn stream_statuses(&self) -> &Arc<StreamStatuses> {
         &self.streams
@@ -337,8 +342,9 @@ impl Node {
         self.lags.store(Arc::new(lags));
     }
 
-    /// Returns the subscriptions that this node has descriptors for, each with its worker's
-    /// [`RegisteredWorker::since`]. Reports the others in the log and the metrics.
+    /// Returns the event subscriptions that fit in this node's file descriptor budget, each with
+    /// its worker's [`RegisteredWorker::since`]. Reports those that do not fit in the log and the
+    /// metrics.
     pub(crate) fn subscriptions(&self) -> Vec<(Subscription, u64)> {
         let registry = self.registry.read();
         self.stream_budget.report(&registry);
@@ -355,12 +361,14 @@ impl Node {
         &self.stream_budget
     }
 
-    /// Returns true if the claim's worker would have more streams or descriptors than now.
+    /// Returns true if the claim's worker would have more streams or file descriptors than now. A
+    /// claim states what a worker's new definition needs.
     pub(crate) fn adds_streams(&self, claim: &StreamClaim) -> bool {
         !claim.adds_nothing(&self.registry.read())
     }
 
-    /// Checks that a claim is within its limits, counting the `pending` claims too.
+    /// Checks that the streams of a worker's new definition (`claim`) are within the limits, also
+    /// counting the `pending` claims of registrations in progress.
     ///
     /// # Errors
     /// Returns an error with the limit that the claim exceeds.
@@ -499,7 +507,7 @@ impl Node {
     }
 }
 
-/// Returns milliseconds since the Unix epoch. For display and statistics; no answer depends on it.
+/// Returns milliseconds since the Unix epoch.
 pub(crate) fn unix_ms() -> u64 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)

@@ -1,8 +1,9 @@
-//! Imports the pieces of a snapshot into the index.
+//! Imports the pieces of a snapshot into the index. A piece holds a range of consecutive streams
+//! (engine ranks).
 //!
-//! A piece with a valid checksum that cannot be imported indicates a bug. Only the blocks of its
-//! workers are dropped, because all replicas may have the same piece, and otherwise none of them
-//! could start. See decision 0043.
+//! If a piece has a valid checksum but cannot be imported, there is a bug. The node then drops the
+//! blocks of the piece's workers and continues. All replicas may have the same piece, so failing
+//! could keep all of them from starting. See decision 0043.
 
 use std::collections::BTreeSet;
 
@@ -83,8 +84,8 @@ impl ImportedPiece<'_> {
     }
 }
 
-/// Registers a worker whose stream positions are unknown in the index. Each known rank starts with
-/// a gap, which marks it as incomplete.
+/// Registers a worker in the index when the last applied batches of its streams are unknown. Each
+/// known rank starts with a gap, which marks it as incomplete.
 fn register_without_positions(node: &Node, worker: &RegisteredWorker) {
     let spec = &worker.definition.spec;
     let sources = &worker.definition.streams;
@@ -119,11 +120,11 @@ fn register_without_positions(node: &Node, worker: &RegisteredWorker) {
     node.apply(&commands, Version::NEWEST);
 }
 
-/// Drops the blocks of the higher ranks of `last`'s worker, which later pieces will replace. Call
-/// it before replaying entries for the streams up to `last`.
+/// Drops the blocks of the ranks above `last` in the same worker; later pieces will replace them.
+/// Call it before replaying log entries for the streams up to `last`.
 ///
-/// All ranks share the worker's namespace limit. Outdated blocks could exhaust it, and this node
-/// would then refuse blocks that the snapshot's source node stored.
+/// All ranks share the worker's limit on index namespaces. Outdated blocks of the higher ranks
+/// could exhaust it, and this node would then refuse blocks that the snapshot's source node stored.
 pub(crate) fn clear_later_ranks(node: &Node, last: &StreamId) {
     let Some(known) = node.index().worker_streams(&last.worker) else {
         return;

@@ -1,13 +1,13 @@
-//! Finds the streams whose blocks mostly have no position in a prompt. Such a stream matches almost
-//! nothing, although its events arrive.
+//! Finds the streams (engine ranks) whose blocks are mostly *unplaced*: the index does not know
+//! their position in a prompt. Such a stream matches almost nothing, although its events arrive.
 
 use kvindex_core::internal::TierPlacement;
 use kvindex_core::{EngineKind, StreamId, Tier, WorkerSpec};
 
 use super::{EngineProblem, Node};
 
-/// Minimum number of blocks on a tier for the unplaced share to be meaningful. A tier has fewer
-/// just after a late join, for example.
+/// Minimum number of blocks on a tier for the unplaced share to be meaningful. For example, a tier
+/// has fewer just after kvindex subscribes to an engine that is already running.
 const MIN_BLOCKS: usize = 64;
 
 const MISSED_EVENTS: &str = "the index has missed earlier events, so most blocks on the device have an unknown \

@@ -1,4 +1,5 @@
-//! Connects prefix recovery to the node's index and to the engines' hash settings.
+//! Connects prefix recovery to the node's index and to the engines' hash settings. Prefix recovery
+//! hashes sampled queries to find cached prefixes whose events the index missed.
 
 use std::sync::Arc;
 
@@ -18,8 +19,8 @@ impl Node {
         &self.prefix_recovery
     }
 
-    /// Waits for a sampled query and hashes it. Returns its hash chains, to be sent to the other
-    /// nodes. Supports only one caller.
+    /// Waits for a sampled query and hashes it. Returns its chains of block hashes, to be sent to
+    /// the other nodes. Supports only one caller.
     pub(crate) async fn hash_next_sample(&self) -> Option<SampledChains> {
         let sample = self.prefix_recovery.next_sample().await;
         let settings = |worker: &WorkerSpec| self.hash_settings(worker, sample.adapter());

@@ -1,6 +1,7 @@
-//! Pushed events, for engines without a ZeroMQ publisher. The caller numbers its batches, so each
-//! one is applied exactly once, as with subscribed streams. A gap is returned as an error instead
-//! of being replayed.
+//! Pushed events, for engines without a ZeroMQ publisher. The caller numbers the batches of each
+//! stream (the event feed of one engine rank), so each batch is applied exactly once, as with
+//! subscribed streams. If batches are missing, kvindex returns an error instead of requesting a
+//! replay.
 
 use bytes::Bytes;
 use kvindex_core::command::{Batch, StreamEvents};

@@ -1,12 +1,14 @@
-//! Limits the streams that a tenant creates by pushing events. These streams need no file
-//! descriptors, but use memory that eviction cannot free. The node that receives the call checks
-//! the limit, because `apply` must not depend on one node's limits.
+//! Limits the streams (event feeds of engine ranks) that a tenant creates by pushing events. These
+//! streams need no file descriptors, but use memory that eviction cannot free. The node that
+//! receives the push checks the limit, because applying a replicated log entry must not depend on
+//! one node's limits.
 
 use kvindex_core::StreamId;
 
 use super::{Node, StreamLimitError};
 
-/// Memory of a stream without blocks, if it has used all tiers and groups.
+/// Worst-case memory of a stream without blocks: one that has used all storage tiers and KV-cache
+/// groups.
 const MAX_EMPTY_STREAM_BYTES: usize = 64 << 10;
 /// Minimum default stream limit of a tenant without an explicit limit, regardless of the memory
 /// cap.

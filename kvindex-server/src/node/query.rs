@@ -1,4 +1,5 @@
-//! Queries to the index. Results have trust stamps.
+//! Queries to the index. Each match has a trust stamp, which states how reliable it is, given the
+//! state of its stream (the event feed of one engine rank).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -75,7 +76,8 @@ pub struct FindResult {
     pub lengths: Vec<v1::MatchLength>,
     /// The best workers of each P/D group, if requested.
     pub groups: Vec<GroupBest>,
-    /// The query's sample id, if the hit statistics expect a report about it.
+    /// The query's sample id, if the hit statistics sampled it and expect the router to report
+    /// where it sent the request.
     pub sample: Option<u32>,
     /// Sequence hash of the last block of the best match, if requested.
     pub prefix_hash: Option<SequenceHash>,
@@ -131,7 +133,8 @@ pub struct ListedWorker {
     pub drained: bool,
     /// What the worker's engine reported to this node.
     pub report: Option<Arc<EngineReport>>,
-    /// The key under which its engine pulls from others, or why it has none.
+    /// The compatibility key that engines must share to pull cached blocks from each other, or why
+    /// this engine has none.
     pub pull_key: Result<PullKey, NoPulls>,
 }
 
@@ -146,7 +149,8 @@ pub struct ListedStream {
     pub trust: Trust,
     /// Number of cached blocks.
     pub blocks: usize,
-    /// Whether the engine's block hashes match the worker's hash profile.
+    /// Whether the engine's block hashes match the worker's hash profile (its registered hash
+    /// algorithm and seed).
     pub hash_check: HashCheck,
     /// A problem for each tier on which most blocks have no position in a prompt: an alarm for the
     /// device, otherwise a warning.
@@ -219,8 +223,8 @@ impl Node {
             .map(|worker| worker.matched.matched_tokens)
             .max()
             .unwrap_or(0);
-        // With `stamp_lengths`, `states` already includes the streams in `workers`. Do not count
-        // them twice.
+        // With `stamp_lengths`, `states` covers all streams, including those in `workers`. Do not
+        // count them twice.
         let of_rows = workers
             .iter()
             .filter(|_| !query.stamp_lengths)
@@ -299,8 +303,9 @@ impl Node {
         Ok(prepare(&index, query)?.cost(&index))
     }
 
-    /// Returns a function that looks up a stream's health. A stream without a source is pushed. A
-    /// stream that has a source but no subscription counts as disconnected.
+    /// Returns a function that looks up a stream's health. A stream without a source (an endpoint
+    /// to subscribe to) receives pushed events. A stream that has a source but no subscription
+    /// counts as disconnected.
     pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
         let late = Some(self.lags.load()).filter(|lags| lags.iter().any(is_cut_off));
         let differing = Some(self.lags.load()).filter(|lags| !lags.all_agree());
@@ -446,7 +451,7 @@ impl Node {
             .collect()
     }
 
-    /// Returns the distinct namespaces of the index, ignoring adapters.
+    /// Returns the distinct namespaces of the index, ignoring LoRA adapters.
     pub(crate) fn base_namespaces(&self) -> BTreeSet<Namespace> {
         let without_adapter = |namespace| Namespace {
             lora: None,
@@ -504,8 +509,8 @@ fn hash(prepared: &mut PreparedQuery<'_>) -> u64 {
     micros_since(started)
 }
 
-/// Returns the sequence hash of the block that ends after `tokens` tokens of a prompt that a worker
-/// holds.
+/// Returns the sequence hash of the last whole block in the first `tokens` tokens of the prompt.
+/// Some worker must have that prefix cached.
 fn prefix_hash(
     prepared: &mut PreparedQuery<'_>,
     index: &KvIndex,

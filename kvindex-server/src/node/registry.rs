@@ -1,4 +1,5 @@
-//! The registered workers and their sources. Only log entries and imported snapshots change them.
+//! The registered workers, and where each registration came from. Only Raft log entries and
+//! imported snapshots change them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -17,8 +18,9 @@ use kvindex_engines::workers::WorkerDefinition;
 #[serde(rename_all = "snake_case")]
 pub enum WorkerOrigin {
     /// The configuration file. The worker is removed when it is removed from the file. A node
-    /// without a peer port also removes it if the file changed while the node was down. Others do
-    /// not, because the files of their peers may list different workers.
+    /// without a peer port also removes it if the file changed while the node was down. A node with
+    /// a peer port keeps it in that case, because the files of its peers may list different
+    /// workers.
     Static,
     /// A call of the API.
     Registered,
@@ -33,11 +35,11 @@ pub struct RegisteredWorker {
     pub definition: WorkerDefinition,
     /// Source of the registration.
     pub origin: WorkerOrigin,
-    /// Log entry of the last change after which the worker's streams had to be resubscribed.
+    /// Log index of the last change after which the worker's event streams had to be resubscribed.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub since: u64,
-    /// Number of the change that registered the worker, as in the index. Events of another
-    /// registration of the worker are ignored.
+    /// Log index of the change that registered the worker; the prefix index stores the same number.
+    /// Events of another registration of the worker are ignored.
     #[serde(default)]
     pub registration: Registration,
     /// Whether routers must send no new requests to the worker. A changed definition keeps this.
@@ -53,8 +55,8 @@ impl RegisteredWorker {
         xxhash_rust::xxh3::xxh3_64_with_seed(&stored, before)
     }
 
-    /// Returns true if the streams can continue with the new definition, because only descriptive
-    /// fields differ.
+    /// Returns true if the worker's event subscriptions can continue under the new definition,
+    /// because only descriptive fields differ.
     pub(super) fn can_keep_streams(&self, definition: &WorkerDefinition) -> bool {
         let known = &self.definition;
         known.keeps_blocks_under(definition)
@@ -107,11 +109,11 @@ pub enum RegisterError {
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     workers: BTreeMap<WorkerId, RegisteredWorker>,
-    /// Streams that have a source. Kept as a hash set, because a query looks up every stream in its
-    /// result.
+    /// Streams that have a source: an endpoint that kvindex subscribes to. Kept as a hash set,
+    /// because a query looks up every stream in its result.
     with_source: hashbrown::HashSet<StreamId>,
-    /// Workers reported as drained, including those of terminating pods. A query looks up every
-    /// worker in its result.
+    /// Workers reported as drained, including those of terminating pods. Kept as a hash set,
+    /// because a query looks up every worker in its result.
     drained: hashbrown::HashSet<WorkerId>,
     pub(super) block_sizes: BlockSizes,
     pub(super) stream_totals: StreamTotals,

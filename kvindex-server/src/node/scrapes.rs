@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Age at which a scrape expires. The engines of a very large tenant are scraped only every few
-/// seconds.
+/// Age at which a scrape expires. It is this long because the engines of a very large tenant are
+/// scraped only every few seconds.
 const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// A metrics endpoint, shared by all workers of a model at one address.

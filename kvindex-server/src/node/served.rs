@@ -15,12 +15,13 @@ use kvindex_engines::workers::WorkerDefinition;
 pub struct EngineReport {
     /// The model names that the engine serves; `None` until it has listed them.
     pub models: Option<ServedModels>,
-    /// The last full description.
+    /// The engine's last full description of itself, such as its version and settings.
     pub description: Option<Arc<EngineDescription>>,
     /// Whether the last request for a full description succeeded, and the engine has kept
     /// responding since.
     pub is_described: bool,
-    /// Missing engine flags, differences from the definition, or why the engine cannot be polled.
+    /// Missing engine flags, differences between the engine and its worker's definition, or why the
+    /// engine cannot be polled.
     pub problems: Vec<EngineProblem>,
     /// Why scraping the engine fails, if the request is refused or the response is too large or too
     /// slow.
@@ -74,13 +75,14 @@ struct StoredReport {
     model: Arc<str>,
     report: Arc<EngineReport>,
     /// Why the worker's new definition from discovery or the configuration file was rejected.
-    /// Cleared when the report changes, because the engine may have changed back.
+    /// Cleared when the report changes, because the engine may have returned to its registered
+    /// settings.
     refusal: Option<String>,
 }
 
 impl StoredReport {
     fn aliases(&self) -> impl Iterator<Item = &String> {
-        // An unregistered candidate has no model yet, and therefore no aliases.
+        // A discovered engine that is not registered has no model yet, and therefore no aliases.
         self.report
             .models
             .iter()

@@ -1,13 +1,13 @@
 //! Keeps event streams within the node's file descriptor budget. The budget is enforced at two
 //! points.
 //!
-//! **A change that adds streams is checked before it is proposed.** It is not checked when applied,
-//! because nodes have different limits and must all apply it identically.
+//! **A change that adds streams is checked before it is proposed to the Raft log.** It is not
+//! checked when applied, because nodes have different limits and must all apply it identically.
 //!
-//! **A node follows only the streams that fit.** The log may hold more, for example after a restart
-//! with a lower limit. Streams are picked one at a time from the tenant with the fewest descriptors
-//! so far, oldest registration first. With descriptors for 10 streams, and tenants that have 2, 20
-//! and 100, the node follows 2, 4 and 4.
+//! **A node follows (subscribes to) only the streams that fit.** More may be registered, for
+//! example after a restart with a lower limit. Streams are picked one at a time from the tenant
+//! with the fewest descriptors so far, oldest registration first. With descriptors for 10 streams,
+//! and tenants that have 2, 20 and 100, the node follows 2, 4 and 4.
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;

@@ -7,7 +7,8 @@ use kvindex_engines::workers::{StreamSource, WorkerDefinition};
 use kvindex_ingest::internal::{DESCRIPTORS_PER_SOCKET, MAX_PEERS_OF_BOUND_SOCKET};
 use kvindex_net::Endpoint;
 
-/// Descriptors of a stream with a replay endpoint.
+/// File descriptors of a stream with two sockets: one for live events, and one for requesting a
+/// replay of missed events.
 pub(crate) const USUAL_STREAM_DESCRIPTORS: usize = 2 * DESCRIPTORS_PER_SOCKET;
 
 /// A number of event streams, and the maximum number of file descriptors that they use.

@@ -1,5 +1,5 @@
 //! Per-model statistics of the requests and queries that this node saw in the last few minutes.
-//! They are not written to the log.
+//! They are not written to the Raft log.
 //!
 //! Only registered names are counted separately, so callers cannot grow the table at will.
 
@@ -86,8 +86,8 @@ struct ModelLogs {
 /// Traffic counts of all models. Each model has its own lock, so that reading its counts does not
 /// delay reports about another model.
 ///
-/// Lock order: a model's lock is taken before the registry lock, and is never held together with
-/// the table lock.
+/// Lock order: a model's lock is taken before the lock of the node's worker registry, and is never
+/// held together with the lock of `models`.
 #[derive(Debug, Default)]
 pub(super) struct TrafficTable {
     models: RwLock<BTreeMap<TrafficKey, SharedLogs>>,
@@ -146,8 +146,8 @@ impl Node {
 }
 
 impl NodeTraffic<'_> {
-    /// Counts the result in a report. Returns false if it was already counted. The caller must
-    /// check that `key` names no made-up tenant or model.
+    /// Counts the finished request that a router's report describes. Returns false if it was
+    /// already counted. The caller must check that `key` names no made-up tenant or model.
     pub(crate) fn add_request(self, key: &TrafficKey, report: &v1::RequestReport) -> bool {
         let request = report.request.as_ref();
         let id = request.map_or(0, |request| request.request_id);

@@ -1,10 +1,11 @@
 //! Checks a worker's KV transfer settings: whether they still describe the running engine, and
 //! whether the worker is compatible with its P/D partners.
 //!
-//! An engine may restart with different weights at the same address. Its definition is updated a
-//! few seconds later, and a pull in between would change a completion. A restart closes the
-//! engine's event sockets, so reported settings are trusted only if the node requested them while
-//! the current connections of all ranks were open.
+//! In a *pull*, one engine fetches cached blocks from another, the *source*. An engine may restart
+//! with different weights at the same address. Its definition is updated a few seconds later, and a
+//! pull in between would mix blocks of different weights and change a completion. A restart closes
+//! the engine's event sockets, so reported settings are trusted only if all ranks have stayed
+//! connected since the node requested them.
 
 use kvindex_core::{StreamId, WorkerId};
 use kvindex_engines::workers::{
@@ -49,8 +50,8 @@ impl Node {
             stream_ids(&known.definition)
         };
         let is_unbroken = |stream: &StreamId| {
-            // Read the connection's age first, so that a stall between the two reads cannot make it
-            // seem older than the report.
+            // Read the connection's age before the age of `asked_at`, so that a stall between the
+            // two reads cannot make the connection seem older than the request for the settings.
             let reception = self.streams.reception(stream);
             reception
                 .is_some_and(|reception| reception.connected_for >= confirmed.asked_at.elapsed())
@@ -67,7 +68,7 @@ impl Node {
         })
     }
 
-    /// Records the weights label of each worker in the configuration.
+    /// Records, for each worker in the configuration, the label that identifies its model weights.
     pub(crate) fn set_configured_labels(&self, workers: &[WorkerDefinition]) {
         let labels = workers
             .iter()
@@ -90,8 +91,9 @@ impl Node {
             .is_some_and(|label| label != weights_label(worker))
     }
 
-    /// Returns the workers that share a peer address with another worker of their tenant. Only one
-    /// engine can listen there, and it may have either worker's weights. O(ranks of all workers).
+    /// Returns the workers whose peer address (where the engine serves pulls) equals that of
+    /// another worker of their tenant. Only one engine can listen there, and it may have either
+    /// worker's weights. O(ranks of all workers).
     pub(crate) fn workers_with_shared_peer_address(&self) -> BTreeSet<WorkerId> {
         let registry = self.registry.read();
         let mut owners = BTreeMap::new();
@@ -109,8 +111,8 @@ impl Node {
         shared
     }
 
-    /// Returns the worker's key for pulls, or why it has none on this node. `shared` is the result
-    /// of [`Self::workers_with_shared_peer_address`].
+    /// Returns the key that the worker must share with another for pulls between them, or why it
+    /// has none on this node. `shared` is the result of [`Self::workers_with_shared_peer_address`].
     pub(super) fn confirmed_pull_key(
         &self,
         worker: &WorkerDefinition,

@@ -1,5 +1,6 @@
-//! The node's inputs to a stream's trust state: cluster state, pushed streams, file descriptors and
-//! drains. The rules are in `kvindex-ingest`, so they also apply to embedders.
+//! The node's inputs to the trust state of a stream (one engine rank's event feed), which says how
+//! reliable its matches are: cluster state, pushed streams, file descriptors and drains. The rules
+//! are in `kvindex-ingest`, so they also apply to programs that embed that crate.
 
 use kvindex_core::state::StreamStamp;
 use kvindex_ingest::internal::{
@@ -37,7 +38,8 @@ pub(crate) fn lag_ms(trust: &Trust) -> u64 {
     u64::try_from(trust.lag.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The node's state for a stream, which complements the index's stamp.
+/// The node's state for a stream. It complements the stream's stamp in the index, which records the
+/// last applied batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StreamHealth {
     pub(super) source: EventSource,

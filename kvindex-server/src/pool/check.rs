@@ -1,8 +1,9 @@
-//! Compares a pool's settings with the keys that the master actually stores for a prompt.
+//! Compares the settings of a pool (a shared Mooncake store) with the keys that its master, the
+//! metadata server, actually stores for a prompt.
 //!
-//! The first block is hashed with all common settings, and the master's keys are searched for these
-//! hashes. The matching hash identifies the algorithm, seed and block size. The text around it
-//! identifies the key form.
+//! The prompt's first block is hashed with each combination of commonly used settings, and the
+//! master's keys are searched for these hashes. The matching hash identifies the algorithm, seed
+//! and block size. The rest of the key identifies the key format.
 
 use futures_util::future::BoxFuture;
 use kvindex_core::Query;
@@ -47,7 +48,7 @@ pub struct PoolCheck {
     /// Whether all keys were searched. Otherwise only `expected` was looked up.
     pub searched: bool,
     /// Keys of the prompt's first block according to the settings. If the settings allow several
-    /// variants and the pool contains none, the first variant is used.
+    /// key formats and the pool contains the block in none of them, the first format is used.
     pub expected: Vec<String>,
     /// Keys of the prompt's first block in the pool.
     pub found: Vec<String>,
@@ -237,7 +238,8 @@ fn produces(keys: &PoolKeys, templates: &BTreeSet<String>) -> bool {
     variants.any(|variant| variant.into_iter().collect::<BTreeSet<_>>() == *templates)
 }
 
-/// Returns the key settings that produce these templates, preferring a known key form.
+/// Returns the key settings that produce these templates (keys with a placeholder for the hash),
+/// preferring a known key form.
 fn describe(model: &str, templates: &BTreeSet<String>) -> PoolKeys {
     let forms = [
         PoolKeyForm::Vllm,

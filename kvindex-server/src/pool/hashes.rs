@@ -1,5 +1,6 @@
-//! Lazily computes the engine's block hashes of a prompt. Most prompts miss in their first blocks,
-//! and hashing a long prompt costs more than its lookup.
+//! Lazily computes the engine's block hashes of a prompt, for a lookup in a pool (a shared Mooncake
+//! store). Most prompts miss in their first blocks, and hashing a long prompt costs more than its
+//! lookup.
 
 use kvindex_core::internal::mirror::{
     Digest, HashProfile, MirrorHash, MirrorItem, MirrorLora, MirrorPrompt,

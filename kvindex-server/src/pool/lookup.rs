@@ -1,4 +1,5 @@
-//! Finds the part of a prompt that a pool holds, and how far it extends each worker's match.
+//! Finds the part of a prompt that a pool (a shared Mooncake store) holds, and how far it extends
+//! each worker's match. Blocks are looked up at the pool's metadata server, the *master*.
 
 use kvindex_core::internal::mirror::{Digest, HashProfile};
 use kvindex_core::{Query, WorkerMatch};
@@ -69,7 +70,7 @@ pub(crate) struct PoolContent {
     ranges: Vec<Range<usize>>,
     /// Length of the prefix in each host's memory, in tokens.
     pub(crate) hosts: BTreeMap<Arc<str>, usize>,
-    /// Age of the oldest answer that was used.
+    /// Age of the oldest response from the master, cached or new, that the lookup used.
     pub(crate) age: Duration,
 }
 
@@ -111,7 +112,7 @@ impl PoolAnswer {
 /// node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PoolReach {
-    /// The roles that use the pool.
+    /// The worker roles (aggregate, prefill or decode) that use the pool.
     pub(crate) roles: Vec<Role>,
     start: LookupStart,
     /// Token ranges that the pool holds, as in [`PoolContent`].
@@ -302,7 +303,7 @@ struct PoolScan<'a> {
     pool: &'a Pool,
     templates: &'a [String],
     master: &'a Master,
-    /// Time of the oldest answer that was used.
+    /// Request time of the oldest response from the master, cached or new, that the lookup used.
     oldest: Instant,
 }
 
@@ -393,7 +394,7 @@ mod tests {
     use crate::config::Config;
     use kvindex_net::{ConnectionBudget, HostPort};
 
-    /// The master's responses are cached, so the master is never called.
+    /// The test fills the response cache beforehand, so the master is never called.
     #[tokio::test]
     async fn lookup_hashes_only_as_far_as_it_gets() {
         let file = "[[pools]]\nid = 'a'\nmodel = 'm'\nmasters = ['http://h']\nblock_size = 16\n\

@@ -1,4 +1,5 @@
-//! Read-only calls to the HTTP port of a Mooncake master, as observed with release 0.3.13.
+//! Read-only calls to the HTTP port of a Mooncake master, the metadata server of a shared KV-cache
+//! pool. They follow the behaviour observed with release 0.3.13.
 
 use axum::body::Bytes;
 use axum::http::StatusCode;
@@ -98,7 +99,8 @@ impl Master {
         Self::leader(&addresses, budget).await
     }
 
-    /// Returns the key variant under which the master stores a block. Looks up one key per variant.
+    /// Returns the one of several possible key formats (`variants`) under which the master stores a
+    /// block. Looks up one key per variant.
     pub(super) async fn find_variant<'a>(
         &self,
         variants: &'a [KeyTemplates],
@@ -109,7 +111,7 @@ impl Master {
         let keys: Vec<_> = last_keys
             .map(|key| key.replace(HASH_PLACEHOLDER, &hash))
             .collect();
-        // Prefer the last match, because the last variants belong to the newest release.
+        // Prefer the last match, because the last variants belong to the newest engine release.
         let found = self.locate(&keys).await?.iter().rposition(Option::is_some);
         Ok(found.map(|at| &variants[at]))
     }
@@ -134,12 +136,14 @@ impl Master {
         Err(MasterError(errors.join("; ")))
     }
 
-    /// Checks that this master is the leader, and that its lookups take no leases.
+    /// Checks that this master is the leader, and that its lookups take no leases, which would keep
+    /// blocks from being evicted.
     pub(super) async fn probe(&self) -> Result<(), MasterError> {
         let call = self.send("/query_key?key=kvindex-probe", MAX_RESPONSE_BYTES);
         let response = tokio::time::timeout(PROBE_TIMEOUT, call).await;
         let (status, body) = response.map_err(|_| self.error("no response within 1 s"))??;
-        // Masters report no version. 0.3.12 changed this status and made lookups read-only.
+        // Masters report no version, so infer it from the status for a missing key. Release 0.3.12
+        // changed that status to 404, and also made lookups read-only.
         match (
             status,
             String::from_utf8_lossy(&body).contains("OBJECT_NOT_FOUND"),

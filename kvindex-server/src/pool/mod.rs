@@ -1,6 +1,6 @@
 //! Pools: Mooncake stores that the engines of a model share. A pool is not part of the index,
-//! because its master does not announce evictions. A query computes the keys of its prompt and
-//! looks them up at the master (docs/decisions/0030-pools.md).
+//! because its master (the metadata server) does not announce evictions. A query computes the keys
+//! of its prompt and looks them up at the master (docs/decisions/0030-pools.md).
 //!
 //! This file tracks the state of each pool. `lookup.rs` answers queries.
 

@@ -1,5 +1,5 @@
-//! Checks that the engines of static workers report the settings that the configuration omits, and
-//! speak ZeroMQ at their endpoints.
+//! Checks the engines of the workers in the configuration file: each must report the settings that
+//! the file omits, and speak ZeroMQ at its event endpoints.
 
 use kvindex_core::EngineKind;
 use kvindex_engines::workers::WorkerDefinition;

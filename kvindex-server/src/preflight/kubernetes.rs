@@ -54,8 +54,8 @@ fn check_selection(survey: &Survey, findings: &mut Vec<Finding>) {
         selection.pods, survey.namespace, selection.selected, selection.engines, selection.starting
     );
     let next = "`kvindex discover --explain` shows what each pod lacks";
-    // A selector such as the chart's default only excludes pods, so it also matches other
-    // applications.
+    // A selector that only excludes pods, such as the Helm chart's default, also matches other
+    // applications. Selected pods without an engine are then expected.
     let is_broad = selection
         .pod_selector
         .as_deref()

@@ -11,8 +11,8 @@ use super::finding::Finding;
 use crate::config::{Config, DescriptorBudget, MemoryLimit};
 use crate::node::{RAISE_OPEN_FILES, StreamCost, USUAL_STREAM_DESCRIPTORS};
 
-/// Minimum free disk space in bytes. With less, the log fills the disk within minutes at full
-/// ingest.
+/// Minimum free disk space in bytes. With less, the Raft log fills the disk within minutes at the
+/// maximum rate of KV events.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 /// Percentage of free disk space below which the check warns.
 const LOW_FREE_PERCENT: u64 = 10;
@@ -58,7 +58,7 @@ fn files(config: &Config, findings: &mut Vec<Finding>) {
         }
     };
     let listed: usize = config.workers.iter().map(of_worker).sum();
-    // One tenant may use just under 90% of the stream descriptors.
+    // One tenant may use just under 90% of the file descriptors reserved for event streams.
     let of_tenant = budget.streams.saturating_mul(9).saturating_sub(1) / 10;
     let what = format!(
         "the limit is {limit}, enough for {} connections and {} event streams with replay",

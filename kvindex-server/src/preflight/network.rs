@@ -13,8 +13,8 @@ use crate::config::{ClusterConfig, Config};
 /// Time limit for a DNS lookup or a connection, the same as between nodes.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Substrings that identify a node's `/readyz` response: by default, with InferNex's dialect, and
-/// with TLS.
+/// Substrings that identify a node's `/readyz` response: by default, in InferNex compatibility
+/// mode, and on a port that requires TLS.
 const NODE_ANSWERS: [&str; 3] = ["ready", r#"{"status":"ok"}"#, "this port requires TLS"];
 
 /// Size limit of a `/readyz` response. A longer response is not from a node.
@@ -198,7 +198,7 @@ fn check_overlaps(findings: &mut Vec<Finding>) {
     let mut found = false;
     for (name, ip, prefix) in &networks {
         for (other, other_ip, other_prefix) in networks.iter().filter(|(other, ..)| other > name) {
-            // A network of one address is a host route.
+            // Skip networks of one address, which are only host routes.
             let single = |ip: &IpAddr, prefix: u8| prefix == if ip.is_ipv4() { 32 } else { 128 };
             if single(ip, *prefix) || single(other_ip, *other_prefix) {
                 continue;

@@ -1,8 +1,10 @@
-//! The blocking form of `Schedule`, for callers that do not poll. This node polls a wait list on
-//! their behalf, as a router would, with one poll for all blocked calls of a model.
+//! The blocking form of `Schedule`, for callers that do not poll. The scheduler keeps a client's
+//! queued requests in a *wait list*, which the client polls for decisions. This node polls on
+//! behalf of the blocked callers, as a router would, with one poll for all blocked calls of a
+//! model.
 //!
-//! One poll per call would exhaust the streams to the scheduling node, which log replication also
-//! needs.
+//! One poll per call would exhaust the HTTP/2 streams to the node that schedules the model, and log
+//! replication needs these streams too.
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -27,11 +29,14 @@ use super::requests::progress::{HashCharge, HashUse};
 const DEADLINE_MARGIN_DIVISOR: u32 = 10;
 const MIN_DEADLINE_MARGIN: Duration = Duration::from_millis(200);
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_secs(1);
-/// Grace period for the scheduler to end a wait before the blocked call does: two scheduler ticks.
+/// Extra time that a blocked call waits, so that the scheduler can end the wait first: two of the
+/// scheduler's 50 ms ticks.
 const DISPATCH_TIME: Duration = Duration::from_millis(100);
-/// The protocol's longest queue timeout, which also bounds the wait of a held request.
+/// The protocol's longest queue timeout. It also bounds the wait of a request that is held until an
+/// engine has free KV-cache capacity.
 const MAX_WAIT: Duration = Duration::from_millis(u32::MAX as u64);
-/// Number of times that scheduling nodes may lose a request before it stops waiting.
+/// A request stops waiting after it was lost this many times. For example, it is lost when the
+/// scheduling node restarts and forgets its queue.
 const MAX_LOSSES: u32 = 3;
 /// A wait this long resets a request's loss count, so that the request survives a rolling restart.
 const STABLE_WAIT: Duration = Duration::from_secs(10);
@@ -39,7 +44,7 @@ const STABLE_WAIT: Duration = Duration::from_secs(10);
 /// elections.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 /// Maximum number of lost requests that are resubmitted concurrently. A whole queue at once would
-/// overload the next node.
+/// overload the new scheduling node.
 const CONCURRENT_RESUBMISSIONS: usize = 32;
 
 /// The blocking `Schedule` calls in progress on this node.
@@ -142,8 +147,8 @@ impl Schedulers {
         reply
     }
 
-    /// Charges the prompt's hashes to the budget, to keep them for a resubmission. Drops the prompt
-    /// if the budget is exhausted.
+    /// Charges the prompt's block hashes to the node's memory budget for hashes, to keep them for a
+    /// resubmission. Drops the prompt if the budget is exhausted.
     fn keep_hashes(&self, submission: &mut SubmittedRequest) -> Option<HashCharge> {
         let prompt = submission.prompt.as_mut()?;
         let charge = self

@@ -1,8 +1,8 @@
 //! Forwards a call to its model's scheduling node: the leader of the shard that the model's name
 //! hashes to.
 //!
-//! A single scheduling node matters only for performance, so a node that cannot reach it schedules
-//! locally.
+//! Having a single scheduling node improves performance but is not needed for correctness, so a
+//! node that cannot reach it schedules locally.
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
@@ -15,10 +15,11 @@ use super::Schedulers;
 use super::messages::{ForwardedCall, ModelKey, SchedulerCall, SchedulerReply};
 use crate::cluster::{CarryError, Leader, PeerHandler};
 
-/// Timeout of a forwarded call, excluding the wait of a long poll. Together they stay below a
-/// client's 500 ms.
+/// Timeout of a forwarded call, excluding the wait of a long poll. This timeout plus that wait
+/// stays below a client's timeout of 500 ms.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(200);
-/// Timeout for broadcasting a report to all nodes, one of which is probably down.
+/// Timeout for broadcasting a caller's report about its requests to all nodes. It is short, because
+/// a broadcast happens only when the scheduling node is probably down.
 const BROADCAST_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Why a forwarded call failed.
@@ -83,22 +84,25 @@ impl Schedulers {
         let key = &forwarded.model;
         match &mut forwarded.call {
             SchedulerCall::Submit(submission) => {
-                // A stand-in node does not queue requests, and tracks too few contexts to decide on
-                // admission.
+                // A stand-in node does not queue requests. It also knows too few conversations to
+                // decide whether one fits into an engine's KV cache, so it skips admission.
                 submission.terms.queue_timeout = Duration::ZERO;
                 submission.terms.needs_admission = false;
                 if let Some(model) = self.get_or_create(key) {
                     model.count_unforwarded();
                 }
             }
-            // Broadcast the report, because any node may hold the reservation. A node that missed
-            // the request's end would delay other requests until the lease expires.
+            // Broadcast the report, because any node may have scheduled the request. If that node
+            // missed the request's end, it would count the request as running, and delay others,
+            // until its reservation expires.
             SchedulerCall::Report { .. } => {
                 let others = self.cluster.other_nodes().into_iter();
                 let notify = |node| self.forward(node, &forwarded, Some(BROADCAST_TIMEOUT));
                 join_all(others.map(notify)).await;
             }
-            // This node has the wait list only if it was the scheduling node until a moment ago.
+            // This node has the client's wait list (its queued requests) only if it was the
+            // scheduling node until a moment ago. Otherwise do not report the list as lost, because
+            // the unreachable node may still have it.
             SchedulerCall::Poll(_) => {
                 return match self.call_here(key, forwarded.call).await {
                     SchedulerReply::Lost => SchedulerReply::Unreached,

@@ -75,7 +75,8 @@ impl SchedulerCall {
 pub(crate) enum SchedulerReply {
     /// The request was assigned to engines, or refused.
     Decided(#[serde(with = "protobuf")] Box<v1::ScheduleResponse>),
-    /// The request is in the wait list that the response names.
+    /// The request is queued. The response names its wait list: the client's queued requests, which
+    /// the client polls for decisions.
     Waiting(#[serde(with = "protobuf")] Box<v1::ScheduleResponse>),
     BadCandidates(CandidateError),
     NoEngine,
@@ -94,7 +95,8 @@ pub(crate) enum SchedulerReply {
     Status(#[serde(with = "protobuf")] Box<v1::ModelSchedule>),
 }
 
-/// Identifies a polling client. The same `client_id` with a different token is a different client.
+/// Identifies a polling client. The same `client_id` with a different access token is a different
+/// client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ClientKey {
     token_hash: u64,
@@ -127,8 +129,8 @@ pub(crate) struct DecisionPoll {
     pub(crate) list_id: u64,
     /// The highest decision number that the client has received.
     pub(crate) acknowledged: u64,
-    /// Requests of the list whose blocking calls have ended. Unlike a cancelled request, each may
-    /// be submitted again.
+    /// Requests of the wait list whose blocking `Schedule` calls have ended without a decision.
+    /// Unlike a cancelled request, each may be submitted again.
     pub(crate) left: Vec<RequestId>,
 }
 
@@ -230,10 +232,11 @@ pub(crate) enum CandidateSource {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct SubmittedPrompt {
     pub(crate) keys: PromptKeys,
-    /// False if the index has no block that a prompt of this adapter and block size could match.
+    /// False if the index has no block that a prompt with this request's LoRA adapter and block
+    /// size could match.
     pub(crate) is_indexed: bool,
-    /// The part of the prompt that the pool holds; `None` if the model has no pool, or the pool did
-    /// not respond.
+    /// The part of the prompt that the model's pool (a KV-cache store that engines share) holds;
+    /// `None` if the model has no pool, or the pool did not respond.
     pub(crate) pool: Option<PoolReach>,
 }
 
@@ -248,13 +251,15 @@ pub(crate) struct EngineName {
 /// A request's placement as reported by its caller, with engines identified by name.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NamedPlacement {
-    /// The request's steps. The receiving node has checked that they form a valid plan.
+    /// The request's steps (pull, prefill, decode or serve), each with its engine. The receiving
+    /// node has checked that they form a valid plan.
     #[serde(with = "protobuf::list")]
     pub(crate) steps: Vec<v1::ReservedStep>,
     pub(crate) cached_tokens: u32,
 }
 
-/// A prompt's block hashes, used to look up its prefill progress in the index.
+/// A prompt's block hashes. The progress of its prefill is inferred from these blocks appearing in
+/// the index.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PromptBlocks {
     pub(crate) hashes: Vec<u64>,

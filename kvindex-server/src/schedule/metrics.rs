@@ -154,8 +154,9 @@ const HISTOGRAMS: [Metric<ScheduleStatistics, Histogram>; 3] = [
     },
 ];
 
-/// Returns the counters of `all` models, and the gauges and pulls of those that are
-/// `scheduled_here`.
+/// Returns the counters of `all` models, and the gauges and pull metrics of those that are
+/// `scheduled_here`. In a pull, one engine fetches cached blocks from another through its peer
+/// tier.
 pub(crate) fn registry(
     all: &[Arc<ModelScheduler>],
     scheduled_here: &[Arc<ModelScheduler>],
@@ -170,8 +171,8 @@ pub(crate) fn registry(
     add_counters(&mut registry, all);
     add_claim_faults(&mut registry, all);
     for Metric { name, help, read } in HISTOGRAMS {
-        // A family creates its histograms itself, so its constructor hands out the existing ones in
-        // order.
+        // A `Family` creates its histograms itself, so give it a constructor that returns the
+        // models' existing histograms in order.
         let existing: Vec<_> = all
             .iter()
             .map(|model| read(&model.lock().0.statistics))

@@ -1,5 +1,5 @@
-//! Scheduling on a node. Its state is in memory and outside the log: callers report their open
-//! requests every second, so the next node to schedule a model soon knows them all.
+//! Scheduling on a node. Its state is in memory and not in the Raft log: callers report their open
+//! requests every second, so a node that takes over a model soon knows them all.
 //!
 //! `api/` validates a call and hashes its prompt. This module does the rest:
 //!

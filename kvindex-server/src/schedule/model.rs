@@ -20,18 +20,20 @@ use super::requests::{InterimReply, OpenRequests, Submitter};
 use crate::access::Claimant;
 use crate::node::Node;
 
-/// How long a model stays active, and appears in the status, after a call. Its peers are connected
-/// for equally long after a call that accepts pulls.
+/// How long a model stays active, and appears in the status, after a call. Also how long the node
+/// keeps connecting the model's engines to each other after a call that accepts pulls (fetches of
+/// cached blocks from another engine).
 const ACTIVE_TIME: Duration = Duration::from_secs(300);
-/// Number of prefills whose progress is looked up in one tick.
+/// Number of prefills whose progress is checked in one tick (every 50 ms). Progress is inferred
+/// from the prompt's blocks appearing in the index.
 const CHECKS_PER_TICK: usize = 256;
 
 /// A summary of one scheduler's state, for checking invariants in simulations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SchedulerState {
-    /// The ids of the requests that have a record.
+    /// The ids of the requests that this node tracks as waiting or running.
     pub open_requests: Vec<u64>,
-    /// The requests in the scheduler's ledger and queue.
+    /// Number of requests in the scheduler's ledger (its record of requests in flight) and queue.
     pub ledger_requests: usize,
     /// The prompt tokens in the ledger that are not computed yet.
     pub backlog_tokens: u64,
@@ -121,8 +123,8 @@ impl ModelScheduler {
         }
     }
 
-    /// Returns the decisions of a wait list as soon as there is one, or none after
-    /// [`POLL_INTERVAL`].
+    /// Returns the decisions about a client's queued requests (its wait list) as soon as there is
+    /// one, or none after [`POLL_INTERVAL`].
     pub(super) async fn poll(&self, poll: &DecisionPoll) -> SchedulerReply {
         self.record_call();
         let InterimReply { reply, change } = self.with_lock(|all, now| all.poll(now, poll));
@@ -172,7 +174,8 @@ impl ModelScheduler {
         let at_address: Vec<_> = named
             .filter(|engine| engine.address.as_deref() == Some(address))
             .collect();
-        // A decode engine also counts the tokens from its prefill engines as pulled.
+        // Ignore a decode engine's token counters below, because it also counts the tokens from its
+        // prefill engines as pulled.
         let is_decode = at_address
             .iter()
             .any(|engine| engine.role == Some(Role::Decode));
@@ -200,8 +203,8 @@ impl ModelScheduler {
                     .record_computed_tokens(now, &engines, computed);
             }
             metrics.load.for_each_scrape(ranks, |engines, mut scrape| {
-                // The counter of pulled tokens is summed over all ranks, so it cannot be attributed
-                // to a single rank.
+                // Pass on the pulled tokens only if this scrape covers all ranks at the address,
+                // because the counter is their sum.
                 if engines.len() == at_address.len() && !is_decode {
                     scrape = scrape.with_pulled_tokens(metrics.pulls.map(|pulls| pulls.tokens));
                 }
@@ -232,8 +235,9 @@ impl ModelScheduler {
                 all.statistics.retain_engines(&fleet);
             });
         } else if !self.engines.current.load().peers.is_empty() {
-            // Refresh a fleet with peers even without calls. An idle engine that restarts sends no
-            // event, so its lost connections would go unnoticed.
+            // If the engines can pull from each other (are peers), refresh the fleet even without
+            // calls. An idle engine that restarts sends no event, so its lost connections to its
+            // peers would otherwise go unnoticed.
             self.engines.tick(self);
         }
         self.with_lock(OpenRequests::tick);
@@ -297,7 +301,8 @@ impl ModelScheduler {
             .is_some_and(|at| at.elapsed() < ACTIVE_TIME)
     }
 
-    /// Returns the connections to open now. Pass the result of each to [`Self::record_connection`].
+    /// Returns the connections between engines to open now, for pulls. Pass the result of each to
+    /// [`Self::record_connection`].
     pub(crate) fn take_connections(&self) -> Vec<ConnectionOrder> {
         // The stored fleet is recent enough, because each tick refreshes a fleet that has peers.
         let fleet = self.engines.current.load_full();

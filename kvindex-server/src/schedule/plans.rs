@@ -1,4 +1,5 @@
-//! Converts plans between the scheduler's form and the protocol's.
+//! Converts plans between the scheduler's form and the protocol's. A plan lists a request's steps
+//! (pull, prefill, decode or serve), each with its engine.
 
 use kvindex_proto::v1;
 use kvindex_scheduler::{Plan, Pull, Step};

@@ -31,15 +31,18 @@ pub(super) struct ScheduleStatistics {
     pub(super) per_token: Histogram,
     pub(super) waited: Histogram,
     pub(super) by_reason: [u64; Reason::ALL.len()],
-    /// Reservations whose lease expired.
+    /// Scheduled requests that expired because their caller stopped reporting on them.
     pub(super) expired: u64,
     /// Calls that this node handled locally because the scheduling node was unreachable.
     pub(super) unforwarded: u64,
-    /// Sheddable requests that were refused.
+    /// Requests that were refused instead of waiting long, because their caller marked them as
+    /// sheddable.
     pub(super) shed: u64,
-    /// Requests that could not be queued because the memory for response drafts was exhausted.
+    /// Requests that could not be queued because the memory for the partly built responses of
+    /// queued requests was exhausted.
     pub(super) overflows: u64,
-    /// Requests whose hashes did not fit into the node's budget.
+    /// Requests whose prefill progress is not tracked, because their block hashes exceeded the
+    /// node's memory budget.
     pub(super) unfollowed: u64,
     pulls: PullStatistics,
     ttft_ms: HashMap<EngineId, f64>,

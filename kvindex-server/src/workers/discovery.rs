@@ -1,7 +1,8 @@
 //! Keeps the registered workers in sync with the engines that run in Kubernetes.
 //!
-//! Only the leader of shard 0 runs discovery. It starts with a complete list that the API server
-//! reads from its quorum, so it never acts on older data than the previous leader did.
+//! Only the leader of shard 0 runs discovery. It starts by listing all objects with a consistent
+//! (quorum) read from the Kubernetes API server, so it never acts on older data than the previous
+//! leader did.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +27,8 @@ use crate::node::{Node, WorkerOrigin};
 
 /// Time to wait for further changes, so that they are processed together.
 const DEBOUNCE: Duration = Duration::from_millis(50);
-/// Timeout for finding similar labels.
+/// Timeout for finding pod labels that resemble the selectors. They are logged as a hint when no
+/// engine is found.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum failed changes listed in one log line.
 const MAX_LOGGED: usize = 3;
@@ -143,7 +145,8 @@ impl Discovery {
         self.reconciler.runs_discovery() && self.live.borrow().discovery == self.config
     }
 
-    /// Resets conditions, states and gauges, which may not apply to the next run.
+    /// Resets the reported problems (conditions), engine states and gauges, which may not apply to
+    /// the next run of discovery.
     fn reset(&mut self) {
         tracing::info!("discovery stopped: it moved to another node or restarts");
         self.conditions.clear();
@@ -235,8 +238,8 @@ impl Discovery {
                 })
                 .await;
             self.log_changes(&result);
-            // Log the selection after applying the changes, because it may send another request to
-            // the API server.
+            // Call `log_selection` only after applying the changes, because it may have to wait for
+            // another request to the API server.
             if current.pods && current.selection {
                 self.log_selection(&found, kept, connection).await;
             }
@@ -382,8 +385,8 @@ impl Discovery {
     }
 }
 
-/// Returns the facts reported by the engines of the discovered workers in `known`, and of the
-/// node's candidates.
+/// Returns what the engines have reported about themselves. Covers the discovered workers in
+/// `known`, and the node's candidates (selected pods whose engines can be asked what they serve).
 fn known_facts(node: &Node, known: &[KnownWorker]) -> KnownFacts {
     let reported = |worker: &WorkerDefinition| {
         let report = node.reports().get(&worker.spec.id)?;

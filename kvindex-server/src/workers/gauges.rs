@@ -163,7 +163,8 @@ fn clamp(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// Returns the verdicts that a pod can have if the selectors match it.
+/// Returns the verdicts (discovery's classifications of a pod) that are possible if the selectors
+/// match the pod.
 fn selected_verdicts() -> impl Iterator<Item = VerdictKind> {
     let all = VerdictKind::VARIANTS.iter().copied();
     all.filter(|kind| *kind != VerdictKind::NotSelected)

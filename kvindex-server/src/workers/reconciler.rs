@@ -13,9 +13,10 @@ use crate::cluster::{Cluster, ClusterError, WorkerError};
 use crate::node::{IfDifferent, Node, RegisteredWorker, WorkerOrigin};
 use kvindex_engines::workers::{EngineField, WorkerDefinition};
 
-/// Maximum number of concurrent changes. Each waits for a quorum, and they share its round trips.
+/// Maximum number of concurrent changes. Each waits for a Raft quorum, and concurrent changes share
+/// the round trips.
 const MAX_CONCURRENT_CHANGES: usize = 64;
-/// Time limit for catching up with a worker's shard.
+/// Time limit for this node to catch up with the Raft log of a worker's shard.
 pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader of this shard runs discovery.
 const DISCOVERY_SHARD: ShardId = ShardId(0);
@@ -252,9 +253,10 @@ async fn unregister(
     }
     match cluster.unregister(removal.worker.clone()).await {
         Ok(was_known) => {
-            // Wait until this node has applied the removal, because the worker limit is checked
-            // locally. If the removal arrived between two checks, a later worker would take an
-            // earlier one's slot. On timeout, a rejected worker is retried later.
+            // Wait until this node has applied the removal, because the registrations that follow
+            // check the worker limit locally. If the removal were applied between the checks of two
+            // new workers, the first would be rejected and the second would take the freed slot. A
+            // timeout can be ignored, because a rejected worker is retried later.
             let _ = cluster
                 .worker_barrier(&removal.worker, BARRIER_TIMEOUT)
                 .await;

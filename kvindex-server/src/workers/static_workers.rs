@@ -24,8 +24,8 @@ use kvindex_engines::workers::WorkerDefinition;
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest delay before failed changes are retried.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
-/// Retry interval for an engine that did not respond. An engine may sit idle for this long after it
-/// finishes loading.
+/// Retry interval for an engine that did not respond. After loading its model, an engine may
+/// therefore stay unregistered for this long.
 const ENGINE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of engines that are queried for their settings concurrently.
 const MAX_CONCURRENT_QUESTIONS: usize = 32;
@@ -132,7 +132,7 @@ impl StaticWorkers {
         self.to_unregister.extend(before.iter().map(removal_entry));
         if self.reconciler.cluster().settings().is_alone() {
             // Also remove static workers left from an earlier run. This is safe only on a
-            // standalone node, because other nodes' files may list them.
+            // standalone node: in a cluster, other nodes' configuration files may list them.
             let known = self.reconciler.known_workers();
             let from_config = known
                 .iter()
@@ -195,8 +195,9 @@ impl StaticWorkers {
             CompletionError::Unusable(error) => Obstacle::Refused(error.to_string()),
         })?;
         if worker.check_reported_ranks(&completed).is_err() {
-            // Catch up with the log first. A rank count this high is checked against the registered
-            // one, which a node that just started may not know yet.
+            // The engine reports so many ranks that the increase over its registered definition
+            // must be checked. Catch up with the replicated log first, because a node that just
+            // started may not know that definition yet.
             let cluster = self.reconciler.cluster();
             let caught_up = cluster
                 .worker_barrier(&worker.spec.id, BARRIER_TIMEOUT)

@@ -14,8 +14,8 @@ pub struct BlockCache {
     /// stale, and are skipped.
     released: VecDeque<(u64, u64)>,
     releases: u64,
-    /// Number of blocks that running requests have reserved, and of cached blocks that no request
-    /// uses.
+    /// `used` counts the blocks that running requests have reserved; `idle` counts the cached
+    /// blocks that no request uses.
     used: usize,
     idle: usize,
 }
@@ -59,8 +59,9 @@ impl BlockCache {
         self.used as f64 / self.capacity as f64
     }
 
-    /// Reserves `all` blocks for a request, including the cached ones of its prompt. Returns the
-    /// evicted blocks in order, or `None` without any change if there is not enough space.
+    /// Reserves a total of `all` blocks for a request, including the cached ones of its prompt.
+    /// Returns the evicted blocks in order, or `None` without any change if there is not enough
+    /// space.
     pub(super) fn reserve(&mut self, blocks: &[u64], all: usize) -> Option<Vec<u64>> {
         let cached = &blocks[..self.prefix(blocks)];
         let shared =
@@ -88,8 +89,8 @@ impl BlockCache {
         Some(evicted)
     }
 
-    /// Stores the blocks of a prompt after the first `stored`. They stay reserved. Returns their
-    /// number.
+    /// Stores a prompt's blocks, skipping the first `stored`. The new blocks stay reserved. Returns
+    /// their number.
     pub(super) fn store(&mut self, blocks: &[u64], stored: usize) -> usize {
         let new = blocks.get(stored..).unwrap_or_default();
         for block in new {

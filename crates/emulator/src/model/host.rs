@@ -1,9 +1,9 @@
 //! The host tier of a simulated engine, as in vLLM's `OffloadingConnector`. It stores a copy of
 //! each prompt, but no output, and evicts independently of the device.
 //!
-//! A request is first examined when the engine would start it. For example, a prompt has 100
-//! blocks. The device has the first 10, the host tier 30, and the source that the request names has
-//! 90:
+//! The engine looks a request up in this tier only when the request is due to start. For example, a
+//! prompt has 100 blocks. The device has the first 10, the host tier 30, and the *source*, another
+//! engine that the request names, has 90:
 //!
 //! | stage | blocks | the request has |
 //! |---|---|---|

@@ -1,4 +1,5 @@
-//! The links and connections over which simulated engines pull from each other's host tiers.
+//! The links and connections over which simulated engines pull KV blocks from each other's host
+//! tiers (their caches in CPU memory).
 //!
 //! The limits and timeouts are those of vLLM 0.36, in `vllm/v1/kv_offload/tiering/p2p`. The times
 //! of a handshake, a lookup and a transfer are assumptions: none was measured on real links.
@@ -8,10 +9,11 @@ use foldhash::HashMap;
 use super::EngineModel;
 use super::host::{PullEnd, PullOrder, PullResult};
 
-/// Seconds from the first request that names a source until the connection can be used.
+/// Seconds from the first request to pull from an engine (the *source*) until the connection to it
+/// can be used.
 const HANDSHAKE_S: f64 = 0.1;
-/// Seconds for a source to report which blocks it caches. The transfer also waits for the engine's
-/// next step.
+/// Seconds for a source to report which blocks it caches. The transfer also waits for the pulling
+/// engine's next step.
 const LOOKUP_S: f64 = 0.01;
 /// Fixed latency of each transfer in seconds, which does not occupy the links.
 const TRANSFER_START_S: f64 = 0.02;
@@ -190,8 +192,8 @@ impl PeerNetwork {
         }
     }
 
-    /// Closes the connections of two engines that have failed or reached their idle timeout by
-    /// `now`.
+    /// Closes those connections of the two engines that have failed, or reached their idle timeout,
+    /// by `now`.
     fn close_expired(&mut self, now: f64, pair: Pair) {
         let connection = self.connections.get(&pair);
         if connection.is_some_and(|connection| connection.fails_at <= now) {

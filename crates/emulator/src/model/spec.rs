@@ -67,7 +67,8 @@ pub struct HostTierSpec {
 pub struct ModelSpec {
     /// Size of the KV cache in blocks.
     pub cache_blocks: usize,
-    /// The host tier. An engine without one can neither pull nor serve pulls.
+    /// The host tier. An engine without one can neither pull KV blocks from other engines nor serve
+    /// their pulls.
     pub host_tier: Option<HostTierSpec>,
     /// Tokens in a block.
     pub block_tokens: u64,
@@ -85,7 +86,7 @@ pub struct ModelSpec {
     pub token_s: f64,
     /// Seconds per step for each context token of the decoding requests.
     pub context_s: f64,
-    /// Position at which attention doubles the time of a prompt's token.
+    /// Token position in a prompt at which the cost of attention doubles the time per token.
     pub attention_position: f64,
     /// The cost model that combines these times.
     pub step_cost: StepCost,

@@ -1,14 +1,17 @@
-//! The accuracy that an index must reach: for each case, how many answers of the reference model
-//! are wrong because the events do not contain enough information.
+//! The accuracy that an index must reach. For each recording (*case*), this is the number of
+//! answers that the *reference model*, a simple index, gets wrong because the events do not contain
+//! enough information.
 //!
 //! The numbers come from `verification.txt`, embedded in the crate.
 
 const VERIFICATION: &str = include_str!("../../verification.txt");
 
-/// Results of the reference model for one case, counting copies, by kind of query.
+/// Results of the reference model for one case, by kind of query. They come from the `mode=count`
+/// lines of `verification.txt`, for which the reference model counts the copies of each block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Baseline {
-    /// Queries by engine block hashes; `None` if the truth has none (SGLang).
+    /// Queries by engine block hashes; `None` if the recorded answers contain no such hashes
+    /// (SGLang).
     pub by_hash: Option<BaselineCounts>,
     /// Queries by tokens alone; `None` for hybrid models, where the reference model has no such
     /// lookup.
@@ -23,7 +26,7 @@ pub struct Baseline {
 pub struct BaselineCounts {
     /// Answers compared.
     pub answers: u64,
-    /// Answers that differ.
+    /// Answers of the reference model that differ from the engine's own.
     pub mismatches: u64,
     /// Answers that report more than the engine holds.
     pub too_high: u64,
@@ -79,7 +82,8 @@ fn parse(line: &str) -> Option<Entry<'_>> {
             (high.parse().ok()?, low.parse().ok()?)
         }
     };
-    // "presence_mismatch={'CPU': 14}". Other keys are group numbers, which are not needed here.
+    // Parse the CPU tier's count from a text such as "presence_mismatch={'CPU': 14}". Other keys
+    // are numbers of KV-cache groups, which are not needed here.
     let host = match line.split_once("'CPU': ") {
         None => 0,
         Some((_, rest)) => rest.split(['}', ',']).next()?.parse().ok()?,

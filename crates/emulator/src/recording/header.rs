@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer};
 
-/// Metadata of a case.
+/// Metadata of a recording, also called a *case*.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Header {
     /// Name of the case, the key of [`Baseline::for_case`](crate::recording::Baseline::for_case).
@@ -22,10 +22,11 @@ pub struct Header {
     /// The model that the engines serve; only in recordings of running servers.
     #[serde(default)]
     pub model: Option<String>,
-    /// Seed of the token rule; only for cases with generated prompts.
+    /// Seed for generating prompt tokens from hash ids, each of which stands for one chunk of a
+    /// prompt; only for cases with generated prompts.
     #[serde(default)]
     pub seed: Option<u64>,
-    /// Tokens per hash id of the token rule; only for cases with generated prompts.
+    /// Number of tokens generated from each hash id; only for cases with generated prompts.
     #[serde(default)]
     pub chunk: Option<u32>,
     /// The engines, by index.
@@ -126,14 +127,15 @@ pub struct EngineHeader {
     /// The data-parallel rank.
     #[serde(default)]
     pub dp_rank: u32,
-    /// Tokens per block (SGLang: per page); 0 if the header lacks it. Only the engines' own answers
-    /// need it.
+    /// Tokens per block (SGLang: per page); 0 if the header lacks it. Needed only to interpret the
+    /// cache hits that the engines reported for recorded queries.
     #[serde(default, deserialize_with = "block_size")]
     pub block_size: u32,
-    /// Tokens per block hash in the truth; absent means `block_size`.
+    /// Tokens per block hash in the engine's recorded answers; absent means `block_size`.
     #[serde(default)]
     pub(super) hash_block_size: Option<u32>,
-    /// Block size to which the scheduler rounds cache hits, in tokens; absent means `block_size`.
+    /// Block size to which the engine's scheduler rounds cache hits, in tokens; absent means
+    /// `block_size`.
     #[serde(default)]
     scheduler_block_size: Option<u32>,
     /// Cache size in blocks, including vLLM's null block. SGLang has `capacity_tokens` instead.
@@ -168,7 +170,7 @@ impl EngineHeader {
         self.hash_block_size.unwrap_or(self.block_size)
     }
 
-    /// Returns the block size to which the scheduler rounds cache hits, in tokens.
+    /// Returns the block size to which the engine's scheduler rounds cache hits, in tokens.
     pub fn scheduler_block_size(&self) -> u32 {
         self.scheduler_block_size.unwrap_or(self.block_size)
     }

@@ -43,7 +43,7 @@ pub struct RecorderOptions {
 /// The sockets of one data-parallel rank.
 #[derive(Debug, Clone)]
 pub struct RecordedStream {
-    /// The name under which the stream is replayed.
+    /// The engine name that this stream gets when the recording is played.
     pub name: String,
     /// The data-parallel rank.
     pub dp_rank: u32,
@@ -214,7 +214,9 @@ impl Recorder {
         let digest = self.digests.hash_one(&message);
         let subscription = &mut self.subscriptions[stream];
         let previous_seq = subscription.last_live_seq.replace(message.seq);
-        // A batch that has waited in the socket's queue can be older than the replay buffer.
+        // Skip a live batch if a replay has already advanced past its sequence number. After
+        // waiting in the socket's queue, the batch can be older than the whole replay buffer, and
+        // its low number must not be mistaken for a restart.
         let is_overtaken = previous_seq
             .is_some_and(|previous| previous < message.seq && message.seq < subscription.next_seq);
         if subscription.replayed.remove(&digest) || is_overtaken {

@@ -1,4 +1,5 @@
-//! Generates the long prompts of the large cases from hash ids, which keeps the files small.
+//! Generates the long prompts of the large recordings (*cases*) from hash ids, which keeps the
+//! files small.
 //!
 //! A hash id represents one chunk of tokens. Equal ids give equal tokens, so shared prefixes are
 //! preserved.
@@ -36,7 +37,7 @@ pub struct PromptSpec {
     pub extra: Option<(u64, usize)>,
 }
 
-/// The token rule of one case.
+/// The parameters with which one recording (*case*) generates tokens from hash ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TokenRule {
     /// The case's seed.

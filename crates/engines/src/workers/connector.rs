@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use strum::{EnumString, IntoStaticStr, VariantArray};
 
-/// A protocol for moving KV between engines. If a pair has several in common, it uses the first in
-/// this order.
+/// A protocol for moving KV between engines. If a prefill engine and a decode engine have several
+/// in common, they use the first in this order.
 #[derive(
     Debug,
     Clone,
@@ -27,7 +27,8 @@ pub enum Connector {
     Nixl,
     /// vLLM's `MooncakeConnector`.
     Mooncake,
-    /// vLLM's `OffloadingConnector` with a `p2p` tier. Only this connector can pull.
+    /// vLLM's `OffloadingConnector` with a `p2p` tier. Only this connector can pull a cached prefix
+    /// from another engine.
     Offloading,
     /// SGLang's disaggregation, with any transfer backend.
     Sglang,

@@ -1,8 +1,8 @@
 //! The fields of a definition that come from its engine.
 //!
-//! A definition with an address, and without an id or a model, leaves its empty fields to the
-//! engine. It remembers which fields these are, so that they follow the engine when it restarts
-//! with other settings.
+//! If a definition has an address but lacks an id or a model, its empty fields are filled with the
+//! values that the engine reports. The definition records which fields these are, so that they are
+//! updated when the engine restarts with other settings.
 
 use crate::client::EngineAddress;
 use serde::{Deserialize, Serialize};
@@ -10,8 +10,9 @@ use std::collections::BTreeSet;
 
 use super::{FieldError, RawWorker, WorkerDefinition, WrittenChoice};
 
-/// Maximum to which an engine can raise the rank count of its registered worker. Each rank costs
-/// every node several sockets, and an engine needs no access token to report more ranks.
+/// The highest rank count that a registered worker can reach through its engine's reports alone,
+/// without a new registration. Each rank costs every kvindex node several sockets, and an engine
+/// needs no access token to report more ranks.
 const MAX_SELF_RAISED_RANKS: usize = 64;
 
 /// A field of a definition that its engine can report.
@@ -26,7 +27,7 @@ pub enum EngineField {
     Engine,
     EngineVersion,
     Role,
-    /// The ranks, and their streams.
+    /// The data-parallel ranks, and their KV event streams.
     Streams,
 }
 
@@ -100,7 +101,8 @@ impl WorkerDefinition {
         kept
     }
 
-    /// Checks that this registered definition may become `reported` without a new registration.
+    /// Checks that this registered definition may be replaced by `reported`, which has the engine's
+    /// latest values, without a new registration.
     ///
     /// # Errors
     /// Returns an error if `reported` raises the number of ranks to more than 64.

@@ -15,7 +15,7 @@ use super::FieldError;
 #[allow(missing_docs)] // documented once, in the protocol file
 pub struct RawHashProfile {
     pub algorithm: String,
-    // Never skip a field when serializing: log entries identify fields by their position.
+    // Never skip a field when serializing: Raft log entries identify fields by their position.
     pub hash_seed: Option<String>,
     pub none_hash: Option<String>,
 }

@@ -68,13 +68,13 @@ impl KvProperty {
     }
 }
 
-/// The values of the properties that one source knows.
+/// The property values according to one source: the operator, the engine or the engine's pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct KvIdentity(BTreeMap<KvProperty, String>);
 
 impl KvIdentity {
-    /// The value of a setting that is known to be left to the engine.
+    /// The value of a property that is known to be unset, so that the engine uses its default.
     pub const DEFAULT: &str = "default";
 
     /// Sets a property. A value that is too long or not printable is replaced by its digest, which

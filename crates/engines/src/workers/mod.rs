@@ -42,8 +42,9 @@ pub use transfer::{
     DEFAULT_BOOTSTRAP_PORT, PeerAddress, RankEngineId, TransferFacts, TransferSettings,
 };
 
-/// Label with the block size in tokens, from registrations made for other indexers. A definition
-/// has no field for it, because the worker's events contain it.
+/// Label with the block size in tokens, set when a worker registers through the compatibility API
+/// for another indexer. A definition has no block size field, because the worker's events contain
+/// the size.
 pub const BLOCK_SIZE_LABEL: &str = "kvindex.io/block-size";
 
 /// Prefix of the address of an engine that serves HTTPS.
@@ -82,8 +83,8 @@ pub struct RawWorker {
     /// See [`WorkerDefinition::by_tenant`]. Only the API sets it.
     #[serde(skip)]
     pub by_tenant: bool,
-    /// See [`WorkerDefinition::rank_routing`]. It is not written, but follows from the engine's
-    /// settings.
+    /// See [`WorkerDefinition::rank_routing`]. It cannot be configured, but is derived from the
+    /// engine's settings.
     #[serde(skip)]
     pub rank_routing: RankRouting,
     pub tenant: String,
@@ -134,7 +135,8 @@ pub struct WorkerDefinition {
     pub spec: WorkerSpec,
     /// The ranks whose events a node subscribes to, by rank.
     pub streams: Vec<StreamSource>,
-    /// The ranks without a stream, by rank. If both lists are empty, events are pushed.
+    /// The ranks without an event stream, sorted by rank. If this list and `streams` are both
+    /// empty, the worker's events are pushed to the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unseen_ranks: Vec<UnseenRank>,
     /// What to do with the worker's blocks when lost events cannot be recovered.
@@ -161,14 +163,16 @@ pub struct WorkerDefinition {
     /// Whether the pod that serves the worker's requests is not ready. Only discovery sets it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pod_unready: bool,
-    /// Whether that pod, or the worker's own, is being deleted. It then also counts as not ready.
+    /// Whether the worker's own pod, or the pod that serves its requests, is being deleted. If so,
+    /// `pod_unready` is set too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pod_terminating: bool,
-    /// The `host:port` of the proxy that calls the pairs of the worker's group. Only discovery sets
-    /// it.
+    /// The `host:port` of the proxy that forwards requests to the prefill/decode pairs in the
+    /// worker's group. Only discovery sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pd_proxy: Option<String>,
-    /// The engine's connectors, its peer tier, and the identity of its weights and its KV format.
+    /// The engine's KV transfer settings: its connectors, the tier through which it pulls KV from
+    /// other engines, and the identity of its weights and its KV format.
     #[serde(default, skip_serializing_if = "TransferFacts::is_empty")]
     pub transfer: TransferFacts,
 }
@@ -188,8 +192,8 @@ pub struct StreamSource {
 }
 
 impl RawWorker {
-    /// Checks every field. `gap_policy` applies to definitions without their own. The result may
-    /// leave fields to its engine, see [`WorkerDefinition::needs_engine`].
+    /// Checks every field. `gap_policy` is the default for a definition that sets none. The result
+    /// may still lack fields that its engine must report, see [`WorkerDefinition::needs_engine`].
     ///
     /// # Errors
     /// Returns an error for the first field that is missing, malformed or contradicts another.
@@ -357,8 +361,8 @@ impl WorkerDefinition {
         parse_address(self.spec.address.as_deref()?).ok()
     }
 
-    /// Returns the block size in tokens from a registration made for another indexer, see
-    /// [`BLOCK_SIZE_LABEL`]. An invalid label, which a native call may have set, is ignored.
+    /// Returns the block size in tokens from [`BLOCK_SIZE_LABEL`]. An invalid value, which a caller
+    /// of kvindex's own API may have set, is ignored.
     pub fn labelled_block_size(&self) -> Option<u32> {
         let size = self.spec.labels.get(BLOCK_SIZE_LABEL)?.parse().ok();
         size.filter(|size| (1..=MAX_BLOCK_SIZE).contains(size))
@@ -399,8 +403,8 @@ impl WorkerDefinition {
                 spec.model.clone(),
                 spec.tenant.clone(),
                 spec.engine,
-                // A version that becomes known matters only if it changes what the engine's hashes
-                // cover.
+                // Compare versions only if both are known. Otherwise the version matters only if it
+                // changes the hash scheme, which is compared next.
                 spec.engine_version.clone().filter(|_| are_versions_known),
                 spec.profile().hash_scheme(EventKeys::Carried, 0),
                 (spec.copies, spec.cleared, spec.groups.clone()),
@@ -415,7 +419,8 @@ fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-/// Maximum size of a chunk in blocks. vLLM uses a few; the limit only rejects obvious mistakes.
+/// Maximum size in blocks of the chunks in which an engine offloads KV. vLLM uses a few blocks; the
+/// limit only rejects obvious mistakes.
 const MAX_OFFLOAD_CHUNK: u32 = 4096;
 
 fn offload_chunk(blocks: u32) -> Result<Option<u32>, FieldError> {

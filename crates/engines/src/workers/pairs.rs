@@ -23,8 +23,8 @@ const COMPARED: [KvProperty; 9] = [
     KvProperty::TransferBackend,
 ];
 
-/// Maximum number of distinct profiles that are compared for each role of a group. There is
-/// normally one, and two during a rollout. The limit keeps the check linear in the number of
+/// Maximum number of distinct `PairProfile`s that are compared for each role of a P/D group. There
+/// is normally one, and two during a rollout. The limit keeps the check linear in the number of
 /// workers.
 const MAX_PROFILES: usize = 8;
 
@@ -37,7 +37,8 @@ pub enum PairFault {
     /// Mooncake's bootstrap server has not listed the engine.
     #[error("the prefill engine's bootstrap server for Mooncake does not list it on port {0}")]
     NoBootstrap(u16),
-    /// A pair of `OffloadingConnector`s needs the address of the prefill engine's peer tier.
+    /// A pair of `OffloadingConnector`s needs the address of the prefill engine's peer (`p2p`)
+    /// tier, but no reachable address is known.
     #[error("the prefill engine's peer tier has no known address at which decode engines reach it")]
     NoPeerAddress,
     /// One engine is vLLM, the other SGLang.
@@ -116,7 +117,8 @@ impl<'a> PairGroup<'a> {
 struct PairProfile<'a> {
     software: EngineKind,
     connectors: Vec<Connector>,
-    /// The values of [`COMPARED`]. A default is left out, because it may stand for any value.
+    /// The values of [`COMPARED`]. A property left at the engine's default is `None`, because its
+    /// actual value is unknown.
     values: [Option<&'a str>; COMPARED.len()],
 }
 
@@ -175,7 +177,8 @@ fn matters(property: KvProperty, connector: Option<Connector>) -> bool {
         KvProperty::BlockSize => {
             matches!(connector, Some(Connector::Offloading | Connector::Sglang))
         }
-        // The other connectors identify blocks by request, not by hash.
+        // Only the `OffloadingConnector` identifies blocks by hash; the others identify them by
+        // request.
         KvProperty::HashAlgorithm => connector == Some(Connector::Offloading),
         _ => true,
     }
@@ -194,7 +197,8 @@ struct GroupPartners<'a> {
     decodes: Vec<Partner<'a>>,
 }
 
-/// The prefill and decode workers that new requests may go to.
+/// Checks a worker's compatibility with the prefill and decode workers that may receive new
+/// requests.
 #[derive(Debug, Default)]
 pub struct PairCheck<'a>(BTreeMap<PairGroup<'a>, GroupPartners<'a>>);
 

@@ -1,4 +1,5 @@
-//! Decides which engines may pull KV from each other.
+//! Decides which engines may pull KV from each other through vLLM's `p2p` tier, the *peer tier*.
+//! Engines may do so if they have the same *pull key*.
 //!
 //! KV from different weights silently changes a completion. vLLM's own handshake between peers
 //! compares the model's path, the KV format, the parallelism and the hash seed, but not the
@@ -50,7 +51,7 @@ impl fmt::Display for PullKey {
     }
 }
 
-/// Why an engine neither pulls nor is a source.
+/// Why an engine can neither pull KV from other engines nor serve their pulls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoPulls {
     /// The engine has no peer tier, or has not reported it yet.
@@ -62,13 +63,13 @@ pub enum NoPulls {
     /// Without events, the index knows neither the engine's blocks nor its restarts.
     #[error("the node follows no KV events of the engine")]
     NoEvents,
-    /// No source knows this property, and the weights have no label.
+    /// This property of the engine is unknown, and the operator has not labelled its weights.
     #[error("the engine does not report its {}, so its weights may differ from those of other engines", .0.name())]
     UnknownIdentity(KvProperty),
     /// The engine's metrics show a peer tier, but not its port.
     #[error("the engine does not report the port of its peer tier")]
     UnknownPeerPort,
-    /// The peer tier listens on a loopback address, or names itself by a wildcard.
+    /// The peer tier's host is a loopback address, or a wildcard such as `0.0.0.0`.
     #[error(
         "the host of the engine's peer tier is not an address at which other machines reach it"
     )]

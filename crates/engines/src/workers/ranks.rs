@@ -2,8 +2,8 @@
 //! its own.
 //!
 //! Each rank has its own KV cache, so a router must choose among ranks whether or not they publish
-//! events. The cache of a rank without a stream is *unseen*: a scheduler knows only what it has
-//! sent there.
+//! events. A rank without a stream of KV events is *unseen*: a scheduler can infer its cache only
+//! from the requests that it has sent there.
 
 use kvindex_core::DpRank;
 use serde::{Deserialize, Serialize};
@@ -16,8 +16,8 @@ use super::{StreamSource, WorkerDefinition};
 pub struct UnseenRank {
     /// Number of the rank.
     pub dp_rank: DpRank,
-    /// The stream that the engine reported, if it is withheld because it may be another engine's;
-    /// see [`EndpointUsers`](super::EndpointUsers).
+    /// The event stream that the engine reported for this rank, if kvindex does not subscribe to it
+    /// because it may be another engine's; see [`EndpointUsers`](super::EndpointUsers).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub withheld: Option<StreamSource>,
 }
@@ -44,8 +44,8 @@ impl RankRouting {
 }
 
 impl WorkerDefinition {
-    /// Returns all ranks, with or without a stream. There is none if events are pushed, because
-    /// these name their ranks.
+    /// Returns all ranks, with or without a stream. Empty for a worker whose events are pushed,
+    /// because pushed events carry their own rank numbers.
     #[must_use]
     pub fn ranks(&self) -> BTreeSet<DpRank> {
         let with_stream = self.streams.iter().map(|stream| stream.dp_rank);

@@ -2,8 +2,9 @@
 //!
 //! An engine in a container reports its internal port. For example, two containers on 10.0.0.5 both
 //! report `tcp://*:5557`, and the host maps that port to 5557 for one and to 5558 for the other.
-//! kvindex cannot see the mapping, and the wrong stream would give wrong matches. So the stream is
-//! withheld from each worker until its endpoint is set explicitly.
+//! kvindex cannot see the mapping, and the wrong event stream would give wrong matches. So the
+//! stream is *withheld*: kvindex does not subscribe to it for a worker until that worker's endpoint
+//! is set explicitly.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,6 @@
-//! The KV transfer settings in a worker definition: connectors, peer tier, and the identity of the
-//! weights and the KV format.
+//! The KV transfer settings in a worker definition: connectors, peer tier (vLLM's `p2p` tier,
+//! through which engines pull KV from each other), and the identity of the weights and the KV
+//! format.
 //!
 //! The settings come from three sources, which are stored separately. For each setting, the first
 //! source with a value wins: the operator, then the engine, then the command line of its pod. The
@@ -22,14 +23,15 @@ use crate::answers::is_name;
 pub const DEFAULT_BOOTSTRAP_PORT: u16 = 8998;
 
 /// An engine's KV transfer settings according to one source.
-// Never skip a field when serializing: log entries identify fields by their position.
+// Never skip a field when serializing: Raft log entries identify fields by their position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferSettings {
     /// The connectors that the engine is known to have.
     pub connectors: BTreeSet<Connector>,
     /// Whether the engine is known to have no other connector.
     pub lists_all_connectors: bool,
-    /// The port on which a prefill engine's peers ask for its addresses.
+    /// The port of a prefill engine's bootstrap server, which decode engines ask for that engine's
+    /// transfer addresses.
     pub bootstrap_port: Option<u16>,
     /// The ids by which Mooncake's bootstrap server knows the engine's ranks. They change with each
     /// start.
@@ -59,7 +61,8 @@ pub struct RankEngineId {
 /// The settings of each source. All are `None` for an engine that has no part in transfers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferFacts {
-    /// The fields of a registration, or the labels of a pod.
+    /// The settings that the operator stated, in the fields of a registration or the labels of a
+    /// pod.
     pub stated: Option<Box<TransferSettings>>,
     /// The settings that the engine reported. A registration never changes them; see
     /// [`WorkerDefinition::keep_reported_transfer`].
@@ -293,8 +296,9 @@ impl WorkerDefinition {
     /// Copies the engine-reported transfer settings from the `registered` worker, if both have the
     /// same address.
     ///
-    /// Only the poller on the shard's leader writes these settings. Otherwise a repeated
-    /// registration would differ from the registered worker, or restore older settings.
+    /// Only the node that leads the worker's shard writes these settings, when it polls the engine.
+    /// Without this copy, a repeated registration would differ from the registered worker, or
+    /// restore older settings.
     pub fn keep_reported_transfer(&mut self, registered: &Self) {
         if registered.spec.address == self.spec.address {
             self.transfer
@@ -305,9 +309,9 @@ impl WorkerDefinition {
 
     /// Returns the worker's spec as it is stored in the index.
     ///
-    /// Its shared store is named by a digest of the operator's name and of all that is known about
-    /// the weights and the KV format. So engines that differ in those are not credited with each
-    /// other's blocks, for example in a rollout.
+    /// The operator's name for the shared store is replaced by a digest of that name and of all
+    /// known properties of the weights and the KV format. So engines with different weights or
+    /// formats are not credited with each other's blocks, for example during a rollout.
     #[must_use]
     pub fn indexed_spec(&self) -> WorkerSpec {
         let digest = |name| format!("{:016x}", pull_key::identity_digest(self, [name]));
@@ -319,8 +323,8 @@ impl WorkerDefinition {
     /// it.
     ///
     /// # Errors
-    /// Returns the reason if the engine has no peer tier, or if it is not known which engines are
-    /// equal to it.
+    /// Returns the reason if the engine has no peer tier, or if too little is known to decide which
+    /// engines are compatible with it.
     pub fn pull_key(&self) -> Result<PullKey, NoPulls> {
         pull_key::for_worker(self)
     }

@@ -191,8 +191,8 @@ fn with_origin_of_weights(
         if let Some(image) = &container.image {
             settings.identity.set(KvProperty::Image, image);
         }
-        // A weights label replaces this comparison: different volumes may hold equal files, which
-        // only the operator can know.
+        // Record where the model's files come from, unless the operator has labelled the weights.
+        // Different volumes may hold equal files, which only the operator can know.
         if !transfer::has_weights_label(pod)
             && let Some(path) = &flags.model_path
             && let Some(origin) = model_files::origin(spec, container, path)

@@ -1,4 +1,5 @@
-//! Lists objects once, selected or not: for explanations, and to find a pool's master.
+//! Lists objects once, whether or not the selectors match them. Used to explain discovery's
+//! results, and to find the master server of a Mooncake pool.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -21,7 +22,7 @@ use crate::objects::{KubeObjects, Pod, unix_seconds};
 pub(crate) type Labels = BTreeMap<String, String>;
 
 /// Lists pods, Services and EndpointSlices, and opens a watch of each kind to check that the
-/// permissions suffice for a node. Also returns the labels of all Services.
+/// permissions suffice for a kvindex node's discovery. Also returns the labels of all Services.
 pub(crate) async fn list_all(
     connection: &KubeClient,
     config: &DiscoveryConfig,

@@ -1,9 +1,10 @@
 //! Watches pods, Services and EndpointSlices, each in its own task, and applies their events to one
 //! [`View`].
 //!
-//! A watch begins with a complete list, and reads it again only after a failure or when its version
-//! has expired, because events may be missing then. At every resync the watch is resumed from the
-//! last version received, so the API server sends only events that were lost.
+//! A watch begins with a complete list, and reads it again only after a failure or when its
+//! resource version has expired, because events may be missing then. After each `resync` interval,
+//! the watch is resumed from the last version received, so the API server sends only events that
+//! were lost.
 
 use futures_util::StreamExt;
 use std::collections::BTreeMap;
@@ -108,7 +109,8 @@ pub fn watch(connection: &KubeClient, config: &DiscoveryConfig) -> KubeWatches {
         kind: |view| &mut view.pods,
         convert: Box::new(move |pod| Some(convert::pod(pod, &keys))),
     };
-    // A Service may select any pod. Without a service selector the server can filter the pods.
+    // Let the API server filter the pods only if there is no service selector, because a Service
+    // may select any pod.
     let selected = match (&config.service_selector, &config.pod_selector) {
         (None, Some(selector)) => all().labels(&selector.to_string()),
         _ => all(),

@@ -15,7 +15,8 @@ use words::{Assignment, LIST_SEPARATOR, Scanner, Separator, split_assignment};
 /// Marks an unknown value. If the value comes from a variable, the variable's name follows the
 /// marker.
 pub(crate) const UNKNOWN: char = '\u{e000}';
-/// Maximum bytes that the variables of one container expand to. Further values are unknown.
+/// Maximum total bytes that the variables of one container may expand to. Once it is exceeded,
+/// every expansion yields an unknown value.
 const MAX_EXPANDED_BYTES: usize = 1 << 20;
 /// Maximum nesting of scripts, of expansions and of parentheses.
 const MAX_DEPTH: usize = 8;
@@ -323,7 +324,8 @@ enum CommandResult {
 /// Evaluates `test`, `[` and `[[`.
 fn test(words: &[String]) -> CommandResult {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    // `&&` and `||` split `[[ … ]]` into several commands.
+    // Also accept either half of `[[ … ]]`, because the scanner splits it into several commands at
+    // `&&` and `||`.
     let (["[" | "[[", operands @ .., "]" | "]]"]
     | ["test" | "[[", operands @ ..]
     | [operands @ .., "]]"]) = words.as_slice()

@@ -72,15 +72,15 @@ impl<'a> Scanner<'a> {
             .is_some()
     }
 
-    /// Returns the text before `end`, and consumes both.
+    /// Returns the text before `end`, and advances past `end`.
     fn take_until(&mut self, end: char) -> &'a str {
         let (text, rest) = self.rest.split_once(end).unwrap_or((self.rest, ""));
         self.rest = rest;
         text
     }
 
-    /// Returns the text up to the matching closing bracket, and consumes both. The opening bracket
-    /// is already consumed.
+    /// Returns the text up to the matching closing bracket, and advances past that bracket. The
+    /// opening bracket is already consumed.
     fn take_bracketed(&mut self, open: char, close: char) -> &'a str {
         let mut level = 1_usize;
         let end = self.rest.find(|next| {

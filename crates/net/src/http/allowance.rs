@@ -1,9 +1,9 @@
 //! Limits what a server can send besides its responses: interim responses, the framing of chunks,
 //! and TLS messages.
 //!
-//! Every byte read from the socket consumes the connection's allowance, and only data that reaches
-//! the caller replenishes it. So the work for a connection is proportional to what its callers
-//! read, whichever layer discards the other bytes.
+//! Each connection has an *allowance*, a budget of bytes that it may read. Every byte read from the
+//! socket consumes it, and only data that reaches the caller replenishes it. So the work for a
+//! connection is proportional to what its callers read, whichever layer discards the other bytes.
 
 use axum::body::Bytes;
 use hyper::Response;
@@ -22,7 +22,8 @@ pub const MAX_OVERHEAD_BYTES: usize = 256 << 10;
 /// Maximum bytes of one socket read. TLS and HTTP stay a few reads ahead of the caller, and this
 /// read-ahead must fit into the allowance.
 const MAX_READ_BYTES: usize = 32 << 10;
-/// Fixed overhead allowed for each body chunk, in addition to overhead equal to the chunk's length.
+/// Each delivered body chunk replenishes the allowance by twice its length, plus this many bytes
+/// for its framing.
 const FRAMING_BYTES: usize = 256;
 
 /// The byte counters of one connection. Clones share them.

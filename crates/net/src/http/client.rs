@@ -1,5 +1,5 @@
-//! The HTTP/1 client for all calls that are not gRPC: to engines, to pool masters, and to a node's
-//! probes and metrics.
+//! The HTTP/1 client for all calls that are not gRPC: to engines, to the master servers of Mooncake
+//! pools, and to a node's probes and metrics.
 
 use axum::body::Bytes;
 use futures_util::future::BoxFuture;
@@ -32,7 +32,8 @@ const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 pub enum ServerTrust {
     /// Servers with a certificate for their name from one of these authorities.
     Authorities(RootCertStore),
-    /// Servers with a certificate for one name, at whichever address they are called.
+    /// Servers whose certificate contains one fixed name, regardless of the address that the client
+    /// connects to.
     SharedName {
         /// The authorities that may sign the certificate.
         authorities: RootCertStore,
@@ -46,7 +47,8 @@ pub enum ServerTrust {
 /// The settings of an [`HttpClient`].
 #[derive(Debug, Clone)]
 pub struct HttpClientOptions {
-    /// Time limit for a TCP connection. By default 30 s, which include the TLS handshake.
+    /// Time limit for establishing a TCP connection. If `None`, only the overall limit of 30 s
+    /// applies, which includes the TLS handshake.
     pub connect_timeout: Option<Duration>,
     /// Time for which an idle connection is reused; 90 s by default.
     pub idle_timeout: Duration,
@@ -135,8 +137,8 @@ impl HttpClient {
     }
 
     /// Sends a request, and returns when the response's headers have arrived. Only connecting has a
-    /// time limit. A [`NameOwner`] in the request's extensions says for whom the server's name is
-    /// looked up.
+    /// time limit. A [`NameOwner`] in the request's extensions selects whose limits apply to the
+    /// DNS lookup.
     ///
     /// # Errors
     /// If no response begins.

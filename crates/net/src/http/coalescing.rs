@@ -2,8 +2,8 @@
 //!
 //! HTTP/2 writes the head, body and trailers of a response separately, and a system call takes
 //! longer than computing the response. Therefore a connection writes to a buffer. If some of its
-//! calls are still running, all tasks that are ready run before the buffer is sent. Responses that
-//! are ready at the same time are sent together.
+//! calls are still running, the connection yields to all runnable tasks before it sends the buffer.
+//! So responses that are ready at the same time are sent together.
 
 use parking_lot::Mutex;
 use std::future::poll_fn;
@@ -81,8 +81,8 @@ pub(super) fn coalesce_writes<S>(stream: S) -> (CoalescingStream<S>, Flusher<S>)
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Flusher<S> {
-    /// Polls the connection and sends the buffer. If `expects_more`, all other tasks that are ready
-    /// run first.
+    /// Polls the connection and sends the buffer. If `expects_more` returns true, yields to all
+    /// other runnable tasks before sending.
     pub(super) fn poll<C: Future>(
         &mut self,
         mut connection: Pin<&mut C>,

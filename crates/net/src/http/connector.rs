@@ -4,9 +4,9 @@
 //! a connection that is closed after its response. So idle connections to some servers never keep a
 //! client from calling others.
 //!
-//! A connection attempt is cancelled once its call no longer waits for a response. hyper would keep
-//! connecting after the call obtained another connection, so a limit on calls would not limit
-//! connections.
+//! A connection attempt is cancelled once its call no longer waits for a response. Otherwise hyper
+//! would finish the attempt in the background even if the call got a pooled connection first, and a
+//! limit on calls would not limit connections.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -162,7 +162,8 @@ impl Service<Uri> for BudgetedConnector {
     }
 }
 
-/// A DNS resolver that applies the lookup limits of one `NameOwner`.
+/// A DNS resolver that applies the lookup limits of one `NameOwner`: a tenant, or the process
+/// itself.
 #[derive(Clone)]
 struct OwnerResolver(NameOwner);
 
@@ -181,7 +182,8 @@ impl Service<Name> for OwnerResolver {
     }
 }
 
-/// Opens TCP connections whose received bytes count against an `Allowance`.
+/// Opens TCP connections with an `Allowance`, which limits the bytes that a server may send besides
+/// its responses.
 struct CountingConnector(HttpConnector<OwnerResolver>);
 
 impl Service<Uri> for CountingConnector {

@@ -1,8 +1,8 @@
 //! Limits the number of connections of a listener.
 //!
-//! No address can use the whole limit. The more connections an address has, the more must be free
-//! before it gets another one. New clients can still connect then, and a proxy with one address for
-//! all its clients is still served.
+//! No client address can use the whole limit. The more connections an address has, the more slots
+//! must be free before it may open another. This leaves slots for new clients, while a proxy whose
+//! clients all share one address is still served.
 //!
 //! A connection above the limit evicts the longest-idle connection of its own address, or of an
 //! address with more connections. So idle and slow connections cannot lock clients out. A
@@ -10,8 +10,8 @@
 //! address, and never if it is the last connection of its own address.
 //!
 //! A new connection counts as idle until its first call arrives, so on a full listener new
-//! connections would evict each other. To prevent this, they may take a tenth of the limit from the
-//! address with the most connections.
+//! connections would evict each other. To prevent this, they instead evict from the address with
+//! the most connections, until new connections occupy a tenth of the limit.
 //!
 //! If no connection can be evicted, the new one is closed immediately: a client that is refused at
 //! once tries another node, whereas a queued client does not.
@@ -32,8 +32,8 @@ use super::metrics::NetMetrics;
 use crate::address::canonical;
 use crate::log_throttle::LogThrottle;
 
-/// Maximum connections of an address per free connection. An address without competition gets nine
-/// tenths of the limit.
+/// An address may open another connection while its connection count is below this factor times the
+/// number of free slots. An address without competition thus gets nine tenths of the limit.
 const MAX_HELD_PER_FREE: usize = 9;
 
 /// The limit divided by this value is the number of slots guaranteed to new, still idle
@@ -295,8 +295,8 @@ impl Drop for ConnectionPermit {
     }
 }
 
-/// Returns true if a holder of `held` items of a limited resource may get another one while `free`
-/// are left. The rest is reserved for holders with fewer.
+/// Returns true if a user of a limited resource, who already holds `held` items, may take another
+/// one while `free` are left. The last free items are reserved for users who hold fewer.
 pub fn is_within_fair_share(held: usize, free: usize) -> bool {
     held < free.saturating_mul(MAX_HELD_PER_FREE)
 }

@@ -1,5 +1,5 @@
-//! Metrics of listeners, certificates and paths to peers. Labels are listeners, results and peers
-//! to which this node has a link.
+//! Metrics of listeners, certificates and the network paths to peer nodes. Series are labelled by
+//! listener, by result, or by the peer to which this node has a link.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;

@@ -1,5 +1,5 @@
-//! The HTTP server and client, with TLS and connection limits. A program that only follows engines
-//! builds none of it.
+//! The HTTP server and client, with TLS and connection limits. A program that only subscribes to
+//! engines' events does not compile this module.
 
 mod activity;
 mod allowance;

@@ -49,7 +49,7 @@ impl HostCheck<'_> {
             return None;
         }
         // Check a remote client only if its request comes from a non-HTTPS web page. Other remote
-        // clients use names that the server cannot know.
+        // clients may legitimately address the server by host names that it does not know.
         let origin = text(request.headers(), "origin");
         let is_from_page = origin.is_some_and(|origin| !origin.starts_with("https://"));
         if !self.is_loopback && !is_from_page {

@@ -2,11 +2,11 @@
 //! acknowledge all bytes at the TCP level and still accept none, by keeping its flow-control window
 //! closed. No TCP timeout detects this, and the response would wait forever.
 //!
-//! Therefore a body is passed to hyper in small pieces. hyper requests the next piece only when the
-//! client has window left. On HTTP/2 the last piece of a chunk is a single byte, so that the body
-//! is not finished before the client has accepted the rest; only small chunks are passed whole. A
-//! response whose next piece is not requested is waiting. A connection is closed if a response on
-//! it waits too long.
+//! Therefore a body is passed to hyper in small pieces. hyper requests the next piece only while
+//! the client's flow-control window is open. On HTTP/2 the last piece of a chunk is a single byte,
+//! so that the body is not finished before the client has accepted the rest; only small chunks are
+//! passed whole. A response is *waiting* until hyper requests its next piece. A connection is
+//! closed if a response on it waits too long.
 
 use axum::body::{Body, Bytes};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
@@ -23,10 +23,10 @@ use super::protocol_detection::HttpVersion;
 /// Maximum size of a piece: the default frame size of HTTP/2.
 const MAX_PIECE_BYTES: usize = 16 << 10;
 
-/// Maximum size of a chunk's remainder that is passed to hyper unsplit. On HTTP/2 it may then stall
-/// undetected behind a one-byte window, but the limit of streams per connection bounds this memory.
-/// Splitting more often would not be better: some clients close a connection with many small
-/// frames.
+/// Maximum size of a chunk's remainder that is passed to hyper without splitting off its last byte.
+/// On HTTP/2 such a remainder may stall undetected behind a one-byte window, but the limit of
+/// streams per connection bounds the memory that this holds. A lower value would not be better:
+/// some clients close a connection with many small frames.
 const MAX_UNSPLIT_BYTES: usize = 4 << 10;
 
 /// Number of counters of waiting responses. Responses are counted by the round in which they began
@@ -174,7 +174,8 @@ impl HttpBody for ResponseBody {
     }
 }
 
-/// Returns the size hint of a body from which `taken` bytes were read that are not passed on yet.
+/// Returns the size hint `body` increased by `taken`, the bytes that were read from the body but
+/// not yet passed on.
 pub fn size_hint_with(body: &SizeHint, taken: usize) -> SizeHint {
     let mut hint = SizeHint::new();
     hint.set_lower(body.lower().saturating_add(taken as u64));

@@ -49,10 +49,10 @@ pub fn mark_authorized(request: &Extensions) {
 /// The connection on which a request arrived; an extension of every request.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionInfo {
-    /// Address by which the client is counted; for IPv6 usually a network.
+    /// The client's address as used for per-client limits; for IPv6 usually its /64 network.
     pub client: IpAddr,
-    /// Whether both ends are loopback addresses. Sidecar proxies connect from loopback to the pod's
-    /// address.
+    /// Whether both ends are loopback addresses. Checking the client's end is not enough, because
+    /// sidecar proxies forward remote clients from loopback to the pod's address.
     pub is_loopback: bool,
     /// Whether the connection is encrypted.
     pub is_tls: bool,
@@ -77,8 +77,8 @@ pub trait RequestHandler: Send + Sync + 'static {
     fn handle(&self, request: Request<Body>) -> BoxFuture<'_, Response<Body>>;
 }
 
-/// A connection with or without TLS. The servers take it as a trait object, so that hyper is
-/// compiled once for both.
+/// A connection with or without TLS. The servers take it as a trait object, so that hyper is not
+/// compiled separately for TLS and for plain TCP.
 pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
@@ -88,7 +88,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
 pub struct Server {
     /// The bound socket.
     pub listener: TcpListener,
-    /// Whether clients or peers connect to the listener.
+    /// Whether clients or peers (other kvindex nodes) connect to the listener.
     pub remote: Remote,
     /// Limit on open connections.
     pub limiter: ConnectionLimiter,

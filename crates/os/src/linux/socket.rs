@@ -35,8 +35,8 @@ impl ReadCounter {
     /// Returns the bytes read from a TCP or Unix socket, or `None` if the kernel does not report
     /// them.
     ///
-    /// The library may close the descriptor at any time, so `is_same_socket` is asked before an
-    /// option is changed.
+    /// The library may close the descriptor at any time, and its number may be reused. So a socket
+    /// option is changed only if `is_same_socket` returns true.
     pub fn bytes_read(
         &mut self,
         socket: BorrowedFd<'_>,

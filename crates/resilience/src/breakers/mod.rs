@@ -1,5 +1,5 @@
-//! The breakers of all engines. They are one object, because evidence against an engine is relative
-//! to its peers.
+//! The circuit breakers of all engines. They are one object, because an engine's failures are
+//! judged by comparison with its *peers*, the engines that could take its requests.
 
 mod requests;
 mod watching;
@@ -15,16 +15,16 @@ use std::time::Duration;
 /// What the caller of [`Breakers`] has to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Send a probe, and pass its result to [`Breakers::probed`]. The engine gets no other probe
-    /// until then.
+    /// Send a probe (the gateway's own test request), and pass its result to [`Breakers::probed`].
+    /// The engine gets no other probe until then.
     Probe(EngineKey),
-    /// Apply [`Hang::verdict`] to the engine's open attempts. This action repeats on every tick
-    /// while the engine hangs.
+    /// Apply [`Hang::verdict`] to the engine's open attempts. While the engine hangs, this action
+    /// repeats on every call of `Breakers::tick`, once per second.
     Hangs(EngineKey, Hang),
     /// The engine has a new condition.
     Changed(EngineKey, Condition),
-    /// Count a rejection against the engine. Either another engine served the request afterwards,
-    /// or the request was not retried.
+    /// Count a rejection (a client-error status, such as 400) against the engine. Either another
+    /// engine served the request afterwards, or the request was not retried.
     Rejected(EngineKey),
 }
 
@@ -41,9 +41,10 @@ impl Action {
     }
 }
 
-/// Decides where requests are retried, when they leave an engine, and which engines are ejected.
+/// Decides where requests are retried, when they are moved away from a hung engine, and which
+/// engines are ejected.
 ///
-/// Call [`take_actions`](Self::take_actions) after each call that changes it.
+/// Call [`take_actions`](Self::take_actions) after each call that modifies the breakers.
 ///
 /// ```
 /// use kvindex_resilience::{Action, Blame, Breakers, Failure, GroupId, Outcome, Rules};
@@ -155,10 +156,10 @@ impl Breakers {
     /// Returns the candidates that must not get a request's first attempt. O(1) while all engines
     /// are ready.
     ///
-    /// Excludes the engines that are unreachable or asleep, and at most half of the others,
-    /// earliest ejection first. For prefill engines, the limit is half of all engines, because a
-    /// request can do without them. If any candidates generate responses, at least one of them
-    /// remains.
+    /// Excludes all engines that are unreachable or asleep. Also excludes failing engines, earliest
+    /// ejection first, but at most half of the remaining engines. For prefill engines, the limit is
+    /// half of the remaining engines of all roles, because a request can be served without a
+    /// prefill engine. If any candidates generate responses, at least one of them remains.
     #[must_use]
     pub fn excluded(&self, candidates: &[EngineKey]) -> Vec<EngineKey> {
         if self.are_all_ready() {
@@ -173,8 +174,9 @@ impl Breakers {
                 prefill.add(engine, breaker);
             }
         }
-        // As a last resort, an unreachable engine is better than a sleeping one: it may be back,
-        // and fails quickly.
+        // If all response-generating candidates are unreachable or asleep, some must remain. Prefer
+        // unreachable engines to sleeping ones: an unreachable engine may be back, and otherwise
+        // fails quickly.
         if responding.present == 0 {
             if responding.unreachable.is_empty() {
                 responding.asleep.clear();
@@ -241,7 +243,8 @@ impl Breakers {
             .filter(move |(_, breaker)| breaker.peers.responds || !peers.responds)
     }
 
-    /// Returns the other engines that are in service and have this engine's group and kind of role.
+    /// Returns the other in-service engines of this engine's group: the prefill engines if it is
+    /// one, and otherwise those that generate responses.
     fn peers_in_service(&self, engine: EngineKey) -> impl Iterator<Item = &Breaker> {
         let breaker = self.engines.get(&engine);
         let members = breaker.into_iter().flat_map(|breaker| {

@@ -1,4 +1,6 @@
-//! Follows a request through its attempts, and decides on retries.
+//! Follows a request through its attempts, and decides on retries. A *flow* is a group of requests
+//! with one fair share. An engine's error is *confirmed* if another engine then serves the same
+//! request.
 //!
 //! The cost of a retry depends on the target engine, not on the cause of the failure. An engine is
 //! *clean* for a flow if, since its last success, it has failed no request, or only those of one
@@ -52,8 +54,9 @@ impl Breakers {
             if is_trial {
                 breaker.open_trials += 1;
             }
-            // Mark the request as waiting now instead of at the next tick, so that a silent engine
-            // receives only one test request.
+            // If the gateway's own test requests (probes) are inconclusive at this engine, real
+            // requests test it. Mark this one as waiting now instead of at the next once-per-second
+            // `tick`, so that an engine that makes no progress receives only one such request.
             if blame == Blame::Own && breaker.silence.probes_prove_nothing() {
                 breaker.silence.waiting = Some(blame);
             }
@@ -109,8 +112,8 @@ impl Breakers {
                     breaker.is_some_and(|breaker| breaker.may_reject_everything(now, history.flow));
                 self.record_failure(now, history, &attempt, failure);
                 let is_first = history.failures_at_engines() == 1;
-                // A retry cannot confirm the rejection of a pair, because either of its engines may
-                // be the cause.
+                // A retry cannot confirm a rejection by a prefill/decode pair, because either of
+                // its engines may be the cause.
                 let may_be_confirmed = may_retry && attempt.blame == Blame::Own;
                 if failure == Failure::Rejected && is_first && !may_be_confirmed {
                     history.unsettled = None;
@@ -126,9 +129,9 @@ impl Breakers {
                     }
                     Failure::Error | Failure::Broken => is_lone || self.has_confirmed_error(engine),
                 };
-                // Blame the engine only if a peer is clean for this flow. Otherwise a client whose
-                // requests fail everywhere would make the scheduler move other clients'
-                // conversations.
+                // Report a failure to the scheduler only if a peer is clean for this flow.
+                // Otherwise a client whose requests fail everywhere would make the scheduler move
+                // other clients' conversations off this engine.
                 if is_suspect && self.has_clean_peer(engine, history.flow) {
                     Ending::Failed
                 } else {
@@ -159,9 +162,10 @@ impl Breakers {
             .collect();
         let is_fit =
             |breaker: &Breaker| breaker.takes_requests() && !breaker.silence.is_silent(&self.rules);
-        // Retry at a suspect engine only if the alternative is an error. It is no better than the
-        // engine where the request still waits, or than returning a rejection, which is probably
-        // correct.
+        // Retry at an engine that is failing or makes no progress only if the client would
+        // otherwise get an error. After `Left` (abandoning a hung engine), such an engine is no
+        // better than the one where the request still waits. After `Rejected`, it is no better than
+        // returning the rejection, which is probably correct.
         if matches!(after, Failure::Left | Failure::Rejected) || any_responder(&targets, is_fit) {
             targets.retain(|(_, breaker)| is_fit(breaker));
         }
@@ -205,7 +209,9 @@ impl Breakers {
             self.record_lone_rejection(now, error.engine, history.flow);
         }
         if let Some(error) = &mut history.unsettled {
-            // A client whose requests fail at the peers too must not make an engine fail its trial.
+            // Count the error as a failed trial of a half-open engine only if all peers are clean
+            // for this flow. A client whose requests fail everywhere must not get the engine
+            // ejected again.
             let mut peers = self.peers_in_service(error.engine);
             error.is_trial = error.is_trial && peers.all(|peer| peer.is_clean_for(history.flow));
         }
@@ -267,8 +273,8 @@ impl Breakers {
                 .get(&engine)
                 .is_some_and(|breaker| breaker.peers.responds)
         };
-        // A success at a prefill engine does not confirm a responding engine's error: the request
-        // may fail only while its answer is generated.
+        // A success at a prefill engine does not confirm the error of an engine that generates
+        // responses: the request may fail only during generation.
         if responds(working) || !responds(error.engine) {
             self.settle(now, history, Evidence::Confirmed);
         }

@@ -1,10 +1,11 @@
-//! Watches engines for silence, and judges the results of probes.
+//! Detects *silent* engines, which make no progress while requests wait, and judges the results of
+//! *probes*, the gateway's own test requests.
 //!
-//! Silence counts against an engine only while it has a *witness*: a peer that works. For example,
-//! engine A stops at 0 s and B is idle. At 3 s, A is silent and both are probed. B serves its
-//! probe, so A is *alone* from then on. At 7 s, A is ejected, and its requests without generated
-//! tokens leave. At 303 s, the others are given up too. If B had stopped as well, nothing would
-//! have happened.
+//! Silence counts against an engine only while it has a *witness*: a peer that makes progress. For
+//! example, engine A stops at 0 s and B is idle. At 3 s, A is silent and both are probed. B serves
+//! its probe, so from then on A is silent *alone*. At 7 s, A is ejected, and its requests without
+//! generated tokens move to other engines. At 303 s, its remaining requests are abandoned too. If B
+//! had stopped as well, nothing would have happened.
 //!
 //! If most engines stop together, they are probably paused, and will not resume at the same moment.
 //! Their waiting requests then stay until a peer has worked for
@@ -22,9 +23,9 @@ use std::time::Duration;
 /// How long a peer counts as a witness after it last made progress. A scrape of its metrics is
 /// usually less than 2.3 s old.
 const WITNESS_TIME: Duration = Duration::from_secs(3);
-/// Lone errors count against an engine only if, within this window, its peers served a request and
-/// had no error. It covers a client's usual pauses between retries, during which a bad request
-/// would also reach a peer.
+/// Errors of requests that were not retried (*lone* errors) count against an engine only if, within
+/// this window, its peers served a request and had no error. The window covers a client's usual
+/// pauses between its own retries, so a bad request would have failed at a peer too within it.
 pub(super) const COMPARISON_TIME: Duration = Duration::from_secs(10);
 
 /// The state of a silent engine's peers.

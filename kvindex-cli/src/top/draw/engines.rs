@@ -1,4 +1,5 @@
-//! Draws the engine table: each engine's state, load and share of the headline metrics.
+//! Draws the engine table of `kvindex top`: each engine's state, load, hit rate, TTFT, requests and
+//! errors.
 
 use kvindex_client::v1::{EngineStatus, EngineTraffic};
 use kvindex_traffic::{NOT_MEASURED, share_text, time_text};

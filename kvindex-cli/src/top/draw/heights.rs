@@ -2,8 +2,8 @@
 
 /// Minimum height of a table: its title, its headings and one row.
 const MIN_LINES: u16 = 3;
-/// Lines allotted to a table before the next table receives any. This is enough for a small fleet
-/// at 80 × 24.
+/// Maximum number of lines that each table receives in the first pass, before the rest is shared.
+/// This is enough for a small fleet on an 80 × 24 terminal.
 const FIRST_LINES: u16 = 7;
 
 /// Divides `free` lines among the tables and returns their heights. `wanted` lists the full

@@ -21,7 +21,8 @@ use super::view::View;
 use crate::printable;
 use figures::TileGrid;
 
-/// Minimum width at which the table of workers has a column for the reason.
+/// Minimum terminal width at which the workers table has a "why" column, which explains each row's
+/// trust state (how reliable the index's view of that cache is).
 const WIDE: u16 = 110;
 
 /// Maximum number of rows in the scheduler, shard and hot prefix tables.
@@ -30,7 +31,7 @@ const SECTION_ROWS: usize = 16;
 /// Minimum width of text output. Any narrower, and text columns would be cut off.
 const MIN_TEXT_WIDTH: u16 = 80;
 
-/// Maximum lines of notes.
+/// Maximum number of lines for the error and the notes below the title.
 const NOTE_LINES: usize = 4;
 
 /// Height of the index summary, including its title.
@@ -100,7 +101,7 @@ fn total_series(board: &Dashboard) -> Option<&TrafficSeries> {
     board.traffic.as_ref()?.total.as_ref()
 }
 
-/// The areas of the sections below the tiles.
+/// The areas of the sections below the tiles, which show the client-facing metrics.
 struct TableAreas {
     engines: Rect,
     pulls: Rect,
@@ -156,8 +157,8 @@ fn fixed_lines(grid: TileGrid, board: &Dashboard, notes: &Text<'_>) -> u16 {
     2 + notes.height() as u16 + grid.height() + pull_lines(board) + INDEX_LINES
 }
 
-/// Returns the height of the pulls section, including its title and a blank line, or 0 if no engine
-/// has a peer tier.
+/// Returns the height of the section on pulls (KV transfers between engines), including its title
+/// and a blank line, or 0 if no engine has the peer-to-peer tier that pulls need.
 fn pull_lines(board: &Dashboard) -> u16 {
     let pulls = board.pulls.as_ref();
     pulls.map_or(0, |totals| totals.lines().len() as u16 + 2)

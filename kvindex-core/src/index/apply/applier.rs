@@ -1,5 +1,7 @@
 //! Context shared by all code that applies a command: the current stream and batch, follow-up
-//! tasks, and change events.
+//! tasks, and change events. Commands are applied in *steps*, between which queries can run. An
+//! *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one engine
+//! rank.
 
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
 use crate::ids::{BatchSeq, Tier};
@@ -13,8 +15,8 @@ use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::{Position, RunRange};
 use crate::version::Version;
 
-/// Work budget of one step. A unit is a block stored, removed or released, or a run visited. Most
-/// units take less than three microseconds.
+/// Work budget of one step. A unit is a block stored, removed or released, or a visit to a run (a
+/// chain of blocks in the prefix tree). Most units take less than three microseconds.
 pub(crate) const STEP_BUDGET: usize = 1024;
 
 /// Callback that receives the change events of an index.
@@ -30,7 +32,8 @@ pub(crate) struct CarryOver {
 }
 
 impl CarryOver {
-    /// Creates the initial state for a command that is applied under the rules of `version`.
+    /// Creates the initial state for a command. `version` is the cluster version, which selects the
+    /// rules for applying the command.
     pub(crate) fn new(version: Version) -> Self {
         Self {
             version,
@@ -51,21 +54,22 @@ pub(super) struct Origin {
 /// Follow-up work of a change.
 #[derive(Debug)]
 pub(super) enum Task {
-    /// Removes a closed owner from its runs. `serial` identifies its stream, which may no longer
-    /// exist.
+    /// Removes a closed owner, whose blocks were all dropped, from the runs (block chains) of the
+    /// tree that still list it. `serial` identifies its stream, which may no longer exist.
     Release {
         owner: ClosedOwner,
         tier: Tier,
         serial: u32,
         cause: RemovalCause,
     },
-    /// Places the blocks that were waiting for `block`, which `owner` now holds at a known
-    /// position.
+    /// Assigns tree positions to the blocks that were waiting for the position of `block`, such as
+    /// its children. `owner` now holds `block` at a known position.
     PlaceWaiting {
         owner: OwnerNumber,
         block: EngineBlockHash,
     },
-    /// Removes copies that were wrongly counted for repeated hits, last block first.
+    /// Removes copies that were counted by mistake because the engine announced cache hits as
+    /// stores. Starts with the last block.
     UndoCopies { copies: Vec<FalseCopies> },
 }
 
@@ -73,7 +77,7 @@ pub(super) enum Task {
 pub(crate) struct Applier<'a> {
     pub(crate) index: &'a mut Index,
     pub(super) carry_over: &'a mut CarryOver,
-    /// Work done since the lock was taken.
+    /// Work units done since the index's write lock was taken.
     pub(crate) work_done: &'a mut usize,
     pub(super) on_change: Option<OnChange<'a>>,
     pub(super) origin: Origin,
@@ -95,8 +99,8 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Returns the version whose rules apply. A changed rule must keep its old result for all
-    /// earlier versions.
+    /// Returns the cluster version, which selects the rules for applying the command. A changed
+    /// rule must keep its old result for all earlier versions.
     pub(super) fn version(&self) -> Version {
         self.carry_over.version
     }

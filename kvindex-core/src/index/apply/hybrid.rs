@@ -1,5 +1,6 @@
 //! Blocks of a hybrid model's KV-cache groups. A group may hold only some blocks of a chain, and
-//! events may list blocks without their positions.
+//! events may list blocks without their positions. To *place* a block is to assign it a position in
+//! the prefix tree. A *stream* is the event feed and cache of one engine rank.
 
 use super::applier::Applier;
 use crate::command::StoredChain;
@@ -9,8 +10,8 @@ use crate::hash::SequenceHash;
 use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position};
 
-/// Places the held blocks of a hybrid model's group on the chain of sequence hashes. A block's
-/// position is that of its last hash.
+/// Places the blocks of a store event, which the group `owner` already holds, on the event's chain
+/// of sequence hashes. A block can span several hashes, and its position is that of the last one.
 pub(super) fn place(
     applier: &mut Applier<'_>,
     namespace: NamespaceId,
@@ -70,9 +71,9 @@ pub(super) fn place(
         .into_iter()
         .for_each(|run| applier.index.blocks.trim(run));
     applier.queue_waiting(owner, placed);
-    // An event lacks the extra keys of the blocks that it omits, so its hash chain can diverge from
-    // the prompt's at such a block. Place the remaining blocks where the stream holds the same
-    // engine hashes.
+    // An event lacks the extra keys (salts, images) of the blocks that it omits, so its hash chain
+    // can diverge from the prompt's at such a block. Place the remaining blocks where the stream
+    // holds the same engine hashes.
     for block in &stored.engine_hashes {
         if applier.position(owner, *block).is_none()
             && let Some(at) = applier.position_within(namespace, owner, *block)
@@ -163,10 +164,11 @@ fn large_block_before(
         .or(parent)
 }
 
-/// Infers the missing block numbers in `found`. A gap is filled if it has exactly as many free
-/// numbers as blocks. It is also filled if its blocks and the consecutive known ones after it total
-/// `window`, the size of a sliding window: the engine kept exactly that window, so they are
-/// consecutive. `found` must be ascending and below `total`.
+/// Infers the missing block numbers in `found`. A gap of unnumbered blocks is filled if exactly
+/// that many numbers are free between its neighbours. It is also filled if the gap and the
+/// consecutive known blocks after it add up to `window`, the size of a sliding window: the engine
+/// kept exactly that window, so all these blocks are consecutive. `found` must be ascending and
+/// below `total`.
 fn fill_gaps(found: &mut [Option<usize>], total: usize, window: usize) {
     for by_window in [false, true] {
         let mut start = 0;

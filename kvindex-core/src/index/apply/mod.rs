@@ -1,10 +1,12 @@
-//! Applies commands in steps, so that queries can run in between.
+//! Applies commands in steps, so that queries can run in between. An *owner* is one tier and
+//! KV-cache group of a *stream*, the event feed and cache of one engine rank. A *run* is a chain of
+//! consecutive blocks in the prefix tree.
 //!
 //! A step does about [`STEP_BUDGET`] units of work, regardless of the size of the command or the
-//! index. A change can queue follow-up work, such as removing a closed owner from its runs or
-//! placing the children of a newly placed block. That work runs before the next change. A query
-//! between two steps may see a partly applied command, like the engine's own state between two
-//! blocks.
+//! index. A change can queue follow-up work, such as removing a cleared owner from the runs that
+//! list it, or linking waiting children below a newly stored block. That work runs before the next
+//! change. A query between two steps may see a partly applied command, like the engine's own state
+//! between two blocks.
 //!
 //! [`streams`] handles registrations, generations and gaps, [`store`] handles stored blocks, and
 //! [`remove`] handles removals.
@@ -28,12 +30,14 @@ use crate::tree::owner_set::StreamNumber;
 use crate::version::Version;
 use applier::{Applier, CarryOver, OnChange, Origin, STEP_BUDGET, Task};
 
-/// Maximum length of a chain that is compared with its owner's blocks to distinguish a repeated hit
-/// from a copy. Also limits the list of local hashes that is searched for blocks without positions.
-/// For scale, a million tokens are 62,500 blocks of 16.
+/// Maximum length of a chain that is compared with its owner's blocks to distinguish a new copy
+/// from a cache hit that the engine announces as a store. Also limits the list of local hashes that
+/// is searched for blocks without positions. For scale, a million tokens are 62,500 blocks of 16.
 const MAX_COMPARED: usize = 1 << 16;
-/// Maximum number of blocks without positions to look up per event. Each lookup searches all owners
-/// of the stream. A group that omits blocks lists only its window or its last states.
+/// Maximum number of blocks to look up for an event that omits some blocks and so does not show the
+/// positions of the rest. Each lookup searches all owners of the stream. The limit suffices,
+/// because a KV-cache group that omits blocks lists only its sliding window or its last Mamba
+/// states.
 const MAX_SEARCHED: usize = STEP_BUDGET;
 /// Fixed work units charged per command, in addition to its blocks.
 const COMMAND_WORK: usize = 2;
@@ -56,7 +60,7 @@ struct Cursor<'c> {
     stage: Stage,
 }
 
-/// Progress within a change, or within a command other than events.
+/// Progress within one change of an event batch, or within a command other than `Command::Events`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Begin,
@@ -208,7 +212,7 @@ impl Cursor<'_> {
             }
             return true;
         }
-        // Update the stamp only now that the whole batch is in the index.
+        // Record the batch as applied only now that all of it is in the index.
         let stamp = &mut applier.stream_mut().stamp;
         stamp.applied = Some(batch.seq);
         stamp.applied_at_ms = *at_ms;

@@ -1,6 +1,8 @@
-//! Finds positions for held blocks, one by one. A chain is placed below its parent, whose engine
-//! hash is looked up on all tiers and in all groups of the stream. Blocks with an unknown parent
-//! wait for it. Blocks without tokens are placed where the stream holds the same engine hash.
+//! Places blocks one by one: finds the position in the prefix tree of each block that an owner
+//! holds. An *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one
+//! engine rank. A chain is placed below its parent, whose engine hash is looked up on all tiers and
+//! in all groups of the stream. Blocks with an unknown parent wait for it. Blocks without tokens
+//! are placed where the stream holds the same engine hash.
 //!
 //! For example, the host tier announces block B with parent A before any tier has announced A. B is
 //! then held, but has no position, so no prompt matches it. When the device announces A with its
@@ -57,8 +59,9 @@ impl Applier<'_> {
             .find(|at| self.index.blocks.namespace_at(*at) == namespace)
     }
 
-    /// Places blocks without tokens where the stream holds the same engine hashes. The others wait
-    /// until the stream stores them with a known position.
+    /// Places blocks that were announced without tokens where the stream holds the same engine
+    /// hashes. A block whose engine hash has no position yet waits until the stream stores that
+    /// hash at a known position.
     pub(super) fn place_by_hash(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash]) {
         for block in blocks {
             let is_unplaced = self.position(owner, *block).is_none();
@@ -259,8 +262,9 @@ impl Applier<'_> {
                         .iter()
                         .take_while(|block| known(block).is_none())
                         .count();
-                // Chain the hashes from the previous block's actual position, so that a run
-                // contains only consecutive blocks even if the engine repeats hashes.
+                // Chain the hashes from the previous block's actual position, so that a run (an
+                // unbranched segment of the tree) contains only consecutive blocks even if the
+                // engine repeats hashes.
                 let blocks = &blocks[from..to];
                 let chain: Vec<_> = self.chain_below(parent, &locals[from..to]);
                 self.place_on_chain(namespace, owner, parent, blocks, &chain);
@@ -300,8 +304,8 @@ impl Applier<'_> {
             parent = Some(range.last());
             from += range.len;
         }
-        // Trim only after placing all blocks: a new run records its parent, and an import uses that
-        // record to locate the run.
+        // Trim unheld blocks from the runs only after placing all blocks: a new run records its
+        // parent, and a snapshot import uses that record to locate the run.
         for run in touched {
             self.index.blocks.trim(run);
         }
@@ -338,9 +342,10 @@ impl Applier<'_> {
                     self.place_chain(namespace, owner, Some(at), blocks, locals, Set::default());
                 return self.queue_waiting(owner, placed);
             }
-            // Blocks in another namespace, and those below them, cannot be joined here. But groups
-            // and tiers with different block sizes have different namespaces, so the block itself
-            // is placed there.
+            // A block that the stream holds in another namespace cannot be linked into this one,
+            // nor can the blocks below it. But in a hybrid model, groups and tiers with different
+            // block sizes have different namespaces, so place the block itself in that other
+            // namespace.
             if let Some(at) = anywhere.filter(|_| is_unplaced && self.stream().is_hybrid()) {
                 self.place_like_sibling(owner, block, at);
             }

@@ -1,5 +1,6 @@
 //! Removes blocks: those that the engine has removed, those that the index evicts, and those of
-//! closed owners.
+//! closed owners. An *owner* is one tier and KV-cache group of a *stream*, the event feed and cache
+//! of one engine rank. It is *closed* when all its blocks are dropped at once.
 
 use super::applier::{Applier, Origin, Task};
 use crate::hash::EngineBlockHash;
@@ -44,7 +45,8 @@ pub(super) fn evict(
     let (evicted, _) = remove_copies(applier, owner_number, blocks, RemovalCause::Evicted);
     applier.outcome().evicted += evicted;
     if evicted > 0 {
-        // Compact, because the holes left by removed hashes would keep the index above its limit.
+        // Compact the owner's hash storage, because the holes left by removed hashes would keep the
+        // index above its size limit.
         applier.index.blocks.compact(owner_number);
         if applier
             .stream()
@@ -57,8 +59,8 @@ pub(super) fn evict(
     }
 }
 
-/// Removes copies that were wrongly counted for repeated hits, last first. Requeues the rest when
-/// the step's budget runs out.
+/// Removes copies that were counted by mistake because the engine announced cache hits as stores,
+/// starting with the last. Requeues the rest when the step's budget runs out.
 pub(super) fn undo_copies(applier: &mut Applier<'_>, mut copies: Vec<FalseCopies>) {
     while applier.has_budget()
         && let Some(last) = copies.pop()
@@ -77,7 +79,8 @@ pub(super) fn undo_copies(applier: &mut Applier<'_>, mut copies: Vec<FalseCopies
     }
 }
 
-/// Removes a closed owner from one run, and queues the rest.
+/// Removes a closed owner from one run (a chain of blocks in the prefix tree), and queues a task
+/// for its remaining runs.
 pub(super) fn release(
     applier: &mut Applier<'_>,
     mut owner: ClosedOwner,

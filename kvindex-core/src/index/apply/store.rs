@@ -1,6 +1,7 @@
 //! Stores a chain of blocks. The ordinary case, a chain on the device below a known parent, is
 //! added to the tree range by range. All others are handled block by block in
-//! [`place`](super::place).
+//! [`place`](super::place). An *owner* is one tier and KV-cache group of a *stream*, the event feed
+//! and cache of one engine rank.
 
 use smallvec::SmallVec;
 
@@ -71,8 +72,8 @@ impl Applier<'_> {
         self.mark_incomplete();
     }
 
-    /// Returns true if the chain repeats held blocks without being a new copy, see
-    /// [`report_mode`](crate::index::workers::report_mode).
+    /// Returns true if the chain is a cache hit that the engine announced as a store: it repeats
+    /// held blocks and adds no copy. See [`report_mode`](crate::index::workers::report_mode).
     pub(super) fn is_repeated_hit(&mut self, stored: &StoredChain) -> bool {
         let stream = self.stream();
         let held = &self.index.blocks;
@@ -88,7 +89,8 @@ impl Applier<'_> {
             .map(|owner| owner.number);
         let on_device =
             |block: &EngineBlockHash| owner.is_some_and(|owner| held.holds(owner, *block));
-        // After missed events, the index may know only the first blocks of a hit.
+        // After missed events, the index may know only the first blocks of a cache hit, so check
+        // only the first block.
         let known_blocks = if stream.missed_events {
             &blocks[..1]
         } else {
@@ -195,9 +197,9 @@ impl Applier<'_> {
         Some((namespace, owner_number))
     }
 
-    /// Stores a chain that has local hashes. On tiers other than the device, a known position of
-    /// the same engine hash in the stream takes precedence over the tokens, because connectors omit
-    /// extra keys there.
+    /// Stores a chain that has local hashes (hashes of its tokens). On tiers other than the device,
+    /// a known position of the same engine hash in the stream takes precedence over the tokens,
+    /// because the engine's offload connectors omit extra keys such as salts.
     fn store_with_tokens(
         &mut self,
         namespace: NamespaceId,
@@ -229,7 +231,8 @@ impl Applier<'_> {
                 self.stream_mut().owner_mut(owner).by_tokens = true;
             }
         }
-        // Look up the parent again, because a chain may contain its own parent.
+        // Look up the parent again: a chain may list its own parent among its blocks, so the parent
+        // may just have been placed.
         match find_parent(self) {
             Parent::Unknown => self.store_orphans(namespace, owner, stored),
             parent if is_numbered => {
@@ -278,9 +281,9 @@ impl Applier<'_> {
             let Some((range, held)) = result else { break };
             let before = &blocks[fresh..done];
             let blocks = &blocks[done..done + range.len];
-            // A hash collision can lead a chain back to a block that it just stored. Whether it
-            // finds the same position depends on run boundaries, so let `place_chain` handle the
-            // repeat in both cases.
+            // A hash collision can lead a chain back to a block that it just stored. Whether the
+            // lookup then finds the same position depends on how the tree has split its chains into
+            // runs, so always leave the repeated block to `place_chain`.
             if held == HeldBefore::ByTheseHashes && have_common_block(before, blocks) {
                 break;
             }
@@ -312,7 +315,7 @@ impl Applier<'_> {
     }
 
     /// Adds a copy of each block. With [`CopyPolicy::Set`], only a block's first copy counts. New
-    /// blocks are left unplaced.
+    /// blocks get no position in the tree yet.
     fn add_copies(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash], policy: CopyPolicy) {
         for &block in blocks {
             if self.index.blocks.holds(owner, block) {

@@ -1,4 +1,6 @@
-//! Changes of whole workers and streams: registrations, generations, gaps and cleared caches.
+//! Changes of whole workers and streams: registrations, generations, gaps and cleared caches. A
+//! *stream* is the event feed and cache of one engine rank. A *generation* lasts from one engine
+//! start to the next. An *owner* holds a stream's blocks of one tier and KV-cache group.
 
 use super::applier::{Applier, Origin, STEP_BUDGET, Task};
 use crate::command::{EvictedBlocks, GapPolicy};
@@ -12,7 +14,8 @@ use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::version::has_test_rules;
 use crate::worker::WorkerSpec;
 
-/// Work units charged for adding a worker to its model's masks, or removing it.
+/// Work units charged to the step budget, which limits how long queries wait, for adding a worker
+/// to its model's bit masks or removing it from them. Queries select streams by these masks.
 const REGISTRATION_WORK: usize = STEP_BUDGET / 16;
 
 /// Adds a worker or replaces its description. Drops its blocks if its tenant or model has changed.
@@ -28,7 +31,8 @@ pub(super) fn register(applier: &mut Applier<'_>, spec: &WorkerSpec, registratio
         .map(|worker| &worker.spec);
     let has_moved =
         known.is_some_and(|known| (&known.tenant, &known.model) != (&spec.tenant, &spec.model));
-    // Under the upgrade test's rules, every re-registration drops the blocks.
+    // In the test-only cluster version that the upgrade test uses, every re-registration drops the
+    // worker's blocks.
     if has_moved || has_test_rules(applier.version()) {
         unregister(applier, &spec.id);
     }
@@ -188,7 +192,8 @@ pub(super) fn record_gap(
 }
 
 /// Drops the blocks of a stream whose engine has cleared its cache. The stream's coverage is
-/// complete again if no block can be left: after a clear of all tiers, or of the only tier in use.
+/// complete again (the index lacks none of the engine's blocks) if the engine can have no block
+/// left: after a clear of all tiers, or of the only tier in use.
 pub(super) fn clear(applier: &mut Applier<'_>, tier: Option<&Tier>) {
     drop_blocks(applier, tier, RemovalCause::Cleared);
     let stream = applier.stream_mut();

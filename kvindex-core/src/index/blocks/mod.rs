@@ -1,6 +1,8 @@
-//! The blocks of all owners. [`Blocks`] is the only type that modifies the tree and the engine
-//! hashes, and it keeps them consistent with the namespaces and each owner's digest. It identifies
-//! owners by number and is unaware of streams and tiers.
+//! The blocks of all owners. An *owner* is one tier and KV-cache group of a *stream*, the event
+//! feed and cache of one engine rank. A *run* is a chain of consecutive blocks in the prefix tree.
+//! [`Blocks`] is the only type that modifies the tree and the engine hashes, and it keeps them
+//! consistent with the namespaces and each owner's digest. It identifies owners by number and is
+//! unaware of streams and tiers.
 
 mod check;
 pub(crate) mod orphans;
@@ -23,7 +25,8 @@ use crate::visits;
 use orphans::{Orphan, Orphans};
 use uses::NamespaceUses;
 
-/// Work charged for freeing one chunk of a closed owner's tables, in blocks.
+/// Cost of freeing one chunk of a closed owner's tables, as an equivalent number of processed
+/// blocks. Callers count this work to limit how long they block queries.
 const CHUNK_WORK: usize = 256;
 
 /// The blocks of all owners. Methods panic if their owner is not open.
@@ -35,7 +38,8 @@ pub(crate) struct Blocks {
     owners: Slab<OwnerBlocks>,
     /// Number of (block, owner) entries.
     entries: usize,
-    /// Work since the last [`take_work`](Self::take_work).
+    /// Extra work since the last [`take_work`](Self::take_work), as an equivalent number of
+    /// processed blocks.
     work: usize,
 }
 
@@ -44,12 +48,13 @@ pub(crate) struct Blocks {
 pub(crate) struct OwnerBlocks {
     pub(crate) hashes: OwnerHashes,
     pub(crate) orphans: Orphans,
-    /// Running checksum of the blocks with their positions, the extra copies and the orphans.
+    /// Running checksum of the blocks with their positions, the extra copies and the orphans
+    /// (blocks that wait for an unknown parent).
     digest: RunningSum,
     uses: NamespaceUses,
 }
 
-/// An owner whose blocks were dropped, but which the tree's segments still list.
+/// An owner whose blocks were dropped, but which has not been removed from the tree yet.
 #[derive(Debug)]
 pub(crate) struct ClosedOwner {
     pub(crate) number: OwnerNumber,
@@ -260,9 +265,10 @@ impl Blocks {
 }
 
 impl Blocks {
-    /// Adds the leading blocks of a located chain to an owner, as many as one operation can store,
-    /// and creates them in the tree if they are new. Returns their range. Blocks that the owner
-    /// already holds under these engine hashes are unchanged.
+    /// Adds the leading blocks of `chain`, which belong at `location` in the tree, to an owner.
+    /// Adds as many as one operation can store, and creates them in the tree if they are new.
+    /// Returns their range. Blocks that the owner already holds under these engine hashes are
+    /// unchanged.
     ///
     /// Returns `None` and changes nothing if the blocks must be [added](Self::add) and
     /// [placed](Self::place) one by one.
@@ -319,7 +325,8 @@ impl Blocks {
         }
     }
 
-    /// Adds an unplaced block to an owner, which must not hold it yet.
+    /// Adds a block without a known position (an *unplaced* block) to an owner, which must not hold
+    /// it yet.
     pub(crate) fn add(&mut self, owner_number: OwnerNumber, block: EngineBlockHash) {
         let owner = &mut self.owners[owner_number.0];
         self.hashes.insert_unplaced(&mut owner.hashes, block);
@@ -502,7 +509,8 @@ impl Blocks {
         }
     }
 
-    /// See [`PrefixTree::track`].
+    /// Sets the blocks whose positions the tree tracks for a snapshot import, and returns the
+    /// previous search. See [`PrefixTree::track`].
     pub(crate) fn track(&mut self, search: Option<Box<BlockSearch>>) -> Option<Box<BlockSearch>> {
         self.tree.track(search)
     }

@@ -1,4 +1,6 @@
-//! Orphans: held blocks that wait for an unknown parent.
+//! Orphans: blocks that an owner holds, but that have no position in the tree until their parent is
+//! known. An *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one
+//! engine rank.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +68,8 @@ impl Orphans {
         orphan
     }
 
-    /// Frees one chunk of a closed owner's orphans. Returns false if no chunk was left.
+    /// Frees one chunk of the tables, so that a discarded owner's orphans are freed incrementally.
+    /// Returns false if no chunk was left.
     pub(super) fn free_some(&mut self) -> bool {
         self.by_parent.free_some() || self.parent_of.free_some()
     }

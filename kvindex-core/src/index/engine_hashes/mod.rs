@@ -1,4 +1,6 @@
-//! Tracks the position and copy count of each owner's blocks, keyed by engine hash.
+//! Tracks the position and copy count of each owner's blocks, keyed by engine hash. An *owner* is
+//! one tier and KV-cache group of a *stream*, the event feed and cache of one engine rank. A
+//! position is an offset in a *run*, a chain of consecutive blocks in the prefix tree.
 //!
 //! Hashes on which owners agree are stored once ([`shared`]), all others per owner ([`private`]).
 //! The distinction affects only memory usage and is invisible outside this module. This module
@@ -41,7 +43,8 @@ pub(crate) struct OwnerHashes {
     number: OwnerNumber,
     domain: HashDomain,
     private: PrivateHashes,
-    /// Number of blocks held by their shared hashes. Only the tree lists these blocks.
+    /// Number of blocks for which the owner uses the shared hash. Only the tree records which
+    /// blocks these are.
     shared_count: usize,
     /// Number of copies beyond the first, by block.
     extra_copies: ChunkedMap<EngineBlockHash, u32>,
@@ -54,7 +57,8 @@ pub(crate) struct OwnerHashes {
 /// How an owner held blocks before [`EngineHashes::insert`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HeldBefore {
-    /// The owner did not hold the blocks. The caller must add it to them in the tree.
+    /// The owner did not hold the blocks. The caller must add the owner to these blocks in the
+    /// tree.
     No,
     /// The owner held the blocks under other engine hashes.
     ByOtherHashes,
@@ -192,8 +196,8 @@ impl OwnerHashes {
         self.private.compact();
     }
 
-    /// Frees one chunk of a closed owner's copy or alias counts. Returns false if no chunk was
-    /// left.
+    /// Frees one chunk of the copy or alias counts of a closed owner (one whose blocks were all
+    /// dropped). Returns false if no chunk was left.
     pub(crate) fn free_some(&mut self) -> bool {
         self.extra_copies.free_some() || self.aliases.free_some()
     }
@@ -306,7 +310,8 @@ impl EngineHashes {
     }
 
     /// Fills `path` with the positions of a prompt's engine hashes. The path is valid for all
-    /// owners in the domain except those in [`off_path`](Self::off_path). O(runs + unknown hashes).
+    /// owners in the domain (tenant and model) except those in [`off_path`](Self::off_path).
+    /// O(runs + unknown hashes).
     pub(crate) fn follow(&self, domain: HashDomain, hashes: &[EngineBlockHash], path: &mut Path) {
         let mut at = 0;
         while let Some(hash) = hashes.get(at) {
@@ -320,8 +325,8 @@ impl EngineHashes {
         }
     }
 
-    /// Returns the owners whose blocks must be looked up one by one, with
-    /// [`position`](Self::position).
+    /// Returns the owners that have private hashes, which `follow` does not search. Their blocks
+    /// must be looked up one by one, with [`position`](Self::position).
     pub(crate) fn off_path(&self) -> &OwnerSet {
         &self.with_private
     }
@@ -503,8 +508,9 @@ impl EngineHashes {
         if owner.extra_copies.is_empty() {
             return Some((range, backwards));
         }
-        // Check for extra copies last, so that each block is looked up only once, even if the
-        // checks above reject a long list once per block.
+        // Check for extra copies last. If the checks above reject a long list, this function runs
+        // again for each of its blocks, so an earlier check would look up the same blocks
+        // repeatedly.
         let first_with_copies = hashes[..len]
             .iter()
             .position(|block| owner.copies(*block) > 1);
@@ -566,8 +572,8 @@ impl EngineHashes {
         self.with_private.remove(owner.word());
     }
 
-    /// Returns and resets the count of extra work, in blocks: work that operations did beyond the
-    /// blocks passed to them.
+    /// Returns and resets the number of hashes that were moved from the shared table to private
+    /// ones. Callers count these as work, in addition to the blocks that they passed in.
     pub(crate) fn take_work(&mut self) -> usize {
         std::mem::take(&mut self.moved)
     }

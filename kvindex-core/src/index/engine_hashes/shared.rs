@@ -1,10 +1,12 @@
 //! Engine hashes that owners share. Engines with the same settings compute the same hash for a
-//! block, so the hash is stored once, with the block's run, and indexed by a single table.
+//! block, so the hash is stored once, with the block's run, and indexed by a single table. An
+//! *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one engine
+//! rank. A *run* is a chain of consecutive blocks in the prefix tree.
 //!
 //! A block's shared hash is the first one it was stored with. An owner that uses the same hash
-//! needs no data except its entry in the run's segments. An owner that uses a different hash for
-//! any block of a run stores all its hashes for that run [itself](super::private). This affects the
-//! memory per entry, not query results.
+//! needs no data except the tree's record that it holds the block. An owner that uses a different
+//! hash for any block of a run stores all its hashes for that run [itself](super::private). This
+//! affects the memory per entry, not query results.
 //!
 //! For example, engines 1 and 2 call a block `0xa1`, and engine 3, which has another hash seed,
 //! calls it `0x7f`. If engine 1 stores it first, `0xa1` is the shared hash, engine 2 adds no hash,
@@ -276,7 +278,8 @@ impl SharedHashes {
 
     /// Frees the chunk that contains `run`. All runs in that chunk must already be deleted.
     pub(super) fn free_chunk(&mut self, run: u32) {
-        // `private_owners` may have entries for runs that were never created.
+        // Subtract the bytes that remain, because `private_owners` may have entries for runs that
+        // were never created.
         for run in self.runs.take_chunk(run) {
             self.count_bytes(run.domain, run.heap_bytes(), 0);
         }
@@ -344,8 +347,8 @@ impl RunHashes {
         }
     }
 
-    /// Extends the list of hashes to `to` blocks. Capacity grows by at least a sixteenth, like the
-    /// run's.
+    /// Extends the list of hashes to `to` blocks. Capacity grows by at least a sixteenth, like that
+    /// of the run's block list in the tree.
     fn grow_to(&mut self, to: usize) {
         if to > self.hashes.capacity() {
             let more = to - self.hashes.len();

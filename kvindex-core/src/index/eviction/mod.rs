@@ -1,5 +1,6 @@
-//! Turns a number of entries to evict into commands. The commands list each block, so that replicas
-//! stay equal.
+//! Turns a number of entries to evict into commands. An *entry* is one block held by one *owner*: a
+//! tier and KV-cache group of an engine rank. The commands list each block, so that replicas stay
+//! equal.
 
 mod plan;
 
@@ -22,9 +23,11 @@ pub type EvictionBudget = BTreeMap<String, usize>;
 pub(crate) struct TenantHolding {
     /// Number of (block, owner) entries.
     pub(crate) entries: usize,
-    /// Number of entries on tiers that announce no removals. These are evicted first.
+    /// Number of entries on tiers that drop blocks without a removal event, such as external
+    /// stores. These entries are evicted first.
     pub(crate) without_removals: usize,
-    /// Number of streams, including empty ones. Eviction does not change it.
+    /// Number of streams (engine ranks), including those without blocks. Eviction does not change
+    /// it.
     pub(crate) streams: usize,
 }
 
@@ -57,8 +60,8 @@ pub(crate) fn holdings(index: &Index, filter: impl Fn(&WorkerId) -> bool) -> Ten
 }
 
 /// Returns commands that evict at least the number of entries in `budget`, if the selected workers
-/// hold that many. Tiers that announce no removals are emptied before any other tier is evicted
-/// from. O(index).
+/// hold that many. Empties the tiers that announce no removals before it evicts from any other
+/// tier. O(index).
 pub(crate) fn commands(
     index: &Index,
     budget: &EvictionBudget,

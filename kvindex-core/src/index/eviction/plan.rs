@@ -1,8 +1,11 @@
 //! Selects the blocks to evict. The selection depends only on the index's content, so replicas
-//! select the same blocks. After a snapshot that was built in pieces, ages may differ by the time
-//! that it took to build:
+//! select the same blocks. However, a replica may have been restored from a snapshot that was
+//! exported piece by piece while the index kept changing. Its block ages may then differ from other
+//! replicas' by the duration of that export. The rules are:
 //!
-//! - The caller decides how many entries each tenant loses, and which of its owners lose them.
+//! - The caller decides how many entries each tenant loses, and which of its owners lose them. An
+//!   *owner* is one tier and KV-cache group of an engine rank, and an *entry* is one block of one
+//!   owner.
 //! - Within a tenant, blocks without a known position are evicted first, because only queries by
 //!   engine hash can find them. The rest follow [`eviction_order`], and each is evicted from all
 //!   selected owners together.
@@ -29,7 +32,7 @@ struct Victim {
     block: EngineBlockHash,
 }
 
-/// The suffix of a run that is selected for eviction.
+/// The suffix of a run (a chain of consecutive blocks) that is selected for eviction.
 #[derive(Debug, Clone, Copy)]
 struct Cut {
     /// Offset of the first selected block.
@@ -218,7 +221,7 @@ impl<'a> EvictionPlan<'a> {
                 .filter_map(|it| self.number_of.get(&it).copied())
                 .collect();
             numbers.sort_unstable();
-            // A run belongs to one tenant.
+            // A run belongs to one tenant, so the first owner's tenant is that of all its owners.
             let Some(tenant) = numbers.first().map(|number| self.owners[*number].tenant) else {
                 continue;
             };
@@ -230,7 +233,8 @@ impl<'a> EvictionPlan<'a> {
         }
     }
 
-    /// Selects blocks of a segment from its end.
+    /// Selects blocks from the end of a segment, a part of a run in which all blocks have the same
+    /// owners.
     fn take_segment(
         &mut self,
         run: u32,

@@ -1,4 +1,6 @@
-//! Writes a snapshot: lists the blocks of each owner, and sorts them by run.
+//! Writes a snapshot: lists the blocks of each owner, and sorts them by run. An *owner* is one tier
+//! and KV-cache group of a *stream*, the event feed and cache of one engine rank. A *run* is a
+//! chain of consecutive blocks in the prefix tree.
 
 use super::pieces::{StreamRange, exported_streams};
 use super::records::{OwnerRecord, StreamRecord, WorkerRecord};
@@ -29,7 +31,8 @@ struct Export<'a> {
 }
 
 /// Exports a snapshot of `workers`, which must be distinct. It contains their registrations, and
-/// their streams in `range` with stamps and blocks. Skips unknown workers. O(exported entries).
+/// their streams in `range`, each with its blocks and how far its events are applied. Skips unknown
+/// workers. O(exported entries).
 pub(crate) fn export<'w>(
     index: &Index,
     workers: impl IntoIterator<Item = &'w WorkerId>,

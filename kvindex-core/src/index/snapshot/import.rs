@@ -1,4 +1,6 @@
-//! Imports a snapshot into an index that may already hold other workers' blocks.
+//! Imports a snapshot into an index that may already hold other workers' blocks. An *owner* is one
+//! tier and KV-cache group of a *stream*, the event feed and cache of one engine rank. A *run* is a
+//! chain of consecutive blocks in the prefix tree.
 //!
 //! The index looks up a run only by its first block, and its run boundaries may differ from the
 //! snapshot's. Within a run, however, each block directly follows its parent, so only the first
@@ -6,9 +8,9 @@
 //! first one of another run, or new. A snapshot run may begin in the middle of an index run, so the
 //! tree must [track](crate::tree::PrefixTree::track) those first blocks during the import.
 //!
-//! A first block is merged into the middle of a run only if it follows the parent that the snapshot
-//! records. If the same hash follows a different block, that is a collision, and queries for the
-//! first block would not reach that position.
+//! The first block of a snapshot run is merged into the middle of an index run only if it follows
+//! the same parent there as in the snapshot. If its hash follows a different block, that is a
+//! collision, and queries for the block would not reach that position.
 //!
 //! The import trusts that consecutive blocks in the snapshot form a chain. Only their tokens could
 //! prove it, and snapshots come from our own nodes with a checksum.
@@ -37,7 +39,8 @@ pub(crate) struct Import<'a> {
 
 struct Importer<'a> {
     snapshot: &'a Snapshot,
-    /// The streams that are replaced, besides those that the snapshot contains.
+    /// The imported workers' existing streams in this range are dropped even if the snapshot does
+    /// not contain them. Streams that the snapshot contains are always replaced.
     range: &'a StreamRange,
     /// For each worker of the snapshot, whether it is imported.
     selected: Vec<bool>,
@@ -47,7 +50,8 @@ struct Importer<'a> {
     /// Maps the snapshot's owner numbers to owner numbers in the tree; `None` for owners that are
     /// not imported.
     owner_numbers: Vec<Option<OwnerNumber>>,
-    /// Coverage to restore on each stream once all its blocks are imported.
+    /// Each stream's coverage (whether it has lost batches or blocks) as recorded in the snapshot,
+    /// to restore once all its blocks are imported.
     coverage: Vec<(StreamNumber, Coverage)>,
 }
 
@@ -56,7 +60,8 @@ struct Importer<'a> {
 enum ImportStage {
     /// Dropping the streams to be replaced. Holds the index of the next worker.
     Replace(usize),
-    /// Registering workers and their unplaced blocks. Holds the index of the next worker.
+    /// Registering workers and their blocks without a known position. Holds the index of the next
+    /// worker.
     Register(usize),
     /// Adding the snapshot's runs. Holds the offsets of the next run.
     Runs(ColumnOffsets),
@@ -82,8 +87,8 @@ impl<'a> Import<'a> {
             coverage: Vec::new(),
         };
         Self {
-            // An import replaces its workers completely, so no version-specific rule affects the
-            // result.
+            // The cluster version selects the rules for applying commands. Any version works here,
+            // because an import replaces its workers completely.
             carry_over: CarryOver::new(Version::NEWEST),
             importer,
         }

@@ -1,5 +1,6 @@
 //! Snapshots serialize a subset of a shard's workers. They can be imported into an index that holds
-//! other workers' blocks.
+//! other workers' blocks. An *owner* is one tier and KV-cache group of a *stream*, the event feed
+//! and cache of one engine rank. A *run* is a chain of consecutive blocks in the prefix tree.
 //!
 //! The format is a msgpack-encoded [`Snapshot`] in an [`envelope`] with the magic `KVXSNAP\0`.
 //! Structs are arrays, and hash columns are little-endian byte strings. Each run is stored once, up
@@ -76,7 +77,8 @@ pub(crate) struct Snapshot {
     /// Engine hashes of all ranges that differ from the common ones.
     #[serde(with = "crate::columns")]
     own: Vec<EngineBlockHash>,
-    /// The [`Ancestors`] of all runs.
+    /// The [`Ancestors`] of each run: earlier blocks that eviction must keep as long as it keeps
+    /// the run.
     #[serde(with = "crate::columns")]
     ancestors: Vec<SequenceHash>,
 }
@@ -162,8 +164,8 @@ struct ColumnOffsets {
 }
 
 impl Snapshot {
-    /// Drops all blocks, keeping only the workers and their stream positions. The streams become
-    /// incomplete.
+    /// Drops all blocks, keeping only the workers and how far each stream's events are applied. The
+    /// streams are marked incomplete, as after lost events.
     pub(crate) fn drop_blocks(&mut self) {
         let mut workers = std::mem::take(&mut self.workers);
         for worker in &mut workers {

@@ -1,13 +1,16 @@
 //! Splits a shard into pieces of consecutive streams, so that no export blocks the shard for long.
+//! A *stream* is the event feed and cache of one engine rank.
 //!
 //! For example, worker `a` has ranks 0 to 2, worker `b` has rank 0, and two streams fit into a
 //! piece. The first piece then ends at `a/dp1`. The second one has `a/dp2` and `b/dp0`. Both
 //! contain the description of `a`.
 //!
-//! Commands are applied between two pieces, and an import replays them for the streams of earlier
-//! pieces. That requires a stream's commands to have the same effect without the worker's other
-//! streams. They do, unless the stream [is coupled](Stream::is_coupled). A worker with such a
-//! stream is exported as a whole, even if earlier pieces already contain some of its streams.
+//! The shard keeps applying commands between the exports of two pieces. Earlier pieces lack those
+//! commands, so an import replays them for the streams of these pieces. That requires a stream's
+//! commands to have the same effect without the worker's other streams. This holds unless the
+//! stream [is coupled](Stream::is_coupled): it has reached the worker's namespace limit or caused a
+//! panic. A worker with such a stream is exported as a whole, even if earlier pieces already
+//! contain some of its streams.
 
 use crate::command::Command;
 use crate::ids::{DpRank, StreamId, WorkerId};
@@ -55,13 +58,14 @@ impl StreamRange {
 /// A boundary at which a piece may end.
 struct PieceEnd {
     last: StreamId,
-    /// Number of entries since the previous boundary.
+    /// Number of index entries (held blocks, counted per tier and KV-cache group) since the
+    /// previous boundary.
     entries: usize,
 }
 
 /// Returns the range of the piece that follows `after`. The piece has up to `max_entries` entries,
-/// but at least one stream or worker. The last piece has no upper bound. O(workers + owners in the
-/// piece).
+/// but at least one stream or worker. The last piece has no upper bound. The cost is linear in the
+/// shard's workers plus the (tier, KV-cache group) pairs of the piece's streams.
 pub(crate) fn next_piece(
     index: &Index,
     after: Option<&StreamId>,

@@ -1,4 +1,5 @@
-//! Workers, streams and owners as stored in snapshots, and how they are restored.
+//! Workers, streams and owners as stored in snapshots, and how they are restored. An *owner* is one
+//! tier and KV-cache group of a *stream*, the event feed and cache of one engine rank.
 
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +44,7 @@ pub(crate) struct StreamRecord {
 pub(crate) struct OwnerRecord {
     pub(crate) tier: Tier,
     pub(crate) group: Group,
-    /// Blocks per chunk, see [`Owner::chunk`].
+    /// Number of blocks that the owner's tier stores together as one chunk, see [`Owner::chunk`].
     pub(crate) chunk: u32,
     /// Engine hashes of blocks whose position is unknown.
     #[serde(with = "crate::columns")]
@@ -78,7 +79,7 @@ impl StreamRecord {
         }
     }
 
-    /// Removes the owners, and records the loss of their blocks as a gap would.
+    /// Removes the owners with their blocks, and marks the stream as if it had lost event batches.
     pub(super) fn drop_blocks(&mut self) {
         self.owners.clear();
         self.coverage = Coverage::Incomplete;
@@ -99,7 +100,8 @@ impl StreamRecord {
             .workers
             .open_stream(&id, Registration(0))
             .expect("the worker was just registered");
-        // The journal has no removals from before the snapshot.
+        // Snapshots omit the journal of removed blocks, so mark the removals up to the stream's
+        // last applied batch as missing from it.
         index.journal.discarded_until_ms = index
             .journal
             .discarded_until_ms
@@ -124,7 +126,7 @@ impl StreamRecord {
 }
 
 impl OwnerRecord {
-    /// Creates the record of an owner. `intern_namespace` returns the number of a namespace in the
+    /// Creates the record of an owner. `number_of` returns the number of a namespace in the
     /// snapshot.
     pub(super) fn from_owner(
         owner: &Owner,
@@ -158,8 +160,8 @@ impl OwnerRecord {
         }
     }
 
-    /// Restores the owner and its unplaced blocks. `namespaces` maps the snapshot's namespace
-    /// numbers to ids in the index.
+    /// Restores the owner and its blocks without a known position. `namespaces` maps the snapshot's
+    /// namespace numbers to ids in the index.
     pub(super) fn restore(
         &self,
         index: &mut Index,

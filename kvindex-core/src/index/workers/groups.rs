@@ -1,6 +1,6 @@
-//! KV-cache groups of a stream: their properties, from events and from the registration, and the
-//! blocks of a prefix that each one needs. As in vLLM, a hit is the longest prefix that every group
-//! can serve.
+//! KV-cache groups of a stream (one engine rank): their properties, from events and from the
+//! registration, and the blocks of a prefix that each one needs. As in vLLM, a hit is the longest
+//! prefix that every group can serve.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +24,8 @@ pub(crate) struct AnnouncedGroup {
     /// Tokens per block on all other tiers, which may store several blocks as one; 0 until the
     /// first event.
     other_size: u32,
-    /// Tokens per local hash in the group's events; 0 until the first event with tokens.
+    /// Tokens per hash block (the unit in which the index hashes tokens) in the group's events; 0
+    /// until the first event with tokens.
     hash_block_size: u32,
     /// Whether the group's events used different hash block sizes, or a size of 0.
     mixed_hash_block_sizes: bool,
@@ -83,7 +84,8 @@ impl Groups {
             }
         };
         let known = &mut self.0[at];
-        // A group's kind does not change within a generation, so the first announced value counts.
+        // A group's kind does not change until the engine restarts, so keep the first announced
+        // value.
         known.kind = known.kind.or(stored.kind);
         known.sliding_window = known
             .sliding_window
@@ -106,7 +108,8 @@ impl Groups {
         }
     }
 
-    /// Returns true unless the model has one group, which needs every block, and one block size.
+    /// Returns true if the model is hybrid. A model that is not hybrid has one block size and a
+    /// single group, which needs every block.
     pub(crate) fn is_hybrid(&self, configured: &[GroupSpec]) -> bool {
         !configured.is_empty() || self.0.len() > 1 || self.0.iter().any(AnnouncedGroup::is_hybrid)
     }
@@ -154,7 +157,7 @@ impl Groups {
             || announced.any(|kind| kind == Some(GroupKind::Full))
     }
 
-    /// Returns true if every sequence hash covers this many tokens.
+    /// Returns true if the events of all groups were hashed in units of this many tokens.
     pub(crate) fn has_hash_block_size(&self, tokens: u32) -> bool {
         self.0.iter().all(|known| {
             !known.mixed_hash_block_sizes && [0, tokens].contains(&known.hash_block_size)
@@ -267,7 +270,8 @@ impl AnnouncedGroup {
 }
 
 impl GroupShape {
-    /// Returns the number of hash blocks per block; 1 if the block size is unknown.
+    /// Returns the number of hash blocks (the units that one local hash covers) per block; 1 if the
+    /// block size is unknown.
     pub(crate) fn hashes_per_block(&self, hash_block_size: u32) -> usize {
         let hash_blocks = self.block_size.checked_div(hash_block_size).unwrap_or(1);
         hash_blocks.max(1) as usize

@@ -1,9 +1,11 @@
 //! Bit masks that queries use to match streams with several KV-cache groups, or with tiers that
-//! store chunks.
+//! store chunks. An *owner* is one tier and KV-cache group of a *stream*, the event feed and cache
+//! of one engine rank. A *word* is a 64-bit mask with one bit for each owner.
 //!
-//! The *layout* of a stream is the list of its groups with their shapes. Engines of one model have
-//! the same layout, so one [`LayoutWord`] usually has all sixteen streams of a word. A stream that
-//! announces other groups gets a `LayoutWord` of its own, and the others stay together.
+//! The *layout* of a stream is the list of its groups with their shapes (block size, and which
+//! blocks of a prefix they need). Engines of one model have the same layout, so one [`LayoutWord`]
+//! usually has all sixteen streams of a word. A stream that announces different groups gets a
+//! `LayoutWord` of its own, and the remaining streams stay together.
 
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -17,13 +19,14 @@ use crate::tree::lengths::add_up_tiers;
 use crate::tree::owner_set::{OwnerNumber, OwnerSet, Word, all_tiers};
 
 /// [`Lanes::OneStream`] gives each tier of a stream one bit of a word, and each owner may be on a
-/// tier of its own.
+/// tier of its own. So a stream must not have more owners than a word has bits.
 const _: () = assert!(MAX_OWNERS_PER_STREAM <= u64::BITS as usize);
 
 /// Meaning of a word's 64 bits during matching. Each bit is a *lane*: one tier of one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lanes {
-    /// The four standard tiers of sixteen streams, as in the tree.
+    /// The four standard tiers (device, host, disk, external) of sixteen streams, as in the prefix
+    /// tree's owner sets.
     SixteenStreams,
     /// The tiers on which one stream has owners, fastest first. They need not be standard tiers.
     OneStream,
@@ -35,14 +38,16 @@ pub(crate) struct LayoutWord {
     /// Mask of the member streams, with all four tier bits set for each.
     pub(crate) streams: Word,
     pub(crate) lanes: Lanes,
-    /// See [`Stream::block_size`].
+    /// Greatest common divisor of a member stream's block sizes, in tokens. See
+    /// [`Stream::block_size`].
     pub(crate) block_size: u32,
     /// The KV-cache groups, in the order in which a query tests them; see [`LayoutGroup::order`].
     pub(crate) groups: Vec<LayoutGroup>,
     /// Greatest common divisor of the block sizes of all groups except Mamba state groups, in
     /// tokens.
     pub(crate) attention_block_size: u32,
-    /// Whether a stream may hold blocks in namespaces with different block sizes.
+    /// Whether a stream's events may have been hashed with different block sizes, which puts its
+    /// blocks in separate namespaces of the index.
     pub(crate) mixes_namespaces: bool,
 }
 
@@ -50,8 +55,8 @@ pub(crate) struct LayoutWord {
 #[derive(Debug, Clone)]
 pub(crate) struct LayoutGroup {
     pub(crate) shape: GroupShape,
-    /// Whether the group was announced as a sliding window by an engine that announces a drafter's
-    /// window the same way.
+    /// Whether the group may belong to the drafter of speculative decoding: it was announced as a
+    /// sliding window, and this engine announces a drafter's window in the same way.
     pub(crate) may_be_drafter: bool,
     pub(crate) owners: SmallVec<[GroupOwners; 2]>,
 }

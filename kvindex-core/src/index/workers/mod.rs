@@ -1,4 +1,6 @@
-//! Workers, their event streams, and the numbers that streams and owners have in the tree.
+//! Workers, their event streams, and the numbers that streams and owners have in the tree. An
+//! *owner* is one tier and KV-cache group of a stream. Queries select streams by *masks*, which are
+//! bit sets of these numbers.
 
 pub(crate) mod groups;
 pub(crate) mod layout;
@@ -61,7 +63,9 @@ pub(crate) struct Workers {
     /// after the lock is released.
     ids: Arc<StreamIds>,
     free_numbers: Vec<StreamNumber>,
-    /// Allocates numbers for owners that cannot use a standard owner number.
+    /// Allocates numbers for the owners of additional groups and non-standard tiers. These cannot
+    /// use the four numbers that their stream reserves for the device, host, disk and external
+    /// tiers.
     spare_words: SpareWords,
     models: Models,
     /// Streams that may have changed since [`update_masks`](Self::update_masks) ran.
@@ -387,7 +391,8 @@ impl Workers {
     #[inline]
     pub(crate) fn reset_if_empty(&mut self) {
         if self.by_id.is_empty() && !self.ids.is_empty() {
-            // Keep the serial counter, because the journal still refers to the old streams.
+            // Keep the serial counter, because the journal of removed blocks still refers to the
+            // old streams by serial number.
             *self = Self {
                 next_serial: self.next_serial,
                 ..Self::default()

@@ -1,4 +1,7 @@
-//! The streams of each tenant and model, as masks that are kept up to date for queries.
+//! The streams of each tenant and model, as bit masks that are kept up to date for queries. A
+//! *stream* is the event feed and cache of one engine rank. It has four bits in a 64-bit *word*,
+//! one for each standard tier. Its *layout* lists its KV-cache groups with the blocks that each one
+//! needs.
 
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -29,13 +32,16 @@ pub(crate) enum Attribute<S> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ModelWord {
     pub(crate) streams: Word,
-    /// See [`Selection::owners`].
+    /// One bit for each tier in use, for the streams whose match length is read directly from the
+    /// prefix tree. See [`Selection::owners`].
     pub(crate) owners: u64,
-    /// Streams with [`MatchRule::WholeChunks`].
+    /// Streams with [`MatchRule::WholeChunks`]: a slower tier serves only whole chunks of blocks.
     pub(crate) whole_chunks: u64,
-    /// Streams with [`MatchRule::Layout`].
+    /// Streams with [`MatchRule::Layout`], which are matched together with other streams of the
+    /// same layout.
     pub(crate) by_layout: u64,
-    /// Streams with [`MatchRule::Alone`].
+    /// Streams with [`MatchRule::Alone`], which are matched one by one because they use a
+    /// non-standard tier.
     pub(crate) alone: u64,
 }
 
@@ -125,7 +131,8 @@ impl Model {
         self.by_attribute.get(&attribute)
     }
 
-    /// Returns the shared stores, each with the streams of its workers.
+    /// Returns the names of the external KV stores that workers share, each with the streams of its
+    /// workers.
     pub(crate) fn stores(&self) -> impl Iterator<Item = (&String, &OwnerSet)> {
         self.by_store.iter()
     }

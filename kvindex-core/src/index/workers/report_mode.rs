@@ -1,4 +1,5 @@
-//! Distinguishes repeated hits from additional copies.
+//! Distinguishes cache hits that an engine announces as stores from real additional copies of a
+//! block.
 //!
 //! The index counts the copies of each block, because an engine announces and removes each copy
 //! separately. But in vLLM's report mode `full` (0.26 and later, enabled by a request), a cache hit
@@ -17,7 +18,8 @@
 //! events like `[A B]` no longer count as copies, and the copies counted so far are removed. A
 //! block announced as a hit is held at that moment, so one copy is always kept.
 //!
-//! In a hybrid model, every group reports the hit, even with window blocks that it no longer holds:
+//! In a hybrid model, every KV-cache group reports the hit. A sliding-window group even lists
+//! blocks that it no longer holds:
 //!
 //! ```text
 //!   group 0: stored [A B], no parent
@@ -55,11 +57,11 @@ pub(crate) struct ReportModeDetector {
     /// Number of times that each repeated block was counted as a copy. An entry is removed with the
     /// block's last copy.
     counted: BTreeMap<(Group, EngineBlockHash), u32>,
-    /// Running sum over `counted`, for the digest.
+    /// Running checksum of `counted`, so that `digest` need not read the map.
     counted_sum: u64,
 }
 
-/// How many blocks of a repeated announcement the repeating group holds.
+/// Whether a group holds all blocks of an event in which it repeats another group's announcement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupHolds {
     AllBlocks,
@@ -117,7 +119,8 @@ impl ReportModeDetector {
         self.last = Some((batch, group, *last));
         self.confirmed = false;
         for (block, copies) in if self.certain { &[] } else { blocks } {
-            // If this is a hit, one of the copies is real.
+            // If this event is a cache hit, one of the block's existing copies is real, so never
+            // mark that copy for removal.
             self.count(group, *block, copies.saturating_sub(1));
         }
         self.clear_if_over_limit();
@@ -277,8 +280,8 @@ mod tests {
         assert!(!reports.suspected());
     }
 
-    /// One counted copy was removed. The next hit shows that the block is still held, so the other
-    /// copy is real.
+    /// The first repeat counts as a second copy, and the engine then removes one of the two. The
+    /// next hit shows that the block is still held, so the remaining copy is real.
     #[test]
     fn one_copy_of_a_repeated_block_is_always_kept() {
         let mut reports = ReportModeDetector::default();

@@ -1,4 +1,6 @@
-//! Allocates owner numbers for a stream's additional groups and non-standard tiers.
+//! Allocates owner numbers for a stream's additional groups and non-standard tiers. An *owner* is
+//! one tier and KV-cache group of a *stream*, the event feed and cache of one engine rank. Its
+//! number selects a bit in a 64-bit *word* of a bit set.
 //!
 //! Each stream has four reserved owner numbers, one per standard tier. An additional owner uses the
 //! same bit in a spare word, which the sixteen streams of a word share. For example, if stream 2

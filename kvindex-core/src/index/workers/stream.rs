@@ -1,4 +1,7 @@
-//! Event streams, and the owners that hold their blocks.
+//! Streams, and the owners that hold their blocks. A *stream* is the event feed and cache of one
+//! engine rank. An *owner* is one tier and KV-cache group of a stream. A *generation* lasts from
+//! one engine start to the next. Queries select a model's streams by *masks*: bit sets of 64-bit
+//! words, in which each stream has four bits, one per standard tier.
 
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -22,12 +25,13 @@ use crate::worker::WorkerSpec;
 #[serde(rename_all = "snake_case")]
 pub enum Coverage {
     /// Every batch of this generation up to the last applied one was applied. Matches without
-    /// doubts are exact as of it.
+    /// doubts (ambiguities in the engine's events) are exact as of that batch.
     #[default]
     Complete,
-    /// Blocks were dropped, because batches are missing or by an eviction: results may be too low,
-    /// never too high. This lasts until the engine restarts or clears its cache. An eviction counts
-    /// only on a tier that [announces removals](Tier::announces_removals).
+    /// The index dropped blocks, because batches are missing or to stay below its size limit:
+    /// matches may be too short, never too long. This lasts until the engine restarts or clears its
+    /// cache. An eviction by the index causes this state only on a tier that [announces
+    /// removals](Tier::announces_removals).
     Incomplete,
     /// Batches are missing, and older blocks were kept: results may be too low or too high.
     Suspect,
@@ -78,7 +82,7 @@ pub(crate) struct Stream {
     pub(crate) profile: EngineProfile,
     pub(crate) stamp: StreamStamp,
     /// The stream's owners, sorted by tier and group rather than by creation. The order matters: if
-    /// an engine hash has two positions, the first owner's wins.
+    /// an engine hash has two positions, the position in the first owner is used.
     pub(crate) owners: Vec<Owner>,
     /// The stream's state as currently recorded in its model's masks.
     pub(super) selection: Selection,
@@ -91,8 +95,8 @@ pub(crate) struct Stream {
     pub(crate) silent_clear: bool,
     /// Whether batches or events were lost or unreadable. Their blocks may be on any tier.
     pub(crate) missed_events: bool,
-    /// Whether [recovered](crate::command::StoredChain::is_recovered) blocks were added to the
-    /// device tier since it was last empty.
+    /// Whether [recovered](crate::command::StoredChain::is_recovered) blocks, which are inferred
+    /// after missed events, were added to the device tier since it was last empty.
     pub(crate) has_recovered_blocks: bool,
     /// Number of commands of this generation that panicked.
     pub(crate) panics: u8,
@@ -120,8 +124,8 @@ pub(crate) struct Owner {
     /// Whether the owner ever held two adjacent blocks, which proves that its engine hashes
     /// identify single blocks rather than chunks.
     pub(crate) has_neighbours: bool,
-    /// Whether this non-device owner has placed blocks by tokens alone. Connectors omit extra keys
-    /// on such tiers.
+    /// Whether this non-device owner has placed blocks in the tree by their tokens alone. These
+    /// positions may be wrong, because KV connectors omit extra keys, such as salts, on such tiers.
     pub(crate) by_tokens: bool,
 }
 
@@ -159,19 +163,21 @@ pub(crate) enum MatchRule {
 }
 
 impl MatchRule {
-    /// Returns true if the model keeps the stream's [layout](super::layout).
+    /// Returns true if the model's masks include the stream's [layout](super::layout), the list of
+    /// its KV-cache groups and the blocks that they need.
     pub(super) fn has_layout(self) -> bool {
         matches!(self, Self::WholeChunks | Self::Layout)
     }
 }
 
-/// Summary of a stream that is stored in its model's masks. Queries see only this until they select
-/// the stream.
+/// Summary of a stream that is stored in its model's masks, the bit sets by which queries select
+/// streams. Queries see only this until they select the stream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Selection {
     pub(crate) rule: MatchRule,
-    /// Bits of the stream's owners within the stream's word; 0 if the tree does not measure the
-    /// stream.
+    /// One bit for each of the stream's owners, within the 64-bit mask word that the stream shares
+    /// with up to 15 others; 0 if `rule` does not read the match length directly from the prefix
+    /// tree.
     pub(crate) owners: u64,
     /// Tokens per block; 0 if unknown.
     pub(crate) block_size: u32,
@@ -213,7 +219,8 @@ impl Stream {
             .expect("the owner belongs to another stream")
     }
 
-    /// Returns true unless the model has one group, which needs every block, and one block size.
+    /// Returns true if the model is hybrid. A model that is not hybrid has one block size and a
+    /// single group, which needs every block.
     pub(crate) fn is_hybrid(&self) -> bool {
         self.groups.is_hybrid(&self.spec.groups)
     }
@@ -305,8 +312,8 @@ impl Stream {
         in_chunks || self.is_hybrid()
     }
 
-    /// Returns true if blocks were recovered although neither events nor registration show a group
-    /// with full attention.
+    /// Returns true if blocks were recovered (inferred after missed events), although neither
+    /// events nor registration show a group with full attention.
     pub(crate) fn assumes_full_attention(&self) -> bool {
         self.has_recovered_blocks
             && self.profile.may_hide_windows()
@@ -336,7 +343,8 @@ impl Stream {
         self.report_mode = ReportModeDetector::default();
     }
 
-    /// Records an incident, discarding the oldest if `max` are already stored.
+    /// Records an incident (lost batches or an engine restart), discarding the oldest if `max` are
+    /// already stored.
     pub(crate) fn record_incident(&mut self, incident: Incident, max: usize) {
         if self.incidents.len() >= max {
             self.incidents.pop_front();

@@ -32,7 +32,8 @@ pub enum BackendKind {
     /// Append-only files that all shards share.
     #[default]
     Segments,
-    /// `sled`, with an additional flush by this crate.
+    /// The embedded database `sled`. This crate flushes the data to disk again after sled's own
+    /// flush.
     Sled,
     /// Memory only: a restarted node has to rejoin.
     Memory,
@@ -102,7 +103,7 @@ pub enum LogChange {
 }
 
 impl LogChange {
-    /// Returns the approximate cost of the change, in bytes.
+    /// Returns the approximate number of bytes that the change adds to a commit.
     pub(super) fn weight(&self) -> usize {
         /// Approximate cost per removed entry (key and bookkeeping), in bytes.
         const REMOVED: u64 = 32;
@@ -147,8 +148,8 @@ pub trait LogBackend: Debug + Send + Sync + 'static {
     /// Applies all changes in order and flushes them. Once the future completes, they survive a
     /// power failure. A crash during a commit may store only a prefix of the changes, and may leave
     /// a removal incomplete; removals start at their last index. Calls do not overlap. After a
-    /// [temporary](LogError::is_temporary) error nothing is stored, and the call may be retried. No
-    /// call follows any other error.
+    /// [temporary](LogError::is_temporary) error nothing is stored, and the call may be retried.
+    /// After any other error, the caller makes no further call.
     fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>>;
 
     /// Returns the stored records from index `first` to `last` (inclusive), in order. Returns up to
@@ -171,7 +172,7 @@ pub trait LogBackend: Debug + Send + Sync + 'static {
     }
 
     /// Registers a file that the log depends on, such as a snapshot. The file need not exist yet.
-    /// Once a probe has seen it, later probes fail while it is missing.
+    /// Once `probe` has found the file, later probes fail whenever it is missing.
     fn watch_file(&self, _path: PathBuf) {}
 
     /// Returns the number of incomplete commits that were dropped when the log was opened.
@@ -179,8 +180,8 @@ pub trait LogBackend: Debug + Send + Sync + 'static {
         0
     }
 
-    /// Durably records that the last commit is complete, so that damage to it is not mistaken for a
-    /// torn write. No other call follows.
+    /// Durably records that the last commit is complete, so that later damage to that commit is not
+    /// mistaken for a torn write. This is the last call on the backend.
     fn close(&self) -> BoxFuture<'_, Result<(), LogError>>;
 
     /// Returns the location of the log, for messages.

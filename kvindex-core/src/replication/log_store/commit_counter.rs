@@ -59,7 +59,7 @@ impl CommitCounter {
         self.last + 1
     }
 
-    /// Advances the counter past the next commit, which must already be flushed.
+    /// Records that the commit numbered `next_number` has been flushed, and advances the counter.
     pub(super) fn count_flushed(&mut self) -> io::Result<()> {
         self.last += 1;
         self.commit_file.write(self.last)

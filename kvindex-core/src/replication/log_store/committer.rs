@@ -14,13 +14,14 @@ use super::error::LogError;
 use crate::replication::ShardId;
 use crate::replication::counters::LogCounters;
 
-/// Maximum number of queued requests; further senders wait. openraft has few in flight for each
-/// shard.
+/// Maximum number of queued write requests; further senders wait. openraft keeps only a few writes
+/// in flight for each shard.
 const QUEUE_CAPACITY: usize = 1024;
 /// Approximate maximum size of a commit in bytes, so that the first request of a burst does not
 /// wait for the last one.
 const BATCH_BYTES: usize = 8 << 20;
-/// Maximum time that a lazy change waits to be written with another commit.
+/// Maximum time that a lazy change, whose sender does not wait for the write, is held back so that
+/// it can share another commit.
 const MAX_LAZY_DELAY: Duration = Duration::from_millis(100);
 /// Time between two probes of the disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,7 +54,7 @@ enum Message {
 pub struct LogStore {
     backend: Arc<dyn LogBackend>,
     messages: mpsc::Sender<Message>,
-    /// The first failure, which is permanent.
+    /// The first error that stopped the log store. It is never cleared.
     failure: Arc<OnceLock<LogError>>,
     counters: Arc<LogCounters>,
     disk: Arc<DiskWatch>,
@@ -264,7 +265,7 @@ impl Committer {
             let mut batch = CommitBatch::default();
             match self.next().await {
                 Wakeup::Message(message) => self.add_to_batch(message, &mut batch),
-                // `commit` writes the lazy changes.
+                // Nothing to add to the batch: `commit` below writes the lazy changes that are due.
                 Wakeup::TimerExpired => {}
                 Wakeup::HandlesDropped => {
                     let _ = self.finish().await;
@@ -296,7 +297,8 @@ impl Committer {
         let at = self
             .lazy_until
             .map_or(self.next_probe, |lazy| lazy.min(self.next_probe));
-        // `biased` makes the order deterministic: if both are ready, the message comes first.
+        // `biased` makes the order deterministic: if a message and the timer are both ready, the
+        // message comes first.
         tokio::select! {
             biased;
             message = self.queue.recv() => message.map_or(Wakeup::HandlesDropped, Wakeup::Message),

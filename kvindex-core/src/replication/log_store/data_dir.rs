@@ -99,7 +99,8 @@ struct DirectoryLock {
 pub(super) struct DataDir {
     path: PathBuf,
     marker: Marker,
-    /// Handle to the storage engine's directory. Keeping it open prevents reuse of its inode.
+    /// Handle to the storage engine's directory. Keeping it open prevents reuse of its inode, by
+    /// which `check_in_place` detects that the directory was replaced.
     engine: File,
     watched: Mutex<Vec<WatchedFile>>,
     /// Keeps the directory locked while the log is open.
@@ -207,8 +208,8 @@ pub(super) fn gone(path: &Path, cause: &dyn Display) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, why)
 }
 
-/// Returns the metadata at `path`. Any error counts as [`gone`], because a lost mount causes many
-/// different ones.
+/// Returns the metadata at `path`. Any error counts as [`gone`], because a lost mount can cause
+/// many different errors.
 pub(super) fn check_exists(path: &Path) -> io::Result<Metadata> {
     fs::metadata(path).map_err(|error| gone(path, &error))
 }
@@ -264,7 +265,8 @@ fn lock(path: &Path) -> Result<DirectoryLock, LogError> {
         path: path.to_owned(),
     };
     let directory = File::open(path).map_err(unusable)?;
-    // Other errors mean that the file system locks only regular files.
+    // Ignore other errors: they mean that the file system locks only regular files, and the lock
+    // file below covers that case.
     if matches!(directory.try_lock(), Err(TryLockError::WouldBlock)) {
         return Err(in_use());
     }

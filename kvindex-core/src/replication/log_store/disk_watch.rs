@@ -1,8 +1,8 @@
 //! Detects a hung disk or missing log files, and waits until the disk works again.
 //!
-//! Only the committer writes, one operation at a time, so a hung disk blocks just one of its
-//! threads, however long the hang lasts. The committer also probes the disk once a second, so that
-//! an idle node detects faults too.
+//! A single task, the committer, writes the log one operation at a time, so a hung disk blocks just
+//! one thread, however long the hang lasts. The committer also probes the disk once a second, so
+//! that an idle node detects faults too.
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;

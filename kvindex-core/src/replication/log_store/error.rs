@@ -1,5 +1,5 @@
-//! Errors of the log store. The remedy for damage depends on the node's cluster, so the host
-//! application names it.
+//! Errors of the log store. The remedy for a damaged log depends on the node's cluster, so the
+//! application that embeds this crate adds the remedy to the message.
 
 use std::io;
 use std::path::PathBuf;
@@ -71,7 +71,8 @@ pub enum LogError {
         /// Description of the damage, with the file.
         why: String,
     },
-    /// The log lacks entries that it had acknowledged, although its content is intact.
+    /// The log lacks entries that this node had acknowledged to a leader, although the remaining
+    /// content is intact.
     #[error(
         "{shard}: the log in {place} lacks entry {had}, which this node acknowledged to {leader}: the log is an old \
          copy, or a power failure destroyed its end"

@@ -1,5 +1,5 @@
-//! Keys of entries and state fields in an ordered store. A shard's fields come first, followed by
-//! its entries in log order.
+//! Keys of log entries and state fields (such as the Raft vote) in an ordered key-value store. A
+//! shard's fields come first, followed by its entries in log order.
 
 use super::super::ids::ShardId;
 use super::backend::StateField;

@@ -1,4 +1,5 @@
-//! Byte format of stored entries and state fields.
+//! Byte format of stored Raft log entries and of a shard's state fields: its vote, and its last
+//! committed and last purged entry.
 //!
 //! ```text
 //! entry: version 1 | kind | term u64 | position u64 | payload ...            | checksum u64
@@ -34,7 +35,8 @@ const BLANK: u8 = 0;
 const COMMANDS: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// Identifies a record in its checksum and in messages.
+/// Identifies a record. The shard and key are inputs to the record's checksum, and all fields
+/// appear in error messages.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RecordContext<'a> {
     pub(super) shard: ShardId,

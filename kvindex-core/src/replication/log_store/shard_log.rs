@@ -24,7 +24,7 @@ pub(crate) struct ShardLog {
     shard: ShardId,
     store: LogStore,
     pub(super) state: Arc<Mutex<ShardLogState>>,
-    /// Number of the last completed write of this shard.
+    /// Sequence number of this shard's last append that the log store has flushed.
     written: Arc<AtomicU64>,
 }
 
@@ -37,12 +37,12 @@ pub(super) struct ShardLogState {
     pub(super) last: Option<LogId>,
     /// Index of the first entry, or of the next one if the log is empty.
     first: u64,
-    /// Total size in bytes of the entries before the first one (`begin`) and up to the last one
-    /// (`end`).
+    /// Byte positions of the log's start (`begin`) and end (`end`). A position is the total size of
+    /// all entries before it, including purged ones.
     begin: u64,
     end: u64,
     pub(super) tail: Tail,
-    /// Number of the last queued write.
+    /// Sequence number of this shard's last append that was queued at the log store.
     queued: u64,
     /// Number of truncations so far. If this count changes during a read from the store, the
     /// entries read may be stale.
@@ -107,7 +107,8 @@ impl ShardLog {
         let Some((first, last)) = stored.first.zip(stored.last) else {
             return Ok(log(state));
         };
-        // An interrupted purge leaves entries that are already marked as purged.
+        // An interrupted purge leaves entries in the store that are already marked as purged. They
+        // are removed below.
         let leftover = (first < state.first).then(|| (first, last.min(state.first - 1)));
         if last < state.first {
             let log = log(state);
@@ -330,8 +331,8 @@ impl ShardLog {
         Ok(())
     }
 
-    /// Returns the total size in bytes of the entries before `index`, which must not be after the
-    /// next entry.
+    /// Returns the total size in bytes of the entries before `index`, which must be at most one
+    /// past the last entry.
     async fn position(&self, index: u64) -> Result<u64, LogError> {
         let known = {
             let state = self.state.lock();
@@ -359,7 +360,8 @@ impl ShardLog {
         state.tail.trim(self.written.load(Ordering::Relaxed));
         let write = state.queued + 1;
         let mut changes = Vec::with_capacity(entries.len());
-        // If an entry is rejected, the log stays unchanged.
+        // Collect the changes in local variables first, so that the log stays unchanged if an entry
+        // is rejected.
         let mut end = state.end;
         let mut last = state.last;
         let mut appended = Vec::with_capacity(entries.len());

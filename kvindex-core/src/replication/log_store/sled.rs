@@ -31,8 +31,8 @@ use super::sled_flush;
 /// from this crate's own cache.
 const CACHE_BYTES: u64 = 32 << 20;
 
-/// Key of the last commit's number. Differs from all keys of shards, which have 0 or 1 as their
-/// third byte.
+/// Key under which the last commit's number is stored. It cannot collide with the keys of a shard's
+/// entries and state fields, whose third byte is 0 or 1.
 const COMMIT_KEY: &[u8] = b"commits";
 
 /// Stores the logs of a node's shards in a sled database.
@@ -88,7 +88,8 @@ impl SledBackend {
             }
         };
         let engine = dir.engine_folder();
-        // Only explicit flushes make data durable; sled's timer would interfere with them.
+        // Disable sled's periodic flush. Only this backend's explicit flushes make data durable,
+        // and sled's timer would interfere with them.
         let config = ::sled::Config::new()
             .path(&engine)
             .cache_capacity(CACHE_BYTES)

@@ -3,15 +3,16 @@
 //! Even if every buffer is written and the current one is empty, sled 0.34.7 may conclude that data
 //! are missing. `flush`, and the flush when a database is dropped, then wait for a write that never
 //! happens. Any further write ends the wait. Therefore a flush runs on its own thread, and if it
-//! takes long, a value is written. A database is dropped only after a flush that had nothing to do.
+//! takes long, the calling thread writes a dummy value. A database is dropped only after a flush
+//! that had nothing to do.
 
 use sled::Db;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-/// Key that is written to end a stuck flush. Differs from all keys of shards, which have 0 or 1 as
-/// their third byte.
+/// Key that is written to end a stuck flush. It cannot collide with the keys of a shard's log,
+/// whose third byte is 0 or 1.
 const KEY: &[u8] = b"nudge";
 /// Time after which a flush is assumed to be stuck. If it is only slow, the extra write is
 /// harmless.

@@ -14,7 +14,8 @@ struct TailEntry {
     /// Total size in bytes of the entries before this one.
     position: u64,
     bytes: usize,
-    /// Number of the write that stores the entry.
+    /// Sequence number of the disk write that stores the entry. The entry is not trimmed from
+    /// memory until that write has completed.
     write: u64,
 }
 
@@ -42,8 +43,8 @@ impl Tail {
         });
     }
 
-    /// Removes old entries above the size limit, unless they are not stored yet. `written` is the
-    /// number of the last completed write.
+    /// Evicts the oldest entries while the tail exceeds its size limit, but keeps those that are
+    /// not on disk yet. `written` is the sequence number of the last completed disk write.
     pub(super) fn trim(&mut self, written: u64) {
         while self.bytes > TAIL_BYTES
             && self

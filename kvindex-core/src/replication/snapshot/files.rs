@@ -17,7 +17,8 @@ use crate::replication::ShardId;
 /// the log's flushes.
 const FLUSH_BYTES: u64 = 4 << 20;
 
-/// Number of the next temporary file. A shard can build one snapshot while it receives another.
+/// Number in the name of the next temporary file. Names must be unique, because a shard can build
+/// one snapshot while it receives another.
 static NEXT_TEMPORARY: AtomicU64 = AtomicU64::new(0);
 
 /// Stores snapshots as files `shard-N.snapshot` in one directory.

@@ -1,9 +1,10 @@
 //! Snapshots of a shard, built while the shard applies entries.
 //!
-//! Commands of different streams commute. So the streams are exported in order of id, one piece at
-//! a time, and the entries that are applied between two pieces are stored between them. An import
-//! replays these entries for the streams of earlier pieces. The result is the state at the position
-//! of the last piece.
+//! A stream is the event feed and cache of one engine rank, and commands of different streams
+//! commute. So the streams are exported in order of id, one piece (a range of streams) at a time,
+//! and the log entries that are applied between two pieces are stored between them. An import
+//! replays these entries for the streams of earlier pieces. The result is the state at the log
+//! position of the last piece.
 
 mod files;
 pub(super) mod format;
@@ -47,8 +48,8 @@ const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// Delay before retrying to create a snapshot file when file descriptors are exhausted.
 const CREATE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Position of a shard's state. Locked while an entry is applied, a piece is exported or a snapshot
-/// is imported.
+/// The log position up to which a shard has applied entries, and the state of its snapshot build.
+/// Locked while an entry is applied, a piece is exported or a snapshot is imported.
 #[derive(Debug, Default)]
 pub(crate) struct Applied {
     pub(crate) meta: SnapshotMeta,
@@ -89,7 +90,7 @@ pub(crate) struct Snapshots {
     /// Node-wide lock that lets only one shard build a snapshot at a time.
     build_lock: Arc<Mutex<()>>,
     applied: Mutex<Applied>,
-    /// Index of the last entry that may be applied.
+    /// Index of the last log entry that the shard may apply; `NO_LIMIT` unless applying is paused.
     apply_limit: watch::Sender<u64>,
     pause_lock: Mutex<()>,
     backlog_taken: Notify,
@@ -148,7 +149,8 @@ impl Snapshots {
         }
     }
 
-    /// Locks the state to apply an entry. Waits while the backlog of a build is full.
+    /// Locks the state to apply an entry. Waits while a snapshot build has more than
+    /// `MAX_BACKLOG_BYTES` of applied entries left to write.
     pub(crate) async fn lock_for_apply(&self) -> MutexGuard<'_, Applied> {
         loop {
             let applied = self.applied.lock().await;
@@ -254,7 +256,7 @@ impl Snapshots {
         {
             snapshot.snapshot.commit().await?;
             let replaced = self.current.lock().replace(snapshot);
-            // Closing a large deleted file is slow.
+            // Drop the old snapshot as blocking work, because closing a large deleted file is slow.
             run_blocking(|| drop(replaced));
         }
         Ok(())

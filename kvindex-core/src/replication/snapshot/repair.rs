@@ -9,8 +9,8 @@ use super::{SnapshotFile, Snapshots, format};
 use crate::replication::raft::Raft;
 use crate::replication::state::ShardState;
 
-/// Delay after a check that found the snapshot intact. A peer may reject the snapshot many times,
-/// and each check reads the whole file.
+/// Delay before the next check, after one that found the snapshot intact. A peer may reject the
+/// snapshot many times; each rejection requests a check, and each check reads the whole file.
 const INTACT_PAUSE: Duration = Duration::from_secs(30);
 /// Interval between two requests for a new snapshot. A request is ignored while a build runs.
 const BUILD_INTERVAL: Duration = Duration::from_secs(1);

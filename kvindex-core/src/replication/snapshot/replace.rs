@@ -65,12 +65,13 @@ impl ApplyPause<'_> {
         applied.is_some_and(|at| at.index >= self.index())
     }
 
-    /// Replaces the whole state and the stored snapshot with a verified snapshot taken at the
-    /// shard's current position. An error may leave only some of the workers replaced.
+    /// Replaces the shard's whole state and its stored snapshot with a verified snapshot taken at
+    /// the shard's current log position. After an error, the state may be replaced for only some of
+    /// the shard's workers.
     pub(crate) async fn replace_state(&self, snapshot: ShardSnapshot) -> Result<(), ReplaceError> {
         let snapshots = self.snapshots;
-        // Wait for any running build. It contains the old state, so it must not be stored after
-        // this snapshot.
+        // Wait for any snapshot that is still being built. That snapshot contains the old state, so
+        // it must not be stored after the received one.
         let _no_build = snapshots.build_lock.lock().await;
         let mut applied = snapshots.applied.lock().await;
         if applied.meta.last_log_id != snapshot.meta.last_log_id {

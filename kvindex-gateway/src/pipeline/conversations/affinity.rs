@@ -1,8 +1,8 @@
 //! Estimates which engine caches the part of a prompt that the index has not answered for.
 //!
-//! A conversation is probably cached where this replica sent it last. Failing that, a node knows
-//! its last turn. Without a node, rendezvous hashing of its first part selects an engine, on which
-//! all replicas agree.
+//! A conversation is probably cached where this replica sent it last. If this replica has no record
+//! of it, a node knows where its last turn went. Without a node, rendezvous hashing of the
+//! conversation's first part selects an engine, on which all replicas agree.
 //!
 //! A session id distinguishes conversations that begin alike. It is only part of their key, because
 //! unrelated prompts may share an id: sub-agents use their parent's session, and an application may
@@ -57,7 +57,8 @@ pub(crate) struct CountedPart {
     pub(crate) tokens: u64,
 }
 
-/// Where a request's prompt is probably cached, judged by the request's outline.
+/// Where a request's prompt is probably cached, judged by the request's outline (the hashes of its
+/// prefixes).
 #[derive(Debug, Clone)]
 pub(crate) struct Affinity {
     caller: Caller,
@@ -69,11 +70,12 @@ pub(crate) struct Affinity {
     pub(crate) conversation: u64,
     has_history: bool,
     continuation: Option<Continuation>,
-    /// Whether to ignore the node's record of the conversation's last turn: this replica sent the
-    /// previous turn, there is none, or the record may belong to another branch.
+    /// Whether to ignore the node's record of the conversation's last turn. True if this replica
+    /// sent the previous turn, if there is no previous turn, or if the record may belong to another
+    /// branch.
     pub(crate) outranks_node: bool,
     /// The length in bytes of the prefix before a fork, if the request continues with turns that
-    /// this replica did not send. Only the index knows their engine.
+    /// this replica did not send. Only the index knows which engine caches those turns.
     pub(crate) unseen_branch: Option<usize>,
 }
 
@@ -97,7 +99,8 @@ impl LastRoutes {
         counted: CountedPart,
     ) -> Affinity {
         let outline = &request.outline;
-        // Shorter keys, such as that of a system prompt, are shared with other conversations.
+        // Skip keys shorter than the conversation key, such as that of a system prompt, because
+        // other conversations share them.
         let own_keys = || {
             outline
                 .keys
@@ -122,8 +125,8 @@ impl LastRoutes {
         let find = |key: PrefixKey| Some((self.destinations.get(&(caller, key.hash))?, key));
         let last = route_keys(MAX_LOOKUPS).find_map(find);
         let found = last.as_ref().map(|(_, key)| *key);
-        // A repeated later turn is a retry. A repeated first turn begins another conversation with
-        // the same key.
+        // An exact repeat of a request with history is a retry, so it continues no prefix. An exact
+        // repeat of a first turn begins another conversation with the same key.
         let continued = found.filter(|key| key.bytes < outline.end.bytes || !outline.has_history);
         let continuation = continued.map(|key| Continuation {
             prefix: key.hash,
@@ -137,9 +140,9 @@ impl LastRoutes {
         let first_turn = in_session(&outline.first_turn);
         Affinity {
             caller,
-            // Remember three keys: the last for the next turn, the one before it for another
-            // question about the same document, and that of the first turn for rollouts, which fork
-            // there.
+            // Remember three prefix keys: the longest for the next turn, the second longest for
+            // another question about the same document, and that of the first turn for rollouts,
+            // which fork there.
             keys: route_keys(2)
                 .chain([first_turn])
                 .map(|key| key.hash)
@@ -197,8 +200,8 @@ impl Affinity {
         self.last = Some((destination, tokens));
     }
 
-    /// Assumes that a turn's unchanged prefix is cached at the previous turn's engine, if an edit
-    /// made all key lookups miss.
+    /// Assumes that a turn's unchanged prefix is cached at the previous turn's engine, if the
+    /// client edited the conversation so that no remembered key matched.
     pub(crate) fn follow_changed_turn(&mut self, turn: &Turn) {
         if self.last.is_none() {
             self.last = turn.unchanged_prefix();
@@ -209,7 +212,7 @@ impl Affinity {
     /// tokens.
     pub(crate) fn last_rank<'a>(&self, engines: &'a EligibleEngines) -> Option<(&'a Rank, u64)> {
         let ((address, header), tokens) = self.last.as_ref()?;
-        // A request without the header may have gone to any rank.
+        // A request that was sent without the rank header may have gone to any rank of its engine.
         let mut ranks = engines.ranks_at(address);
         let last = ranks.find(|rank| header.is_none() || *header == rank.header)?;
         Some((last, *tokens))

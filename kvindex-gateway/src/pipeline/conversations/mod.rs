@@ -1,5 +1,5 @@
-//! Tracks where this replica sent each conversation. Across replicas, the scheduling node's ledger
-//! does so.
+//! Tracks where this replica sent each conversation. The scheduling node tracks the same across all
+//! replicas.
 //!
 //! | question | answered by |
 //! |---|---|

@@ -43,8 +43,8 @@ impl SessionId {
         is_usable.then(|| Self(xxh3_64(id)))
     }
 
-    /// Scopes an outline hash to this session and `caller`. The result is identical in all
-    /// replicas.
+    /// Scopes the hash of a request's prefix to this session and `caller`. The result is identical
+    /// in all replicas.
     pub(crate) fn key(self, caller: Caller, outline_hash: u64) -> u64 {
         let parts = [self.0, outline_hash].map(u64::to_le_bytes);
         xxh3_64_with_seed(parts.as_flattened(), caller.scope)

@@ -1,8 +1,9 @@
 //! Follows a request from the choice of its engines to the end of its response.
 //!
-//! The request counts as load, and its prompt as cached. Its response shows whether the engines
-//! work, and determines what is reported to the schedulers. Nothing about a prompt is remembered
-//! unless an engine accepts it.
+//! While the request is in flight, it counts as load on its engines, and its prompt counts as
+//! cached. Its response shows whether the engines work, and determines what is reported to the
+//! local scheduler and the node's. Nothing about a prompt is remembered unless an engine accepts
+//! it.
 //!
 //! Every way of ending goes through [`InFlight::end_attempt`], with one [`RequestEnd`].
 
@@ -46,21 +47,21 @@ pub(crate) struct InFlight {
     /// The engines that work on the request. The last one sends the response.
     stages: Vec<Stage>,
     caller: Option<Caller>,
-    /// The flow of the request's API key.
+    /// Hash of the request's API key.
     key: FlowId,
     status_rules: StatusRules,
     /// The request's API. `None` for other routes, which a healthy engine may lack.
     api: Option<Api>,
-    /// The requested adapter or unlisted model name, kept until the response status shows whether
-    /// the engine serves it.
+    /// The requested adapter, or a model name that no engine lists. Kept until the response status
+    /// shows whether the engine serves it.
     requested_name: Option<RequestedName>,
     /// State to remember if an engine accepts the request. `None` once an engine has accepted or
     /// refused it.
     unconfirmed: Option<Unconfirmed>,
     /// The reservations in the local and the node's scheduler. `None` once the attempt has ended.
     reservations: Option<Reservations>,
-    /// Whether the prompt is known to run on the reserved rank. The hit statistics check only such
-    /// requests.
+    /// Whether the prompt is known to run on the reserved data-parallel rank. The hit statistics
+    /// compare the expected and the reported cache hit only for such requests.
     is_rank_known: bool,
     response: ResponseReader,
     /// The token counts reported by the engine; `None` before its first token.
@@ -120,10 +121,12 @@ impl InFlight {
         let plan = &route.plan;
         let first = plan.first();
         let is_direct = request.pair_caller.is_direct(plan);
-        // A sidecar or proxy hides the prefill engine's response. With several prompts or choices,
-        // vLLM reports the hit of only one, which may have reused the blocks of another.
+        // The response shows the cache hit only for a direct call with one sequence. A sidecar or
+        // proxy hides the prefill engine's response. With several prompts or choices, vLLM reports
+        // the hit of only one, which may have reused the blocks of another.
         let reports_hit = is_direct && request.demand.sequences == 1;
-        // Pulled tokens do not count as cached, because the engine computes them if the pull fails.
+        // Tokens to be pulled from another engine do not count as cached, because the engine
+        // computes them if the pull fails.
         let cached_tokens = first.scheduled.cached_tokens.min(matched.tokens);
         let uncached_tokens = matched.tokens - cached_tokens;
         let effort = if request.computes {
@@ -159,11 +162,12 @@ impl InFlight {
         let mut pull = PullProgress::NotOpen;
         if plan.pull().is_some() {
             pull = PullProgress::Open;
-            // Do not blame the engine for a lack of output during a pull: it may be waiting for a
-            // hung source.
+            // Do not blame the engine for a lack of output while it pulls KV blocks: the engine
+            // that it pulls from (the source) may be the one that hangs.
             stages[0].load.set_blame_for_silence(Blame::Shared);
         }
-        // Status 404 may also be about a stored response, or about a route that the engine lacks.
+        // Use the status to verify the model name only if a 404 can have no other cause, such as an
+        // unknown stored response or a route that the engine lacks.
         let status_verifies_name =
             request.api.is_ok() && request.computes && !request.names_stored_response();
         reservations
@@ -390,7 +394,8 @@ impl InFlight {
     /// end.
     pub(crate) fn begin_hidden_response(&mut self) {
         self.record.expect_no_response();
-        // The headers come from the decode engine, which is called after the prefill.
+        // With a prefill/decode pair, the prefill has ended by now: the response headers come from
+        // the decode engine, which is called only after the prefill.
         if self.stages.len() > 1 {
             self.end_prefill();
         }
@@ -457,7 +462,8 @@ impl InFlight {
     /// Records the status with which an engine failed the attempt. A missing route counts towards
     /// the retry limits, but does not make the schedulers avoid the engine.
     pub(crate) fn on_failed_status(&mut self, status: StatusCode) {
-        // An error event comes with status 200.
+        // A stream that fails with an error event has status 200. Do not record that as acceptance
+        // of the API key.
         if !status.is_success() {
             self.record_key_status(status);
         }
@@ -494,8 +500,8 @@ impl InFlight {
         self.stages.last().map(|stage| &stage.engine)
     }
 
-    /// Moves the request to the engine that the gateway used instead. The previous attempt ends
-    /// with `outcome`.
+    /// Moves the request to the engine that the gateway used instead of the picked one. The
+    /// previous attempt ends with `outcome`.
     pub(crate) fn move_to(&mut self, engine: &Arc<Engine>, outcome: Outcome) {
         let rank = self.stages.first().and_then(|stage| stage.rank);
         self.end_stages(outcome);
@@ -625,12 +631,13 @@ impl InFlight {
             if usage.is_none() {
                 record.unmatched.clear();
             }
-            // The client disconnected before the first token, so the match saved nothing.
+            // Leave the request out of the sampled check of cache hits: the client disconnected
+            // before the first token, so the match saved nothing.
             if !self.has_output {
                 record.sample_id = 0;
             }
-            // The request ended during its pull. Do not report the pull, because this says nothing
-            // about its source or its duration.
+            // The request ended during its pull. Do not report the pull, because an unfinished pull
+            // shows neither whether its source works nor how long pulls take.
             if self.pull == PullProgress::Open {
                 record.plan.retain(|step| step.kind() != v1::StepKind::Pull);
             }
@@ -645,7 +652,8 @@ impl Drop for InFlight {
         if self.reservations.is_none() {
             return;
         }
-        // Many clients leave after the last event, before the body ends.
+        // Count the request as served if the stream's last event has arrived, because many clients
+        // disconnect then, before the body ends.
         self.end(if self.has_last_event {
             RequestEnd::Served
         } else {

@@ -1,5 +1,5 @@
-//! Tracks the KV transfers of a request in flight: a pull, and the transfer from a prefill to a
-//! decode engine.
+//! Tracks the KV transfers of a request in flight: a *pull*, in which an engine fetches a prefix
+//! from another (the *source*), and the transfer within a *pair* of a prefill and a decode engine.
 
 use kvindex_client::Reservation;
 use kvindex_engines::{ResponseEvent, ResponseReader, ResponseUsage};
@@ -42,13 +42,13 @@ impl InFlight {
         self.pull != PullProgress::NotOpen && is_error
     }
 
-    /// Directs the schedulers' blame, before a failure is reported, to the pull's source or to a
-    /// concurrently called decode engine, if one of them caused it.
+    /// Makes the schedulers blame the pull's source or a concurrently called decode engine, if one
+    /// of them caused the failure. Call it before the failure is reported.
     pub(super) fn report_culprit(&mut self, outcome: Outcome) {
         if self.may_be_failed_pull(outcome) {
             self.pull = PullProgress::Failed;
-            // Report 0 cached tokens, so that the node counts the pull as failed and puts its
-            // source into cooldown.
+            // Report 0 cached tokens, so that the scheduling node counts the pull as failed and
+            // plans no pulls from its source for a while (cooldown).
             self.report_hit(0);
         }
         // If only the decode engine's attempt is left, move the reservation to that engine. The

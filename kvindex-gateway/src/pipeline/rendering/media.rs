@@ -1,4 +1,5 @@
-//! Matches prompts with images or other media by their known prefix, and renders new media in the
+//! Matches prompts with images or other media by their known prefix (the block hashes remembered
+//! from an earlier prompt), and has an engine render new media into tokens and hashes in the
 //! background.
 //!
 //! An engine may need half a second to render a new image, so requests never wait for it. Render
@@ -25,7 +26,8 @@ use crate::pipeline::conversations::CountedPart;
 /// Maximum concurrent media render calls per engine. Each may delay the engine's own requests, but
 /// with a limit of one, the second of two conversations that begin together would not be rendered.
 const MAX_CALLS_PER_ENGINE: usize = 2;
-/// Delay before rendering, so that the request itself arrives first if both go to the same engine.
+/// Delay before the render call, so that the client's request arrives first if the call and the
+/// request go to the same engine.
 const HEAD_START: Duration = Duration::from_millis(50);
 
 /// A render job for a request whose first media item is embedded in its body.
@@ -36,7 +38,8 @@ pub(in crate::pipeline) struct MediaJob {
     pub(in crate::pipeline) body: RequestBody,
     pub(in crate::pipeline) body_bytes: usize,
     pub(in crate::pipeline) credentials: HeaderMap,
-    /// The caller's scope, and the index's hashing.
+    /// `scope` is a hash that separates callers' remembered prompts. `hashing` is how the index
+    /// hashes blocks.
     pub(in crate::pipeline) scope: u64,
     pub(in crate::pipeline) hashing: BlockHashing,
 }
@@ -45,8 +48,8 @@ pub(in crate::pipeline) struct MediaJob {
 #[derive(Debug)]
 pub(in crate::pipeline) struct KnownMedia {
     pub(in crate::pipeline) prefix: KnownPrefix,
-    /// The caller's credit. Set only in later turns, whose match shows whether the rendered hashes
-    /// equal the engines'.
+    /// Tracks whether the caller's rendered media hashes equal the engines'. `None` in a
+    /// conversation's first turn, whose match cannot show that.
     pub(in crate::pipeline) credit: Option<Arc<MediaCredit>>,
 }
 
@@ -55,7 +58,8 @@ pub(in crate::pipeline) struct KnownMedia {
 struct MediaCall(OpenCall);
 
 impl KnownMedia {
-    /// Returns the prefix's size. The tokens of its media cannot be estimated from bytes.
+    /// Returns the prefix's size in both text bytes and tokens, because the tokens of its media
+    /// cannot be estimated from bytes.
     pub(in crate::pipeline) fn counted_part(&self) -> CountedPart {
         let prefix = &self.prefix;
         CountedPart {

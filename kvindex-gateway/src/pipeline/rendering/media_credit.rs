@@ -6,10 +6,11 @@
 //! different hash than the engine that caches it. The scheduler then treats each turn as evicted,
 //! and moves conversations that would have stayed on their engines without matching.
 //!
-//! A later turn earns a credit if its prefix matches, and costs one otherwise. For example, a new
-//! caller has four credits. After 100 matching turns it has the maximum of 64, and draining an
-//! engine with 20 of its conversations leaves 44. With wrong hashes, the fourth turn uses the last
-//! credit, and the caller's prompts are matched only up to their first image for ten minutes.
+//! Each turn after a conversation's first earns the caller a credit if its prefix matches, and
+//! costs one otherwise. For example, a new caller has four credits. After 100 matching turns it has
+//! the maximum of 64, and draining an engine with 20 of its conversations leaves 44. With wrong
+//! hashes, the fourth such turn uses the last credit, and for ten minutes the caller's prompts are
+//! matched only up to their first image.
 
 use kvindex_net::LogThrottle;
 use parking_lot::Mutex;

@@ -1,8 +1,10 @@
-//! Decides whether a request waits for its token ids, and which engine renders it.
+//! Decides whether a request waits for its token ids, and which engine *renders* it, that is,
+//! converts its prompt to token ids.
 //!
-//! A long prompt with a known prefix does not wait: it is rendered in the background, and only if
-//! the next turns need it ([`RenderTime`]). Other prompts wait up to a deadline that grows with
-//! their length. A render call continues past its deadline, so that its result can be cached.
+//! A long prompt with a known prefix (block hashes remembered from an earlier prompt) does not
+//! wait: it is rendered in the background, and only if the next turns need it ([`RenderTime`]).
+//! Other prompts wait up to a deadline that grows with their length. A render call continues past
+//! its deadline, so that its result can be cached.
 //!
 //! These rules apply to the text before a prompt's first image. `media.rs` renders the rest in the
 //! background.
@@ -61,8 +63,8 @@ pub(super) enum Rendered {
 pub(super) struct RenderJob {
     pub(super) request: Arc<PromptRequest>,
     pub(super) credentials: HeaderMap,
-    /// The caller's scope, and the index's hashing. If `hashing` is `None`, the result is not
-    /// cached.
+    /// `scope` is a hash that separates callers' remembered prompts. `hashing` is how the index
+    /// hashes blocks; if it is `None`, the result is not cached.
     pub(super) scope: u64,
     pub(super) hashing: Option<BlockHashing>,
     /// The numbers of tokens above which the prompt is too long for some engines, but not for all.
@@ -194,8 +196,9 @@ impl Rendering {
                 Err(_) => BlindReason::TokenizerLate,
             }
         };
-        // Without token ids, use the known prefix unless it is too short for a choice. Many
-        // conversations may share such a prefix, so affinity keeps a conversation together better.
+        // Without token ids, use the known prefix unless it is too short to choose an engine by.
+        // Many conversations may share a short prefix, so conversation affinity is then better at
+        // keeping each on its engine.
         known
             .filter(|known| known.render_time != RenderTime::Now)
             .map_or(Rendered::Missing(reason), Rendered::KnownPrefix)
@@ -242,7 +245,8 @@ impl Rendering {
             .collect()
     }
 
-    /// Spawns a render task that can outlive the request. No request waits for a `renewal`.
+    /// Spawns a render task that can outlive the request. With `renewal`, the task refreshes a
+    /// known prefix in the background, and no request waits for it.
     fn spawn(
         self: &Arc<Self>,
         mut job: RenderJob,
@@ -320,7 +324,8 @@ impl Rendering {
 }
 
 fn wait_for_length(request: &PromptRequest) -> Duration {
-    // Use the size of the render call, because the outline also counts the text after an image.
+    // Use the size of the render call, not that of `request.outline`, which also counts the
+    // unrendered text after an image.
     WAIT_PER_TOKEN * (request.bytes_to_render().unwrap_or(0) / 4) as u32
 }
 

@@ -1,4 +1,5 @@
-//! Decides when to query a prompt by its tokens even though its prefix is known.
+//! Decides when to query the index with a prompt's token ids, even though the block hashes of its
+//! prefix are already known.
 //!
 //! An index that missed events recovers prefixes from token queries. A long system prompt is
 //! otherwise queried only by its hashes, and would never be recovered. Waiting for token ids delays
@@ -21,8 +22,8 @@ struct State {
 }
 
 impl TokenQueries {
-    /// Records the first block of a known prefix that the index lacks at the chosen engine, which
-    /// is rebuilding.
+    /// Records the first block of a known prefix that the index lacks for the chosen engine, while
+    /// the index is rebuilding that engine's state.
     pub(in crate::pipeline) fn record_missing(&self, block: u64) {
         self.0.lock().missing_block = Some(block);
     }

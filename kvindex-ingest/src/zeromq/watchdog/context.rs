@@ -1,5 +1,6 @@
 //! A ZeroMQ context that copies received frames. By default, a frame of 100 bytes keeps libzmq's
-//! whole receive buffer of 18 KiB alive, so that a burst of small batches would exceed the budget.
+//! whole receive buffer of 18 KiB alive, so a burst of small event batches would exceed the
+//! ingest's memory budget.
 #![allow(unsafe_code)] // `zmq::Context` has no setter for this option, and does not expose its pointer.
 
 use std::ffi::{c_int, c_void};

@@ -19,9 +19,9 @@ impl Descriptor {
     /// Returns `None` if the descriptor is closed already.
     #[allow(unsafe_code)] // libzmq owns the descriptor, and reports only its number.
     pub(super) fn new(fd: RawFd) -> Option<Self> {
-        // SAFETY: the number is not -1. If libzmq has closed it, the calls here fail or read
-        // counters of another file, which the inode reveals. `reset` verifies a copy before it
-        // changes anything.
+        // SAFETY: the descriptor number is not -1. If libzmq has closed it, the calls here fail or
+        // read the counters of another file, which the inode check detects. Before `reset` changes
+        // anything, it duplicates the descriptor and checks the duplicate's inode.
         let fd = (fd >= 0).then(|| unsafe { BorrowedFd::borrow_raw(fd) })?;
         Some(Self {
             fd,
@@ -44,8 +44,9 @@ impl Descriptor {
     /// Ends the connection. libzmq sees a network error, frees an incomplete message and closes the
     /// descriptor.
     pub(super) fn reset(&self) {
-        // Duplicate the descriptor, so that its number cannot be reused after the inode check. Fall
-        // back to the original, so that a peer cannot avoid the reset by exhausting descriptors.
+        // Duplicate the descriptor, so that its number cannot be reused after the inode check. If
+        // that fails, use the original, so that a peer cannot avoid the reset by exhausting
+        // descriptors.
         let copy = self.fd.try_clone_to_owned();
         let fd = copy.as_ref().map_or(self.fd, AsFd::as_fd);
         if inode(fd) == Some(self.inode) {

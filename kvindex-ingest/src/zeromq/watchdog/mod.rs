@@ -39,8 +39,8 @@ const CHECK_AFTER_BYTES: u64 = 4 << 20;
 /// Longest interval between two checks of the connections.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Bytes that libzmq may hold even if the backlog uses the whole budget, so that the largest valid
-/// batch can arrive.
+/// Bytes that libzmq may hold even if the streams' buffered batches use the whole budget, so that
+/// the largest valid batch can arrive.
 const MIN_LIMIT_BYTES: u64 = MAX_PAYLOAD_BYTES as u64 + (1 << 20);
 
 /// Limits the memory of all sockets that were opened in its contexts.
@@ -73,8 +73,8 @@ impl MeteredContext {
 }
 
 impl Watchdog {
-    /// Starts the thread, which ends when the watchdog and its contexts are dropped. libzmq shares
-    /// `budget` bytes with the backlog.
+    /// Starts the thread, which ends when the watchdog and its contexts are dropped. `budget` is
+    /// the limit in bytes for libzmq's memory and the streams' buffered batches together.
     pub(super) fn start(budget: usize, counters: Arc<IngestCounters>) -> io::Result<Arc<Self>> {
         if !kvindex_os::CAN_MEASURE_SOCKETS {
             tracing::warn!(
@@ -108,9 +108,9 @@ impl Watchdog {
         })
     }
 
-    /// Measures all sockets and enforces the limit. `growth` is the new memory of libzmq's threads
-    /// since the last check, less the bytes that are known to explain it. Returns the bytes that
-    /// were newly read and not delivered.
+    /// Measures all sockets and enforces the limit. `growth` is the memory that libzmq's threads
+    /// have newly touched since the last check, minus the message bytes already accounted for.
+    /// Returns the bytes that libzmq has newly read from its connections but not yet delivered.
     fn check(&self, growth: u64) -> u64 {
         let sockets = self.open_sockets();
         let samples: Vec<_> = sockets.iter().map(|socket| socket.sample()).collect();
@@ -174,8 +174,9 @@ fn run(watchdog: &Weak<Watchdog>) {
             continue;
         }
         let delivered = watchdog.counters.bytes.get();
-        // The sockets are sampled after the threads, so the last check may have seen bytes but not
-        // their page faults.
+        // Subtract the bytes that explain the growth: those delivered, and those that the last
+        // check found newly read. That check sampled the sockets after the threads, so the page
+        // faults for its bytes may appear only now.
         let growth = touched.saturating_sub(delivered - delivered_before + increase_before);
         increase_before = catch_panic(|| watchdog.check(growth)).unwrap_or_else(|error| {
             tracing::error!(%error, "check of ZeroMQ's memory panicked; retrying");

@@ -1,5 +1,6 @@
-//! A ZeroMQ socket shared by its reader and the watchdog. Both read the socket's monitor, so the
-//! watchdog sees new connections even while the reader is busy.
+//! A ZeroMQ socket shared by its reader (a stream's task) and the watchdog (the thread that limits
+//! libzmq's memory). Both read the socket's monitor, so the watchdog sees new connections even
+//! while the reader is busy.
 
 use std::cmp::Reverse;
 use std::os::fd::RawFd;
@@ -67,7 +68,8 @@ struct Meter {
     clock: u64,
     /// Bytes still held for closed connections, whose complete messages stay in the queue.
     ended_bytes: u64,
-    /// A connection ended since the last check, so its last bytes were not counted.
+    /// Whether a connection has ended since the watchdog's last check, so that its last bytes were
+    /// not counted.
     has_uncounted_bytes: bool,
     /// When the watchdog last logged that it closed a connection or discarded messages.
     cut_at: Option<Instant>,
@@ -117,7 +119,8 @@ impl MeteredSocket {
             cut_at: None,
             has_discarded: false,
         };
-        // libzmq signals new events only after a read has found none.
+        // Read the monitor once now, because libzmq signals new events only after a read has found
+        // none.
         meter.read_monitor()?;
         Ok(Self {
             socket: socket.into(),
@@ -187,7 +190,7 @@ impl MeteredSocket {
     /// Reads the kernel's counters of all connections.
     pub(super) fn sample(&self) -> Reading {
         let mut meter = self.meter.lock();
-        // The reader gets the same error, and logs it.
+        // Ignore an error here: the reader gets the same error, and logs it.
         let _ = meter.read_monitor();
         if !meter.events.is_empty() {
             self.reader.wake();
@@ -208,7 +211,8 @@ impl MeteredSocket {
         total
     }
 
-    /// Adds the overhead for the last sample. Returns the bytes that libzmq holds for this socket.
+    /// Adds `overhead`, the memory that libzmq needed beyond the received bytes in the last
+    /// `sample`. Returns the bytes that libzmq holds for this socket.
     pub(super) fn charge(&self, overhead: u64) -> u64 {
         let mut meter = self.meter.lock();
         if std::mem::take(&mut meter.has_uncounted_bytes) {
@@ -244,7 +248,8 @@ impl MeteredSocket {
     /// socket. Returns the number of closed connections.
     pub(super) fn discard(&self) -> u64 {
         let mut meter = self.meter.lock();
-        // Without a disconnect, the loss of the last messages would go unnoticed.
+        // Close the connections too. Without a disconnect, the reader would not notice that the
+        // last messages were discarded.
         let closed = meter.close(|_| true);
         meter.has_discarded = true;
         meter.report(&self.label, "unread messages discarded");
@@ -259,13 +264,13 @@ impl MeteredSocket {
 }
 
 impl Drop for MeteredSocket {
-    /// Stops the monitor while its reader still exists. Otherwise, if an engine disconnects while
-    /// its socket is being closed, ZeroMQ's I/O thread waits forever for a reader and blocks all
-    /// other engines of the context.
+    /// Stops the monitor while the socket that receives its events still exists. Otherwise, if an
+    /// engine disconnects while this socket is being closed, ZeroMQ's I/O thread waits forever to
+    /// deliver that event, and blocks all other engines of the context.
     fn drop(&mut self) {
         let stopped = catch_panic(|| {
-            // Read the pending events first: they could block an event that is being sent at this
-            // moment.
+            // Read the pending events first, because libzmq may be blocked sending an event into
+            // the monitor's full queue.
             self.take_events()?;
             // Replace the monitor by one without events.
             self.lock().monitor(&self.monitor_address, 0)
@@ -286,9 +291,10 @@ impl Meter {
                 .sum::<u64>()
     }
 
-    /// Updates the connections from the monitor. libzmq reports a disconnect before it closes the
-    /// descriptor, so a descriptor that was reused before its first event was read here is removed
-    /// by the same call.
+    /// Updates the connections from the monitor's events. By the time a connect event is read, its
+    /// descriptor number may already belong to another file. That is harmless: libzmq reports a
+    /// disconnect before it closes the descriptor, so the same call also reads that disconnect and
+    /// removes the connection.
     fn read_monitor(&mut self) -> zmq::Result<()> {
         while self.events.len() < MAX_EVENTS
             && let Some((frames, _)) = receive(&self.monitor)?
@@ -377,13 +383,13 @@ impl Meter {
         }
     }
 
-    /// Subtracts a delivered message from its connection.
+    /// Subtracts a delivered message's bytes from the memory held for its connection.
     fn deliver(&mut self, frame: Option<&mut zmq::Message>, bytes: u64) -> zmq::Result<()> {
         if self.connections.is_empty() {
             self.read_monitor()?;
         }
-        // libzmq sets this property for `ZMQ_SRCFD`, and a peer cannot replace it. ZMTP 1 and 2
-        // have no properties.
+        // Identify the message's connection by its `__fd` property. libzmq sets it for `ZMQ_SRCFD`,
+        // and a peer cannot replace it. It is missing with ZMTP 1 and 2, which have no properties.
         let source = |frame: Option<&mut zmq::Message>| frame?.gets("__fd")?.parse::<RawFd>().ok();
         let fd = self.accepts.then(|| source(frame).unwrap_or(-1));
         let is_source = |connection: &MeteredConnection| {

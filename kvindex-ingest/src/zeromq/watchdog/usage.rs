@@ -1,10 +1,13 @@
-//! Calculates how much memory libzmq holds for one connection. Pure: the counters are its input.
+//! Calculates how much memory libzmq holds for one connection: the bytes that it has read but not
+//! yet delivered, plus *overhead*, its extra memory for each message part. A *sample* is one
+//! reading of the kernel's byte counter. This module does no I/O.
 
 /// Allowance for a connection's handshake. These bytes are not counted.
 const HANDSHAKE_BYTES: u64 = 256;
 
-/// Maximum number of deliveries whose skipped bytes are attributed to the handshake. One is not
-/// enough, because a sample may have seen only the start of the handshake.
+/// Maximum number of times that skipped bytes (read by libzmq, but not part of a delivered message)
+/// are attributed to the handshake. Once is not enough, because a sample may have seen only the
+/// start of the handshake.
 const HANDSHAKE_SKIPS: u8 = 2;
 
 /// Largest ZMTP heartbeat, rounded up. libzmq answers a heartbeat and does not store it.
@@ -35,7 +38,7 @@ pub(super) struct ConnectionUsage {
     handshake: u64,
     /// Number of deliveries that have added to `handshake`.
     handshake_skips: u8,
-    /// Value of `read` when no complete message was waiting.
+    /// Value of `read` at the last time that no complete message was waiting.
     read_when_drained: u64,
     /// Bytes that were read and not released at the last sample.
     unread: u64,
@@ -47,9 +50,9 @@ pub(super) struct ConnectionUsage {
 impl ConnectionUsage {
     /// Records a delivered message.
     pub(super) fn deliver(&mut self, wire_bytes: u64) {
-        // This message ends after all bytes that had been read when the queue was last empty.
-        // Account for those bytes too, so that data that libzmq drops (heartbeats, other topics)
-        // does not accumulate.
+        // This message was not complete when the queue was last empty, so all bytes read by then
+        // have now been consumed. Account for all of them. Otherwise data that libzmq drops
+        // (heartbeats, other topics) would count as held forever.
         self.released += wire_bytes;
         let skipped = self
             .read_when_drained
@@ -70,7 +73,7 @@ impl ConnectionUsage {
     /// Records the total that libzmq has read by now.
     pub(super) fn sample(&mut self, read: u64) -> Reading {
         self.released = self.released.min(read);
-        // The overhead shrinks with the bytes that caused it.
+        // Reduce the overhead in proportion to the bytes that were released since the last sample.
         let remaining = self
             .read
             .saturating_sub(self.released + HANDSHAKE_BYTES)

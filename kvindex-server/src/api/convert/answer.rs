@@ -24,7 +24,8 @@ use crate::node::{
 use crate::pool::{PoolAnswer, PoolState};
 use kvindex_engines::workers::WorkerDefinition;
 
-/// An answer to a match, with its freshness and decoding time.
+/// The answer to a `Match` call, with this node's replication lag (`freshness`) and the time taken
+/// to decode the request.
 #[derive(Debug)]
 pub(crate) struct MatchAnswer {
     pub(crate) found: FindResult,
@@ -32,7 +33,8 @@ pub(crate) struct MatchAnswer {
     pub(crate) freshness: v1::Freshness,
     /// Microseconds from the request's arrival until it was decoded.
     pub(crate) decode_us: u64,
-    /// Id of the hit sample; 0 unless the caller is expected to send a report.
+    /// If this query was sampled for the hit statistics, the id under which the caller should
+    /// report the request's actual cache hit; otherwise 0.
     pub(crate) sample_id: u64,
 }
 
@@ -70,7 +72,8 @@ impl MatchAnswer {
         let mut response = FieldWriter(&mut bytes);
         let mut describe = descriptions.writer();
         for worker in workers {
-            // Protobuf allows fields in any order, and merges concatenated messages into one.
+            // Write the cached description first, then the query's fields. This is valid because
+            // protobuf allows fields in any order, and merges concatenated messages into one.
             response.message(1, |fields| {
                 describe(&worker.matched.worker, fields.0);
                 write_match_fields(fields, worker, tokens);
@@ -181,7 +184,8 @@ pub(crate) fn block_hashing(namespace: &Namespace) -> v1::BlockHashing {
     }
 }
 
-/// Converts a configured pool.
+/// Converts the configuration and state of a pool (an external KV-cache store that engines share)
+/// to its protocol message.
 pub(crate) fn pool(config: &PoolConfig, state: &PoolState) -> v1::Pool {
     v1::Pool {
         pool_id: config.id.clone(),

@@ -109,7 +109,8 @@ fn engine_kind(number: i32) -> WrittenChoice<EngineKind> {
 }
 
 fn connector(number: i32) -> WrittenChoice<Connector> {
-    // Convert by name, because both enums use the same names.
+    // Convert by name, because `v1::KvConnector` and `Connector` use the same names for their
+    // variants.
     WrittenChoice::from(v1::KvConnector::word(number).as_str())
 }
 

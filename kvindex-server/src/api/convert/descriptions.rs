@@ -1,5 +1,6 @@
-//! Cache of encoded worker descriptions. An answer contains every worker of its model, and most of
-//! its bytes are the same in the next answer.
+//! Cache of encoded worker descriptions. The answer to a query describes every worker of the
+//! queried model. These descriptions make up most of its bytes, and are the same in the next
+//! answer.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ struct CachedDescriptions {
 
 impl DescriptionCache {
     /// Returns a function that appends a worker's description: an encoded `WorkerMatch` with only
-    /// these fields set.
+    /// the fields that do not depend on the query.
     pub(super) fn writer(&self) -> impl FnMut(&Arc<WorkerSpec>, &mut Vec<u8>) {
         let mut cache = self.0.read();
         move |worker, out| {

@@ -142,7 +142,8 @@ fn stored(event: v1::PublishEvent, group: Group) -> Result<BlockStored, ApiError
     .with_tier(tier(&event.medium))
     .with_lora_name(name("lora_name", event.lora_name, MAX_NAME_BYTES)?)
     .with_lora_id(None)
-    // The message has a field for every key, so missing keys are known to be absent.
+    // The publish message can express every kind of extra key (an input to a block's hash besides
+    // its tokens), so an event that lists none is known to have none.
     .with_carries_extra_keys(true)
     .with_extra_keys(
         event

@@ -18,8 +18,8 @@ use crate::node::Node;
 /// most.
 pub(crate) const MAX_ITEMS: usize = 4096;
 
-/// Maximum total length of the items, as a multiple of the prompt's length. Items do not normally
-/// overlap, so 1 is the usual maximum.
+/// Maximum number of tokens that a prompt's multimodal items cover in total, as a multiple of the
+/// prompt's length. Items do not normally overlap, so the ratio is usually at most 1.
 const MAX_ITEM_COVERAGE: u64 = 4;
 
 /// A validated query.
@@ -43,7 +43,7 @@ pub(crate) struct ValidatedQuery<'a> {
     pub(crate) min_blocks: usize,
     /// Whether to return the best workers of each P/D group.
     pub(crate) group_rollup: bool,
-    /// Whether to return the matches of all workers in short form.
+    /// Whether to return the match length of every worker, without the details of a full match.
     lengths: bool,
 }
 

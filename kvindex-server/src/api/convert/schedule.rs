@@ -17,7 +17,8 @@ use crate::schedule::{
 
 /// Maximum number of reports in one call.
 pub(crate) const MAX_REPORTS: usize = 1024;
-/// Maximum number of steps in a plan: pull, prefill and decode.
+/// Maximum number of steps in a request's routing plan: pulling a cached prefix from another
+/// engine, prefill, and decode.
 pub(crate) const MAX_PLAN_STEPS: usize = 3;
 const MAX_FALLBACKS: u32 = 16;
 /// Maximum number of sequences per request. Equals vLLM's default limit on a request's choices.
@@ -286,8 +287,8 @@ impl<'a> ValidatedSchedule<'a> {
     }
 }
 
-/// Validates a request's plan and converts it to a placement. Returns `None` if the request is
-/// still waiting for a plan.
+/// Validates a request's plan (the engines chosen for it, as a list of steps) and converts it to
+/// the scheduler's `NamedPlacement`. Returns `None` if the request is still waiting for a plan.
 fn placement(request: &v1::RoutedRequest) -> Result<Option<NamedPlacement>, ApiError> {
     if request.plan.is_empty() {
         return Ok(None);
@@ -304,7 +305,8 @@ fn placement(request: &v1::RoutedRequest) -> Result<Option<NamedPlacement>, ApiE
     }))
 }
 
-/// Checks and converts the state of one reservation.
+/// Validates a caller's report on the progress of one scheduled request, and converts it for the
+/// scheduler.
 pub(crate) fn report(
     report: &v1::RequestReport,
     request: &v1::RoutedRequest,

@@ -1,7 +1,8 @@
 //! `POST /match_sort`, the call of InferNex's first cache-indexer. It takes chat messages, which
 //! the node sends to an engine for tokenization.
 //!
-//! Source: `KVCacheAware` in the hermes-router of that time, and openFuyao's proposal oFEP-0053.
+//! Source: `KVCacheAware` in the version of InferNex's hermes-router that used this call, and
+//! openFuyao's proposal oFEP-0053.
 
 use axum::body::Bytes;
 use axum::extract::Request;

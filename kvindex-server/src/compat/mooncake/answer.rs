@@ -1,8 +1,8 @@
 //! Answers of Mooncake's conductor, in JSON or MessagePack: cumulative token counts for each rank.
 //!
 //! The earlier conductor, written in Go, listed the instances under their tenant and with other
-//! keys. MindIE Motor 3.0 reads that form. Its queries look like any other in JSON, so an answer in
-//! JSON has both forms.
+//! keys. MindIE Motor 3.0 reads that form. Motor's queries cannot be distinguished from other JSON
+//! queries, so every JSON answer has both the earlier and the current form.
 
 use serde::Serialize;
 use std::collections::BTreeMap;

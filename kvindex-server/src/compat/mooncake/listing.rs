@@ -1,4 +1,4 @@
-//! `/services` and `/global_view`: lists of workers.
+//! Handles `/services` and `/global_view` of Mooncake's API, which list the workers.
 
 use kvindex_proto::v1;
 use serde::Serialize;
@@ -36,7 +36,7 @@ struct ServiceEntry {
     hash_profile: Option<ListedHashProfile>,
 }
 
-/// Hash profile with which an engine was registered.
+/// The block hash settings with which an engine was registered.
 #[derive(Debug, Clone, Serialize)]
 struct ListedHashProfile {
     strategy: &'static str,

@@ -1,4 +1,4 @@
-//! Registers and unregisters ranks.
+//! Registers and unregisters the data-parallel ranks of engines through Mooncake's API.
 
 use axum::http::StatusCode;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS};
@@ -42,7 +42,8 @@ pub(in crate::compat) struct MooncakeUnregisterBody {
     #[serde(default)]
     tenant_id: String,
     dp_rank: Option<u32>,
-    // MindIE Motor 3.0 repeats these fields of the registration.
+    // MindIE Motor 3.0 also sends these registration fields when it unregisters. They are accepted
+    // and ignored.
     #[serde(rename = "type")]
     _engine: Option<String>,
     #[serde(rename = "modelname")]
@@ -152,8 +153,8 @@ fn check_endpoint_unused(ctx: &RequestContext, rank: &RankRegistration<'_>) -> R
     }
 }
 
-/// Validates the engine's hash profile, and converts it to the native form. Queries by tokens do
-/// not need it.
+/// Validates the engine's hash profile (the settings of its block hashes), and converts it to
+/// kvindex's form. Queries by tokens do not need a profile.
 fn hash_profile(body: HashProfileBody) -> Result<v1::HashProfile, Refusal> {
     for (name, value, supported) in [
         ("strategy", body.strategy, "vllm_v1"),

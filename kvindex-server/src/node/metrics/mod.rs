@@ -68,7 +68,7 @@ struct StreamStateLabels {
     state: &'static str,
 }
 
-/// State of one stream, for its gauges.
+/// State of one stream (the event feed of one engine rank), for its gauges.
 #[derive(Debug, Clone)]
 pub(crate) struct StreamGauges {
     pub(crate) worker: String,
@@ -214,15 +214,15 @@ impl Metrics {
             .inc();
     }
 
-    /// Sets the number of changed keys that need a restart.
+    /// Sets the number of changed configuration keys that take effect only after a restart.
     pub fn config_waiting(&self, keys: usize) {
         self.inner
             .config_waiting
             .set(i64::try_from(keys).unwrap_or(i64::MAX));
     }
 
-    /// Counts an answer: the tokens of its prompt, the tokens of its best match, and the trust
-    /// state of each worker.
+    /// Counts an answered query: the tokens of its prompt, the tokens of its best match, and each
+    /// worker's trust state (how reliable its match is).
     pub(crate) fn record_answer(
         &self,
         prompt_tokens: u64,

@@ -1,5 +1,5 @@
-//! Metrics of queries: queried and matched tokens, which give the hit ratio, and the trust states
-//! of the workers in answers.
+//! Metrics of queries: queried and matched tokens, which give the hit ratio, and the trust state of
+//! each worker in an answer (how reliable its match is).
 
 use kvindex_core::query::NoMatch;
 use prometheus_client::encoding::EncodeLabelSet;

@@ -89,8 +89,8 @@ impl CandidateList {
         self.0.iter().map(bytes).sum()
     }
 
-    /// Resolves the names to engines. If some names match no worker, `number_others` is called with
-    /// them and returns an engine for each. O(names).
+    /// Resolves the names to engines. `number_others` is called with the names that match no
+    /// worker, if there are any, and returns an engine for each. O(names).
     pub(crate) fn resolve(
         &self,
         roster: &Roster,
@@ -179,7 +179,8 @@ impl NamedRanks {
     }
 }
 
-/// The engines of a [`CandidateList`], resolved against one `edition` of the `Roster`.
+/// The engines of a [`CandidateList`], resolved against one version (`edition`) of the `Roster`,
+/// the model's list of engines.
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedSet {
     pub(crate) edition: u64,
@@ -193,8 +194,8 @@ pub(crate) struct ResolvedSet {
 }
 
 impl ResolvedSet {
-    /// Creates a set without names, so nothing can be excluded by position. `candidates` must not
-    /// contain duplicates.
+    /// Creates a set without a list of names, so a caller cannot exclude engines by their position
+    /// in such a list. `candidates` must not contain duplicates.
     pub(crate) fn from_candidates(candidates: Vec<Candidate>) -> Self {
         let decoding = candidates
             .iter()

@@ -89,8 +89,8 @@ impl SchedulerEngines {
         fleet
     }
 
-    /// Marks sleeping engines as unavailable in the scheduler. An engine may have been scraped
-    /// before it was added there.
+    /// Marks sleeping engines as unavailable in the scheduler. This is needed because the scrape
+    /// that found an engine asleep may predate the engine's addition to the scheduler.
     fn mark_sleeping(&self, lock: &impl SchedulerLock, fleet: &ModelFleet) {
         let scrapes = self.node.scrapes();
         let sleeping = scrapes.sleeping_addresses(&self.key.tenant, &self.key.model);
@@ -125,8 +125,8 @@ impl SchedulerEngines {
         }
     }
 
-    /// Resolves a reported placement to engine ids; `None` if the engine that computes the prompt
-    /// is unknown.
+    /// Converts a caller's report of where it sent a request from engine names to ids; `None` if
+    /// the engine that computes the prompt is unknown.
     pub(crate) fn resolve(&self, named: &NamedPlacement) -> Option<Placement> {
         let engine_of = |step: &v1::ReservedStep| {
             self.engine_named(&EngineName {
@@ -161,8 +161,8 @@ impl SchedulerEngines {
         Ok(offer::prepare(self, &fleet, chosen, submission))
     }
 
-    /// Caches the candidate list of a forwarded call, because this node may have to stand in for
-    /// the scheduling node.
+    /// Caches the candidate list of a call that is forwarded to the model's scheduling node,
+    /// because this node must schedule locally if that node is unreachable.
     pub(crate) fn keep_names(&self, lock: &impl SchedulerLock, submission: &SubmittedRequest) {
         let CandidateSource::ToKeep { id, list: names } = &submission.candidates else {
             return;

@@ -1,5 +1,5 @@
-//! Cache of the candidate lists that callers refer to by id. An eviction only costs the caller one
-//! repeated call.
+//! Cache of the lists of candidate engines that callers refer to by id. If a list is evicted, its
+//! caller only has to repeat one call with the full list.
 
 use hashbrown::HashMap;
 use std::sync::Arc;

@@ -9,12 +9,13 @@ use super::ModelFleet;
 use super::candidates::ResolvedSet;
 use crate::pool::PoolReach;
 
-/// A prompt's matches in the index and the pool.
+/// A prompt's matches in the index and in the pool (a KV-cache store that engines share).
 #[derive(Debug)]
 pub(crate) struct PromptMatches {
     /// The engines that have a match in the index, grouped by match length.
     groups: Vec<(TierLengths, EngineSet)>,
-    /// The engines whose match may be too long. Their matches are halved.
+    /// The engines for which the index may report more than they have cached. Their matches are
+    /// halved.
     suspect: EngineSet,
     pool: Option<PoolReach>,
     /// The candidates that read from the pool.
@@ -66,13 +67,14 @@ impl PromptMatches {
         group.map_or_else(TierLengths::default, |(lengths, _)| *lengths)
     }
 
-    /// Returns an engine's effective match, adjusted for trust and the pool. O(groups).
+    /// Returns an engine's effective match: halved if the engine is `suspect`, and combined with
+    /// the match in the pool. O(groups).
     pub(crate) fn cached(&self, engine: EngineId) -> Cached {
         self.counted(self.in_index(engine), engine)
     }
 
-    /// Computes an engine's effective match. A suspect match is halved, and the pool's answer
-    /// replaces the blocks that the engine announced on tier `external`.
+    /// Computes an engine's effective match. A suspect match is halved. For an engine that uses the
+    /// pool, the result of the pool lookup replaces the index's match on the `external` tier.
     fn counted(&self, lengths: TierLengths, engine: EngineId) -> Cached {
         let mut local = lengths.disk;
         let mut cached = Cached::on_device(lengths.device)
@@ -121,8 +123,8 @@ impl PromptMatches {
     }
 }
 
-/// Returns the prefixes that can be pulled from the fleet's sources. `lengths` must cover only the
-/// host tier.
+/// Returns the prefixes held by the fleet's sources: the engines from whose host memory others may
+/// pull blocks. `lengths` must cover only the host tier.
 pub(crate) fn host_prefixes(fleet: &ModelFleet, lengths: &Lengths) -> HostPrefixes {
     let mut prefixes = HostPrefixes::default();
     for (lengths, engines) in group_engines(fleet, lengths) {

@@ -28,8 +28,8 @@ use roster::Roster;
 /// Fleets of up to this many engines are refreshed on every call, which adds little to the cost of
 /// the call.
 const ALWAYS_READ_ENGINES: usize = 16;
-/// How long the snapshot of a larger fleet stays valid, per additional engine. This is several
-/// hundred times the cost of refreshing an engine.
+/// How long the snapshot of a larger fleet stays valid, per engine above `ALWAYS_READ_ENGINES`.
+/// This is several hundred times the cost of refreshing an engine.
 const AGE_PER_ENGINE: Duration = Duration::from_micros(250);
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// Tokens per block if no worker reports a block size: vLLM's default.
@@ -39,7 +39,7 @@ const DEFAULT_BLOCK_SIZE: u32 = 16;
 #[derive(Debug, Default)]
 pub(crate) struct ModelFleet {
     pub(crate) roster: Arc<Roster>,
-    /// The state of each engine's stream, in the order of `roster.engines`.
+    /// The state of each engine's KV event stream, in the order of `roster.engines`.
     streams: Vec<StreamCondition>,
     reports: Vec<Option<Arc<EngineReport>>>,
     adapters: Arc<LoadedAdapters>,
@@ -49,8 +49,8 @@ pub(crate) struct ModelFleet {
     pub(crate) unusable: EngineSet,
     /// The engines that have sent events.
     pub(crate) indexed: EngineSet,
-    /// The indexed engines without missed events. The index may not see all that the other engines
-    /// have cached.
+    /// The engines that have sent KV events, all of which reached the index. For any other engine,
+    /// the index may lack some cached blocks.
     pub(crate) seen: EngineSet,
     pub(crate) suspect: EngineSet,
     pub(crate) peers: FleetPeers,
@@ -196,9 +196,10 @@ impl ModelFleet {
         self.unusable = self.withdrawn.union(&self.probably_down(node));
     }
 
-    /// Returns the engines of workers with a disconnected stream or an unresponsive metrics
-    /// endpoint. Such an engine is probably down or frozen, and would look idle. A role is skipped
-    /// if most of its engines are affected, because the fault is then probably on this node's side.
+    /// Returns the engines of workers with a disconnected event stream or an unresponsive metrics
+    /// endpoint. Such an engine is probably down or frozen, and would look idle. If most engines of
+    /// a role are affected, none of them is returned, because the fault is then probably on this
+    /// node's side.
     fn probably_down(&self, node: &Node) -> EngineSet {
         let mut disconnected = EngineSet::default();
         for (engine, stream) in self.engines().iter().zip(&self.streams) {

@@ -1,4 +1,5 @@
-//! Turns a call into the scheduler's request and offer, on the node that schedules the model.
+//! Turns a `Schedule` call into the scheduler's request and offer (the candidate engines with their
+//! cache matches), on the node that schedules the model.
 
 use kvindex_proto::v1;
 use kvindex_scheduler::{
@@ -68,8 +69,9 @@ pub(crate) fn prepare(
         Some(prompt) => look_up_sources(engines, fleet, &terms, prompt),
         None => HostPrefixes::default(),
     };
-    // The events of some engines do not name adapters, so the index may never learn of an adapter's
-    // blocks.
+    // Some engines' events do not name LoRA adapters, so the index may never learn of an adapter's
+    // blocks. If the index has no block that this prompt could match, treat every candidate's cache
+    // as unknown.
     let is_indexed = submission
         .prompt
         .as_ref()
@@ -125,8 +127,8 @@ fn avoid(candidates: &Candidates, excluded: &mut EngineSet, unwanted: &EngineSet
     }
 }
 
-/// Returns the prefix of the prompt that each pull source holds on its host tier. Queries the index
-/// only if the request may pull.
+/// Returns the prefix of the prompt that each pull source (an engine from which others may fetch
+/// blocks) holds on its host tier. Queries the index only if the request may pull.
 fn look_up_sources(
     engines: &SchedulerEngines,
     fleet: &ModelFleet,
@@ -171,13 +173,15 @@ fn look_up(
     node.metrics()
         .record_answer(tokens as u64, longest, fleet.trust_counts);
 
-    // A match proves that an engine has sent events, even if the fleet snapshot predates its first
-    // one.
+    // A match proves that an engine has sent KV events, even if the fleet snapshot was taken before
+    // the engine's first event.
     let has_events =
         |engines: &EngineSet| engines.intersects(&fleet.indexed) || matches.has_any(engines);
     let allowed = chosen.set.candidates.engines().difference(&chosen.excluded);
     let blind = if !pullable.is_empty() {
-        // New engines have sent no events yet, but can pull from those that they replace.
+        // A prefix can be pulled, so the request is not routed blind (without cache information).
+        // For example, in a rolling update the new engines have sent no events yet, but can pull
+        // from the old engines.
         None
     } else if !prompt.is_indexed || !has_events(&allowed) {
         Some(v1::BlindReason::NotIndexed)

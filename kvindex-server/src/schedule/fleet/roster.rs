@@ -31,7 +31,8 @@ pub(crate) struct FleetEngine {
     /// Capacity of the host tier in tokens; `None` if the engine has no host tier, or has not
     /// reported its size.
     pub(crate) host_tokens: Option<u64>,
-    /// The rank's peer tier; `None` if the definition allows no pulls.
+    /// The rank's peer tier, through which engines pull cached blocks from each other; `None` if
+    /// the definition allows no pulls.
     pub(crate) peer: Option<Arc<DefinedPeer>>,
 }
 
@@ -40,8 +41,8 @@ impl FleetEngine {
         node.scrapes().get(self.scrape_target.as_ref()?)
     }
 
-    /// Returns the engine as a candidate. `role` and `group` apply only where its definition has
-    /// none.
+    /// Returns the engine as a scheduling candidate. `role` and `group` apply only where its
+    /// worker's definition sets none.
     pub(crate) fn candidate(&self, role: Option<Role>, group: Option<&Arc<str>>) -> Candidate {
         Candidate::new(self.id)
             .with_role(self.role.or(role).unwrap_or_default())
@@ -69,11 +70,12 @@ pub(crate) struct Roster {
     by_name: HashMap<String, Arc<[EngineId]>>,
     /// One stream-to-engine table for each shard of the index.
     tables: Vec<StreamEngines>,
-    /// The registry version at which the workers were read; `None` before the first read.
+    /// The change counter of the node's worker registry when the workers were read; `None` before
+    /// the first read.
     registry_version: Option<u64>,
 }
 
-/// Maps one shard's stream numbers to engine ids.
+/// Maps one shard's stream numbers (the index's dense ids for engine ranks) to engine ids.
 #[derive(Debug)]
 struct StreamEngines {
     numbering: StreamNumbering,

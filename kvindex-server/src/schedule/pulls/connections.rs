@@ -1,4 +1,5 @@
-//! The peer connections that a model's scheduler requests, and the failures to open them.
+//! The connections between peer engines that a model's scheduler requests, and the failures to open
+//! them. Connected peers can pull (fetch) cached blocks from each other.
 //!
 //! `engines/connections.rs` sends the requests.
 
@@ -18,12 +19,12 @@ pub(crate) struct ConnectionOrder {
     pub(crate) connection: Connection,
     /// The rank that receives the request to connect.
     pub(crate) from: StreamId,
-    /// The address of the peer tier to connect to.
+    /// The address at which the target engine serves pulls.
     pub(crate) to: PeerAddress,
-    /// The target rank's HTTP address, by which a sidecar identifies it; `None` if other ranks
-    /// share the address.
+    /// The target rank's HTTP address, by which a sidecar proxy in front of an engine identifies
+    /// the target; `None` if other ranks share the address.
     pub(crate) to_http_address: Option<String>,
-    /// The pull key that both engines share.
+    /// The key that both engines share, which shows that their cached blocks are compatible.
     pub(crate) key: PullKey,
 }
 
@@ -66,7 +67,7 @@ impl ConnectionProblems {
         self.0.remove(worker);
     }
 
-    /// Clears the problems of workers that no longer miss a connection, because they were removed
+    /// Clears the problems of workers that no longer lack a connection, because they were removed
     /// or their peers connected to them.
     pub(crate) fn forget_solved(
         &mut self,

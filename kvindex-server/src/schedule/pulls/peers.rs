@@ -1,9 +1,11 @@
 //! Decides which engines of a model may pull from each other, and which can currently serve as
-//! sources.
+//! sources. In a *pull*, an engine copies cached KV blocks from another engine, the source, instead
+//! of computing them.
 //!
 //! An engine is a *peer* while its definition has a pull key, and this node has confirmed that
-//! definition since the engine last started. Only peers with equal keys pull from each other, so a
-//! pull never changes a completion.
+//! definition since the engine last started. Equal pull keys mean that two engines' KV blocks are
+//! interchangeable. Only peers with equal keys pull from each other, so a pull never changes a
+//! completion.
 //!
 //! A peer is also a *source* unless a pull from it would probably wait or miss. A drained or
 //! terminating engine stays a source, which is how it hands over its cache. For example:
@@ -29,11 +31,12 @@ use crate::node::{Node, StreamCondition, TargetScrape, TrustState};
 use crate::schedule::fleet::roster::FleetEngine;
 
 /// An engine is stalled if it has had requests for this long without finishing a step. A step of
-/// 16,384 tokens, vLLM's largest default, usually takes less. A mistake costs little: one prefix is
-/// computed instead of pulled.
+/// 16,384 tokens, vLLM's largest default, usually takes less. A false positive costs little: one
+/// prefix is computed instead of pulled.
 const STALL_TIME: Duration = Duration::from_secs(5);
 
-/// The peer tier of one rank, according to its worker's definition.
+/// The peer tier of one rank (the cache tier that other engines can pull from), according to its
+/// worker's definition.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct DefinedPeer {
     pub(crate) key: PullKey,

@@ -1,4 +1,5 @@
-//! Counts the pulls that a model's scheduler planned, by outcome.
+//! Counts the pulls (transfers of cached KV blocks between engines) that a model's scheduler
+//! planned, by outcome.
 
 use hashbrown::HashMap;
 use kvindex_proto::v1;
@@ -58,7 +59,7 @@ impl PullStatistics {
     }
 
     /// Returns the totals; `None` if no pull was planned, and none of the model's `engines` has a
-    /// peer tier.
+    /// peer tier (a cache tier that other engines can pull from).
     pub(crate) fn describe_model(
         &self,
         scheduler: &Scheduler,

@@ -1,4 +1,6 @@
-//! Counts the claims that a scheduler discounted or rejected, and logs the callers responsible.
+//! Counts the claims that a scheduler discounted or rejected, and logs the callers responsible. A
+//! *claim* is one caller's request in the ledger, the scheduler's record of the requests on each
+//! engine.
 
 use std::time::Duration;
 use strum::{EnumCount, VariantArray};
@@ -14,7 +16,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, EnumCount, VariantArray, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum ClaimFault {
-    /// The engine's metrics do not show the request.
+    /// The request is missing from the metrics of its assigned engine, so the scheduler no longer
+    /// counts it as load.
     Discounted,
     /// The ledger was full, so it evicted or rejected the request.
     LedgerFull,

@@ -1,10 +1,12 @@
-//! Limits what callers can put into a model's ledger, and how often they can report.
+//! Limits how many requests callers can put into a model's ledger (the scheduler's record of the
+//! requests on each engine), and how often they can report.
 //!
 //! Each request that has an engine is a *claim* of one caller. A caller's quota of claims is called
-//! a *part*, and the ledger holds two parts. If either is full, a new claim evicts the weakest one:
-//! first discounted claims, then announced ones, then scheduled ones. Among equally weak claims, it
-//! evicts the oldest of the caller that has the most. The evicted request keeps running, but the
-//! scheduler then sees it only in the engine's metrics.
+//! a *part*, and the ledger's capacity is two parts. If the caller's quota or the ledger is full, a
+//! new claim evicts the weakest one: first discounted claims (missing from the engine's metrics),
+//! then announced ones (placed elsewhere and reported by the caller), then those scheduled here.
+//! Among equally weak claims, it evicts the oldest claim of the caller that has the most. The
+//! evicted request keeps running, but the scheduler then sees it only in the engine's metrics.
 //!
 //! As a result, `Schedule` is never refused, and no rule has to distinguish a gateway from an
 //! attacker at the same address. For example, if the attacker announces requests until their shared
@@ -38,9 +40,9 @@ const FREE_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// Refill period of the report rate limit: in this time, a caller earns one report per request of
 /// its quota.
 const TIME_TO_EARN_A_PART: Duration = Duration::from_secs(4);
-/// Burst allowance of the report rate limit, as refill time. After a failover, a caller can
-/// announce its whole quota at once, and report the end of as many requests that the new node never
-/// saw.
+/// Burst allowance of the report rate limit, as refill time. It covers two quotas, so that after a
+/// failover a caller can announce a full quota of requests at once, and also report the end of
+/// another full quota that the new node never saw.
 const SAVING_TIME: Duration = Duration::from_secs(8);
 
 /// How a request entered the ledger.
@@ -56,7 +58,8 @@ pub(crate) enum ClaimOrigin {
 /// weakest claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumCount, VariantArray)]
 pub(crate) enum ClaimStrength {
-    /// The engine's metrics do not show the request.
+    /// The request is missing from the metrics of its assigned engine, so it is probably not
+    /// running.
     Discounted,
     Announced,
     Scheduled,
@@ -101,7 +104,7 @@ pub(crate) struct Claim {
     pub(crate) strength: ClaimStrength,
     /// Serial number, which orders claims by age.
     serial: u64,
-    /// The furthest state that was reported.
+    /// The most advanced request state (sent, prefilled, ended) that the caller has reported.
     state: Option<RequestState>,
     next_free_renewal: Duration,
 }
@@ -251,9 +254,9 @@ impl Claims {
             |caller: &CallerClaims| caller.requests[ClaimStrength::Announced as usize].len();
         let gives_way = match (origin, strength) {
             (ClaimOrigin::Scheduled, _) | (_, ClaimStrength::Discounted) => true,
-            // An announced claim is evicted by another only if its owner has at least two more than
-            // the new caller. Callers repeat their announcements, so two with equal counts would
-            // otherwise evict each other's claims forever.
+            // One announced claim evicts another only if the existing claim's caller has at least
+            // two more announced claims than the new caller. Callers repeat their announcements, so
+            // two with equal counts would otherwise evict each other's claims forever.
             (_, ClaimStrength::Announced) => announced(owner) > own.map_or(0, announced) + 1,
             (_, ClaimStrength::Scheduled) => false,
         };

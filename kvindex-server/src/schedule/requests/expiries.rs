@@ -1,4 +1,5 @@
-//! Expiry times of requests and wait lists, for callers that stop reporting or polling.
+//! Expiry times of requests and wait lists (one client's queued requests), so that they are removed
+//! when a caller stops reporting or polling.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

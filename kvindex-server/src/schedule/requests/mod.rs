@@ -2,9 +2,11 @@
 //! reports, report out of order, or vanish.
 //!
 //! A request is *open* from its submission or first report until it ends. Its [`OpenRequest`] holds
-//! all of this node's state for it, except its load, which is in the scheduler's ledger. The other
-//! collections only index request ids by expiry, wait list and caller, so that no call has to scan
-//! all open requests.
+//! all of this node's state for it, except its load, which is in the scheduler's ledger of running
+//! requests. While queued, it is in its client's *wait list*, which the client polls for decisions.
+//! Once it has an engine, it holds a *claim*: a slot in its caller's quota of ledger entries. Its
+//! *lease* is how long it then stays open without a report. The other collections only index
+//! request ids by expiry, wait list and caller, so that no call has to scan all open requests.
 //!
 //! ```text
 //!  submit ──▶ Waiting ──▶ Assigned ──▶ Delivered ──▶ Sent ──▶ Prefilled ──▶ closed
@@ -54,10 +56,11 @@ use wait_lists::{ListEntry, WaitList};
 /// Time without a poll after which a client is considered gone. Clients give up on a node slightly
 /// earlier.
 pub(crate) const MAX_CALLER_SILENCE: Duration = Duration::from_millis(2500);
-/// How long a node stays in standby after a call to `stand_by`, which is repeated before each
-/// scrape.
+/// How long this node assumes that another node schedules the model after a call to `stand_by`.
+/// That call is repeated before each scrape of the engines' metrics.
 const STAND_BY_TIME: Duration = Duration::from_secs(2);
-/// Maximum number of expiries per tick, which bounds how long a tick holds the lock.
+/// Maximum number of expiries per `tick` (every 50 ms), which bounds how long a tick holds the
+/// model's lock.
 const EXPIRIES_PER_TICK: usize = 512;
 /// Maximum number of claims reviewed per tick, which bounds how long a tick holds the lock.
 const REVIEWS_PER_TICK: usize = 2048;
@@ -130,7 +133,8 @@ struct OpenRequest {
     /// When the request expires. Unset while it waits, because it then expires with its wait list.
     expiry: Expiry,
     opened_at: Duration,
-    /// The prompt, for as long as its prefill progress is tracked in the index.
+    /// The prompt, for as long as its prefill is tracked. Progress is inferred from its blocks
+    /// appearing in the index.
     prompt: Option<Arc<FollowedPrompt>>,
     has_first_token: bool,
 }
@@ -500,8 +504,9 @@ impl OpenRequests {
 }
 
 impl OpenRequests {
-    /// Stores a prompt's hashes to track its prefill. Returns `None` if there are none or they
-    /// exceed the budget; the prefill then ends at the first token or on expiry.
+    /// Stores a prompt's block hashes to track its prefill. Returns `None` if there are none or
+    /// they exceed the memory budget; the prefill then counts as running until the first token or
+    /// until it expires.
     fn keep_prompt(
         &mut self,
         id: RequestId,
@@ -568,8 +573,8 @@ impl OpenRequests {
         report: &Report,
     ) -> bool {
         let open = self.open.get_mut(&report.id);
-        // Always accept the final report of an open request. A waiting request has no claim, and
-        // therefore no free reports.
+        // Always accept the final report of an open request. A waiting request has no claim, and so
+        // lacks a claim's allowance of reports that are exempt from the rate limit.
         if report.state.is_end() && open.is_some() {
             return true;
         }
@@ -613,8 +618,8 @@ impl OpenRequests {
         self.standing_by_until = now + STAND_BY_TIME;
     }
 
-    /// Reviews the next batch of claims: discounts those whose requests are missing from the
-    /// engines' metrics, and restores the others.
+    /// Reviews the next batch of claims: marks those whose requests are missing from the engines'
+    /// metrics as discounted (not counted as load), and restores the others.
     fn review_claims(&mut self, now: Duration) {
         // Do not blame callers while in standby: their final reports go to the scheduling node,
         // even for requests that this node placed.
@@ -626,7 +631,8 @@ impl OpenRequests {
             let Some(claim) = &mut open.claim else {
                 continue;
             };
-            // An announcement that the scheduler has ignored has no placement.
+            // Also discount a request that has no placement: the scheduler ignored the report that
+            // announced it.
             let is_discounted =
                 self.scheduler.is_discounted(id) || self.scheduler.placement(id).is_none();
             let is_new = self
@@ -685,7 +691,8 @@ impl OpenRequests {
     /// Opens a record for a request that this scheduler did not place. Returns false if the ledger
     /// is full.
     fn open_announced(&mut self, now: Duration, claimant: &Claimant, report: &Report) -> bool {
-        // Cancel the request if it is still queued here, because a stand-in node has scheduled it.
+        // Cancel the request if it is still queued here. The report shows that another node has
+        // scheduled it in this node's place.
         self.close(now, report.id, Ending::Cancelled);
         let goes_on = !report.state.is_end();
         if goes_on && !self.free_space(now, claimant, ClaimOrigin::Announced) {

@@ -30,7 +30,8 @@ impl LengthLimit {
     }
 }
 
-/// The node's own observations of a request in its ledger, used to check reports.
+/// The node's own observations of a request in its ledger (the scheduler's record of requests in
+/// flight), used to check the caller's reports.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClaimEvidence {
     pub(crate) origin: ClaimOrigin,
@@ -74,8 +75,9 @@ impl PlausibleReport {
                 let most = of_one_answer.saturating_mul(report.sequences.into());
                 plausible.output_tokens = most.min(plausible.output_tokens.into()) as u32;
             }
-            // Only a scheduled request may count as failed. An announcement is not charged as a
-            // query, so it must not be a way to make the scheduler avoid an engine.
+            // Only a request that this scheduler placed may count as failed. Reporting a request
+            // that the caller placed itself is not charged as a query, so a caller could otherwise
+            // report made-up failures to make the scheduler avoid an engine.
             _ if report.state == RequestState::Failed => {
                 plausible.state = RequestState::Cancelled;
             }
@@ -88,8 +90,9 @@ impl PlausibleReport {
             plausible.ttft = report.ttft.filter(|time| *time <= longest);
             plausible.per_token = report.per_token.filter(|time| *time <= age);
         }
-        // Trust `cached_tokens` only for a scheduled request, because a low count can put a pull's
-        // source into cooldown.
+        // Trust `cached_tokens` only for a request that this scheduler placed. A low count suggests
+        // that a pull of KV blocks from another engine failed, and can exclude that engine as a
+        // pull source for a while.
         if evidence.is_some_and(|evidence| evidence.strength == ClaimStrength::Scheduled) {
             plausible.cached_tokens = report.cached_tokens;
         }

@@ -82,7 +82,8 @@ impl FollowedPrompt {
         }
     }
 
-    /// Returns the number of prompt tokens that a stream has cached on its device.
+    /// Returns the number of prompt tokens that `stream` (one engine rank) has cached on its
+    /// device.
     pub(crate) fn device_tokens(&self, index: &KvIndex, key: &ModelKey, stream: &StreamId) -> u32 {
         let candidates = [stream.worker.as_str()];
         let device = Tier::Device;

@@ -94,9 +94,9 @@ impl ResponseDraft {
         }
     }
 
-    /// Converts a plan step to its protocol form; `None` for a pull that the fleet does not allow.
-    /// The scheduler never plans such a pull, but it would change a completion, so it is checked
-    /// again where its address is read.
+    /// Converts a plan step to its protocol form; `None` for a pull of KV blocks between two
+    /// engines that may not exchange them. The scheduler never plans such a pull, but incompatible
+    /// blocks would change the generated text, so it is checked again here.
     fn describe_step(
         &self,
         fleet: &ModelFleet,

@@ -15,7 +15,8 @@ use kvindex_net::ReservedPort;
 pub(super) struct RecordedEngine {
     pub(super) index: u32,
     pub(super) endpoints: EngineEndpoints,
-    /// Positions of the records of this generation, to publish them again after a restart.
+    /// Positions of the records since the engine's last recorded start (its *generation*), to
+    /// publish them again after an injected restart.
     pub(super) history: Vec<usize>,
     /// Whether this generation's records must be published again before playing continues. Set
     /// after a requested restart.

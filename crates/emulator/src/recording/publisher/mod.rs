@@ -37,8 +37,8 @@ pub struct EngineEndpoints {
     pub topic: String,
     /// The engine's data-parallel rank.
     pub dp_rank: u32,
-    /// Endpoint to subscribe to, such as `tcp://127.0.0.1:40001`. For an engine that connects: the
-    /// endpoint to bind. Stays the same after a restart.
+    /// Endpoint to subscribe to, such as `tcp://127.0.0.1:40001`. If the engine connects instead of
+    /// binding, the subscriber must bind this endpoint. Stays the same after a restart.
     pub publish: String,
     /// Endpoint for replay requests.
     pub replay: String,
@@ -179,8 +179,8 @@ impl Publisher {
     }
 
     /// Publishes until `pos` records of the recording are published (the `pos` of a checkpoint),
-    /// and returns their number. Never goes back. Engines that were [restarted](Self::restart)
-    /// first publish their current generation again.
+    /// and returns their number. Never rewinds. Engines that were [restarted](Self::restart) first
+    /// republish their current *generation*: the records since their last start in the recording.
     ///
     /// # Errors
     /// If a socket fails or the publisher is stopped.

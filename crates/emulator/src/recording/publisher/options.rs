@@ -83,7 +83,8 @@ pub enum ReplayFrames {
     Three,
 }
 
-/// A range of messages of one engine, by seq, in each of its generations.
+/// A range of one engine's messages, by sequence number. The range applies again after each
+/// recorded restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeqRange {
     /// The engine's index.
@@ -112,13 +113,13 @@ pub struct Faults {
     pub lose: Vec<SeqRange>,
     /// Messages that are published twice in a row.
     pub dup: Vec<SeqRange>,
-    /// Fraction of messages dropped at random, from 0 to 1. Never drops an engine's last message
-    /// before a stop: its loss can only be detected by a later message.
+    /// Fraction of messages dropped at random, from 0 to 1. An engine's last message before
+    /// playback stops is never dropped, because only a later message could reveal the loss.
     pub drop_fraction: f64,
     /// Seed of the random drops.
     pub seed: u64,
-    /// The engine restarts after this (engine, seq), and immediately publishes its generation again
-    /// from seq 0, so that the truth stays valid.
+    /// The (engine, seq) pairs after which that engine restarts. It then immediately republishes
+    /// its messages from seq 0, so that the cache hits recorded for later queries stay valid.
     pub restart_after: Vec<(u32, u64)>,
     /// Faults of replay sockets, by engine.
     pub replay: BTreeMap<u32, ReplayFault>,

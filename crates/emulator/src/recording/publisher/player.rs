@@ -25,7 +25,7 @@ const REBIND_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Reply<T> = SyncSender<Result<T, PublisherError>>;
 
-/// Commands from the handle to the thread.
+/// Commands from the `Publisher` (the handle) to its thread.
 pub(super) enum Command {
     Play(usize, Reply<usize>),
     Restart(u32, Reply<()>),
@@ -229,7 +229,8 @@ impl Player {
         }
     }
 
-    /// Publishes the records of the engine's generation again, from seq 0, without faults.
+    /// Republishes the engine's records since its last start in the recording, from seq 0, without
+    /// faults.
     fn republish_generation(&mut self, index: u32) -> Result<(), PublisherError> {
         let recording = Arc::clone(&self.recording);
         let limit = self.options.buffer_steps;
@@ -278,8 +279,8 @@ impl Player {
                 break;
             }
             self.pump(Duration::ZERO)?;
-            // Polling has a resolution of 1 ms, which is too coarse for a thousand messages per
-            // second.
+            // Sleep instead of waiting in the socket poll, whose resolution of 1 ms is too coarse
+            // for a thousand messages per second.
             thread::sleep(left.min(TICK));
             self.check_stop()?;
         }

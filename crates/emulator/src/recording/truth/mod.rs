@@ -1,4 +1,5 @@
-//! The engines' own answers, `CASE.truth.jsonl.gz`: one checkpoint per line.
+//! Reads the *truth* of a recording (*case*): the engines' own answers about how much of each
+//! queried prompt they had cached. The file is `CASE.truth.jsonl.gz`, with one checkpoint per line.
 //!
 //! Read as a stream, because large cases unpack to many megabytes of tokens.
 
@@ -117,9 +118,9 @@ impl Answer {
         self.raw_hit_tokens.unwrap_or(self.hit_tokens)
     }
 
-    /// Returns the length of the prefix on the CPU tier without a missing block, in block hashes of
-    /// [`hash_block_size`](crate::recording::EngineHeader::hash_block_size) tokens each; `None` for
-    /// an engine without that tier.
+    /// Returns the length of the contiguous prefix cached on the CPU tier, in blocks of
+    /// [`hash_block_size`](crate::recording::EngineHeader::hash_block_size) tokens; `None` for an
+    /// engine without that tier.
     pub fn host_prefix(&self) -> Option<u64> {
         let present = self.present_cpu.as_ref()?;
         Some(present.bytes().take_while(|bit| *bit == b'1').count() as u64)
@@ -129,7 +130,8 @@ impl Answer {
 /// Why the answers could not be read.
 #[derive(Debug, Error)]
 pub enum TruthError {
-    /// The recording of the case cannot be read. It contains the seed and the block sizes.
+    /// The recording of the case cannot be read. Its header contains the block sizes, and the seed
+    /// from which prompts are regenerated.
     #[error(transparent)]
     Recording(#[from] RecordingError),
     /// The file is missing or cannot be opened.

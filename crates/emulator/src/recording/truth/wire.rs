@@ -1,4 +1,6 @@
-//! The JSON format of a checkpoint: prompts may be hash ids, and block hashes have three forms.
+//! The JSON format of a checkpoint: the engines' own answers at one position in a recording. A
+//! prompt may be given as hash ids from which its tokens are generated, and a block hash may be
+//! unsigned, signed or hexadecimal.
 
 use std::collections::BTreeMap;
 

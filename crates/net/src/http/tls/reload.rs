@@ -35,7 +35,8 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
         let metrics = metrics.clone();
         let reload = Box::pin(async move {
             let mut watcher = FileWatcher::new(Ok(in_use.clone()), move || files.read());
-            // Last error that was logged, so that it is not logged every two seconds.
+            // Last error that was logged, so that it is not logged again at each read of the files,
+            // every two seconds.
             let mut last_error = None;
             loop {
                 let found = watcher.changed().await;

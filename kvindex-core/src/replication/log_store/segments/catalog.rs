@@ -1,4 +1,5 @@
-//! In-memory map from each entry and field to its location in the segment files.
+//! In-memory map from each entry and state field (such as the vote) to its location in the segment
+//! files.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ pub(super) struct RecordLocation {
 #[derive(Debug, Clone, Copy, Default)]
 struct SegmentUsage {
     total: u64,
-    /// Size of the items that were neither removed nor replaced.
+    /// Size of the records that were neither removed nor replaced, including their item headers.
     live: u64,
 }
 
@@ -28,7 +29,8 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    /// Applies a frame that is stored in `segment`.
+    /// Updates the catalog with the changes of a frame (one encoded commit) that is stored in
+    /// `segment`.
     pub(super) fn apply(&mut self, segment: u64, frame: &CommitFrame) {
         self.segments.entry(segment).or_default().total += frame.length as u64;
         for item in &frame.items {
@@ -76,7 +78,8 @@ impl Catalog {
             .map(|(key, location)| (*key, *location))
     }
 
-    /// Returns the live records of a segment. O(all records), unless there are none.
+    /// Returns the live records of a segment. Scans all records of the log, unless the segment has
+    /// no live ones.
     pub(super) fn records_in(&self, segment: u64) -> Vec<(FrameKey, RecordLocation)> {
         if self
             .segments

@@ -33,8 +33,8 @@ pub(super) struct SegmentFiles {
 struct OpenSegments(BTreeMap<u64, Arc<File>>);
 
 impl OpenSegments {
-    /// Closes the oldest file if the limit on open files is reached. The newest file, to which the
-    /// log appends, is never closed.
+    /// Closes the oldest open segment if `MAX_OPEN_SEGMENTS` are open. The newest file, to which
+    /// the log appends, is never closed.
     fn close_oldest_if_full(&mut self) {
         if self.0.len() >= MAX_OPEN_SEGMENTS {
             self.0.pop_first();

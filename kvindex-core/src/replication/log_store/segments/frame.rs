@@ -17,7 +17,7 @@ use crate::replication::ShardId;
 use crate::replication::log_store::{LogChange, StateField};
 
 const HEADER_BYTES: usize = 40;
-/// Size of an item without its record.
+/// Size in bytes of an item's header, that is, of the item without its record.
 pub(super) const ITEM_BYTES: usize = 19;
 
 const ENTRY: u8 = b'e';

@@ -1,8 +1,9 @@
 //! Stores the logs of all shards in one sequence of append-only files, the *segments*.
 //!
-//! A commit is one frame, one write and one `fdatasync`. A commit also deletes the oldest segment
-//! if little of the log is still needed. It first copies the live records of that segment into its
-//! own frame, so an idle shard does not keep old files on disk.
+//! Each commit is encoded as one *frame*, and takes one write and one `fdatasync`. A record is
+//! *live* until it is removed or replaced. A commit also deletes the oldest segment if that segment
+//! has no live records, or if too little of the whole log is live. The commit first copies the live
+//! records of that segment into its own frame, so an idle shard does not keep old files on disk.
 
 mod catalog;
 mod files;
@@ -36,8 +37,8 @@ use super::error::{LogError, indicates_damage};
 use crate::replication::ShardId;
 use crate::replication::open_files::lacks_descriptors;
 
-/// Size in bytes after which the next commit starts a new segment. One commit copies at most one
-/// segment.
+/// Size of a segment, in bytes, at which the next commit starts a new one. A commit copies the live
+/// records of at most one old segment.
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Slack, in segments, that the log may use beyond twice the size of its live records.
 const SPARE_SEGMENTS: u64 = 4;
@@ -190,7 +191,8 @@ impl SegmentLog {
             self.start_segment(&mut appender, commit)?;
         }
         let mut writer = FrameWriter::new(appender.length);
-        // Write the copied records first, so that this commit's changes replace or remove them.
+        // Write the records copied from the oldest segment first, so that this commit's changes can
+        // replace or remove them.
         let reclaimed = self.copy_oldest_segment(&mut writer)?;
         changes.iter().for_each(|change| writer.change(change));
         let oldest = self

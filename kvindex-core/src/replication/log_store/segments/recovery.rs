@@ -1,8 +1,9 @@
 //! Reads and verifies all segments when the log is opened.
 //!
-//! Each commit is flushed before the next one begins, so a crash can tear only the last frame of
-//! the last segment. That frame is dropped, unless the commit counter shows that it was flushed.
-//! Any other frame that cannot be read is damage.
+//! Each commit is flushed before the next one begins, so a crash can tear only the last frame
+//! (encoded commit) of the last segment. That frame is dropped, unless the commit counter, a file
+//! outside the segments, shows that it was flushed. Any other unreadable frame means that the log
+//! is damaged.
 
 use std::fs;
 use std::io;

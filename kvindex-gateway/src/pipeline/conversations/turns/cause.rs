@@ -52,10 +52,10 @@ pub(super) struct IndexAnswer {
     /// The longest match that the scheduler expected at any engine; `None` unless the previous
     /// turn's engine publishes KV events.
     pub(super) best: Option<u64>,
-    /// The expected match at the chosen engine; `None` unless it publishes KV events. Beyond
-    /// `queried`, this and `best` are only assumptions.
+    /// The expected match at the chosen engine; `None` unless that engine publishes KV events. Any
+    /// part of `chosen` or `best` beyond the `queried` tokens is only an assumption.
     pub(super) chosen: Option<u64>,
-    /// The part of `chosen` that was planned as a pull.
+    /// The part of `chosen` that the engine was to pull from another engine.
     pub(super) pulled: u64,
 }
 
@@ -160,7 +160,8 @@ impl TurnPair<'_> {
         let end_bytes = if change.section == Section::Messages {
             change.bytes_before + sum_bytes(&change.previous)
         } else {
-            // Templates print settings, tools and system prompt in any order.
+            // For a change outside the messages, take the end of all settings, tools and system
+            // prompts, because chat templates print these in any order.
             sum_bytes(self.previous) - sum_bytes(dialogue(self.previous))
         };
         self.reused.tokens() <= MAX_DENSITY * self.tokens_before(end_bytes) + MIN_LOST_TOKENS
@@ -222,8 +223,8 @@ impl TurnPair<'_> {
         }
     }
 
-    /// Returns true if a match ends before the previous prompt does, and would not have saved half
-    /// of the loss.
+    /// Returns true if a match of `matched` tokens ends before the previous prompt does, and
+    /// reusing it would have avoided less than half of the loss.
     fn lacks(&self, index: IndexAnswer, matched: u64) -> bool {
         let expected = index.queried.min(self.reusable_tokens());
         let is_short = matched + MIN_LOST_TOKENS < expected;

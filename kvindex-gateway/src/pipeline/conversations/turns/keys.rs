@@ -13,9 +13,9 @@
 //! LastAnswer                                           ├────┤
 //! ```
 //!
-//! A first turn, a sub-task and a request for a title have no earlier answer, or other messages
-//! before it. A retry and a branch find the turn that they continue, not the request that they
-//! replace.
+//! A first turn, a sub-task and a request for a title match no previous turn: they contain no
+//! answer, or the messages before the answer differ. A retry or a new branch of turn 3 finds turn
+//! 2, not the earlier version of turn 3.
 
 use kvindex_engines::{RequestPart, Section};
 use std::collections::HashSet;

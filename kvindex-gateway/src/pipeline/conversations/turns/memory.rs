@@ -10,7 +10,8 @@ use super::TokenCount;
 use super::keys::TurnKey;
 use crate::pipeline::conversations::affinity::Destination;
 
-/// Memory for all turns: about 7,000 conversations of 50 parts.
+/// Memory limit for all turns: about 7,000 conversations whose requests have 50 parts (such as
+/// messages and tools).
 const MAX_BYTES: usize = 32 << 20;
 /// Memory of a turn besides its parts: its fields, its engine's address, and its entries in the
 /// tables.
@@ -108,8 +109,8 @@ impl TurnMemory {
         own.by_number.get(&holder.number).cloned()
     }
 
-    /// Adds a turn. The turn that it continues stays, for retries and branches; the one before that
-    /// is removed.
+    /// Adds a turn, and removes the conversation's turn from two turns earlier. The previous turn
+    /// is kept, because a retry or a branch may continue it again.
     pub(super) fn insert(&self, credential: FlowId, turn: Arc<SentTurn>) {
         let mut owners = self.0.lock();
         owners.change(credential.0, |own| own.insert(turn));

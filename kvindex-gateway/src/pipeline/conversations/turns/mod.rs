@@ -72,8 +72,9 @@ pub(crate) struct Turn {
 #[derive(Debug)]
 struct EarlierTurn {
     sent: Arc<SentTurn>,
-    /// Whether the two requests are certainly one conversation, rather than separate questions
-    /// after the same few-shot examples. A third such request in a row counts as a conversation.
+    /// Whether the earlier turn and the new request are certainly one conversation, rather than
+    /// separate questions after the same few-shot examples. Always true if the earlier turn itself
+    /// continued another turn.
     is_certain: bool,
     /// Whether the earlier turn's engine could serve the new request.
     is_eligible: bool,
@@ -237,7 +238,8 @@ impl TurnAttempt {
         });
     }
 
-    /// Adds pulled tokens to the chosen engine's match, so that they do not count as lost.
+    /// Adds the tokens that the chosen engine is to pull from another engine's cache to its match,
+    /// so that they do not count as lost.
     fn add_pulled(&mut self, tokens: u64) {
         if let Some(index) = &mut self.index
             && let Some(chosen) = &mut index.chosen
