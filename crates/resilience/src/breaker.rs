@@ -122,6 +122,19 @@ impl Breaker {
         self.is_present() && !matches!(self.state, BreakerState::Open { .. })
     }
 
+    /// Returns true if the engine seems to take part in a fleet-wide pause, and has no other fault.
+    /// It may be ejected for its silence.
+    pub(crate) fn is_paused(&self, rules: &Rules) -> bool {
+        let has_errors = matches!(
+            self.state,
+            BreakerState::Open {
+                reason: EjectionReason::Errors,
+                ..
+            }
+        );
+        self.is_present() && !has_errors && self.silence.may_be_pause(rules)
+    }
+
     fn is_present(&self) -> bool {
         self.presence == Presence::Up
     }

@@ -130,6 +130,11 @@ impl Silence {
         self.waited <= rules.stall + self.prefill_time * PREFILL_MARGIN
     }
 
+    /// Returns true if the engine stopped together with most others, and may still resume.
+    pub(crate) fn may_be_pause(&self, rules: &Rules) -> bool {
+        self.is_part_of_pause && self.alone < rules.abandon_after
+    }
+
     /// Returns true if the engine answers probes without generating, so that only real requests can
     /// test it.
     pub(crate) fn probes_prove_nothing(&self) -> bool {
@@ -160,8 +165,7 @@ impl Silence {
         metrics: MetricsView,
         rules: &Rules,
     ) -> Option<Hang> {
-        let may_be_pause = self.is_part_of_pause && self.alone < rules.abandon_after;
-        if !self.is_stall(rules) || self.may_be_prefill(rules) || may_be_pause {
+        if !self.is_stall(rules) || self.may_be_prefill(rules) || self.may_be_pause(rules) {
             return None;
         }
         let covers_whole_answers = match metrics {

@@ -156,17 +156,25 @@ impl Breakers {
         if !history.allows_retry(after, &self.rules) {
             return None;
         }
-        let mut targets: Vec<(EngineKey, &Breaker)> = self
-            .known(candidates)
-            .filter(|(engine, breaker)| breaker.is_in_service() && !history.has_tried(*engine))
-            .collect();
-        let is_fit =
-            |breaker: &Breaker| breaker.takes_requests() && !breaker.silence.is_silent(&self.rules);
-        // Retry at an engine that is failing or makes no progress only if the client would
-        // otherwise get an error. After `Left` (abandoning a hung engine), such an engine is no
+        // After `Left` (abandoning a hung engine), an engine that fails or makes no progress is no
         // better than the one where the request still waits. After `Rejected`, it is no better than
         // returning the rejection, which is probably correct.
-        if matches!(after, Failure::Left | Failure::Rejected) || any_responder(&targets, is_fit) {
+        let needs_working_engine = matches!(after, Failure::Left | Failure::Rejected);
+        // A paused engine will serve the request later. During a pause, only engines that fail
+        // requests still respond, so they would otherwise receive every retry.
+        let will_resume =
+            |breaker: &Breaker| !needs_working_engine && breaker.is_paused(&self.rules);
+        let mut targets: Vec<(EngineKey, &Breaker)> = self
+            .known(candidates)
+            .filter(|(engine, _)| !history.has_tried(*engine))
+            .filter(|(_, breaker)| breaker.is_in_service() || will_resume(breaker))
+            .collect();
+        let is_fit = |breaker: &Breaker| {
+            let works = breaker.takes_requests() && !breaker.silence.is_silent(&self.rules);
+            works || will_resume(breaker)
+        };
+        // Retry at an unfit engine only if the client would otherwise get an error.
+        if needs_working_engine || any_responder(&targets, is_fit) {
             targets.retain(|(_, breaker)| is_fit(breaker));
         }
         let is_clean = |breaker: &Breaker| breaker.is_clean_for(history.flow);

@@ -74,7 +74,11 @@ fn end(rig: &mut Rig, rng: &mut Rng, mut request: Request) -> Option<Request> {
     for target in &targets.engines {
         assert!(!request.called.contains(target));
         let condition = rig.breakers.condition(*target).name();
-        assert!(!["errors", "stalled", "asleep", "unreachable"].contains(&condition));
+        assert!(!["errors", "asleep", "unreachable"].contains(&condition));
+        // A stalled engine may only be paused. `silence.rs` checks that a hung one gets no retry.
+        if matches!(failure, Failure::Left | Failure::Rejected) {
+            assert_ne!(condition, "stalled");
+        }
     }
     rig.breakers.pay(&request.history, &targets);
     let target = pick(rng, &targets.engines);
@@ -84,7 +88,7 @@ fn end(rig: &mut Rig, rng: &mut Rng, mut request: Request) -> Option<Request> {
         failure,
         Failure::Rejected | Failure::Error | Failure::Broken | Failure::Left
     );
-    request.attempt = rig.begin(&mut request.history, rig.index_of(target));
+    request.attempt = rig.begin(&mut request.history, rig.engine_position(target));
     Some(request)
 }
 

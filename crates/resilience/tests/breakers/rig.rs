@@ -73,7 +73,7 @@ impl Rig {
         self.engines.iter().map(|engine| engine.key).collect()
     }
 
-    pub(crate) fn index_of(&self, key: EngineKey) -> usize {
+    pub(crate) fn engine_position(&self, key: EngineKey) -> usize {
         let position = self.engines.iter().position(|engine| engine.key == key);
         position.expect("the engine belongs to the rig")
     }
@@ -84,7 +84,10 @@ impl Rig {
 
     pub(crate) fn excluded(&self) -> Vec<usize> {
         let excluded = self.breakers.excluded(&self.keys());
-        excluded.into_iter().map(|key| self.index_of(key)).collect()
+        excluded
+            .into_iter()
+            .map(|key| self.engine_position(key))
+            .collect()
     }
 
     pub(crate) fn ejections(&self) -> u32 {
@@ -123,7 +126,7 @@ impl Rig {
                 break;
             };
             self.breakers.pay(&history, &targets);
-            engine = self.index_of(targets.engines[0]);
+            engine = self.engine_position(targets.engines[0]);
         }
         self.breakers.finish(self.now, history);
         self.act();
@@ -198,7 +201,7 @@ impl Rig {
     pub(crate) fn act(&mut self) {
         for action in self.breakers.take_actions() {
             let key = action.engine();
-            let index = self.index_of(key);
+            let index = self.engine_position(key);
             let engine = &mut self.engines[index];
             match action {
                 Action::Probe(_) => {

@@ -1,10 +1,10 @@
 //! When silence ejects an engine, and which requests leave it.
 
-use crate::rig::{GROUP, Rig, USER};
+use crate::rig::{GROUP, Rig, USER, failed};
 use kvindex_resilience::MetricsView::{HidesWork, Missing, ShowsWork};
 use kvindex_resilience::ResponseForm::{Streamed, Whole};
 use kvindex_resilience::Verdict::{EndWithError, Leave, Stay};
-use kvindex_resilience::{Blame, GroupId, OpenAttempt, Presence, Probe};
+use kvindex_resilience::{Blame, Failure, GroupId, OpenAttempt, Outcome, Presence, Probe};
 use kvindex_scheduler::Role;
 use std::time::Duration;
 
@@ -347,4 +347,70 @@ fn waiting_requests_stay_while_paused_engines_resume_one_by_one() {
         assert_eq!(seconds, Some(300 - waited), "{engines} engines");
         assert_eq!(rig.engines[0].verdicts, [Leave]);
     }
+}
+
+/// Pauses all engines from `first_paused` on. The others keep responding.
+fn pause_from(first_paused: usize, engines: usize) -> Rig {
+    let mut rig = Rig::new(engines);
+    for engine in first_paused..engines {
+        rig.open(engine, Streamed);
+        rig.pause(engine);
+    }
+    rig
+}
+
+#[test]
+fn request_that_fails_during_a_pause_is_retried_at_a_paused_engine() {
+    let failures = [
+        Failure::NotSent,
+        Failure::Refused,
+        Failure::Error,
+        Failure::Broken,
+    ];
+    // The paused engines are silent after 4 s, and ejected after 60 s.
+    for (seconds, condition) in [(4, "ready"), (60, "stalled")] {
+        for (failing, engines) in [(1, 3), (2, 5)] {
+            for failure in failures {
+                let mut rig = pause_from(failing, engines);
+                rig.pass(seconds);
+                assert_eq!(rig.condition(failing), condition);
+                let outcome_at = |engine| {
+                    if engine < failing {
+                        failed(failure)
+                    } else {
+                        Outcome::Served
+                    }
+                };
+                // Each failing engine gets one request, after which it is no longer clean.
+                for engine in 0..failing {
+                    rig.send(USER, engine, |_| Outcome::Failed {
+                        failure,
+                        may_retry: false,
+                    });
+                }
+                let called = rig.send(USER, 0, outcome_at);
+                assert_eq!(
+                    called.last(),
+                    Some(&failing),
+                    "{failure:?} after {seconds} s: {called:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn hung_engine_gets_no_retry_and_a_paused_one_no_rejected_request() {
+    let calls = |first_paused, seconds, failure| {
+        let mut rig = pause_from(first_paused, 3);
+        rig.pass(seconds);
+        rig.send(USER, 0, |_| failed(failure))
+    };
+    assert_eq!(calls(2, 60, Failure::Refused), [0, 1], "a minority hangs");
+    assert_eq!(
+        calls(1, 400, Failure::Refused),
+        [0],
+        "the pause is too long"
+    );
+    assert_eq!(calls(1, 60, Failure::Rejected), [0]);
 }
