@@ -164,10 +164,7 @@ def test_a_prompt_returns_to_its_engine_until_the_queue_there_is_long():
     assert gateway.explain() == ("best_match_busy", None)
     assert gateway.served() == 0
     assert "best match busy" in web.call(gateway.picker.admin, "/")
-    until(
-        "the access log has the reason",
-        lambda: "best_match_busy" in gateway.picker.process.log.read_text(),
-    )
+    processes.wait_for_log(gateway.picker.process, "best_match_busy")
 
 
 @both_ways
@@ -414,7 +411,7 @@ def test_a_pick_that_envoy_ignores_is_counted_and_logged():
     gateway.envoy = Envoy(gateway.pickers, gateway.engines[:1])
     assert gateway.served() == 0
     assert gateway.picker.metric('served_total{by="other"}') == 1
-    assert "ignored the pick" in gateway.picker.process.log.read_text()
+    processes.wait_for_log(gateway.picker.process, "ignored the pick")
 
 
 def test_a_terminating_pod_gets_no_new_request_and_finishes_running_ones():
@@ -616,7 +613,8 @@ def test_without_response_bodies_a_request_counts_until_its_response_is_over():
     gateway.picker.wait("running_requests", 0)
     gateway.picker.wait("open_streams", 0)
     gateway.picker.wait("responses_total", 2)
-    assert gateway.picker.process.log.read_text().count("unreported") == 2
+    log = processes.wait_for_log(gateway.picker.process, "unreported", times=2)
+    assert log.count("unreported") == 2
 
 
 def test_without_bodies_and_trailers_the_pickers_stream_ends_before_the_response():

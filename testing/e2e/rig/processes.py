@@ -148,6 +148,19 @@ def until(what, condition, seconds=60, process=None):
     raise TimeoutError(f"waited {seconds} s until {what}; last result: {last!r}")
 
 
+def wait_for_log(process, text, times=1):
+    """Returns a process's log once it contains `text` that many times.
+
+    kvindex writes its log on a separate thread, so a line may appear later than the response or metric that it belongs to.
+    """
+
+    def log_with_text():
+        log = process.log.read_text()
+        return log if log.count(text) >= times else None
+
+    return until(f"the log contains {text!r}", log_with_text, process=process)
+
+
 def cpu_seconds(process):
     """Returns the CPU time of a running process, with that of its ended threads. The benchmarks use it."""
     clock = ctypes.c_int()
