@@ -243,8 +243,8 @@ impl Budget {
         self.table.lock().shedder.accepted_bytes()
     }
 
-    /// Creates a lease on `base` bytes, initially waiting for its client. If the budget is full,
-    /// this evicts leases. Choosing them sorts all leases, once for each 1/64 of the budget that is
+    /// Creates a lease on `base` bytes, in the state [`Wait::Client`]. If the budget is full, this
+    /// evicts leases. Choosing them sorts all leases, once for each 1/64 of the budget that is
     /// evicted.
     pub(crate) fn lease(self: &Arc<Self>, base: usize) -> Lease {
         self.insert_and_evict(base, None)

@@ -128,7 +128,7 @@ impl Refusal {
     }
 
     pub(crate) fn not_admitted(retry_after: Duration, api: Option<Api>) -> Self {
-        let message = "the engines had no free capacity for this request within --queue-timeout; send it again, and a held conversation keeps its queue position";
+        let message = "the engines had no free capacity for this request, and it could not wait longer (see --queue-timeout); send it again, and a held conversation keeps its queue position";
         Self {
             retry_after,
             api,

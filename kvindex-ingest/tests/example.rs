@@ -29,7 +29,7 @@ fn example() -> PathBuf {
 }
 
 /// Returns an index with the first messages of a recording, applied from the file.
-fn index_of(recording: &Recording, messages: usize) -> KvIndex {
+fn build_index(recording: &Recording, messages: usize) -> KvIndex {
     let index = KvIndex::default();
     let worker = |number| WorkerId::new(format!("engine-{number}")).unwrap();
     for number in 0..recording.header.engines.len() {
@@ -75,7 +75,7 @@ fn check(case: &Path) -> usize {
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_until(checkpoint.pos).unwrap();
 
-    let index = index_of(publisher.recording(), checkpoint.pos);
+    let index = build_index(publisher.recording(), checkpoint.pos);
     let mut matches = 0;
     for query in &checkpoint.queries {
         let found = index

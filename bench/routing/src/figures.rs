@@ -152,7 +152,7 @@ impl Figures {
 
     /// Returns the mean of each figure.
     #[must_use]
-    pub fn mean_of(runs: &[Self]) -> Self {
+    pub fn average(runs: &[Self]) -> Self {
         let of = |figure: fn(&Self) -> f64| mean(runs.iter().map(figure));
         Self {
             mean: of(|run| run.mean),

@@ -36,7 +36,7 @@ struct Dialogue {
 }
 
 impl Dialogue {
-    fn of(request: &Request) -> Self {
+    fn from_request(request: &Request) -> Self {
         Self {
             conversation: request.conversation,
             user: request.user,
@@ -127,7 +127,7 @@ impl<'a> PromptMemory<'a> {
     fn relation(&self, request: &Request, last_known: u64) -> PartRelation {
         if !request.has_history {
             PartRelation::Other
-        } else if !self.dialogues.contains(&Dialogue::of(request)) {
+        } else if !self.dialogues.contains(&Dialogue::from_request(request)) {
             PartRelation::Opening
         } else if self.ends.contains(&last_known) {
             PartRelation::EarlierTurn
@@ -144,7 +144,7 @@ impl<'a> PromptMemory<'a> {
             self.rendered[block] = true;
         }
         self.ends.extend(request.blocks.last());
-        self.dialogues.insert(Dialogue::of(request));
+        self.dialogues.insert(Dialogue::from_request(request));
     }
 
     pub(crate) fn record_missed(&mut self, prefix: &[u64]) {
@@ -155,14 +155,15 @@ impl<'a> PromptMemory<'a> {
         self.last_engines.insert(request.conversation, engine);
         if let Some(last) = request.blocks.last() {
             let hint = Hint::Sent(engine, request.tokens as u32);
-            self.routes.insert((Dialogue::of(request), *last), hint);
+            self.routes
+                .insert((Dialogue::from_request(request), *last), hint);
         }
     }
 
     /// Returns where this replica has sent the longest earlier turn, or else the last request with
     /// the same key.
     pub(crate) fn previous_turn(&self, request: &Request, known_tokens: u32) -> Option<Hint> {
-        let dialogue = Dialogue::of(request);
+        let dialogue = Dialogue::from_request(request);
         let mut blocks = request.blocks.iter().rev();
         if let Some(hint) = blocks.find_map(|block| self.routes.get(&(dialogue, *block))) {
             return Some(*hint);

@@ -291,7 +291,7 @@ impl Replay<'_> {
         match request.client.path {
             Path::Router => self.router.arrive(
                 &self.world,
-                self.scenario.replica_of(request),
+                self.scenario.replica_for(request),
                 request.number,
             ),
             Path::Direct(engine) => self.follow(request, Plan::serve(engine)),
@@ -318,7 +318,7 @@ impl Replay<'_> {
     /// As in vLLM, each choice is a request of its own in the engine. A prefill engine is asked for
     /// one.
     fn submit(&mut self, request: &Request, engine: usize) {
-        let plan = self.plan_of(request);
+        let plan = self.request_plan(request);
         let mut job = request.job();
         if engine == *plan.first() {
             job.source = plan.pull().map(|pull| pull.source);
@@ -373,13 +373,13 @@ impl Replay<'_> {
                 self.router.end_opening(now, job - FIRST_OPENING);
             }
             EngineEvent::FirstToken { request, saved } => {
-                let request = self.scenario.request_of(request);
-                match self.plan_of(request).decoder() {
+                let request = self.scenario.job_request(request);
+                match self.request_plan(request).decoder() {
                     Some(decoder) if *decoder != engine => self.hand_over(request, saved),
                     _ => self.begin_choice(request, engine, saved),
                 }
             }
-            EngineEvent::Finished(job) => self.end_choice(self.scenario.request_of(job), engine),
+            EngineEvent::Finished(job) => self.end_choice(self.scenario.job_request(job), engine),
         }
     }
 
@@ -389,14 +389,14 @@ impl Replay<'_> {
             .expect("an engine has only requests that have arrived")
     }
 
-    fn plan_of(&self, request: &Request) -> Plan<usize> {
+    fn request_plan(&self, request: &Request) -> Plan<usize> {
         let plan = self.arrived[request.number].and_then(|arrived| arrived.plan);
         plan.expect("an engine has only requests that were routed")
     }
 
     /// Sends a computed prompt to its decode engine, which gets only the KV that its device lacks.
     fn hand_over(&mut self, request: &Request, saved: u64) {
-        let plan = self.plan_of(request);
+        let plan = self.request_plan(request);
         let prefiller = *plan.first();
         let decoder = *plan.responder();
         self.arrived_mut(request).served.saved = saved;
@@ -411,7 +411,7 @@ impl Replay<'_> {
 
     fn begin_choice(&mut self, request: &Request, engine: usize, saved: u64) {
         let now = self.world.now;
-        let is_pair = self.plan_of(request).is_pair();
+        let is_pair = self.request_plan(request).is_pair();
         let arrived = self.arrived_mut(request);
         if arrived.has_first_token {
             return;
@@ -430,7 +430,7 @@ impl Replay<'_> {
     }
 
     fn end_choice(&mut self, request: &Request, engine: usize) {
-        if engine != *self.plan_of(request).responder() {
+        if engine != *self.request_plan(request).responder() {
             return;
         }
         let now = self.world.now;
@@ -455,10 +455,10 @@ impl Replay<'_> {
         }
         let has_usage = self.scenario.conditions.usage == Usage::WithCachedTokens;
         let ends_first_engine =
-            progress != Progress::FirstToken && engine == *self.plan_of(request).first();
+            progress != Progress::FirstToken && engine == *self.request_plan(request).first();
         let saved = self.arrived_mut(request).served.saved;
         let response = Response {
-            replica: self.scenario.replica_of(request),
+            replica: self.scenario.replica_for(request),
             engine,
             request: request.number,
             progress,

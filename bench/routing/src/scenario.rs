@@ -33,7 +33,7 @@ pub(crate) struct Scenario<'a> {
     pub(crate) link_gbits: u32,
 }
 
-/// What the scheduler is told, and how late.
+/// The information that the scheduler receives, and its delay.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Conditions {
     /// Whether callers name the conversation of a request.
@@ -44,8 +44,8 @@ pub(crate) struct Conditions {
     pub(crate) ranks_per_address: usize,
     pub(crate) telemetry: Telemetry,
     pub(crate) usage: Usage,
-    /// The size that an engine tells for its cache ÷ the tokens that fit into it.
-    pub(crate) told_cache: Option<f64>,
+    /// The cache size that an engine reports ÷ the tokens that fit into it.
+    pub(crate) reported_cache: Option<f64>,
     /// Age of a scrape in seconds, when the scheduler gets it.
     pub(crate) scrape_age_s: f64,
     /// Seconds from an event to the index.
@@ -64,7 +64,7 @@ impl Default for Conditions {
             ranks_per_address: 1,
             telemetry: Telemetry::RequestsAndMemory,
             usage: Usage::WithCachedTokens,
-            told_cache: Some(1.0),
+            reported_cache: Some(1.0),
             scrape_age_s: 0.1,
             event_lag_s: EVENT_LAG_S,
             report_s: 0.001,
@@ -89,7 +89,7 @@ pub(crate) enum Telemetry {
     RequestsAndMemory,
 }
 
-/// What the end of a response tells about its prompt.
+/// The usage that the end of a response reports for its prompt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Usage {
     Missing,
@@ -104,7 +104,7 @@ pub(crate) struct FleetChange {
     pub(crate) change: EngineChange,
 }
 
-/// Only kvindex's scheduler is told about drains and leaving engines.
+/// Only kvindex's scheduler learns of drains and leaving engines.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum EngineChange {
     /// From now on, it takes this many times as long as its specification says.
@@ -210,7 +210,7 @@ impl<'a> Scenario<'a> {
         8.0 * self.fleet[0].spec.token_bytes() / (1e9 * f64::from(self.link_gbits))
     }
 
-    pub(crate) fn replica_of(&self, request: &Request) -> usize {
+    pub(crate) fn replica_for(&self, request: &Request) -> usize {
         match self.balancing {
             Balancing::Random => fastrand::Rng::with_seed(self.seed << 32 | request.number as u64)
                 .usize(..self.replicas),
@@ -224,7 +224,7 @@ impl<'a> Scenario<'a> {
         request.number + choice as usize * self.requests.len()
     }
 
-    pub(crate) fn request_of(&self, job_number: usize) -> &'a Request {
+    pub(crate) fn job_request(&self, job_number: usize) -> &'a Request {
         &self.requests[job_number % self.requests.len()]
     }
 }

@@ -81,7 +81,7 @@ struct Replica<'a> {
     memory: PromptMemory<'a>,
 }
 
-fn id_of(request: &Request) -> RequestId {
+fn request_id(request: &Request) -> RequestId {
     RequestId(request.number as u64)
 }
 
@@ -135,9 +135,9 @@ impl<'a> ScheduledRouter<'a> {
             )
     }
 
-    fn scheduler_of(&mut self, request: &Request) -> &mut Scheduler {
+    fn scheduler_for(&mut self, request: &Request) -> &mut Scheduler {
         let position = match self.routing {
-            Routing::NoNode => self.scenario.replica_of(request),
+            Routing::NoNode => self.scenario.replica_for(request),
             _ => 0,
         };
         &mut self.schedulers[position]
@@ -145,9 +145,9 @@ impl<'a> ScheduledRouter<'a> {
 
     fn add_engines(&mut self, world: &World) {
         for member in &self.scenario.fleet[self.joined..world.joined] {
-            let told_cache = self.scenario.conditions.told_cache;
+            let reported_cache = self.scenario.conditions.reported_cache;
             let reported =
-                told_cache.map(|factor| (factor * member.spec.cache_tokens() as f64) as u64);
+                reported_cache.map(|factor| (factor * member.spec.cache_tokens() as f64) as u64);
             let host_tier = member.spec.host_tier;
             let host_tokens = host_tier.map(|tier| tier.blocks as u64 * member.spec.block_tokens);
             let peer_tier = host_tier.map(|_| PeerTier::new("all"));
@@ -204,7 +204,7 @@ impl<'a> ScheduledRouter<'a> {
     }
 
     fn describe(&self, request: &Request) -> scheduler::Request {
-        let replica = self.scenario.replica_of(request);
+        let replica = self.scenario.replica_for(request);
         let client = request.client;
         // Embeddings and the requests of a prefill pool say so. No other request has a limit.
         let ends_with_prefill = self.scenario.stages() == Stages::Prefill || request.output == 1;
@@ -274,8 +274,8 @@ impl<'a> ScheduledRouter<'a> {
         let described = self.describe(request);
         let offer = self.offer(world, request);
         let submitted =
-            self.scheduler_of(request)
-                .submit(world.time(), id_of(request), described, offer);
+            self.scheduler_for(request)
+                .submit(world.time(), request_id(request), described, offer);
         let submission = submitted.expect("every simulated engine is a candidate");
         if let Some(decision) = submission.decision() {
             self.follow(world.time(), request, &decision);
@@ -289,7 +289,7 @@ impl<'a> ScheduledRouter<'a> {
         if self.routing != Routing::NoNode {
             // The client reports the request as sent.
             let known = scheduler::Request::default();
-            self.schedulers[0].announce(now, id_of(request), known, assignment.placement());
+            self.schedulers[0].announce(now, request_id(request), known, assignment.placement());
         }
         let first = assignment.plan.first();
         let engine = first.engine;
@@ -300,7 +300,7 @@ impl<'a> ScheduledRouter<'a> {
         if self.is_matched(request) {
             self.prefills.push_back((request.number, engine.index()));
             let is_indexed = self.is_indexed();
-            let memory = &mut self.replicas[self.scenario.replica_of(request)].memory;
+            let memory = &mut self.replicas[self.scenario.replica_for(request)].memory;
             memory.record_route(request, engine);
             let known = &request.blocks[..self.known_blocks[request.number]];
             let block_tokens = self.scenario.block_tokens() as u32;
@@ -317,7 +317,7 @@ impl<'a> ScheduledRouter<'a> {
             Reason::BestMatchBusy | Reason::LeastLoaded
         );
         if self.routing == Routing::NoNode && !is_detour {
-            let last_routes = &mut self.replicas[self.scenario.replica_of(request)].last_routes;
+            let last_routes = &mut self.replicas[self.scenario.replica_for(request)].last_routes;
             last_routes.insert(
                 request.conversation,
                 Hint::Sent(engine, request.tokens as u32),
@@ -341,21 +341,21 @@ impl<'a> ScheduledRouter<'a> {
                 Stages::Prefill => 1,
                 Stages::PrefillAndDecode => request.output as u32,
             };
-            let scheduler = self.scheduler_of(request);
+            let scheduler = self.scheduler_for(request);
             if let Some(tokens) = report.cached_tokens {
-                scheduler.record_cached_tokens(now, id_of(request), tokens as u32);
+                scheduler.record_cached_tokens(now, request_id(request), tokens as u32);
             }
             match report.progress {
                 Progress::Prefilled | Progress::FirstToken => {
-                    scheduler.end_prefill(now, id_of(request));
+                    scheduler.end_prefill(now, request_id(request));
                 }
                 Progress::End => {
                     scheduler.record_output(
                         now,
-                        id_of(request),
+                        request_id(request),
                         answer_tokens * request.client.choices,
                     );
-                    scheduler.finish(now, id_of(request), Ending::Served);
+                    scheduler.finish(now, request_id(request), Ending::Served);
                     self.open -= 1;
                 }
             }
@@ -369,7 +369,7 @@ impl<'a> ScheduledRouter<'a> {
             .iter()
             .flat_map(|engine| engine.generated(world.now))
         {
-            let request = self.scenario.request_of(job);
+            let request = self.scenario.job_request(job);
             if request.client.path != Path::Router || request.client.delivery != Delivery::Streamed
             {
                 continue;
@@ -377,17 +377,20 @@ impl<'a> ScheduledRouter<'a> {
             if request.client.choices > 1 {
                 *with_choices.entry(request.number).or_insert(0) += tokens;
             } else {
-                self.scheduler_of(request).record_output(
+                self.scheduler_for(request).record_output(
                     world.time(),
-                    id_of(request),
+                    request_id(request),
                     tokens as u32,
                 );
             }
         }
         for (number, tokens) in with_choices {
             let request = &self.scenario.requests[number];
-            self.scheduler_of(request)
-                .record_output(world.time(), id_of(request), tokens as u32);
+            self.scheduler_for(request).record_output(
+                world.time(),
+                request_id(request),
+                tokens as u32,
+            );
         }
     }
 
@@ -429,7 +432,7 @@ impl<'a> ScheduledRouter<'a> {
             let tokens = indexed_tokens(self.scenario, world, engine, known);
             if self.schedulers[0].record_cached(
                 now,
-                id_of(request),
+                request_id(request),
                 EngineId(engine as u32),
                 tokens,
             ) {

@@ -72,7 +72,7 @@ impl Setup {
             ..Scenario::new(
                 requests,
                 (0..self.engines).map(member).collect(),
-                Traffic::of_trace(requests, self),
+                Traffic::from_trace(requests, self),
             )
         }
     }

@@ -39,7 +39,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    pub(crate) fn of_trace(requests: &[Request], setup: &Setup) -> Self {
+    pub(crate) fn from_trace(requests: &[Request], setup: &Setup) -> Self {
         let mut random = fastrand::Rng::with_seed(setup.seed);
         if requests[0].session.is_none() {
             return Self {

@@ -42,17 +42,21 @@ fn chat(contents: &[&[Value]]) -> Value {
     json!({"messages": messages.into_iter().collect::<Vec<_>>()})
 }
 
-fn body_of(request: &Value) -> RequestBody {
+fn request_body(request: &Value) -> RequestBody {
     RequestBody::parse(&request.to_string().into()).unwrap()
 }
 
-fn prompt_of(request: &Value) -> PromptRequest {
-    let body = body_of(request);
+fn prompt_request(request: &Value) -> PromptRequest {
+    let body = request_body(request);
     PromptRequest::read(Api::from_body(&body).unwrap(), &body, EngineKind::Vllm).unwrap()
 }
 
 fn media_request(request: &Value) -> Result<MediaRequest, MediaError> {
-    MediaRequest::read(&prompt_of(request), &body_of(request), EngineKind::Vllm)
+    MediaRequest::read(
+        &prompt_request(request),
+        &request_body(request),
+        EngineKind::Vllm,
+    )
 }
 
 fn sent(request: &Value) -> Value {
@@ -110,14 +114,14 @@ fn remember(memory: &PromptMemory, request: &Value, template: Template) {
     memory.remember_media(1, &media_request(request).unwrap(), &rendered, hashing());
 }
 
-fn memory_of(request: &Value) -> PromptMemory {
+fn prompt_memory(request: &Value) -> PromptMemory {
     let memory = PromptMemory::default();
     remember(&memory, request, Template::InPlace);
     memory
 }
 
 fn recall(memory: &PromptMemory, request: &Value) -> Option<KnownPrefix> {
-    memory.recall_media(1, &prompt_of(request).outline, hashing())
+    memory.recall_media(1, &prompt_request(request).outline, hashing())
 }
 
 #[test]
@@ -158,8 +162,11 @@ fn engine_gets_nothing_from_the_first_link_on() {
 #[test]
 fn media_are_not_rendered_if_their_hashes_would_mislead_or_cost_too_much() {
     let request = chat(&[&[image("A")]]);
-    let at_sglang =
-        MediaRequest::read(&prompt_of(&request), &body_of(&request), EngineKind::Sglang);
+    let at_sglang = MediaRequest::read(
+        &prompt_request(&request),
+        &request_body(&request),
+        EngineKind::Sglang,
+    );
     assert_eq!(at_sglang.unwrap_err(), MediaError::NoHashes);
 
     let mut hidden = request;
@@ -186,7 +193,7 @@ fn base64_does_not_count_as_text() {
         json!({"type": "audio", "data": data}),
         json!({"result": data, "type": "image_generation_call"}),
     ] {
-        let prompt = prompt_of(&chat(&[&[part]]));
+        let prompt = prompt_request(&chat(&[&[part]]));
         assert!(prompt.most_tokens(None) < 2100);
         assert!(prompt.outline.keys.iter().all(|key| key.bytes < 2100));
     }
@@ -260,7 +267,7 @@ async fn engine_that_cannot_render_media_gets_them_once() {
 #[test]
 fn next_turn_has_all_blocks_of_the_turn_before() {
     let first = [text("Look:"), image("A"), text(&"q".repeat(500))];
-    let memory = memory_of(&chat(&[&first]));
+    let memory = prompt_memory(&chat(&[&first]));
     let second = chat(&[&first, &[text("So.")], &[text("Why?")]]);
     let known = recall(&memory, &second).unwrap();
     assert_eq!(known.hashes.len(), (IMAGE_TOKENS + 509) / 16);
@@ -282,7 +289,7 @@ fn whatever_changes_the_hash_of_an_image_hides_its_blocks() {
         object
     };
     let known = request(image("A"));
-    let memory = memory_of(&known);
+    let memory = prompt_memory(&known);
     let detailed = json!({"url": "data:,A", "detail": "low"});
     for other in [
         request(image("B")),
@@ -296,7 +303,7 @@ fn whatever_changes_the_hash_of_an_image_hides_its_blocks() {
     ] {
         assert!(recall(&memory, &other).is_none(), "{other}");
     }
-    let outline = prompt_of(&known).outline;
+    let outline = prompt_request(&known).outline;
     assert!(memory.recall_media(2, &outline, hashing()).is_none());
     assert!(memory.recall(1, &outline, hashing()).is_none());
 
@@ -356,7 +363,7 @@ fn items_that_belong_to_no_single_part_are_known_only_together() {
 #[test]
 fn content_behind_a_link_is_never_known() {
     let request = chat(&[&[image("A"), text("a"), link(), text(&"l".repeat(9000))]]);
-    let known = recall(&memory_of(&request), &request).unwrap();
+    let known = recall(&prompt_memory(&request), &request).unwrap();
     assert_eq!(known.hashes.len(), IMAGE_TOKENS / 16);
     assert_eq!(known.render_time, RenderTime::Never);
 }
@@ -375,14 +382,14 @@ fn request_is_rendered_again_for_a_new_image_or_a_short_turn_and_never_waits() {
         (&long, chat(&[&long, &answer, &[text("And?")]]), Never),
         (&long, chat(&[&long, &answer, &[image("B")]]), Later),
     ] {
-        let known = recall(&memory_of(&chat(&[first])), &next).unwrap();
+        let known = recall(&prompt_memory(&chat(&[first])), &next).unwrap();
         assert_eq!(known.render_time, expected, "{:.300}", next.to_string());
     }
 }
 
 #[test]
 fn new_image_is_estimated_by_the_earlier_ones() {
-    let memory = memory_of(&chat(&[&[image("A")]]));
+    let memory = prompt_memory(&chat(&[&[image("A")]]));
     let next = chat(&[&[image("A")], &[text("So.")], &[image("B")]]);
     let known = recall(&memory, &next).unwrap();
     assert!(known.total_tokens.abs_diff(2 * IMAGE_TOKENS as u64) < 16);

@@ -79,7 +79,7 @@ impl ReadMeter {
     }
 
     /// Waits for a permit to hold a large response in memory.
-    pub(crate) async fn admit_large_answer(&self) -> Option<SemaphorePermit<'_>> {
+    pub(crate) async fn acquire_large_answer(&self) -> Option<SemaphorePermit<'_>> {
         self.large_answers.acquire().await.ok()
     }
 }

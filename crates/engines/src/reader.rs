@@ -184,7 +184,7 @@ impl MeteredCalls {
                 return Err(EngineError::TooLarge(max_bytes));
             }
             if length > LARGE_JSON_BYTES && large_answer.is_none() {
-                large_answer = meter.admit_large_answer().await;
+                large_answer = meter.acquire_large_answer().await;
             }
             body.extend_from_slice(&chunk);
         }

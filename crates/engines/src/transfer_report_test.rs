@@ -16,7 +16,7 @@ fn peer_tier(tier: &Value) -> Value {
     json!({"kv_connector": "OffloadingConnector", "kv_connector_extra_config": {"secondary_tiers": [tier]}})
 }
 
-fn settings_of(config: &Value) -> TransferSettings {
+fn parse_settings(config: &Value) -> TransferSettings {
     let mut settings = TransferSettings::default();
     let variable = |name: &str| (name == "VLLM_P2P_SIDE_CHANNEL_HOST").then(|| "localhost".into());
     read_vllm_transfer_config(&mut settings, config, variable);
@@ -57,7 +57,7 @@ fn every_kind_of_connector_is_read_from_its_configuration() {
         (class("NixlPushConnector"), vec![Other]),
         (multi, vec![Nixl, Offloading]),
     ] {
-        let connectors: Vec<_> = settings_of(&config).connectors.into_iter().collect();
+        let connectors: Vec<_> = parse_settings(&config).connectors.into_iter().collect();
         assert_eq!(connectors, expected, "{config}");
     }
 }
@@ -77,7 +77,7 @@ fn address_of_the_peer_tier_is_checked() {
             None,
         ),
     ] {
-        let settings = settings_of(&peer_tier(&tier));
+        let settings = parse_settings(&peer_tier(&tier));
         assert_eq!(settings.peer_host.as_deref(), host, "{tier}");
         assert_eq!(settings.peer_port, port, "{tier}");
     }

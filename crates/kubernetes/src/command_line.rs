@@ -56,7 +56,7 @@ pub(crate) struct EngineFlags {
     pub(crate) may_hide_port: bool,
     pub(crate) is_https: bool,
     /// The event ports of rank 0, or the reason why there are none.
-    pub(crate) events: Result<EventPorts, String>,
+    pub(crate) events: Result<EventPorts, NoEvents>,
     pub(crate) ranks: RankLayout,
     /// The engine's P/D role according to SGLang's `--disaggregation-mode`, or the `kv_role` of
     /// vLLM's connector.
@@ -86,6 +86,26 @@ pub(crate) enum Launch {
 pub(crate) struct EventPorts {
     pub(crate) publish: u16,
     pub(crate) replay: Option<u16>,
+}
+
+/// The reason why discovery knows no event port of a pod.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NoEvents {
+    #[error("the command line has no {EVENTS_FLAG}")]
+    MissingFlag,
+    /// The flag may be in a part of the command line that discovery cannot read.
+    #[error("the command line has no {EVENTS_FLAG}; {0}")]
+    HiddenFlag(String),
+    #[error("{EVENTS_FLAG} needs \"publisher\": \"zmq\"")]
+    WrongPublisher,
+    #[error("{EVENTS_FLAG} needs \"enable_kv_cache_events\": true")]
+    NotEnabled,
+    /// The flag's value is invalid, or depends on a variable that discovery cannot resolve.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The container's command line starts no known engine, and the pod declares no event port.
+    #[error("the engine reports no event port, and no port is named {port_name} (discovery.port)")]
+    UndeclaredPort { port_name: String },
 }
 
 /// The data-parallel ranks that a container runs for an engine, which may span several pods. A
@@ -429,17 +449,15 @@ impl FlagList {
             .map(|pair| pair[1].as_str())
     }
 
-    fn events(&self, notes: &mut Vec<String>) -> Result<EventPorts, String> {
+    fn events(&self, notes: &mut Vec<String>) -> Result<EventPorts, NoEvents> {
         let is_sglang = self.is_sglang();
         let config = self.events_config()?;
         let publisher = config.publisher.as_deref();
         if is_sglang && publisher != Some("zmq") || publisher == Some("null") {
-            return Err(format!("{EVENTS_FLAG} needs \"publisher\": \"zmq\""));
+            return Err(NoEvents::WrongPublisher);
         }
         if !is_sglang && config.enable_kv_cache_events != Some(true) {
-            return Err(format!(
-                "{EVENTS_FLAG} needs \"enable_kv_cache_events\": true"
-            ));
+            return Err(NoEvents::NotEnabled);
         }
         // docs/engine-settings.md lists which endpoints an engine binds.
         let endpoint = config.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT);
@@ -451,7 +469,8 @@ impl FlagList {
         let Some(publish) = endpoint_port(endpoint).filter(|_| config.bind.unwrap_or(is_wildcard))
         else {
             let expected = "a fixed port that the engine binds, such as tcp://*:5557";
-            return Err(unreadable("the events' endpoint", endpoint, expected));
+            let note = unreadable("the events' endpoint", endpoint, expected);
+            return Err(NoEvents::Unreadable(note));
         };
         let replay = config.replay_endpoint.as_deref();
         if let Some(endpoint) = replay.filter(|endpoint| endpoint_port(endpoint).is_none()) {
@@ -464,11 +483,11 @@ impl FlagList {
     }
 
     /// Reads `--kv-events-config JSON` and vLLM's `--kv-events-config.FIELD VALUE`.
-    fn events_config(&self) -> Result<EventsConfig, String> {
+    fn events_config(&self) -> Result<EventsConfig, NoEvents> {
         let json = self.value(&[EVENTS_FLAG]);
         let invalid = || {
             let expected = "a valid JSON object; check its quotes";
-            unreadable(EVENTS_FLAG, json.unwrap_or("…"), expected)
+            NoEvents::Unreadable(unreadable(EVENTS_FLAG, json.unwrap_or("…"), expected))
         };
         let mut fields: Map<String, Value> =
             serde_json::from_str(json.unwrap_or("{}")).map_err(|_| invalid())?;
@@ -489,8 +508,7 @@ impl FlagList {
             let cause = self
                 .hidden_flags()
                 .or(unknown.map(|word| unreadable("an argument", word, "")));
-            let cause = cause.map_or_else(String::new, |cause| format!("; {cause}"));
-            return Err(format!("the command line has no {EVENTS_FLAG}{cause}"));
+            return Err(cause.map_or(NoEvents::MissingFlag, NoEvents::HiddenFlag));
         }
         serde_json::from_value(fields.into()).map_err(|_| invalid())
     }

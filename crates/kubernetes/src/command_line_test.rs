@@ -161,7 +161,8 @@ fn missing_events_have_the_true_reason() {
     ] {
         let found = script(&format!("P=$(free port); vllm serve m {flags}"))
             .events
-            .unwrap_err();
+            .unwrap_err()
+            .to_string();
         assert!(found.contains(reason), "{flags}: {found:?}");
     }
 }

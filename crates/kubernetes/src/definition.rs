@@ -13,7 +13,7 @@ use kvindex_core::{DpRank, EngineKind};
 use super::addresses::host;
 use super::engine_pod::{EnginePod, no_engine};
 use super::facts::{EngineFacts, KnownFacts, RankPorts};
-use super::labels::engine_of_label;
+use super::labels::parse_engine_label;
 use super::leaders::Leaders;
 use super::objects::Pod;
 use super::proxies::Proxies;
@@ -285,7 +285,7 @@ fn describe(
         .is_some_and(|flags| flags.is_sglang)
         .then_some(EngineKind::Sglang);
     let engine = match label(&keys.engine) {
-        Some(text) => engine_of_label(text),
+        Some(text) => parse_engine_label(text),
         None => Ok(facts.kind.or(by_flags).unwrap_or_default()),
     };
     let engine = engine.map_err(|text| Verdict::Refused {

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::addresses::{host, usable_ip};
 use super::command_line::{EngineFlags, Launch, RankLayout, SGLANG_PORT, VLLM_PORT};
 use super::facts::EngineFacts;
-use super::labels::{LLM_D_LABEL, engine_of_label};
+use super::labels::{LLM_D_LABEL, parse_engine_label};
 use super::objects::{Container, ContainerRun, ObjectName, Pod, Port};
 use super::programs::OtherProgram;
 use super::proxies;
@@ -116,7 +116,9 @@ impl<'a> EnginePod<'a> {
     /// Returns true if the pod's spec, its labels or its server's response identify it as an
     /// engine.
     pub(super) fn is_engine(&self, facts: &EngineFacts) -> bool {
-        let labelled = self.label(&self.config.labels.engine).map(engine_of_label);
+        let labelled = self
+            .label(&self.config.labels.engine)
+            .map(parse_engine_label);
         let is_stated = self.declared_port.is_some() || labelled == Some(Ok(EngineKind::Other));
         is_stated || starts_engine(self.container) || facts.show_engine()
     }

@@ -14,7 +14,7 @@ pub(crate) struct UnknownEngine(String);
 ///
 /// # Errors
 /// Returns the label's value if the engine is not supported.
-pub(crate) fn engine_of_label(label: &str) -> Result<EngineKind, UnknownEngine> {
+pub(crate) fn parse_engine_label(label: &str) -> Result<EngineKind, UnknownEngine> {
     let text = label.trim();
     match text.to_ascii_lowercase().as_str() {
         "" => Ok(EngineKind::default()),
@@ -46,13 +46,13 @@ mod tests {
             (Some(Role::Prefill), Some(Role::Decode))
         );
         assert_eq!(Role::parse(Some("proxy")), None);
-        assert_eq!(engine_of_label("vLLM-Ascend"), Ok(EngineKind::Vllm));
+        assert_eq!(parse_engine_label("vLLM-Ascend"), Ok(EngineKind::Vllm));
         assert_eq!(
-            (engine_of_label(""), engine_of_label("SGLang")),
+            (parse_engine_label(""), parse_engine_label("SGLang")),
             (Ok(EngineKind::Vllm), Ok(EngineKind::Sglang))
         );
         assert_eq!(
-            engine_of_label("mindie"),
+            parse_engine_label("mindie"),
             Err(UnknownEngine("mindie".into()))
         );
     }

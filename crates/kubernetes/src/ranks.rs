@@ -8,7 +8,7 @@
 use kvindex_core::limits::MAX_DP_RANKS;
 use kvindex_engines::workers::RankRouting;
 
-use super::command_line::RankLayout;
+use super::command_line::{NoEvents, RankLayout};
 use super::engine_pod::EnginePod;
 use super::facts::{EngineFacts, RankPorts};
 use super::verdict::Verdict;
@@ -19,7 +19,7 @@ pub(super) struct PodRanks {
     /// The ranks that the pod's server reaches. For a follower, those that it runs.
     pub(super) all: Vec<u32>,
     /// The ports of the ranks that run in the pod, or the reason why they publish no events.
-    pub(super) streams: Result<Vec<RankPorts>, String>,
+    pub(super) streams: Result<Vec<RankPorts>, NoEvents>,
     /// False if the ranks are only assumed to start at 0.
     pub(super) is_first_known: bool,
 }
@@ -91,7 +91,7 @@ fn event_ports(
     facts: &EngineFacts,
     first: u32,
     count: usize,
-) -> Result<Vec<RankPorts>, String> {
+) -> Result<Vec<RankPorts>, NoEvents> {
     let fits = |reported: &RankPorts| {
         pod.declared_port
             .is_none_or(|port| matches_declared_port(port, reported))
@@ -117,7 +117,7 @@ fn matches_declared_port(declared: u16, first: &RankPorts) -> bool {
 
 /// Derives the event ports of the pod's first rank from its declared ports and its command line, or
 /// returns the reason why there are none.
-fn first_rank(pod: &EnginePod<'_>, rank: u32) -> Result<RankPorts, String> {
+fn first_rank(pod: &EnginePod<'_>, rank: u32) -> Result<RankPorts, NoEvents> {
     let at_rank = |publish: u16, replay: Option<u16>| {
         RankPorts {
             rank: 0,
@@ -128,10 +128,9 @@ fn first_rank(pod: &EnginePod<'_>, rank: u32) -> Result<RankPorts, String> {
     };
     let events = match pod.flags() {
         Some(flags) => flags.events.clone(),
-        None => Err(format!(
-            "the engine reports no event port, and no port is named {} (discovery.port)",
-            pod.config.ports.publish
-        )),
+        None => Err(NoEvents::UndeclaredPort {
+            port_name: pod.config.ports.publish.to_string(),
+        }),
     };
     let replay =
         declared_replay_port(pod).or(events.as_ref().ok().and_then(|events| events.replay));

@@ -4,7 +4,7 @@
 use super::*;
 use parking_lot::Mutex;
 
-fn of(text: &str) -> Vec<SocketAddr> {
+fn addresses(text: &str) -> Vec<SocketAddr> {
     text.split_whitespace()
         .map(|address| address.parse().unwrap())
         .collect()
@@ -26,10 +26,10 @@ fn address_families_alternate() {
         ("", ""),
     ];
     for (found, tried) in table {
-        assert_eq!(interleaved(of(found)), of(tried), "{found}");
+        assert_eq!(interleaved(addresses(found)), addresses(tried), "{found}");
     }
     let many: Vec<String> = (0..20).map(|n| format!("10.0.0.{n}:1")).collect();
-    assert_eq!(interleaved(of(&many.join(" "))).len(), MAX_TARGETS);
+    assert_eq!(interleaved(addresses(&many.join(" "))).len(), MAX_TARGETS);
 }
 
 /// Outcome of an attempt: connected or refused after a number of milliseconds, or no response.

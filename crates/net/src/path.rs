@@ -236,7 +236,7 @@ impl PathHealth {
     /// Returns true if a call that could be delayed or sent elsewhere should be made. On a blocked
     /// path this is the case if the last calls, such as heartbeats, all succeeded. After the
     /// blocking time, one caller gets true, and its call is the probe.
-    pub fn admits(&self, now_ms: u64) -> bool {
+    pub fn allows_call(&self, now_ms: u64) -> bool {
         let before = self.0.load(Ordering::Acquire);
         let word = PathWord::unpack(before);
         if word.state != PathState::Blocked {

@@ -83,18 +83,18 @@ fn simultaneous_timeouts_do_not_block_a_path() {
 fn blocked_path_admits_calls_after_three_successes() {
     let path = blocked();
     assert_eq!(moves(&path, &[(3000, GOOD), (3100, GOOD)]), []);
-    assert!(!path.admits(3101));
+    assert!(!path.allows_call(3101));
     assert_eq!(moves(&path, &[(3200, GOOD)]), []);
     // A node that was unreachable gets changes again at once, although its path still counts as
     // blocked.
-    assert!(path.admits(3201) && path.state() == Blocked);
+    assert!(path.allows_call(3201) && path.state() == Blocked);
     assert_eq!(moves(&path, &[(3300, TimedOut)]), []);
-    assert!(!path.admits(3301));
+    assert!(!path.allows_call(3301));
     let history: Vec<_> = (4..17).map(|s| (s * 1000 - 1, GOOD)).collect();
     assert_eq!(moves(&path, &history), []);
     assert_eq!(path.state(), Blocked);
     assert_eq!(moves(&path, &[(17_000, GOOD)]), [(17_000, Limited)]);
-    assert!(path.admits(17_001));
+    assert!(path.allows_call(17_001));
     assert_eq!(
         moves(&path, &[(17_002, GOOD), (17_003, GOOD)]),
         [(17_003, Normal)]
@@ -104,24 +104,24 @@ fn blocked_path_admits_calls_after_three_successes() {
 #[test]
 fn one_call_probes_a_path_after_the_hold_time() {
     let path = blocked();
-    assert!(path.admits(17_000));
-    assert!(!path.admits(17_001), "one probe at a time");
+    assert!(path.allows_call(17_000));
+    assert!(!path.allows_call(17_001), "one probe at a time");
     // The probe succeeds.
     assert_eq!(moves(&path, &[(17_005, GOOD)]), [(17_005, Limited)]);
     // The probe fails: blocked for another 15 s.
     let path = blocked();
-    assert!(path.admits(20_000));
+    assert!(path.allows_call(20_000));
     assert_eq!(moves(&path, &[(21_000, TimedOut)]), []);
-    assert!(!path.admits(35_999) && path.admits(36_000));
+    assert!(!path.allows_call(35_999) && path.allows_call(36_000));
     // The probe does not end: another call may probe.
-    assert!(!path.admits(37_999) && path.admits(38_000));
+    assert!(!path.allows_call(37_999) && path.allows_call(38_000));
     assert_eq!(path.state(), Blocked);
 }
 
 #[test]
 fn refused_probe_unblocks_a_path() {
     let path = blocked();
-    assert!(path.admits(17_000));
+    assert!(path.allows_call(17_000));
     assert_eq!(moves(&path, &[(17_001, Refused)]), [(17_001, Limited)]);
 }
 
@@ -174,7 +174,7 @@ fn concurrent_calls_change_each_state_once() {
     std::thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
-                path.admits(20_000)
+                path.allows_call(20_000)
                     .then(|| probes.fetch_add(1, Ordering::Relaxed))
             });
         }

@@ -49,7 +49,7 @@ pub(crate) struct GatewayArgs {
     admission: bool,
     /// Maximum wait before a request is sent to a busy engine; 0 disables queueing. Streaming
     /// requests wait at most 25s. Requests below the highest --objective have no limit, except
-    /// streams at a picker. If set with --admission, every request gets 429 after this time instead
+    /// streams at a picker. If set with --admission, it limits every request, which is then refused
     /// [default: 30s, and no limit while admission holds a request]
     #[arg(long, value_name = "DURATION", value_parser = units::duration::<0, 3_600_000>)]
     queue_timeout: Option<Duration>,

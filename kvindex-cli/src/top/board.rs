@@ -206,8 +206,8 @@ impl Dashboard {
         let notes = missing
             .into_iter()
             .flatten()
-            .chain(waits)
-            .cloned()
+            .map(ToString::to_string)
+            .chain(waits.cloned())
             .chain(now.traffic.as_ref().ok().and_then(missing_nodes_note))
             .chain(awaited::lines(&now.awaited_workers))
             .collect();

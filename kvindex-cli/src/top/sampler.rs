@@ -27,14 +27,23 @@ pub(super) struct Sample {
     pub(super) at: Instant,
     pub(super) workers: Vec<v1::Worker>,
     pub(super) awaited_workers: Vec<v1::AwaitedWorker>,
-    /// Recent traffic, or the reason why it is missing.
-    pub(super) traffic: Result<v1::TrafficResponse, String>,
-    /// The cluster's status, or why it is missing.
-    pub(super) cluster: Result<v1::ClusterStatusResponse, String>,
-    pub(super) page: Result<MetricsPage, String>,
+    pub(super) traffic: Result<v1::TrafficResponse, MissingData>,
+    pub(super) cluster: Result<v1::ClusterStatusResponse, MissingData>,
+    pub(super) page: Result<MetricsPage, MissingData>,
     /// The hot prefixes, or `None` if the call failed, for example because the node is too old.
     pub(super) hot: Option<v1::HotPrefixesResponse>,
     pub(super) schedule: Vec<v1::ModelSchedule>,
+}
+
+/// An optional part of a sample that could not be read, with the cause.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(super) enum MissingData {
+    #[error("no figures of requests: {0}")]
+    Traffic(String),
+    #[error("{0}")]
+    Cluster(String),
+    #[error("no metrics: {0}")]
+    Metrics(String),
 }
 
 /// Takes samples of a node.
@@ -45,7 +54,7 @@ pub(super) struct Sampler {
     traffic: v1::TrafficRequest,
     http: HttpClient,
     /// The URL of the metrics endpoint, or the reason why it cannot be scraped.
-    page_url: Result<String, String>,
+    page_url: Result<String, MissingData>,
     /// Token for the metrics endpoint.
     token: Option<String>,
     /// Whether a token is configured, but must not be sent to the host of the metrics endpoint.
@@ -71,10 +80,8 @@ impl Sampler {
                 "--metrics: {url} must begin with http://"
             )));
         } else {
-            Err(
-                "no metrics: they are not read over TLS; set --metrics to an http:// address"
-                    .to_owned(),
-            )
+            let cause = "they are not read over TLS; set --metrics to an http:// address";
+            Err(MissingData::Metrics(cause.into()))
         };
         let token =
             connect::token(server.token_file.as_deref())?.map(|token| token.trim().to_owned());
@@ -124,13 +131,13 @@ impl Sampler {
                 .schedule_status(v1::ScheduleStatusRequest::default()),
             self.page(),
         );
-        let cluster = cluster.map_err(|error| error.to_string());
+        let cluster = cluster.map_err(|error| MissingData::Cluster(error.to_string()));
         let listed = workers?;
         Ok(Sample {
             at,
             workers: listed.workers,
             awaited_workers: listed.awaited_workers,
-            traffic: traffic.map_err(|error| format!("no figures of requests: {error}")),
+            traffic: traffic.map_err(|error| MissingData::Traffic(error.to_string())),
             cluster,
             page,
             hot: hot.ok(),
@@ -138,29 +145,29 @@ impl Sampler {
         })
     }
 
-    async fn page(&self) -> Result<MetricsPage, String> {
+    async fn page(&self) -> Result<MetricsPage, MissingData> {
         let mut request = Request::get(self.page_url.clone()?);
         if let Some(token) = &self.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
         let request = request
             .body(Default::default())
-            .map_err(|error| format!("no metrics: {error}"))?;
+            .map_err(|error| MissingData::Metrics(error.to_string()))?;
         let response = match self.http.fetch(request, MAX_PAGE_BYTES, PAGE_TIMEOUT).await {
             Ok(response) => response,
             Err(error @ HttpError::TimedOut(_)) => {
-                return Err(format!("no metrics: timeout: {error}"));
+                return Err(MissingData::Metrics(format!("timeout: {error}")));
             }
-            Err(error) => return Err(format!("no metrics: {error}")),
+            Err(error) => return Err(MissingData::Metrics(error.to_string())),
         };
         if !response.status().is_success() {
-            return Err(format!("no metrics: {}", self.explain(response.status())));
+            return Err(MissingData::Metrics(self.explain(response.status())));
         }
         // Parse on a blocking thread, because a large scrape would delay key handling and drawing.
         let parse = move || MetricsPage::parse(&String::from_utf8_lossy(response.body()));
         tokio::task::spawn_blocking(parse)
             .await
-            .map_err(|error| error.to_string())
+            .map_err(|error| MissingData::Metrics(error.to_string()))
     }
 
     /// Explains an error status from the metrics endpoint.

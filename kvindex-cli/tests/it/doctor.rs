@@ -403,7 +403,7 @@ fn wrong_clock_is_reported() {
 #[test]
 fn certificate_and_access_file_faults_are_reported() {
     let ca = Authority::new("ca");
-    let files = Files::of(&ca.sign_until(&["127.0.0.1"], 2020), &ca);
+    let files = Files::with_certificate(&ca.sign_until(&["127.0.0.1"], 2020), &ca);
     let cert = files.text("cert.pem");
     let key = files.text("key.pem");
     let found = examined(

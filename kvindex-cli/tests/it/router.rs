@@ -76,7 +76,7 @@ async fn any_node_of_a_list_is_enough() {
 async fn router_serves_tls_and_reloads_its_certificate() {
     let stage = stage().await;
     let first_ca = Authority::new("first");
-    let files = Files::of(&first_ca.sign(&["127.0.0.1"]), &first_ca);
+    let files = Files::with_certificate(&first_ca.sign(&["127.0.0.1"]), &first_ca);
     let mut command = kvindex(&["router", "serve", "--listen", "127.0.0.1:0"]);
     command.args(["--index", &stage.index_url().unwrap()]);
     command.args(["--tls-cert", &files.text("cert.pem")]);

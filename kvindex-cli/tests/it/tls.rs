@@ -9,7 +9,7 @@ use kvindex_testkit::certificates::{Authority, Files};
 #[test]
 fn commands_use_tls_with_a_client_certificate() {
     let ca = Authority::new("ca");
-    let files = Files::of(&ca.sign(&["127.0.0.1"]), &ca);
+    let files = Files::with_certificate(&ca.sign(&["127.0.0.1"]), &ca);
     let cert = files.text("cert.pem");
     let key = files.text("key.pem");
     let ca_file = files.text("ca.pem");
@@ -40,7 +40,7 @@ fn commands_use_tls_with_a_client_certificate() {
         code == 3 && err.contains("client certificate"),
         "{code}: {err}"
     );
-    let other = Files::of(&ca.sign(&["x"]), &Authority::new("other"));
+    let other = Files::with_certificate(&ca.sign(&["x"]), &Authority::new("other"));
     let Finished { code, err, .. } = node.run(&["workers", "--ca", &other.text("ca.pem")]);
     assert!(
         code == 3 && err.contains("not signed by this CA"),

@@ -7,7 +7,7 @@ use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{stored, worker};
 use kvindex_testkit_node::{TestCluster, TestNode};
 
-use crate::node::{self, DRAIN, client_of, patient, store};
+use crate::node::{self, DRAIN, client_for, patient, store};
 use crate::several::{ask, ask_until, prompt};
 
 /// Starts three nodes with one shard, all of which know the worker `a`.
@@ -111,7 +111,7 @@ async fn stale_node_is_excluded_with_max_age() {
 async fn any_node_takes_reports_and_sums_the_hits_of_all() {
     let mut cluster = cluster_with_worker().await;
     cluster.node(0).push("a", 0, vec![stored(2)]).await;
-    let clients = [0, 1, 2].map(|slot| client_of(cluster.node_ref(slot).address()));
+    let clients = [0, 1, 2].map(|slot| client_for(cluster.node_ref(slot).address()));
     for client in &clients {
         wait::until("the blocks count once", async || {
             let hits = client.hits(v1::HitsRequest::default()).await.ok();

@@ -10,7 +10,7 @@ use tonic::Code;
 use tonic::codegen::http::HeaderMap;
 
 use crate::clustered::cluster_with_worker;
-use crate::node::{self, client_of, store};
+use crate::node::{self, client_for, store};
 
 const CALLS: &str = r#"kvindex_api_calls_total{method="schedule",transport="grpc",code="ok"}"#;
 
@@ -24,7 +24,7 @@ fn request(model: &str, prompt_tokens: u32) -> v1::ScheduleRequest {
     }
 }
 
-fn list_of(names: &[&str]) -> EngineList {
+fn engine_list(names: &[&str]) -> EngineList {
     let engines = names.iter().map(|name| ListedEngine::new(name));
     EngineList::new(engines).unwrap()
 }
@@ -106,7 +106,7 @@ async fn each_engine_has_the_lengths_of_match_through_a_node_that_forwards() {
                 .map(|row| ListedEngine::new(&row.worker_id).with_dp_rank(row.dp_rank)),
         );
         let list = list.unwrap();
-        let client = client_of(cluster.node_ref(slot).address());
+        let client = client_for(cluster.node_ref(slot).address());
         for (position, row) in rows.iter().enumerate() {
             let only_this = list.without((0..rows.len()).filter(|other| *other != position));
             let response = schedule(&client, request(&model, prompt_tokens), &only_this).await;
@@ -133,11 +133,11 @@ async fn each_engine_has_the_lengths_of_match_through_a_node_that_forwards() {
 #[tokio::test(flavor = "multi_thread")]
 async fn choice_stays_in_the_selection_while_workers_come_and_go() {
     let cluster = cluster_with_worker().await;
-    let client = client_of(cluster.node_ref(forwarding_slot(&cluster).await).address());
+    let client = client_for(cluster.node_ref(forwarding_slot(&cluster).await).address());
     // The best match of all, which no list names.
     store(&client, "unlisted", 8).await;
     let names = ["b", "c", "d", "e", "f", "g"];
-    let list = list_of(&names);
+    let list = engine_list(&names);
     let policies = [
         v1::SchedulePolicy::Cost,
         v1::SchedulePolicy::Random,
@@ -186,7 +186,7 @@ async fn choice_stays_in_the_selection_while_workers_come_and_go() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn names_are_sent_again_only_to_a_node_that_does_not_know_them() {
-    let list = list_of(&["a", "b"]);
+    let list = engine_list(&["a", "b"]);
     // The first node gets the names at once. The second one first gets the id, as after a
     // failover.
     for extra_calls in [0, 1] {
@@ -207,7 +207,7 @@ async fn names_are_sent_again_only_to_a_node_that_does_not_know_them() {
 async fn list_follows_a_name_that_becomes_a_worker_and_its_further_ranks() {
     let (mut node, client) = node::start().await;
     store(&client, "a", 1).await;
-    let list = list_of(&["127.0.0.1:1"]);
+    let list = engine_list(&["127.0.0.1:1"]);
     let engines = async || {
         let response = schedule(&client, request("llama", 64), &list.all()).await;
         let chosen = response.prompt_engine().cloned();

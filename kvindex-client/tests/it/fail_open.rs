@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::node::client_of;
+use crate::node::client_for;
 
 pub(crate) const SHORT: Duration = Duration::from_millis(60);
 
@@ -61,7 +61,7 @@ async fn maximum_durations_are_accepted() {
 #[tokio::test]
 async fn unreachable_server_gives_unknown() {
     let port = ReservedPort::new().unwrap();
-    let client = client_of(port.address());
+    let client = client_for(port.address());
     let Answer::Unknown { reason } = client.match_tokens(&prompt()).await else {
         panic!("known")
     };
@@ -148,7 +148,10 @@ async fn default_deadline_is_20_ms() {
 #[tokio::test]
 async fn admin_errors_have_a_cause_and_are_retryable() {
     let port = ReservedPort::new().unwrap();
-    let error = client_of(port.address()).unregister("a").await.unwrap_err();
+    let error = client_for(port.address())
+        .unregister("a")
+        .await
+        .unwrap_err();
     assert!(
         matches!(error, CallError::Unreachable { .. }) && error.is_retryable(),
         "{error:?}"

@@ -8,7 +8,7 @@ use kvindex_testkit::{ReservedPort, wait};
 
 use crate::fail_open::{hasty, silent_node};
 use crate::link::{Link, Way};
-use crate::node::{self, client_of, store};
+use crate::node::{self, client_for, store};
 use crate::several::prompt;
 
 /// Returns the match of a sampled query, whose route the node expects.
@@ -56,7 +56,7 @@ async fn flush_waits_for_the_answer_and_may_be_dropped() {
     let (node, direct) = node::start().await;
     store(&direct, "a", 2).await;
     let link = Link::to(node.address());
-    let client = client_of(link.address);
+    let client = client_for(link.address);
     let worker = sampled_match(&client).await;
     link.set(Way::Held);
     client.served(&worker, Some(32));
@@ -74,7 +74,7 @@ async fn rejected_reports_are_lost() {
     let folder = tempfile::tempdir().unwrap();
     let node = crate::budgets::guarded(&folder, "").await;
     // The client has no token.
-    let client = client_of(node.address());
+    let client = client_for(node.address());
     for report in BOTH_KINDS {
         report(&client);
         let error = client.flush().await.unwrap_err();
@@ -88,7 +88,7 @@ async fn rejected_reports_are_lost() {
 #[tokio::test]
 async fn reports_to_an_unreachable_node_are_lost() {
     let port = ReservedPort::new().unwrap();
-    let client = client_of(port.address());
+    let client = client_for(port.address());
     for report in BOTH_KINDS {
         report(&client);
         let error = client.flush().await.unwrap_err().to_string();
@@ -128,7 +128,7 @@ fn flush_ends_after_the_runtime_of_the_client() {
     let port = ReservedPort::new().unwrap();
     for report in BOTH_KINDS {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let client = runtime.block_on(async { client_of(port.address()) });
+        let client = runtime.block_on(async { client_for(port.address()) });
         drop(runtime);
         report(&client);
         let flushed = client.flush().now_or_never();

@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use crate::link::{Link, Way};
-use crate::node::client_of;
+use crate::node::client_for;
 use crate::several::{config, nodes, prompt};
 
 async fn next(watcher: &mut ReconnectingWatcher) -> Followed {
@@ -32,7 +32,7 @@ async fn resync(watcher: &mut ReconnectingWatcher) -> (String, ResyncReason) {
 
 /// Registers another worker directly at a node.
 async fn register_at(node: &TestNode, worker_id: &str) {
-    client_of(node.address())
+    client_for(node.address())
         .register(worker(worker_id))
         .await
         .unwrap();
@@ -110,7 +110,7 @@ async fn watch_that_ends_immediately_is_restarted_with_backoff() {
     // Like a proxy that closes every stream.
     let end = async || [("content-type", "application/grpc"), ("grpc-status", "0")];
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = client_of(listener.local_addr().unwrap());
+    let client = client_for(listener.local_addr().unwrap());
     let routes = Router::new().route("/kvindex.v1.QueryService/Watch", post(end));
     tokio::spawn(async move { axum::serve(listener, routes).await });
     let mut watcher = client.follow(v1::WatchRequest::default());

@@ -14,7 +14,7 @@ pub(crate) const DRAIN: Duration = Duration::from_millis(500);
 /// Starts a node, and returns it with a client.
 pub(crate) async fn start() -> (TestNode, Client) {
     let node = TestNode::with(config(|config| config.drain = DRAIN)).await;
-    let client = client_of(node.address());
+    let client = client_for(node.address());
     (node, client)
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn patient(config: ClientConfig) -> ClientConfig {
         .progress_timeout(wait::TIMEOUT)
 }
 
-pub(crate) fn client_of(address: SocketAddr) -> Client {
+pub(crate) fn client_for(address: SocketAddr) -> Client {
     Client::connect(patient(ClientConfig::new(format!("http://{address}")))).unwrap()
 }
 

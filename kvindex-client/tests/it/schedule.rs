@@ -5,7 +5,7 @@ use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{BLOCK, tokens, worker};
 use tonic::Code;
 
-use crate::node::{self, client_of, patient, store};
+use crate::node::{self, client_for, patient, store};
 
 /// A prompt that keeps its engine busy for longer than a test.
 pub(crate) fn long(text: u32) -> v1::ScheduleRequest {
@@ -43,7 +43,7 @@ pub(crate) fn requests(model: &v1::ModelSchedule) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn callers_share_matches_prompts_in_flight_and_statistics() {
     let (node, one) = node::start().await;
-    let other = client_of(node.address());
+    let other = client_for(node.address());
     store(&one, "a", 1).await;
     store(&one, "b", 4).await;
     let prompt = PromptTokens::new("llama", &tokens(100 * BLOCK));

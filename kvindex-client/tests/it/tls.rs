@@ -35,7 +35,7 @@ fn config(scheme: &str, node: &TestNode) -> ClientConfig {
 }
 
 /// Returns the error of a call; empty if it succeeds.
-async fn error_of(config: ClientConfig) -> String {
+async fn call_error(config: ClientConfig) -> String {
     let client = Client::connect(config).unwrap();
     client
         .list_workers(v1::ListWorkersRequest::default())
@@ -51,7 +51,7 @@ fn with_certificate(config: ClientConfig, signed: &Signed) -> ClientConfig {
 async fn calls_need_the_right_ca_name_and_scheme() {
     let ca = Authority::new("ca");
     let other = Authority::new("other");
-    let folder = Folder::of(&ca.sign(&["127.0.0.1", "index.test"]), &ca);
+    let folder = Folder::with_certificate(&ca.sign(&["127.0.0.1", "index.test"]), &ca);
     let node = tls_node(&folder, None).await;
     let https = config("https", &node);
     let client = Client::connect(https.clone().ca(ca.pem.as_str())).unwrap();
@@ -62,17 +62,17 @@ async fn calls_need_the_right_ca_name_and_scheme() {
     );
     let trusting = https.clone().ca(ca.pem.as_str());
     assert_eq!(
-        error_of(trusting.clone().server_name("index.test")).await,
+        call_error(trusting.clone().server_name("index.test")).await,
         ""
     );
-    let wrong_name = error_of(trusting.server_name("elsewhere.test")).await;
+    let wrong_name = call_error(trusting.server_name("elsewhere.test")).await;
     assert!(
         wrong_name.contains("for another name") && wrong_name.contains("index.test"),
         "{wrong_name}"
     );
-    let wrong_ca = error_of(https.ca(other.pem.as_str())).await;
+    let wrong_ca = call_error(https.ca(other.pem.as_str())).await;
     assert!(wrong_ca.contains("not signed by this CA"), "{wrong_ca}");
-    let plain = error_of(config("http", &node)).await;
+    let plain = call_error(config("http", &node)).await;
     assert!(plain.contains("use https://"), "{plain}");
     node.stop().await;
 }
@@ -81,18 +81,18 @@ async fn calls_need_the_right_ca_name_and_scheme() {
 async fn only_client_certificates_of_the_ca_are_accepted() {
     let ca = Authority::new("ca");
     let other = Authority::new("other");
-    let folder = Folder::of(&ca.sign(&["127.0.0.1"]), &ca);
+    let folder = Folder::with_certificate(&ca.sign(&["127.0.0.1"]), &ca);
     let node = tls_node(&folder, Some("ca.pem")).await;
     let https = config("https", &node).ca(ca.pem.as_str());
     assert_eq!(
-        error_of(with_certificate(https.clone(), &ca.sign(&["router"]))).await,
+        call_error(with_certificate(https.clone(), &ca.sign(&["router"]))).await,
         ""
     );
-    let none = error_of(https.clone()).await;
+    let none = call_error(https.clone()).await;
     assert!(none.contains("client certificate"), "{none}");
-    let foreign = error_of(with_certificate(https.clone(), &other.sign(&["router"]))).await;
+    let foreign = call_error(with_certificate(https.clone(), &other.sign(&["router"]))).await;
     assert!(foreign.contains("client certificate"), "{foreign}");
-    let old = error_of(with_certificate(https, &ca.sign_until(&["router"], 2021))).await;
+    let old = call_error(with_certificate(https, &ca.sign_until(&["router"], 2021))).await;
     assert!(old.contains("client certificate"), "{old}");
     node.stop().await;
 }
@@ -101,7 +101,7 @@ async fn only_client_certificates_of_the_ca_are_accepted() {
 async fn https_to_a_node_without_tls_suggests_http() {
     let ca = Authority::new("ca");
     let node = TestNode::start().await;
-    let text = error_of(config("https", &node).ca(ca.pem.as_str())).await;
+    let text = call_error(config("https", &node).ca(ca.pem.as_str())).await;
     assert!(
         text.contains("does not speak TLS there: use http://"),
         "{text}"
@@ -113,7 +113,7 @@ async fn https_to_a_node_without_tls_suggests_http() {
 async fn open_stream_survives_a_certificate_change() {
     let ca = Authority::new("ca");
     let next = Authority::new("next");
-    let folder = Folder::of(&ca.sign(&["127.0.0.1"]), &ca);
+    let folder = Folder::with_certificate(&ca.sign(&["127.0.0.1"]), &ca);
     let node = tls_node(&folder, None).await;
     let client = Client::connect(config("https", &node).ca(ca.pem.as_str())).unwrap();
     store(&client, "w-0", 3).await;
@@ -128,7 +128,7 @@ async fn open_stream_survives_a_certificate_change() {
             "queries still work"
         );
         wait::equal(
-            error_of(config("https", &node).ca(next.pem.as_str())).await,
+            call_error(config("https", &node).ca(next.pem.as_str())).await,
             "",
         )
     })
@@ -137,7 +137,7 @@ async fn open_stream_survives_a_certificate_change() {
     // The stream still uses the old connection. Changes from before the removal may come first.
     while watcher.next().await.unwrap().unwrap().kind() != v1::ChangeKind::Unregistered {}
     assert!(
-        error_of(config("https", &node).ca(ca.pem.as_str()))
+        call_error(config("https", &node).ca(ca.pem.as_str()))
             .await
             .contains("not signed by this CA")
     );

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::link::{Link, Way};
-use crate::node::{self, client_of, patient, store};
+use crate::node::{self, client_for, patient, store};
 use crate::schedule::{long, requests, status, until_status};
 
 type Scheduled = Result<(v1::ScheduleResponse, Reservation), ScheduleError>;
@@ -43,7 +43,7 @@ async fn wait_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes
     let (node, direct) = node::start().await;
     store(&direct, "a", 1).await;
     let link = Link::to(node.address());
-    let client = client_of(link.address);
+    let client = client_for(link.address);
     let (_, mut first) = client.schedule(long(1)).await.unwrap();
 
     enqueue(&client, 2).await.abort();

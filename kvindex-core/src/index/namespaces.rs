@@ -78,7 +78,7 @@ pub(crate) struct Namespaces {
 impl Namespaces {
     /// Returns the number of the namespace in which a worker is about to store blocks, creating the
     /// namespace if needed. Returns `None` if the worker would exceed its namespace limits.
-    pub(crate) fn admit(
+    pub(crate) fn get_or_insert(
         &mut self,
         worker: WorkerSerial,
         key: NamespaceKey<'_>,

@@ -104,7 +104,7 @@ fn hits(shapes: &[GroupShape], streams: &[Vec<Owned>], lanes: Lanes, guess: Chun
 }
 
 /// Returns one stream's part of the hits, in the form of [`naive_hit`].
-fn part_of(
+fn group_part(
     hits: &Hits,
     lanes: Lanes,
     stream: usize,
@@ -324,7 +324,7 @@ fn compare(shapes: &[GroupShape], streams: &[Vec<Owned>], lanes: Lanes) {
     for (stream, owned) in streams.iter().enumerate() {
         let expected = naive_hit(shapes, owned, ChunkGuess::Cautious);
         assert_eq!(
-            part_of(&found, lanes, stream, owned),
+            group_part(&found, lanes, stream, owned),
             expected,
             "stream {stream}"
         );
@@ -361,7 +361,7 @@ proptest! {
     }
 }
 
-fn hit_of(shapes: &[GroupShape], held: &[&str]) -> usize {
+fn hit_length(shapes: &[GroupShape], held: &[&str]) -> usize {
     let owned = held
         .iter()
         .enumerate()
@@ -375,16 +375,16 @@ fn window_group_needs_only_the_last_blocks() {
         shape(0, Required::All, 1),
         shape(1, Required::Window(2 * HASH_BLOCK_SIZE), 1),
     ];
-    assert_eq!(hit_of(&shapes, &["111111", "000111"]), 6);
-    assert_eq!(hit_of(&shapes, &["111110", "001101"]), 4);
+    assert_eq!(hit_length(&shapes, &["111111", "000111"]), 6);
+    assert_eq!(hit_length(&shapes, &["111110", "001101"]), 4);
     assert_eq!(
-        hit_of(&shapes, &["111111", "100010"]),
+        hit_length(&shapes, &["111111", "100010"]),
         1,
         "the window is shorter at the start"
     );
-    assert_eq!(hit_of(&shapes, &["011111", "111111"]), 0);
+    assert_eq!(hit_length(&shapes, &["011111", "111111"]), 0);
     assert_eq!(
-        hit_of(
+        hit_length(
             &[shape(0, Required::Window(2 * HASH_BLOCK_SIZE), 1)],
             &["000011"]
         ),
@@ -396,13 +396,13 @@ fn window_group_needs_only_the_last_blocks() {
 #[test]
 fn state_group_needs_only_the_boundary() {
     let shapes = [shape(0, Required::All, 1), shape(1, Required::State, 4)];
-    assert_eq!(hit_of(&shapes, &["111111", "000100"]), 4);
+    assert_eq!(hit_length(&shapes, &["111111", "000100"]), 4);
     assert_eq!(
-        hit_of(&shapes, &["111111", "000001"]),
+        hit_length(&shapes, &["111111", "000001"]),
         6,
         "partial states count"
     );
-    assert_eq!(hit_of(&shapes, &["110111", "000101"]), 0);
+    assert_eq!(hit_length(&shapes, &["110111", "000101"]), 0);
 }
 
 #[test]
@@ -411,16 +411,16 @@ fn hit_length_is_a_multiple_of_all_block_sizes() {
         shape(0, Required::All, 2),
         shape(1, Required::Window(3 * HASH_BLOCK_SIZE), 1),
     ];
-    assert_eq!(hit_of(&shapes, &["010101", "000111"]), 6);
-    assert_eq!(hit_of(&shapes, &["010100", "011111"]), 4);
+    assert_eq!(hit_length(&shapes, &["010101", "000111"]), 6);
+    assert_eq!(hit_length(&shapes, &["010100", "011111"]), 4);
     assert_eq!(
-        hit_of(
+        hit_length(
             &[shape(0, Required::All, 2), shape(1, Required::All, 3)],
             &["0101010", "0010010"]
         ),
         6
     );
-    assert_eq!(hit_of(&shapes, &["", ""]), 0);
+    assert_eq!(hit_length(&shapes, &["", ""]), 0);
 }
 
 #[test]

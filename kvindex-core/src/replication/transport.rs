@@ -41,7 +41,7 @@ pub trait Transport: Debug + Send + Sync + 'static {
 
     /// Returns whether a call to `address` should be made now. Checked only for calls that could be
     /// postponed or sent to another node, not for Raft's own messages.
-    fn admits(&self, _address: &str) -> bool {
+    fn allows_call(&self, _address: &str) -> bool {
         true
     }
 }

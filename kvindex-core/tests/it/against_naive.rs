@@ -209,7 +209,7 @@ impl<'a> NaiveWorld<'a> {
                 format!("{id} is at {stamp:?}")
             })?;
         }
-        let view = View::of(&self.naive);
+        let view = View::new(&self.naive);
         view.followed(&self.followed)?;
         compare(&self.index, &view, self.history)?;
         self.compare_sharded(&view)

@@ -173,8 +173,8 @@ fn only_positions_from_device_events_replace_others() {
         assert_eq!(rig.index.apply(&command), naive.apply(&command));
         rig.index.internal().check_invariants().unwrap();
         let held: Vec<_> = placed(&rig.index).collect();
-        let mut entries: Vec<_> = held.iter().map(Entry::of).collect();
+        let mut entries: Vec<_> = held.iter().map(Entry::from_block).collect();
         entries.sort_unstable();
-        assert_eq!(entries, View::of(&naive).placed());
+        assert_eq!(entries, View::new(&naive).placed());
     }
 }

@@ -161,9 +161,9 @@ impl World {
         let two_units = (plan.sizes || plan.hostile).then_some((2, None));
         let adapter = plan.adapters.then_some((1, Some(ADAPTER)));
         for (unit, lora) in [(1, None)].into_iter().chain(two_units).chain(adapter) {
-            let answers = Answers::of(&self.index, path, unit, lora);
+            let answers = Answers::query(&self.index, path, unit, lora);
             if let Some(twin) = &self.twin {
-                let same = Answers::of(twin, path, unit, lora);
+                let same = Answers::query(twin, path, unit, lora);
                 let differ =
                     || format!("the twin returns other matches on {shown}: {answers:?}, {same:?}");
                 hold(same == answers, &differ())?;
@@ -209,7 +209,7 @@ pub(crate) struct Answers {
 }
 
 impl Answers {
-    pub(crate) fn of(index: &KvIndex, path: &[u8], unit: usize, lora: Option<&str>) -> Self {
+    pub(crate) fn query(index: &KvIndex, path: &[u8], unit: usize, lora: Option<&str>) -> Self {
         let ask = |prompt: Prompt<'_>| {
             let size = BLOCK * unit as u32;
             let query = Query::new(MODEL, prompt)

@@ -33,7 +33,7 @@ impl Source {
         }
     }
 
-    fn of(vector: &Value) -> Self {
+    fn from_vector(vector: &Value) -> Self {
         Self::new(
             text(vector, "engine"),
             text(vector, "version"),
@@ -72,8 +72,8 @@ fn every_vllm_vector_is_reproduced() {
     {
         let profile = vllm_profile(vector);
         for case in vector["cases"].as_array().unwrap() {
-            let name = format!("{:?} {}", Source::of(vector), text(case, "name"));
-            let count = counts.entry(Source::of(vector)).or_default();
+            let name = format!("{:?} {}", Source::from_vector(vector), text(case, "name"));
+            let count = counts.entry(Source::from_vector(vector)).or_default();
             count.0 += 1;
             count.1 += check_blocks(&name, case, &vllm_hashes(profile, case), |block, hash| {
                 assert_eq!(block["event_u64"].as_u64(), Some(hash.wire.0), "{name}");
@@ -200,8 +200,8 @@ fn every_sglang_vector_is_reproduced() {
                 ..MirrorPrompt::tokens(&tokens)
             };
             let size = case["page_size"].as_u64().unwrap() as usize;
-            let name = format!("{:?} {}", Source::of(vector), text(case, "name"));
-            let count = counts.entry(Source::of(vector)).or_default();
+            let name = format!("{:?} {}", Source::from_vector(vector), text(case, "name"));
+            let count = counts.entry(Source::from_vector(vector)).or_default();
             count.0 += 1;
             let hashes = profile.block_hashes(&prompt, size).unwrap();
             count.1 += check_blocks(&name, case, &hashes, |block, hash| {

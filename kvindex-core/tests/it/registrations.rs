@@ -44,7 +44,7 @@ fn batch(seq: u64, registration: u64) -> Command {
 }
 
 /// Returns one command of each kind that changes a stream.
-fn of_every_kind(registration: u64) -> [Command; 4] {
+fn stream_commands(registration: u64) -> [Command; 4] {
     let generation = Generation(0);
     let at_ms = 5;
     let number = Registration(registration);
@@ -113,12 +113,12 @@ fn commands_of_other_registrations_do_not_change_a_stream() {
     index.feed(&batch(0, 8));
     let before = state(&index);
     for other in [3, 9] {
-        for command in of_every_kind(other) {
+        for command in stream_commands(other) {
             assert_eq!(index.apply(&command), another(), "{command:?}");
         }
     }
     assert_eq!(state(&index), before);
-    for command in of_every_kind(8).into_iter().rev() {
+    for command in stream_commands(8).into_iter().rev() {
         assert_eq!(index.apply(&command).other_registration, 0, "{command:?}");
     }
 }

@@ -78,7 +78,7 @@ impl Logs {
         plan
     }
 
-    fn digest_of(&self, index: &KvIndex, shard: usize) -> u64 {
+    fn shard_digest(&self, index: &KvIndex, shard: usize) -> u64 {
         index
             .internal()
             .filtered_digest(|worker| self.workers[shard].contains(worker))
@@ -180,8 +180,8 @@ impl<'a> Replica<'a> {
             }
         }
         self.applied[shard] = source.applied[shard];
-        let here = self.logs.digest_of(&self.index, shard);
-        let there = self.logs.digest_of(&source.index, shard);
+        let here = self.logs.shard_digest(&self.index, shard);
+        let there = self.logs.shard_digest(&source.index, shard);
         hold(here == there, || {
             format!("the source has another digest of shard {shard}")
         })
@@ -275,7 +275,7 @@ fn ordinary(seed: u64) -> Result<(), String> {
             logs.write(&index, command);
         }
     }
-    let view = View::of(&model);
+    let view = View::new(&model);
     let agrees = |index: &KvIndex| compare(index, &view, &history);
     agrees(&index)?;
     check_replicas(&logs, index.internal().digest(), &mut dice, agrees)
@@ -300,7 +300,7 @@ fn any_model(seed: u64, plan: Plan) -> Result<(), String> {
     }
     let answers = |index: &KvIndex| -> Vec<Answers> {
         let kinds = [(1, None), (2, None), (1, Some(ADAPTER))];
-        let of = |path: &Vec<u8>| kinds.map(|(unit, lora)| Answers::of(index, path, unit, lora));
+        let of = |path: &Vec<u8>| kinds.map(|(unit, lora)| Answers::query(index, path, unit, lora));
         paths.iter().flat_map(of).collect()
     };
     let expected = answers(&index);

@@ -46,7 +46,7 @@ fn other() -> Rig {
     rig
 }
 
-fn digest_of(index: &KvIndex, worker: &str) -> u64 {
+fn worker_digest(index: &KvIndex, worker: &str) -> u64 {
     index.internal().filtered_digest(|id| id.as_str() == worker)
 }
 
@@ -54,7 +54,7 @@ fn digest_of(index: &KvIndex, worker: &str) -> u64 {
 fn import_works_with_differently_split_runs() {
     let source = rig();
     let target = other();
-    let before = ["c", "d"].map(|worker| digest_of(&target.index, worker));
+    let before = ["c", "d"].map(|worker| worker_digest(&target.index, worker));
     let share = source
         .index
         .export(&[id("b"), id("nobody"), id("a"), id("b")]);
@@ -65,12 +65,12 @@ fn import_works_with_differently_split_runs() {
     assert_eq!((target.hit("c", "abcdef"), target.hit("d", "uvwx")), (6, 4));
     for worker in ["a", "b"] {
         assert_eq!(
-            digest_of(&target.index, worker),
-            digest_of(&source.index, worker)
+            worker_digest(&target.index, worker),
+            worker_digest(&source.index, worker)
         );
     }
     assert_eq!(
-        ["c", "d"].map(|worker| digest_of(&target.index, worker)),
+        ["c", "d"].map(|worker| worker_digest(&target.index, worker)),
         before
     );
     assert_eq!(
@@ -131,7 +131,10 @@ fn import_replaces_existing_blocks() {
         .unwrap();
     target.index.internal().check_invariants().unwrap();
     assert_eq!((target.hit("a", "ghij"), target.hit("a", "abcdef")), (0, 3));
-    assert_eq!(digest_of(&target.index, "a"), digest_of(&source.index, "a"));
+    assert_eq!(
+        worker_digest(&target.index, "a"),
+        worker_digest(&source.index, "a")
+    );
     assert_eq!(target.index.stats().orphans, 2);
 }
 
@@ -177,9 +180,9 @@ fn queries_return_correct_matches_during_an_import() {
 #[test]
 fn digest_covers_only_the_selected_workers() {
     let mut rig = rig();
-    let before = digest_of(&rig.index, "a");
+    let before = worker_digest(&rig.index, "a");
     rig.store("b", "qqq", 0);
-    assert_eq!(digest_of(&rig.index, "a"), before);
+    assert_eq!(worker_digest(&rig.index, "a"), before);
     let mut seen = vec![before];
     let registration = Registration::default();
     let events = [
@@ -211,7 +214,7 @@ fn digest_covers_only_the_selected_workers() {
     ];
     for command in events {
         rig.index.feed(&command);
-        let now = digest_of(&rig.index, "a");
+        let now = worker_digest(&rig.index, "a");
         assert!(!seen.contains(&now), "{command:?}");
         seen.push(now);
     }
@@ -248,7 +251,7 @@ fn forged_exports_keep_the_invariants() {
     let mut taken = 0;
     for _ in 0..20_000 {
         let target = other();
-        let before = ["c", "d"].map(|worker| digest_of(&target.index, worker));
+        let before = ["c", "d"].map(|worker| worker_digest(&target.index, worker));
         let mut forged = share.clone();
         let end = forged.len() - 8;
         for _ in 0..1 + dice.below(3) {
@@ -270,7 +273,7 @@ fn forged_exports_keep_the_invariants() {
         let theirs = workers
             .iter()
             .any(|worker| ["c", "d"].contains(&worker.as_str()));
-        assert!(theirs || ["c", "d"].map(|worker| digest_of(&target.index, worker)) == before);
+        assert!(theirs || ["c", "d"].map(|worker| worker_digest(&target.index, worker)) == before);
     }
     assert!(
         (100..19_900).contains(&taken),
@@ -281,8 +284,8 @@ fn forged_exports_keep_the_invariants() {
 #[test]
 fn eviction_plan_affects_only_its_workers_and_generation() {
     let mut rig = rig();
-    let a = digest_of(&rig.index, "a");
-    let b = digest_of(&rig.index, "b");
+    let a = worker_digest(&rig.index, "a");
+    let b = worker_digest(&rig.index, "b");
     let reader = &rig.index;
     let of_a = |worker: &WorkerId| worker.as_str() == "a";
     let plan =
@@ -296,8 +299,8 @@ fn eviction_plan_affects_only_its_workers_and_generation() {
         );
         rig.index.feed(command);
     }
-    assert_eq!(digest_of(&rig.index, "b"), b);
-    assert_ne!(digest_of(&rig.index, "a"), a);
+    assert_eq!(worker_digest(&rig.index, "b"), b);
+    assert_ne!(worker_digest(&rig.index, "a"), a);
     assert_eq!((rig.hit("a", "abxy"), rig.hit("b", "abxy")), (0, 4));
     assert_eq!(
         rig.index.stream(&stream("a")).unwrap().coverage,

@@ -199,7 +199,7 @@ impl RoutingComparison {
         contestant: &Contestant,
         script: &Script,
         bar: &ProgressBar,
-    ) -> anyhow::Result<Vec<Result<TimedAnswer, String>>> {
+    ) -> anyhow::Result<Vec<anyhow::Result<TimedAnswer>>> {
         let writer = TextWriter {
             salt: contestant.salt,
             tokens_per_word: self.load.tokens_per_word,
@@ -212,7 +212,7 @@ impl RoutingComparison {
             let client = &contestant.client;
             match client.ask(address, messages, chat.answer_tokens).await {
                 Err(error) if error.is::<Elapsed>() => return Err(error),
-                answer => answers.push(answer.map_err(|error| format!("{error:#}"))),
+                answer => answers.push(answer),
             }
             bar.inc(1);
         }

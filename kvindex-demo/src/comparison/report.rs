@@ -14,7 +14,7 @@ const T_FACTORS: [f64; ROUNDS - 1] = [12.71, 4.30, 3.18];
 /// The results of one contestant (a routing method being compared) in one round.
 #[derive(Debug)]
 pub(super) struct RoundResult {
-    pub(super) answers: Vec<Result<TimedAnswer, String>>,
+    pub(super) answers: Vec<anyhow::Result<TimedAnswer>>,
     pub(super) duration: Duration,
     /// Token totals from the engines' counters, which include the requests of other clients.
     pub(super) counted: Option<PromptTotals>,
@@ -143,7 +143,7 @@ impl RoutingFigures {
             name: name.into(),
             requests: answers().count(),
             failed: errors().count(),
-            first_error: errors().next().cloned(),
+            first_error: errors().next().map(|error| format!("{error:#}")),
             prompt_tokens: totals.map(|totals| totals.prompt),
             cached_tokens: totals.map(|totals| totals.cached),
             hit_rate: totals.map(|totals| totals.cached as f64 / totals.prompt as f64),
@@ -371,7 +371,7 @@ kvindex ÷ round robin, with the 95 % interval over 4 rounds:
             single.contains("One round") && !single.contains('÷'),
             "{single}"
         );
-        other[1].answers.push(Err("status 500".into()));
+        other[1].answers.push(Err(anyhow::anyhow!("status 500")));
         let failed = text(&other, &own);
         assert!(
             failed.contains("1 of 3 requests through round robin"),

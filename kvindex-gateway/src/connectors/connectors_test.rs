@@ -61,7 +61,7 @@ fn body(request: &Value) -> RequestBody {
     RequestBody::parse(&request.to_string().into()).unwrap()
 }
 
-fn json_of(body: &RequestBody) -> Value {
+fn to_json(body: &RequestBody) -> Value {
     serde_json::from_slice(&body.to_bytes()).unwrap()
 }
 
@@ -81,8 +81,8 @@ fn sent_as(plan: &Plan<RouteTarget>, api: Api, request: &Value) -> Sent {
         other => panic!("{other:?}"),
     };
     Sent {
-        prefill: json_of(&bodies.prefill),
-        decode: json_of(&bodies.decode),
+        prefill: to_json(&bodies.prefill),
+        decode: to_json(&bodies.decode),
         handover,
     }
 }
@@ -154,7 +154,7 @@ fn mooncake_decode_engine_never_asks_for_blocks_that_a_stop_token_has_freed() {
         decode.add_transfer(messages.decode[TRANSFER].as_object().unwrap());
         let response = json!({"stop_reason": reason}).to_string();
         mooncake::unlink_if_stopped(response.as_bytes(), &mut decode);
-        let transfer = &json_of(&decode)[TRANSFER];
+        let transfer = &to_json(&decode)[TRANSFER];
         assert_eq!(transfer["do_remote_prefill"], asks, "{reason}");
     }
 }
@@ -278,7 +278,7 @@ fn source_with_several_ranks_is_named_only_in_the_body() {
     let plan = Plan::serve(target(engine("a", &[]))).with_pull(source);
     let request = for_gateway(&plan, Some(Api::Chat), Some(body(&json!({}))));
     assert!(request.headers.is_empty());
-    let sent = json_of(&request.body.unwrap());
+    let sent = to_json(&request.body.unwrap());
     assert!(sent[TRANSFER]["remote_kv_source"].is_object());
 }
 

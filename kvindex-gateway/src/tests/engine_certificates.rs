@@ -70,10 +70,10 @@ impl TlsEngine {
 }
 
 fn trust_in(ca: &Authority) -> ServerTrust {
-    ServerTrust::Authorities(authorities_of(ca))
+    ServerTrust::Authorities(root_store(ca))
 }
 
-fn authorities_of(ca: &Authority) -> RootCertStore {
+fn root_store(ca: &Authority) -> RootCertStore {
     let files = Files::new();
     files.write("ca.pem", &ca.pem);
     read_authorities(&TlsFile::new("ca", files.path("ca.pem"))).unwrap()
@@ -147,7 +147,7 @@ async fn shared_name_replaces_the_address_and_still_needs_the_ca_and_tls() {
     const NAME: &str = "vllm.models.svc";
     let ca = Authority::new("engines");
     let client = EngineClient::with_trust(ServerTrust::SharedName {
-        authorities: authorities_of(&ca),
+        authorities: root_store(&ca),
         name: ServerName::try_from(NAME).unwrap(),
     });
     let is_reached = async |address: &EngineAddress| {

@@ -20,7 +20,7 @@ async fn wait_for_condition(rig: &Rig, engine: &Worker, condition: &str) {
     .await;
 }
 
-async fn state_of(rig: &Rig, engine: &Worker) -> Option<v1::EngineState> {
+async fn engine_state(rig: &Rig, engine: &Worker) -> Option<v1::EngineState> {
     let request = v1::ListWorkersRequest {
         with_engine_states: true,
         ..Default::default()
@@ -45,7 +45,7 @@ async fn front_reads_no_metrics_while_a_node_does() {
         });
         let mut earlier: Option<v1::EngineState> = None;
         wait::until("the node gets four pages in a row", async || {
-            let state = state_of(&rig, engine).await?;
+            let state = engine_state(&rig, engine).await?;
             let first = earlier.get_or_insert_with(|| state.clone());
             let scrapes = state.scrape_id - first.scrape_id;
             if first.waiting.map(|number| number + scrapes) != state.waiting {
@@ -115,7 +115,7 @@ async fn front_reads_the_metrics_that_are_refused_to_the_node() {
                 ready((status, page))
             });
             wait::until("the node is refused", async || {
-                let state = state_of(&rig, engine).await;
+                let state = engine_state(&rig, engine).await;
                 state.is_some_and(|state| !state.readable)
             })
             .await;

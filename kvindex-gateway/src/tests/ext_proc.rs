@@ -139,7 +139,7 @@ impl GatewayConnection {
             Some(FromPicker::RequestHeaders(picked)) => destination(picked),
             Some(FromPicker::ImmediateResponse(refusal)) => {
                 let status = refusal.status.unwrap().code.try_into().unwrap();
-                let headers = pairs_of(refusal.headers.unwrap());
+                let headers = header_pairs(refusal.headers.unwrap());
                 return Response {
                     status,
                     headers: headers.into_iter().map(parse_header).collect(),
@@ -219,14 +219,14 @@ impl ProcessCall {
 }
 
 fn set_headers(part: wire::PartResponse) -> Vec<(String, String)> {
-    pairs_of(part.response.unwrap().header_mutation.unwrap())
+    header_pairs(part.response.unwrap().header_mutation.unwrap())
 }
 
 fn parse_header((name, value): (String, String)) -> (HeaderName, HeaderValue) {
     (name.try_into().unwrap(), value.parse().unwrap())
 }
 
-fn pairs_of(mutation: wire::HeaderMutation) -> Vec<(String, String)> {
+fn header_pairs(mutation: wire::HeaderMutation) -> Vec<(String, String)> {
     let set = mutation.set_headers;
     let pair = |header: wire::HeaderValue| {
         (

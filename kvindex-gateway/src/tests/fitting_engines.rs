@@ -230,7 +230,7 @@ impl Adapters {
             let adapters = Arc::clone(&adapters);
             let address = worker.address.clone();
             worker.engine.answer_with(path, move |request| {
-                let status = adapters.lock().status_of(&request);
+                let status = adapters.lock().response_status(&request);
                 let body = Json(json!({"tokens": [1], "choices": []}));
                 std::future::ready((status, [(ENGINE, address.clone())], body).into_response())
             });
@@ -238,7 +238,7 @@ impl Adapters {
         adapters
     }
 
-    fn status_of(&mut self, request: &Request) -> StatusCode {
+    fn response_status(&mut self, request: &Request) -> StatusCode {
         let body = request.json();
         let name = body["model"].as_str().unwrap_or("m");
         if self.loadable.contains(name) {

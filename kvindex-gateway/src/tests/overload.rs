@@ -153,7 +153,7 @@ async fn router_keeps_no_incomplete_event_beyond_its_budget() {
     let mut body = prompt("a");
     body["stream"] = json!(true);
     let request = Request::post(format!("http://{}{PATH}", rig.address));
-    let mut lines = Lines::of(request.json(&body).open().await.unwrap());
+    let mut lines = Lines::from_response(request.json(&body).open().await.unwrap());
     wait::until("the router keeps the event back", async || {
         rig.budget.used_bytes() > EVENT_BYTES
     })

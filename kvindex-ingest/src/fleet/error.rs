@@ -34,7 +34,8 @@ pub enum FleetError {
         /// Id of both engines.
         engine: WorkerId,
     },
-    /// Another engine of the fleet has the same endpoint, so both would get the same matches.
+    /// Another engine of the fleet has the same event endpoint. Both would be indexed from one
+    /// stream, and appear to cache the same prefixes.
     #[error(
         "engine {engine}: {endpoint} belongs to the engine {owner}; remove that one first, or check the ports"
     )]

@@ -113,10 +113,10 @@ async fn fleet_is_ready_when_the_replay_is_applied_and_names_what_it_waits_for()
     fleet.remove("absent").await.unwrap();
 
     let request = wait::until("a replay request", async || replay.take_request()).await;
-    replay.send(&request, 0, &Batch::of(&[stored()]).encode());
+    replay.send(&request, 0, &Batch::from_events(&[stored()]).encode());
     until_unready(&fleet, &[UnreadyCause::Replaying]).await;
     let during_replay = find(&fleet).remove(0).matched;
-    replay.send(&request, 1, &Batch::of(&[]).encode());
+    replay.send(&request, 1, &Batch::from_events(&[]).encode());
     replay.finish(&request);
     fleet.wait_until_ready(wait::TIMEOUT).await.unwrap();
     assert_eq!(find(&fleet)[0].tokens(), 8);

@@ -42,7 +42,7 @@ impl Announcements {
 
     /// Returns whether to accept a new announcement. A rejection extends the period in which
     /// announcements are ignored.
-    pub(super) fn admit(&mut self, now: Duration) -> bool {
+    pub(super) fn try_acquire(&mut self, now: Duration) -> bool {
         let is_doubted = self.are_doubted(now);
         if is_doubted {
             self.remembered_until = now + MISS_TTL;

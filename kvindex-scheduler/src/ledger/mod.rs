@@ -384,8 +384,9 @@ impl Ledger {
         placement: Placement,
         origin: Origin,
     ) {
-        let admits = |engine: EngineId| self.engines[engine.index()].announcements.admit(now);
-        if !placement.engines().all(admits) {
+        let has_budget =
+            |engine: EngineId| self.engines[engine.index()].announcements.try_acquire(now);
+        if !placement.engines().all(has_budget) {
             return;
         }
         self.reserve(now, id, request, placement, origin);

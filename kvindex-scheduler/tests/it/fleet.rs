@@ -141,7 +141,7 @@ pub(crate) struct Fleet {
     texts: u64,
 }
 
-fn id_of(job: usize) -> RequestId {
+fn job_id(job: usize) -> RequestId {
     RequestId(job as u64 + 1)
 }
 
@@ -300,7 +300,7 @@ impl Fleet {
         let job = &mut self.jobs[prefill.job];
         job.first_token = Some(now);
         engine.blocks.extend(&job.prompt.hashes);
-        self.rig.end_prefill(id_of(prefill.job));
+        self.rig.end_prefill(job_id(prefill.job));
     }
 
     fn end_answers(&mut self, engine: usize) {
@@ -311,7 +311,7 @@ impl Fleet {
                 return true;
             }
             job.has_ended = true;
-            let id = id_of(*number);
+            let id = job_id(*number);
             self.rig.scheduler.record_output(now, id, job.output_tokens);
             self.rig.finish(id, Ending::Served);
             false
@@ -331,12 +331,12 @@ impl Fleet {
             let done = (now - prefill.start).div_duration_f64(prefill.end - prefill.start);
             let tokens = before + (f64::from(prompt.tokens - before) * done) as u32;
             let tokens = tokens.min(self.jobs[prefill.job].request.known_tokens);
-            scheduler.record_cached(now, id_of(prefill.job), engine_id, tokens);
+            scheduler.record_cached(now, job_id(prefill.job), engine_id, tokens);
         }
         for job in &engine.running {
             let tokens = self.jobs[*job].generated(now);
             if tokens > 0 {
-                scheduler.record_output(now, id_of(*job), tokens);
+                scheduler.record_output(now, job_id(*job), tokens);
             }
         }
     }

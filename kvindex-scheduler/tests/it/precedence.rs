@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::fleet::{Fleet, Hardware, Job, USUAL};
 use crate::rig::{Rig, SECOND, TICK, cached, only, request};
 
-fn of_flow(flow: u64) -> Precedence {
+fn in_flow(flow: u64) -> Precedence {
     Precedence::default().with_flow(FlowId(flow))
 }
 
@@ -24,7 +24,7 @@ fn request_with(precedence: Precedence, text: u64, tokens: u32) -> Request {
 
 /// Lets prompts of these lengths wait for one engine. Returns their positions in the order in which
 /// they leave.
-fn order_of(waiting: &[(Precedence, u32)]) -> Vec<u64> {
+fn dispatch_order(waiting: &[(Precedence, u32)]) -> Vec<u64> {
     let requests = (2..).zip(waiting);
     let requests =
         requests.map(|(text, (precedence, tokens))| request_with(*precedence, text, *tokens));
@@ -33,7 +33,7 @@ fn order_of(waiting: &[(Precedence, u32)]) -> Vec<u64> {
 
 fn leaving_order(waiting: &[Request]) -> Vec<u64> {
     let mut rig = Rig::new(1);
-    rig.send(request_with(of_flow(99), 1, 20_000), &only(0));
+    rig.send(request_with(in_flow(99), 1, 20_000), &only(0));
     for request in waiting {
         rig.enqueue(request.clone(), &only(0));
     }
@@ -73,7 +73,7 @@ fn priority_outranks_size_and_age() {
         (with_priority(0), 12_000),
         (with_priority(5), 40_000),
     ];
-    assert_eq!(order_of(&waiting), [2, 1, 0]);
+    assert_eq!(dispatch_order(&waiting), [2, 1, 0]);
 }
 
 #[test]
@@ -87,20 +87,20 @@ fn request_priority_orders_one_flow_but_not_the_priorities() {
         (asking(i64::MAX, 0), 30_000),
         (asking(-5, 1), 30_000),
     ];
-    assert_eq!(order_of(&waiting), [3, 2, 1, 0]);
+    assert_eq!(dispatch_order(&waiting), [3, 2, 1, 0]);
 }
 
 #[test]
 fn request_priority_orders_different_flows_only_if_it_may() {
     for (crosses_flows, expected) in [(false, 0..=1), (true, 3..=3)] {
         let asking = |flow, request_priority| {
-            of_flow(flow)
+            in_flow(flow)
                 .with_request_priority(request_priority)
                 .with_crosses_flows(crosses_flows)
         };
         let modest = (asking(1, 0), 9000);
         let pushy = (asking(2, 100), 9000);
-        let order = order_of(&[modest, pushy, pushy, pushy]);
+        let order = dispatch_order(&[modest, pushy, pushy, pushy]);
         let position = order.iter().position(|request| *request == 0).unwrap();
         assert!(expected.contains(&position), "{order:?}");
     }
@@ -108,9 +108,9 @@ fn request_priority_orders_different_flows_only_if_it_may() {
 
 #[test]
 fn new_flow_does_not_wait_for_the_flood_of_another() {
-    let mut waiting = vec![(of_flow(1), 9000); 30];
-    waiting.push((of_flow(2), 9000));
-    let order = order_of(&waiting);
+    let mut waiting = vec![(in_flow(1), 9000); 30];
+    waiting.push((in_flow(2), 9000));
+    let order = dispatch_order(&waiting);
     assert!(order[..2].contains(&30), "{order:?}");
 }
 
@@ -119,8 +119,8 @@ fn new_flow_does_not_wait_for_the_flood_of_another() {
 fn share_of_first_flow(fleet: &mut Fleet, open: [usize; 2], tokens: [u32; 2]) -> f64 {
     let start = fleet.rig.now;
     while fleet.rig.now < start + 120 * SECOND {
-        fleet.keep_open(open[0], of_flow(1), tokens[0]);
-        fleet.keep_open(open[1], of_flow(2), tokens[1]);
+        fleet.keep_open(open[0], in_flow(1), tokens[0]);
+        fleet.keep_open(open[1], in_flow(2), tokens[1]);
         fleet.run(TICK);
     }
     let [first, second] = [1, 2].map(|flow| {
@@ -128,7 +128,7 @@ fn share_of_first_flow(fleet: &mut Fleet, open: [usize; 2], tokens: [u32; 2]) ->
             .jobs
             .iter()
             .filter(|job| job.first_token > Some(start))
-            .filter(|job| job.request.precedence == of_flow(flow));
+            .filter(|job| job.request.precedence == in_flow(flow));
         computed
             .map(|job| f64::from(job.request.tokens))
             .sum::<f64>()
@@ -155,9 +155,9 @@ fn flows_get_equal_shares_whatever_their_number_and_size_of_requests() {
 #[test]
 fn flow_neither_saves_up_a_share_nor_pays_for_having_been_alone() {
     let mut fleet = Fleet::new(&[USUAL; 2]);
-    fleet.keep_open(1, of_flow(2), 5000);
+    fleet.keep_open(1, in_flow(2), 5000);
     while fleet.rig.now < 120 * SECOND {
-        fleet.keep_open(10, of_flow(1), 5000);
+        fleet.keep_open(10, in_flow(1), 5000);
         fleet.run(TICK);
     }
     let share = share_of_first_flow(&mut fleet, [10, 10], [5000, 5000]);
@@ -171,13 +171,13 @@ fn later_requests_delay_a_long_prompt_by_a_few_times_its_prefill() {
             let mut fleet = Fleet::new(&[USUAL; 2]);
             let run_batch_job = |fleet: &mut Fleet, seconds: u32| {
                 for _ in 0..seconds * 20 {
-                    fleet.keep_open(6, of_flow(1), 3000);
+                    fleet.keep_open(6, in_flow(1), 3000);
                     fleet.run(TICK);
                 }
             };
             run_batch_job(&mut fleet, 10);
             let prompt = fleet.prompt(tokens);
-            let long = fleet.submit(Job::new(prompt, 1).with(of_flow(flow)));
+            let long = fleet.submit(Job::new(prompt, 1).with(in_flow(flow)));
             run_batch_job(&mut fleet, 40);
             // The six earlier requests take a second.
             let in_order_of_arrival = SECOND + USUAL.prompt_token_time * tokens;
@@ -194,13 +194,13 @@ fn short_prompts_do_not_starve_a_longer_one_of_their_flow() {
         let mut fleet = Fleet::new(&[USUAL; 2]);
         let run_batch_job = |fleet: &mut Fleet, seconds: u32| {
             for _ in 0..seconds * 20 {
-                fleet.keep_open(32, of_flow(1), 1000);
+                fleet.keep_open(32, in_flow(1), 1000);
                 fleet.run(TICK);
             }
         };
         run_batch_job(&mut fleet, 10);
         let prompt = fleet.prompt(tokens);
-        let longer = fleet.submit(Job::new(prompt, 1).with(of_flow(1)));
+        let longer = fleet.submit(Job::new(prompt, 1).with(in_flow(1)));
         run_batch_job(&mut fleet, 40);
         // The 32 earlier requests take 1.6 s.
         let in_order_of_arrival = 2 * SECOND + USUAL.prompt_token_time * tokens;
@@ -244,7 +244,7 @@ fn short_prompts_of_rivals_do_not_wait_while_the_engine_has_slots() {
     let mut fleet = Fleet::new(&[USUAL]);
     fleet.submit_every(TICK, 100, |fleet| {
         let number = fleet.jobs.len();
-        let precedence = of_flow(number as u64 % 3).with_priority(number as i32 % 2);
+        let precedence = in_flow(number as u64 % 3).with_priority(number as i32 % 2);
         Job::new(fleet.prompt(100), 200).with(precedence)
     });
     fleet.drain();
@@ -253,7 +253,7 @@ fn short_prompts_of_rivals_do_not_wait_while_the_engine_has_slots() {
 
 #[test]
 fn short_prompt_of_a_rival_passes_a_flood_at_a_full_engine() {
-    for rival in [of_flow(2), with_priority(1)] {
+    for rival in [in_flow(2), with_priority(1)] {
         let mut fleet = full_engine();
         let submit_rival = |fleet: &mut Fleet| {
             let prompt = fleet.prompt(100);
@@ -414,7 +414,7 @@ fn flood_behind(rig: &mut Rig, first: Request) -> RequestId {
     rig.send(first, &only(0));
     let first = rig.last();
     for text in 100..120 {
-        rig.enqueue(request_with(of_flow(1), text, 30_000), &only(0));
+        rig.enqueue(request_with(in_flow(1), text, 30_000), &only(0));
     }
     first
 }
@@ -423,11 +423,11 @@ fn flood_behind(rig: &mut Rig, first: Request) -> RequestId {
 fn huge_request_of_one_flow_does_not_put_later_flows_behind_a_flood() {
     for (tokens, sequences) in [(500_000, 1), (30_000, 1000)] {
         let mut rig = Rig::new(1);
-        let first = flood_behind(&mut rig, request_with(of_flow(1), 1, 30_000));
-        let huge = request_with(of_flow(2), 2, tokens).with_sequences(sequences);
+        let first = flood_behind(&mut rig, request_with(in_flow(1), 1, 30_000));
+        let huge = request_with(in_flow(2), 2, tokens).with_sequences(sequences);
         let huge = rig.enqueue(huge, &only(0));
         departures_before(&mut rig, first, huge);
-        let late = rig.enqueue(request_with(of_flow(3), 3, 30_000), &only(0));
+        let late = rig.enqueue(request_with(in_flow(3), 3, 30_000), &only(0));
         assert!(departures_before(&mut rig, huge, late) <= 1);
     }
 }
@@ -436,9 +436,9 @@ fn huge_request_of_one_flow_does_not_put_later_flows_behind_a_flood() {
 fn flow_gains_nothing_by_requests_that_do_not_end_as_expected() {
     for ending in [Ending::Cancelled, Ending::Failed, Ending::Served] {
         let mut rig = Rig::new(1);
-        let huge = request_with(of_flow(1), 1, 30_000).with_sequences(1000);
+        let huge = request_with(in_flow(1), 1, 30_000).with_sequences(1000);
         let huge = flood_behind(&mut rig, huge);
-        let other = rig.enqueue(request_with(of_flow(2), 2, 30_000), &only(0));
+        let other = rig.enqueue(request_with(in_flow(2), 2, 30_000), &only(0));
         rig.scheduler.record_output(rig.now, huge, 1);
         rig.finish(huge, ending);
         let next = RequestId(rig.dispatch()[0].0);
@@ -449,10 +449,10 @@ fn flow_gains_nothing_by_requests_that_do_not_end_as_expected() {
 #[test]
 fn flow_whose_clients_leave_before_the_first_token_pays_for_their_prompts() {
     let mut rig = Rig::new(1);
-    let mut computing = flood_behind(&mut rig, request_with(of_flow(1), 1, 30_000));
+    let mut computing = flood_behind(&mut rig, request_with(in_flow(1), 1, 30_000));
     let last_of_flood = rig.last();
     for text in 200..220 {
-        rig.enqueue(request_with(of_flow(2), text, 30_000), &only(0));
+        rig.enqueue(request_with(in_flow(2), text, 30_000), &only(0));
     }
     let mut of_flood = 0;
     for _ in 0..20 {
@@ -490,10 +490,10 @@ fn first_flood_at_slow_engines_does_not_delay_another_flow() {
     };
     for tokens in [1500, 3000, 5000] {
         let mut fleet = Fleet::new(&[slow; 2]);
-        fleet.keep_open(30, of_flow(1), tokens);
+        fleet.keep_open(30, in_flow(1), tokens);
         fleet.run(SECOND);
         let prompt = fleet.prompt(tokens);
-        let other = fleet.submit(Job::new(prompt, 1).with(of_flow(2)));
+        let other = fleet.submit(Job::new(prompt, 1).with(in_flow(2)));
         let submitted = Some(fleet.rig.now);
         fleet.drain();
         let meanwhile = submitted..fleet.jobs[other].first_token;
@@ -507,10 +507,10 @@ fn first_flood_at_slow_engines_does_not_delay_another_flow() {
 fn flood_without_match_or_streaming_waits_for_a_rival_unless_the_engine_keeps_up() {
     let mut rig = Rig::new(1);
     rig.read(0, 0);
-    rig.serve(request_with(of_flow(2), 1, 100), &only(0));
+    rig.serve(request_with(in_flow(2), 1, 100), &only(0));
     let unseen = Request::unmatched(20_000)
         .with_queue_timeout(30 * SECOND)
-        .with_precedence(of_flow(1));
+        .with_precedence(in_flow(1));
     for _ in 0..10 {
         rig.submit(unseen.clone(), &only(0));
     }
@@ -524,7 +524,7 @@ fn claimed_age_orders_its_flow_and_gains_nothing_over_other_flows() {
     let order = |flows: [u64; 3]| {
         let ages = [0, 100, 1_000_000];
         leaving_order(&[0, 1, 2].map(|number| {
-            request_with(of_flow(flows[number]), 2 + number as u64, 20_000)
+            request_with(in_flow(flows[number]), 2 + number as u64, 20_000)
                 .with_age(ages[number] * SECOND)
                 .with_queue_timeout(Duration::MAX)
         }))

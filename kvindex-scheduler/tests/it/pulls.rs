@@ -91,7 +91,7 @@ fn with_sources(offer: Offer, sources: &[u32]) -> Offer {
     offer.with_host_prefixes(prefixes.collect())
 }
 
-fn source_of(assignment: &Assignment) -> Option<u32> {
+fn pull_source(assignment: &Assignment) -> Option<u32> {
     assignment.plan.pull().map(|pull| pull.source.engine.0)
 }
 
@@ -99,7 +99,7 @@ fn source_of(assignment: &Assignment) -> Option<u32> {
 fn begin(rig: &mut Rig, source: u32, puller: u32) -> Option<u32> {
     let text = 1000 + rig.last().0;
     let request = request(text, TOKENS).with_queue_timeout(Duration::ZERO);
-    source_of(&rig.assign(request, &with_sources(only(puller), &[source])))
+    pull_source(&rig.assign(request, &with_sources(only(puller), &[source])))
 }
 
 /// Returns true if such a request would pull, and cancels it.
@@ -251,7 +251,7 @@ fn fallbacks_are_ranked_without_pulls() {
     let mut rig = with_fast_links(3);
     occupy_holder(&mut rig);
     let assignment = rig.assign(request(1, TOKENS).with_fallbacks(1), &held_by_first(3));
-    assert_eq!(source_of(&assignment), Some(0));
+    assert_eq!(pull_source(&assignment), Some(0));
     assert_eq!(assignment.fallbacks, [EngineId(0)]);
 }
 
@@ -267,7 +267,7 @@ fn large_group_is_split_and_its_shortlist_has_the_peers_of_a_source() {
     for source in (0..ENGINES).step_by(37) {
         let offer = with_sources(excluding(&empty(ENGINES as usize), &[source]), &[source]);
         let assignment = rig.assign(request(source.into(), TOKENS), &offer);
-        assert_eq!(source_of(&assignment), Some(source));
+        assert_eq!(pull_source(&assignment), Some(source));
     }
 
     for engine in 60..ENGINES {
@@ -299,7 +299,7 @@ fn waiting_request_names_no_source_that_has_gone() {
             panic!("the request must leave the queue");
         };
         assert_eq!(
-            source_of(assignment).is_some(),
+            pull_source(assignment).is_some(),
             number == 0,
             "change {number}"
         );
@@ -313,7 +313,7 @@ fn request_with_an_adapter_never_pulls() {
         request(1, TOKENS).with_adapter(7),
         &with_sources(only(1), &[0]),
     );
-    assert_eq!(source_of(&assignment), None);
+    assert_eq!(pull_source(&assignment), None);
 }
 
 #[test]
@@ -321,7 +321,7 @@ fn pulls_queue_on_links() {
     let mut rig = with_fast_links(12);
     let offer = |puller| with_sources(only(puller), &[0, 1]);
     let sources: Vec<_> = (2..12)
-        .map(|puller| source_of(&rig.assign(request(puller.into(), TOKENS), &offer(puller))))
+        .map(|puller| pull_source(&rig.assign(request(puller.into(), TOKENS), &offer(puller))))
         .collect();
     assert_eq!(sources[..4], [Some(0), Some(1), Some(0), Some(1)]);
     assert_eq!(
@@ -460,7 +460,7 @@ fn fixed_time_and_time_for_a_token_are_learnt_despite_false_reports() {
         };
         let offer = only(1).with_host_prefixes([(EngineId(0), tokens)].into_iter().collect());
         let assignment = rig.assign(request(round.into(), tokens), &offer);
-        assert_eq!(source_of(&assignment), Some(0));
+        assert_eq!(pull_source(&assignment), Some(0));
         let time = match round % 30 {
             7 => Duration::ZERO,
             21 => 5 * SECOND,

@@ -372,6 +372,7 @@ impl Run {
             let request = &submitted.request;
             if request.age + (self.now - submitted.time) >= request.queue_timeout {
                 assert_eq!(request.at_deadline, DeadlineAction::Send, "{id:?} is late");
+                assert!(request.needs_admission, "{id:?} is late");
                 overdue += 1;
             }
         }

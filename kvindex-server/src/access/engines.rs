@@ -184,7 +184,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn admits(entries: &[&str], host: &str) -> bool {
+    fn allows(entries: &[&str], host: &str) -> bool {
         let entries: Vec<HostPattern> = entries
             .iter()
             .map(|entry| HostPattern::parse(entry).unwrap())
@@ -212,7 +212,7 @@ mod tests {
             "w0.x.team-a.svc.",
             "ENGINE-1.example",
         ] {
-            assert!(admits(&entries, host), "{host}");
+            assert!(allows(&entries, host), "{host}");
         }
         for host in [
             "10.2.0.1",
@@ -222,12 +222,12 @@ mod tests {
             "evilteam-a.svc",
             "x.engine-1.example",
         ] {
-            assert!(!admits(&entries, host), "{host}");
-            assert!(!admits(&[], host), "{host}");
-            assert!(admits(&["*"], host), "{host}");
+            assert!(!allows(&entries, host), "{host}");
+            assert!(!allows(&[], host), "{host}");
+            assert!(allows(&["*"], host), "{host}");
         }
-        assert!(admits(&["0.0.0.0/0"], "10.2.0.1") && !admits(&["0.0.0.0/0"], "fd00::1"));
-        assert!(admits(&["::/0"], "fd00::1"));
+        assert!(allows(&["0.0.0.0/0"], "10.2.0.1") && !allows(&["0.0.0.0/0"], "fd00::1"));
+        assert!(allows(&["::/0"], "fd00::1"));
     }
 
     #[test]
@@ -262,7 +262,7 @@ mod tests {
             "0x7f000001",
             "0x7f.1",
         ] {
-            assert!(!admits(&entries, host), "{host}");
+            assert!(!allows(&entries, host), "{host}");
         }
     }
 

@@ -250,7 +250,7 @@ impl Cluster {
             .peer;
         // Do not call an unresponsive leader, because a timeout would leave the outcome unknown.
         // Instead, the caller retries until its deadline, and then knows that nothing was changed.
-        if !self.transport.admits(address) {
+        if !self.transport.allows_call(address) {
             return Err(no_leader("the leader does not respond"));
         }
         let request = MemberRequest::Change {

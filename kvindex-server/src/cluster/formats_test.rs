@@ -25,7 +25,9 @@ use crate::node::{
     TrafficCounts, TrafficKey, TrafficSelection, WorkerChange, WorkerOrigin,
 };
 use kvindex_core::WorkerId;
-use kvindex_engines::workers::{EngineField, RankRouting, RawWorker, WorkerDefinition};
+use kvindex_engines::workers::{
+    EngineField, RankRouting, RawWorker, TransferFacts, WorkerDefinition,
+};
 use kvindex_proto::v1;
 use kvindex_traffic::{TimeStep, Window};
 use std::time::{Duration, UNIX_EPOCH};
@@ -46,6 +48,11 @@ fn definition() -> WorkerDefinition {
         by_tenant: true,
         pod_unready: true,
         rank_routing: RankRouting::PortPerRank,
+        transfer: TransferFacts {
+            stated: Some(Box::default()),
+            reported: Some(Box::default()),
+            from_pod: Some(Box::default()),
+        },
         ..serde_json::from_value::<RawWorker>(raw)
             .unwrap()
             .check(GapPolicy::KeepAsSuspect)

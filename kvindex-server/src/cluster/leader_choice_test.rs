@@ -56,7 +56,7 @@ struct Shard {
 
 impl Shard {
     /// Creates a shard that node 0 leads, and for which node 1 is preferred.
-    fn of(links: &[&[Link]]) -> Self {
+    fn with_links(links: &[&[Link]]) -> Self {
         Self {
             nodes: links.iter().map(|links| candidacy(links)).collect(),
             lagging: None,
@@ -151,7 +151,7 @@ proptest! {
 fn connections_decide_before_balance() {
     use TransferCause::{Balance, Connections};
     let check = |links: &[&[Link]], expected: Option<(u64, TransferCause)>| {
-        let choice = Shard::of(links).choice();
+        let choice = Shard::with_links(links).choice();
         let choice = choice.map(|transfer| (transfer.to.0, transfer.cause));
         assert_eq!(choice, expected, "{links:?}");
     };
@@ -172,7 +172,7 @@ fn connections_decide_before_balance() {
 
 #[test]
 fn elected_leader_with_new_connections_hands_over_at_once() {
-    let voters = Shard::of(&[&[New], &[New], &[Old]]).voters();
+    let voters = Shard::with_links(&[&[New], &[New], &[Old]]).voters();
     let expected = Transfer {
         to: NodeId(2),
         cause: TransferCause::Election,
@@ -187,7 +187,7 @@ fn leader_misses_a_stream_only_if_it_lacks_an_overdue_batch() {
         (Silent, Silent, false),
         (Old, Silent, false),
     ] {
-        let mut shard = Shard::of(&[&[leader], &[other]]);
+        let mut shard = Shard::with_links(&[&[leader], &[other]]);
         assert_eq!(shard.voters().missed_by_leader().count(), 0);
         let connected = shard.nodes[1].streams.get_mut(&stream(0)).unwrap();
         connected.is_overdue = true;
@@ -198,7 +198,7 @@ fn leader_misses_a_stream_only_if_it_lacks_an_overdue_batch() {
 
 #[test]
 fn better_connections_must_last() {
-    let choice = Shard::of(&[&[Down], &[Old]]).choice();
+    let choice = Shard::with_links(&[&[Down], &[Old]]).choice();
     let start = Instant::now();
     let mut tenure = Tenure::begin(1, start);
     let mut due = |choice, seconds: u32| tenure.due(choice, start + seconds * SECOND);
@@ -213,7 +213,7 @@ fn better_connections_must_last() {
 fn engine_that_is_down_does_not_move_its_shard_to_a_voter_that_never_reached_it() {
     let start = Instant::now();
     let next = |tenure: &mut Tenure, leader, preferred, after| {
-        let voters = Shard::of(&[&[Old, leader], &[Old, preferred]]).voters();
+        let voters = Shard::with_links(&[&[Old, leader], &[Old, preferred]]).voters();
         let transfer = tenure.next_transfer(&voters, start + after);
         transfer.map(|transfer| transfer.cause)
     };

@@ -137,7 +137,7 @@ async fn only_silent_peers_are_blocked() {
     let port = ReservedPort::new().unwrap();
     let free = port.address().to_string();
     assert!(
-        transport.admits(&mute),
+        transport.allows_call(&mute),
         "an address that was never called is admitted"
     );
     let call_both = async || {
@@ -148,15 +148,15 @@ async fn only_silent_peers_are_blocked() {
     };
     wait::until("the silent peer is blocked", async || {
         call_both().await;
-        !transport.admits(&mute)
+        !transport.allows_call(&mute)
     })
     .await;
     // The refusing peer has now failed for as long. A few more failures must not block it.
     for _ in 0..4 {
         call_both().await;
     }
-    assert!(!transport.admits(&mute) && transport.admits(&free));
-    // `call` does not check `admits`: calls are still made, and time out as before.
+    assert!(!transport.allows_call(&mute) && transport.allows_call(&free));
+    // `call` does not check `allows_call`: calls are still made, and time out as before.
     let error = call_error(&transport, &mute, Duration::from_millis(50)).await;
     assert!(matches!(error, TransportError::Timeout { .. }), "{error}");
     let mut registry = prometheus_client::registry::Registry::default();

@@ -20,7 +20,7 @@ fn subsets() -> impl Iterator<Item = BTreeSet<NodeId>> {
     })
 }
 
-fn directory_of(voters: &BTreeSet<NodeId>) -> Directory {
+fn directory_with(voters: &BTreeSet<NodeId>) -> Directory {
     let known = |node: &NodeId| KnownNode {
         address: NodeAddress::default(),
         nonce: node.0,
@@ -44,7 +44,7 @@ fn learner(node: NodeId, live: &BTreeSet<NodeId>) -> MemberStatus {
     learner_status(9, Duration::from_secs(silent_seconds))
 }
 
-fn shard_of(voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) -> ShardStatus {
+fn shard_status(voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) -> ShardStatus {
     let mut status = leader_status(DIRECTORY_SHARD, LEADER, 9);
     for node in voters {
         let mut voter = learner(*node, live);
@@ -93,8 +93,8 @@ fn no_step_loses_the_live_majority_and_safe_goals_are_reached() {
         for live in subsets().filter(|live| live.contains(&LEADER) && has_majority(&present, live))
         {
             for listed in subsets() {
-                let mut status = shard_of(&present, &live);
-                take_all_steps(&mut status, &directory_of(&listed), &live);
+                let mut status = shard_status(&present, &live);
+                take_all_steps(&mut status, &directory_with(&listed), &live);
 
                 let context = format!("voters {present:?}, live {live:?}, listed {listed:?}");
                 let voters = voter_set(&status);

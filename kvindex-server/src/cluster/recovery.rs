@@ -83,7 +83,7 @@ pub struct Survivor {
     pub was_removed: bool,
     /// Number of registered workers.
     pub workers: usize,
-    /// Number of index entries.
+    /// Size of the prefix index in entries: one for each block and each cache that holds it.
     pub entries: usize,
     /// Shards for which the node has no data, because it was still joining. Their workers are lost.
     pub empty_shards: Vec<ShardId>,

@@ -120,7 +120,10 @@ fn remote_leader(cluster: &Cluster) -> Option<String> {
         return None;
     }
     let address = &status.members.get(&status.leader?)?.address.peer;
-    cluster.transport.admits(address).then(|| address.clone())
+    cluster
+        .transport
+        .allows_call(address)
+        .then(|| address.clone())
 }
 
 /// Grants a claim on this node, and returns its ticket.

@@ -163,12 +163,12 @@ impl Transport for GrpcTransport {
         Box::pin(self.exchange_with(address, request, timeout))
     }
 
-    fn admits(&self, address: &str) -> bool {
+    fn allows_call(&self, address: &str) -> bool {
         // An address that was not called recently has no path state, so calls to it are allowed.
         self.links
             .lock()
             .get(address)
-            .is_none_or(|(link, _)| link.path.admits(self.now_ms()))
+            .is_none_or(|(link, _)| link.path.allows_call(self.now_ms()))
     }
 }
 

@@ -137,7 +137,6 @@ mod tests {
         let take = |tenant, queue| turns.take(tenant, queue).now_or_never();
         let held: Vec<_> = std::iter::from_fn(|| take("a", CallQueue::Failing))
             .take(100)
-            .into_iter()
             .collect();
         assert_eq!(held.len(), 2);
         assert!(take("b", CallQueue::Failing).is_some());

@@ -671,9 +671,7 @@ mod tests {
             .map(|position| SequenceHash(position % 3))
             .collect();
         let positions = |length: usize, threshold| {
-            let spans: Vec<_> = spans_backwards(&hashes[..length], threshold)
-                .into_iter()
-                .collect();
+            let spans: Vec<_> = spans_backwards(&hashes[..length], threshold).collect();
             let tracked = hashes[..length].iter().filter(|hash| hash.0 <= threshold);
             assert_eq!(
                 spans.iter().map(|block| block.count).sum::<usize>(),

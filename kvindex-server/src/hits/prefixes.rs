@@ -150,8 +150,8 @@ impl Sketch {
         new.truncate(MAX_NEW_PER_QUERY - 1);
         for blocks in new.into_iter().chain(last) {
             if let Some(hash) = query.held.hashes.get(blocks.wrapping_sub(1)) {
-                // A short prompt's sample can represent thousands of queries, but only one is known
-                // to have this prefix. The rest counts as error.
+                // Queries are sampled by their tokens, so a short prompt's sample can represent
+                // thousands. Only one is known to have this prefix; the rest counts as error.
                 self.insert(query, blocks, *hash, weight, (weight - one).max(0.0));
                 known.push((blocks, *hash));
             }

@@ -111,12 +111,12 @@ async fn replayed_blocks_from_before_the_registration_are_matched_but_not_counte
         .await;
 
     let request = wait::until("the node requests a replay", async || replay.take_request()).await;
-    let old_batch = Batch::of(&[Event::stored(&[7], &tokens(16))]);
+    let old_batch = Batch::from_events(&[Event::stored(&[7], &tokens(16))]);
     let new_tokens: Vec<_> = (100..116).collect();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_millis(1);
     let new_batch = Batch {
         timestamp: now.as_secs_f64(),
-        ..Batch::of(&[Event::stored(&[8], &new_tokens)])
+        ..Batch::from_events(&[Event::stored(&[8], &new_tokens)])
     };
     replay.send(&request, 0, &old_batch.encode());
     replay.send(&request, 1, &new_batch.encode());

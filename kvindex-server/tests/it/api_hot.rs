@@ -74,7 +74,7 @@ async fn hot_prefixes_include_their_number_of_holders() {
     assert!(answer["queries_per_s"].as_f64().unwrap() > 0.1, "{answer}");
     // The prefix is identified by the same hash as in the index and in `watch`.
     let by_hash = v1::Prompt {
-        sequence_hashes: hashes_of(&server).await,
+        sequence_hashes: hot_hashes(&server).await,
         block_size: BLOCK,
         ..prompt(Vec::new())
     };
@@ -114,7 +114,7 @@ async fn hot_prefixes_include_their_number_of_holders() {
 }
 
 /// Returns the sequence hashes of the longest chain, as reported to a watcher.
-async fn hashes_of(server: &TestNode) -> Vec<u64> {
+async fn hot_hashes(server: &TestNode) -> Vec<u64> {
     let mut query = server.query.clone();
     let mut events = query
         .watch(v1::WatchRequest::default())

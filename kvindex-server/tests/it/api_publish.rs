@@ -115,7 +115,7 @@ async fn raw_engine_payload_is_accepted() {
     let mut server = TestNode::start().await;
     server.register("a").await;
     let request = v1::PublishRequest {
-        payload: Batch::of(&[Event::stored(&[7], &tokens(16))])
+        payload: Batch::from_events(&[Event::stored(&[7], &tokens(16))])
             .encode()
             .into(),
         ..batch("a", 1, 0, vec![])

@@ -171,7 +171,7 @@ async fn the_feed_is_served_as_server_sent_events() {
     assert_eq!(response.headers()["content-type"], "text/event-stream");
     server.register("a").await;
     server.push("a", 0, vec![stored(2)]).await;
-    let mut lines = Lines::of(response);
+    let mut lines = Lines::from_response(response);
     while lines.read().await != "event: stored" {}
     let stored = lines.read().await;
     let event: v1::WatchResponse =

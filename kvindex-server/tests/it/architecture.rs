@@ -296,11 +296,20 @@ fn modules_of_the_core_import_in_one_direction() {
             imports.values().flatten().count() > 0,
             "{parent} has no imports"
         );
-        if let Some(of_tree) = imports.get("tree") {
-            let known = ["containers", "hash", "heap", "limits", "visits"];
+        if let Some(tree_imports) = imports.get("tree") {
+            let leaves = [
+                "containers",
+                "hash",
+                "heap",
+                "invariant",
+                "limits",
+                "visits",
+            ];
             assert!(
-                of_tree.iter().all(|name| known.contains(&name.as_str())),
-                "the tree imports {of_tree:?}"
+                tree_imports
+                    .iter()
+                    .all(|name| leaves.contains(&name.as_str())),
+                "the tree imports {tree_imports:?}"
             );
         }
         assert_eq!(

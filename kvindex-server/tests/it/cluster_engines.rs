@@ -70,7 +70,7 @@ async fn stopping_a_leader_loses_no_batches() {
     register_all(&mut rig, &publisher).await;
     let header = publisher.recording().header.clone();
     let ingest_nodes: Vec<IngestNode> = (0..3)
-        .map(|slot| IngestNode::of(Arc::clone(rig.node(slot).running.node()), &header))
+        .map(|slot| IngestNode::from_node(Arc::clone(rig.node(slot).running.node()), &header))
         .collect();
     for ingest_node in &ingest_nodes {
         rig.wait("all registered", |_| {
@@ -135,7 +135,7 @@ async fn stopping_a_leader_loses_no_batches() {
     rig.start(leader).await;
     rig.wait_ready().await;
     rig.wait_equal().await;
-    let back = IngestNode::of(Arc::clone(rig.node(leader).running.node()), &header);
+    let back = IngestNode::from_node(Arc::clone(rig.node(leader).running.node()), &header);
     assert!(
         back.answers(last)
             .iter()
@@ -150,7 +150,7 @@ fn views(rig: &TestCluster, publisher: &Publisher) -> (usize, Vec<(usize, Ingest
         .map(|slot| {
             (
                 slot,
-                IngestNode::of(Arc::clone(rig.running(slot).node()), header),
+                IngestNode::from_node(Arc::clone(rig.running(slot).node()), header),
             )
         })
         .collect();

@@ -93,7 +93,7 @@ fn in_memory(config: &mut Config) {
 }
 
 /// Returns the slot of a node.
-fn slot_of(rig: &TestCluster, id: u64) -> usize {
+fn node_slot(rig: &TestCluster, id: u64) -> usize {
     rig.running_slots()
         .into_iter()
         .find(|slot| rig.id(*slot) == id)
@@ -224,7 +224,7 @@ async fn leadership_is_handed_over_through_any_node() {
 async fn node_without_data_rejoins_and_replaces_its_old_voter() {
     let mut rig = filled(0).await;
     let before = rig.wait_equal().await;
-    let slot = slot_of(&rig, 2);
+    let slot = node_slot(&rig, 2);
     rig.stop(slot).await;
     rig.wipe(slot);
     rig.start(slot).await;
@@ -242,7 +242,7 @@ async fn node_without_data_rejoins_and_replaces_its_old_voter() {
     assert!(data.join("aside-1/node.json").exists());
     rig.wait_members(&[(1, true), (3, true), (5, true)]).await;
     // The new node is a voter: with it, one of the others can stop.
-    rig.stop(slot_of(&rig, 1)).await;
+    rig.stop(node_slot(&rig, 1)).await;
     let through = rig.running_slots()[0];
     rig.node(through).push("w0", 1, vec![stored(4)]).await;
     rig.wait_equal().await;
@@ -269,7 +269,7 @@ async fn node_keeps_its_id_at_a_new_address() {
 #[tokio::test(flavor = "multi_thread")]
 async fn needed_voter_cannot_be_removed_or_demoted() {
     let mut rig = filled(0).await;
-    let gone = slot_of(&rig, 3);
+    let gone = node_slot(&rig, 3);
     rig.stop(gone).await;
     rig.wait("two nodes lead all shards", |rig| {
         (0..3).all(|shard| rig.leader(shard).is_some())
@@ -295,12 +295,12 @@ async fn needed_voter_cannot_be_removed_or_demoted() {
     remove(&rig, rig.running_slots()[0], 3).await.unwrap();
     rig.wait_members(&[(1, true), (2, true)]).await;
     // The next removal leaves one voter; the last one cannot be removed.
-    remove(&rig, slot_of(&rig, 1), 2).await.unwrap();
+    remove(&rig, node_slot(&rig, 1), 2).await.unwrap();
     rig.wait("one node is left", |rig| {
-        rig.known(slot_of(rig, 1)) == [(1, true)]
+        rig.known(node_slot(rig, 1)) == [(1, true)]
     })
     .await;
-    let last = remove(&rig, slot_of(&rig, 1), 1).await.unwrap_err();
+    let last = remove(&rig, node_slot(&rig, 1), 1).await.unwrap_err();
     assert!(last.message().contains("last voter"), "{last}");
 }
 
@@ -373,11 +373,11 @@ async fn dead_and_then_live_voter_are_removed_and_can_stop_at_once() {
     // The second command goes to the node that stays, or to the one that leaves.
     for through in [1, 2] {
         let mut rig = filled(0).await;
-        rig.stop(slot_of(&rig, 3)).await;
-        remove(&rig, slot_of(&rig, 1), 3).await.unwrap();
-        remove_safely(&rig, slot_of(&rig, through), 2).await;
-        rig.stop(slot_of(&rig, 2)).await;
-        let last = slot_of(&rig, 1);
+        rig.stop(node_slot(&rig, 3)).await;
+        remove(&rig, node_slot(&rig, 1), 3).await.unwrap();
+        remove_safely(&rig, node_slot(&rig, through), 2).await;
+        rig.stop(node_slot(&rig, 2)).await;
+        let last = node_slot(&rig, 1);
         for members in rig.members(last) {
             assert_eq!(members, [(1, true)]);
         }
@@ -388,7 +388,7 @@ async fn dead_and_then_live_voter_are_removed_and_can_stop_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_commands_cannot_take_all_votes() {
     let mut rig = filled(0).await;
-    let slots = [1, 2, 3].map(|id| slot_of(&rig, id));
+    let slots = [1, 2, 3].map(|id| node_slot(&rig, id));
     let results = tokio::join!(
         demote(&rig, slots[0], 1),
         demote(&rig, slots[1], 2),
@@ -415,9 +415,9 @@ async fn dead_learner_is_not_promoted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn removal_without_a_quorum_names_the_way_back() {
     let mut rig = filled(0).await;
-    rig.stop(slot_of(&rig, 2)).await;
-    rig.stop(slot_of(&rig, 3)).await;
-    let last = slot_of(&rig, 1);
+    rig.stop(node_slot(&rig, 2)).await;
+    rig.stop(node_slot(&rig, 3)).await;
+    let last = node_slot(&rig, 1);
     let request = v1::RemoveNodeRequest { node_id: 3 };
     let refused = rig.cluster_client(last).remove_node(request).await;
     let refused = refused.unwrap_err();

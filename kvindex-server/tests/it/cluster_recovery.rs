@@ -43,7 +43,7 @@ async fn recover(data: &Path) -> ClusterId {
     cluster
 }
 
-fn cluster_of(rig: &TestCluster, slot: usize) -> ClusterId {
+fn cluster_id_at(rig: &TestCluster, slot: usize) -> ClusterId {
     let replica = rig.running(slot).cluster().replica().unwrap();
     replica.identity().cluster
 }
@@ -75,7 +75,7 @@ async fn lose_two_disks_recover_and_grow(log_store: BackendKind) {
     fill(&mut rig, 0, "in-log").await;
     rig.wait_equal().await;
     let survivor = rig.id(1);
-    let former = cluster_of(&rig, 1);
+    let former = cluster_id_at(&rig, 1);
     let digest_before = digest(&rig, 1);
     let workers_before = rig.running(1).node().registered_workers();
     rig.stop_all().await;
@@ -94,7 +94,7 @@ async fn lose_two_disks_recover_and_grow(log_store: BackendKind) {
     rig.wait_equal().await;
     rig.stop(1).await;
     for slot in [0, 2] {
-        assert_eq!(cluster_of(&rig, slot), recovered);
+        assert_eq!(cluster_id_at(&rig, slot), recovered);
         let workers = rig.running(slot).node().registered_workers();
         assert!(workers_before.iter().all(|worker| workers.contains(worker)));
     }
@@ -268,7 +268,7 @@ async fn former_members_stop_and_all_other_nodes_ignore_them() {
         rig.running(3).cluster().until_joined(),
     )
     .await;
-    assert_eq!(cluster_of(&rig, 3), recovered);
+    assert_eq!(cluster_id_at(&rig, 3), recovered);
 
     rig.stop(1).await;
     let refusal = rig.start_as(1, |_| ()).await.unwrap_err().to_string();

@@ -46,7 +46,7 @@ async fn wait_rejected(rig: &TestCluster, slot: usize) {
 async fn nodes_without_a_valid_certificate_cannot_join() {
     let ca = Authority::new("peers");
     let other = Authority::new("other");
-    let folder = Folder::of(&ca.sign(&["peers.test"]), &ca);
+    let folder = Folder::with_certificate(&ca.sign(&["peers.test"]), &ca);
     let mut rig = TestCluster::with_slots(4);
     rig.base.tls = tls(&folder, Some("peers.test"));
     for slot in 0..3 {
@@ -69,7 +69,7 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
             .contains("requires TLS: set tls.peer_cert"),
         "{error}"
     );
-    let foreign = Folder::of(&other.sign(&["peers.test"]), &ca);
+    let foreign = Folder::with_certificate(&other.sign(&["peers.test"]), &ca);
     rig.base.tls = tls(&foreign, Some("peers.test"));
     rig.start(3).await;
     wait_rejected(&rig, 3).await;
@@ -80,7 +80,7 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
     );
     rig.stop(3).await;
     // A certificate of the same CA without a node's name, like that of a client.
-    let client = Folder::of(&ca.sign(&["router.test"]), &ca);
+    let client = Folder::with_certificate(&ca.sign(&["router.test"]), &ca);
     rig.base.tls = tls(&client, Some("peers.test"));
     rig.start(3).await;
     wait_rejected(&rig, 3).await;
@@ -105,7 +105,7 @@ async fn nodes_without_a_valid_certificate_cannot_join() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_continues_while_certificates_are_replaced() {
     let ca = Authority::new("peers");
-    let folder = Folder::of(&ca.sign(&["127.0.0.1"]), &ca);
+    let folder = Folder::with_certificate(&ca.sign(&["127.0.0.1"]), &ca);
     let mut rig = TestCluster::with_slots(3);
     rig.base.tls = tls(&folder, None);
     rig.start_all().await;
@@ -134,7 +134,7 @@ async fn cluster_continues_while_certificates_are_replaced() {
 #[tokio::test]
 async fn expired_certificate_prevents_startup() {
     let ca = Authority::new("peers");
-    let folder = Folder::of(&ca.sign_until(&["127.0.0.1"], 2021), &ca);
+    let folder = Folder::with_certificate(&ca.sign_until(&["127.0.0.1"], 2021), &ca);
     let mut rig = TestCluster::with_slots(1);
     rig.base.tls = tls(&folder, None);
     let error = rig.start_as(0, |_| ()).await.unwrap_err().to_string();

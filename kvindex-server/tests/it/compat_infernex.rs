@@ -9,7 +9,7 @@ use kvindex_testkit_node::messages::{prompt, tokens, worker};
 use kvindex_testkit_node::{TestNode, config};
 use serde_json::{Value, json};
 
-use crate::compat_workers::{Guarded, blocks_of, has_counted, json};
+use crate::compat_workers::{Guarded, has_counted, json, stored_blocks};
 
 const PATH: &str = "/kv-cache/hit-rate";
 
@@ -37,7 +37,7 @@ async fn filled(change: impl FnOnce(&mut Config)) -> TestNode {
             })
             .await;
         server
-            .push(id, 0, vec![blocks_of(&tokens(512), 0, blocks, medium)])
+            .push(id, 0, vec![stored_blocks(&tokens(512), 0, blocks, medium)])
             .await;
     }
     server

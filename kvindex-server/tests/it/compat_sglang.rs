@@ -15,7 +15,7 @@ use kvindex_testkit_node::{TestNode, config};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::compat_workers::{Guarded, blocks_of, has_counted, register_at};
+use crate::compat_workers::{Guarded, has_counted, register_at, stored_blocks};
 
 fn enable(config: &mut Config) {
     config.dialects.served.sglang = true;
@@ -38,16 +38,16 @@ async fn filled() -> TestNode {
     register_at(&mut server, "nowhere", "").await;
     let ids = tokens(4 * BLOCK);
     server
-        .push("one", 0, vec![blocks_of(&ids, 0, 1, "GPU")])
+        .push("one", 0, vec![stored_blocks(&ids, 0, 1, "GPU")])
         .await;
     server
-        .push("nowhere", 0, vec![blocks_of(&ids, 0, 2, "GPU")])
+        .push("nowhere", 0, vec![stored_blocks(&ids, 0, 2, "GPU")])
         .await;
     let lower = [
-        blocks_of(&ids, 0, 1, "GPU"),
-        blocks_of(&ids, 1, 1, "CPU"),
-        blocks_of(&ids, 2, 1, "CPU"),
-        blocks_of(&ids, 3, 1, "EXTERNAL"),
+        stored_blocks(&ids, 0, 1, "GPU"),
+        stored_blocks(&ids, 1, 1, "CPU"),
+        stored_blocks(&ids, 2, 1, "CPU"),
+        stored_blocks(&ids, 3, 1, "EXTERNAL"),
     ];
     server.push("three", 0, lower.into()).await;
     server
@@ -111,7 +111,7 @@ async fn queries_accept_negative_and_thousands_of_hashes() {
     let mut server = filled().await;
     let negative = v1::PublishEvent {
         block_hashes: vec![(-7i64).cast_unsigned()],
-        ..blocks_of(&(1000..1016).collect::<Vec<_>>(), 0, 1, "GPU")
+        ..stored_blocks(&(1000..1016).collect::<Vec<_>>(), 0, 1, "GPU")
     };
     server.push("one", 1, vec![negative]).await;
     let answer = match_prefix(&server, &[-7], 0).await.unwrap();
@@ -136,13 +136,13 @@ async fn workers_at_one_address_are_merged_and_url_labels_used() {
         })
         .await;
     server
-        .push("rank0", 0, vec![blocks_of(&ids, 0, 1, "GPU")])
+        .push("rank0", 0, vec![stored_blocks(&ids, 0, 1, "GPU")])
         .await;
     server
-        .push("rank1", 0, vec![blocks_of(&ids, 0, 3, "GPU")])
+        .push("rank1", 0, vec![stored_blocks(&ids, 0, 3, "GPU")])
         .await;
     server
-        .push("far", 0, vec![blocks_of(&ids, 0, 2, "GPU")])
+        .push("far", 0, vec![stored_blocks(&ids, 0, 2, "GPU")])
         .await;
     let answer = match_prefix(&server, &[100, 101, 102], 0).await.unwrap();
     assert_eq!(

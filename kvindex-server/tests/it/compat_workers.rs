@@ -22,7 +22,12 @@ pub(crate) async fn register_at(server: &mut TestNode, worker_id: &str, address:
 
 /// Returns an event that stores `count` of a prompt's blocks from `first` on, with engine block
 /// hashes 100, 101 and so on.
-pub(crate) fn blocks_of(tokens: &[u32], first: u32, count: u32, medium: &str) -> v1::PublishEvent {
+pub(crate) fn stored_blocks(
+    tokens: &[u32],
+    first: u32,
+    count: u32,
+    medium: &str,
+) -> v1::PublishEvent {
     let range = (first * BLOCK) as usize..((first + count) * BLOCK) as usize;
     v1::PublishEvent {
         r#type: v1::EventType::Stored.into(),

@@ -17,7 +17,7 @@ async fn report(node: &TestNode, reservation: &Value, state: &str) {
 }
 
 /// Returns the engine's backlog, and then cancels the request.
-async fn backlog_of(node: &TestNode, reservation: &Value) -> Option<u64> {
+async fn reserved_backlog(node: &TestNode, reservation: &Value) -> Option<u64> {
     let (_, text) = node.http("GET", "/v1/schedule", "").await;
     report(node, reservation, "cancelled").await;
     let status: Value = serde_json::from_str(&text).unwrap();
@@ -44,7 +44,7 @@ async fn scheduled_and_announced_prompts_count_up_to_the_longest_sequence() {
     wait::until("a scheduled prompt is cut", async || {
         let response = call(&node, "POST", "/v1/schedule", &request).await;
         wait::equal(
-            backlog_of(&node, &response["reservation"]).await,
+            reserved_backlog(&node, &response["reservation"]).await,
             Some(100_000),
         )
     })
@@ -53,7 +53,7 @@ async fn scheduled_and_announced_prompts_count_up_to_the_longest_sequence() {
         let reservation = json!({"request_id": fastrand::u32(1..), "model": "m",
             "plan": [{"kind": "serve", "worker_id": "w"}], "prompt_tokens": 4_000_000});
         report(&node, &reservation, "sent").await;
-        wait::equal(backlog_of(&node, &reservation).await, Some(50_000))
+        wait::equal(reserved_backlog(&node, &reservation).await, Some(50_000))
     })
     .await;
 }

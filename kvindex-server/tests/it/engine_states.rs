@@ -25,7 +25,7 @@ async fn start_engine(node: &mut TestNode, id: &str, page: &'static str) -> Scri
     engine
 }
 
-async fn state_of(node: &TestNode, engine: &ScriptedEngine) -> Option<v1::EngineState> {
+async fn engine_state(node: &TestNode, engine: &ScriptedEngine) -> Option<v1::EngineState> {
     let request = v1::ListWorkersRequest {
         with_engine_states: true,
         ..Default::default()
@@ -37,7 +37,7 @@ async fn state_of(node: &TestNode, engine: &ScriptedEngine) -> Option<v1::Engine
 
 async fn wait_until_asleep(node: &TestNode, engine: &ScriptedEngine) {
     wait::until("the node knows that the engine sleeps", async || {
-        let state = state_of(node, engine).await;
+        let state = engine_state(node, engine).await;
         state.is_some_and(|state| state.asleep)
     })
     .await;
@@ -99,7 +99,7 @@ async fn metrics_that_the_node_cannot_read_exclude_no_engine() {
         assert!(schedule(&node, &["a"]).await["plan"][0].is_null());
         fault(&mut engine);
         wait_until_chosen(&node, "a").await;
-        assert!(!state_of(&node, &engine).await.unwrap().readable);
+        assert!(!engine_state(&node, &engine).await.unwrap().readable);
     };
     futures_util::future::join_all(faults.map(run)).await;
 }
@@ -111,7 +111,7 @@ async fn engine_whose_metrics_have_stopped_is_chosen_only_by_name() {
     let _other = start_engine(&mut node, "b", AWAKE).await;
     let wait_until_readable = async |is_readable| {
         wait::until("the node has called for the metrics", async || {
-            let state = state_of(&node, &frozen).await;
+            let state = engine_state(&node, &frozen).await;
             state.is_some_and(|state| state.readable == is_readable)
         })
         .await;
@@ -180,7 +180,7 @@ async fn wait_for_one_scrape(cluster: &TestCluster, engine: &ScriptedEngine) {
     wait::until("all nodes have the same scrape", async || {
         let mut ids = BTreeSet::new();
         for slot in cluster.running_slots() {
-            let state = state_of(cluster.node_ref(slot), engine).await?;
+            let state = engine_state(cluster.node_ref(slot), engine).await?;
             ids.insert(state.scrape_id);
         }
         (ids.len() == 1).then_some(())

@@ -67,7 +67,7 @@ impl IngestNode {
             config.ingest.replay_timeout = REPLAY_TIMEOUT;
             change(config);
         }));
-        let ingest_node = Self::of(Arc::clone(process.running.node()), header);
+        let ingest_node = Self::from_node(Arc::clone(process.running.node()), header);
         Self {
             process: Some(process),
             ..ingest_node
@@ -75,7 +75,7 @@ impl IngestNode {
     }
 
     /// Wraps an existing node. Every engine of the case is a worker with the engine's name.
-    pub(crate) fn of(node: Arc<Node>, header: &Header) -> Self {
+    pub(crate) fn from_node(node: Arc<Node>, header: &Header) -> Self {
         let stream = |name: &str| StreamId {
             worker: WorkerId::new(name).unwrap(),
             dp_rank: DpRank(0),

@@ -54,7 +54,7 @@ fn follow(listed: &[u32], publishing: &[u32]) -> (EventSocket, IngestNode) {
             }
             let batch = Batch {
                 rank: *rank,
-                ..Batch::of(&[block])
+                ..Batch::from_events(&[block])
             };
             engine.send(number, &batch.encode());
         }

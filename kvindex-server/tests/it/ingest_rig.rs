@@ -77,7 +77,7 @@ pub(crate) fn without_replay_timers() -> IngestConfig {
 
 /// Returns the payload of a batch that removes one block.
 pub(crate) fn removed(hash: u64) -> Vec<u8> {
-    Batch::of(&[Event::removed(&[hash])]).encode()
+    Batch::from_events(&[Event::removed(&[hash])]).encode()
 }
 
 pub(crate) fn stream_id(number: u32) -> StreamId {

@@ -60,7 +60,7 @@ impl BusyEngine {
 
     async fn push(&mut self, server: &mut TestNode) {
         let (seq, event) = self.serve();
-        let payload = Batch::of(&[event]).encode().into();
+        let payload = Batch::from_events(&[event]).encode().into();
         server
             .publish(v1::PublishRequest {
                 payload,

@@ -7,7 +7,7 @@ There are three kinds of calls:
   by default) and return an `Answer`, which is `Unknown` if no node answers in time. A user's request must not fail
   when the index is down. Like `schedule`, they raise only for a mistake in the call.
 - Admin calls (`register`, `unregister`, `clear`, `drain`, `undrain`, `publish`, `list_workers`, `tokenize`, `explain`,
-  `watch`, `cluster_status`) raise `CallError`, which tells whether a retry may succeed.
+  `watch`, `cluster_status`) raise `CallError`, which shows whether a retry may succeed.
 
 Use `Client` with threads and `AsyncClient` with asyncio.
 """

@@ -85,7 +85,7 @@ class AsyncClient(RouteReports):
     def announce(
         self, model: str, worker_id: str, prompt_tokens: int, **more: Any
     ) -> Reservation:
-        """Tells the scheduler about a request whose engine the caller has chosen. Does not wait. `more`: `dp_rank`,
+        """Reports to the scheduler a request whose engine the caller has chosen. Does not wait. `more`: `dp_rank`,
         and fields of the message `Reservation`. For a pair, give its `plan`, which replaces `worker_id`."""
         return announce(
             self._scheduling.reporter,
@@ -189,7 +189,7 @@ class AsyncClient(RouteReports):
         )
 
     async def drain(self, worker_id: str) -> bool:
-        """Tells routers to send no new requests to a worker. Returns False if it was drained already."""
+        """Drains a worker, so that routers send it no new requests. Returns False if it was drained already."""
         request = ingest_pb2.DrainRequest(worker_id=worker_id)
         return bool((await self._admin(_calls.DRAIN, request)).changed)
 

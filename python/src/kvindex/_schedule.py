@@ -239,7 +239,7 @@ class Reservation:
         output_tokens: int = 0,
         prompt_tokens: Optional[int] = None,
     ) -> None:
-        """Ends the request, with the counts from its response's `usage`. The `cached_tokens` count in `hits`, and tell
+        """Ends the request, with the counts from its response's `usage`. The `cached_tokens` count in `hits`, and show
         the scheduler whether a pull has worked. The `prompt_tokens` replace an estimate, so that a request that was
         not tokenized counts in the hit rate too."""
         if self._record is None:

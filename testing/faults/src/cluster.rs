@@ -181,11 +181,11 @@ impl Cluster {
 
     /// Returns a connection with the operator's token. Reconnects when it is lost.
     pub fn channel(&self, number: usize) -> anyhow::Result<Channel> {
-        self.channel_of(number, Role::Operator)
+        self.channel_to(number, Role::Operator)
     }
 
     /// Returns a connection with the token of `role`.
-    pub fn channel_of(&self, number: usize, role: Role) -> anyhow::Result<Channel> {
+    pub fn channel_to(&self, number: usize, role: Role) -> anyhow::Result<Channel> {
         let channel = self
             .nodes
             .get(number)

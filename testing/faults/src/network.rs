@@ -75,7 +75,10 @@ impl Network {
             ip(&format!(
                 "link add {link} netns {hub} type veth peer name eth0 netns {node}"
             ))?;
-            ip(&format!("-n {node} addr add {}/24 dev eth0", address_of(n)))?;
+            ip(&format!(
+                "-n {node} addr add {}/24 dev eth0",
+                host_address(n)
+            ))?;
             ip(&format!("-n {node} link set eth0 up"))?;
             ip(&format!("-n {hub} addr add 10.231.{n}.254/24 dev {link}"))?;
             ip(&format!("-n {hub} link set {link} up"))?;
@@ -89,7 +92,7 @@ impl Network {
     pub fn host(&self, number: usize) -> String {
         match self {
             Self::Loopback => "127.0.0.1".into(),
-            Self::Namespaces(_) => address_of(number + 1),
+            Self::Namespaces(_) => host_address(number + 1),
         }
     }
 
@@ -142,6 +145,6 @@ impl Network {
 
 const HUB: &str = "10.231.0.254";
 
-fn address_of(n: usize) -> String {
+fn host_address(n: usize) -> String {
     format!("10.231.{n}.1")
 }

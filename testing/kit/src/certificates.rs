@@ -79,7 +79,7 @@ impl Files {
     }
 
     /// Creates a folder with a certificate, its key and a CA.
-    pub fn of(signed: &Signed, ca: &Authority) -> Self {
+    pub fn with_certificate(signed: &Signed, ca: &Authority) -> Self {
         let files = Self::new();
         files.put(signed);
         files.write("ca.pem", &ca.pem);

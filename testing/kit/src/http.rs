@@ -131,7 +131,7 @@ pub struct Lines {
 
 impl Lines {
     /// Wraps a response of [`Request::open`].
-    pub fn of(response: hyper::Response<ReceivedBody>) -> Self {
+    pub fn from_response(response: hyper::Response<ReceivedBody>) -> Self {
         Self {
             body: response.into_body(),
             buffer: Vec::new(),

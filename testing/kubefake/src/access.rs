@@ -34,7 +34,7 @@ impl Access {
             }
         }
         let elsewhere = self.namespace.is_some() && self.namespace.as_deref() != namespace;
-        if elsewhere || self.forbidden.contains(&(verb_of(verb), resource)) {
+        if elsewhere || self.forbidden.contains(&(known_verb(verb), resource)) {
             let place = namespace.map_or_else(
                 || "at the cluster scope".into(),
                 |name| format!("in the namespace {name:?}"),
@@ -53,7 +53,7 @@ impl Access {
     }
 }
 
-fn verb_of(verb: &str) -> &'static str {
+fn known_verb(verb: &str) -> &'static str {
     [
         "get", "list", "watch", "create", "update", "patch", "delete",
     ]

@@ -26,7 +26,7 @@ const MAX_BODY: usize = 3 << 20;
 pub(crate) struct Query(BTreeMap<String, String>);
 
 impl Query {
-    fn of(request: &Request) -> Self {
+    fn from_request(request: &Request) -> Self {
         let parsed = axum::extract::Query::<BTreeMap<String, String>>::try_from_uri(request.uri());
         Self(parsed.map(|query| query.0).unwrap_or_default())
     }
@@ -88,7 +88,7 @@ async fn dispatch(world: &Arc<World>, request: Request) -> Result<Response, Refu
             format!("the server could not find the requested resource {path}"),
         )
     })?;
-    let query = Query::of(&request);
+    let query = Query::from_request(&request);
     let watches = ["true", "1"].contains(&query.get("watch"));
     let verb = match (request.method().as_str(), &target.name, watches) {
         ("GET", None, true) => "watch",
@@ -304,7 +304,7 @@ fn target(path: &str) -> Option<Target> {
         _ => return None,
     };
     Some(Target {
-        resource: Resource::of(group, plural)?,
+        resource: Resource::from_names(group, plural)?,
         namespace,
         name,
         status,

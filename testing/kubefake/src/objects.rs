@@ -77,7 +77,7 @@ impl Resource {
         }
     }
 
-    pub(crate) fn of(group: &str, plural: &str) -> Option<Self> {
+    pub(crate) fn from_names(group: &str, plural: &str) -> Option<Self> {
         Self::VARIANTS
             .iter()
             .copied()

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::cache::Truth;
 use crate::engine::{EnginePlan, EngineProgress};
-use crate::invariants::{Checker, held_of};
+use crate::invariants::{Checker, stream_blocks};
 use crate::naive::answers::Served;
 use crate::node::Running;
 use crate::query::find_matches;
@@ -83,7 +83,7 @@ impl Running {
         if stamp.applied.map_or(0, |seq| seq.0 + 1) != progress.next_batch {
             return engine.buffer == 0;
         }
-        let held = held_of(&self.server.index(), stream);
+        let held = stream_blocks(&self.server.index(), stream);
         if !checker.is_complete(stream) && stamp.coverage != Coverage::Complete {
             return held
                 .iter()
@@ -95,7 +95,7 @@ impl Running {
     /// Returns the blocks whose number of copies differs from the engine's, with the indexed
     /// number.
     pub(crate) fn difference(&self, stream: &StreamId, truth: &Truth) -> Truth {
-        let held = held_of(&self.server.index(), stream);
+        let held = stream_blocks(&self.server.index(), stream);
         let all = held.iter().chain(truth);
         let differs = all.filter(|(block, _)| held.get(*block) != truth.get(*block));
         differs

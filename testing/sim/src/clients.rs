@@ -20,7 +20,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Sends reads and writes until the engines stop.
 pub(crate) async fn run(world: Arc<World>, client: u64) {
-    let mut rng = Rng::of(world.plan.seed, &format!("client {client}"));
+    let mut rng = Rng::from_seed(world.plan.seed, &format!("client {client}"));
     while !world.engines_stopped() {
         sleep(Duration::from_millis(rng.within(5..60))).await;
         // Clients only use nodes that report ready.

@@ -202,7 +202,7 @@ impl Streams {
         Self {
             host,
             ingest,
-            rng: Arc::new(Mutex::new(Rng::of(world.plan.seed, &seed))),
+            rng: Arc::new(Mutex::new(Rng::from_seed(world.plan.seed, &seed))),
         }
     }
 }

@@ -57,7 +57,7 @@ fn main() -> ExitCode {
         } else {
             Verbosity::EveryEvent
         };
-        let run = run_of(&arguments, seed, verbosity);
+        let run = configure_run(&arguments, seed, verbosity);
         let report = run.execute();
         println!("{}", summary(&report));
         return print_violation(&arguments, &report);
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
     all(&arguments)
 }
 
-fn run_of(arguments: &Arguments, seed: u64, verbosity: Verbosity) -> Run {
+fn configure_run(arguments: &Arguments, seed: u64, verbosity: Verbosity) -> Run {
     Run {
         seed,
         only: arguments.faults.clone(),
@@ -147,7 +147,7 @@ fn all(arguments: &Arguments) -> ExitCode {
                     // Sending fails once the main thread has stopped after a violation.
                     if seed >= end
                         || sender
-                            .send(run_of(arguments, seed, Verbosity::Quiet).execute())
+                            .send(configure_run(arguments, seed, Verbosity::Quiet).execute())
                             .is_err()
                     {
                         return;

@@ -171,7 +171,7 @@ impl Node {
 fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Running {
     let plan = &world.plan;
     let mut config = Config::defaults();
-    config.limits.index_bytes = plan.caps.of_node(node.number).unwrap_or(0);
+    config.limits.index_bytes = plan.caps.for_node(node.number).unwrap_or(0);
     // The journal for `explain` would take most of such a small index.
     config.index.journal_removals = 0;
     // The time only goes into explanations and statistics. A real clock would change the digests of
@@ -209,7 +209,7 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
         }),
         streams: Arc::new(ingest::Streams::new(world, node, process, &server)),
         observer: Some(Arc::new(RecorderAdapter(Arc::clone(&recorder)))),
-        process_nonce: Rng::of(
+        process_nonce: Rng::from_seed(
             plan.seed,
             &format!("run {} of node {}", process.number, node.number),
         )

@@ -12,7 +12,7 @@ use kvindex_core::ids::Generation;
 use kvindex_server::node::TrustState;
 
 use crate::node::Running;
-use crate::query::stream_of;
+use crate::query::stream_id;
 use crate::world::World;
 
 /// Interval between two checks.
@@ -47,7 +47,7 @@ fn trusted_but_behind(world: &World, running: &Running) -> Vec<StreamAt> {
     let mut lagging = Vec::new();
     for worker in running.server.list_workers() {
         for listed in worker.streams {
-            let stream = stream_of(&worker.definition.spec.id, listed.dp_rank);
+            let stream = stream_id(&worker.definition.spec.id, listed.dp_rank);
             let mut engines = world.engines.iter();
             let engine = engines.find(|engine| engine.plan.stream == stream);
             let sent = engine.and_then(|engine| engine.last_sent_to(running.process.node));

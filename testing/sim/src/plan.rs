@@ -86,14 +86,14 @@ pub(crate) struct Caps(Option<usize>);
 impl Caps {
     /// Draws caps for half of all runs, with a separate generator so that the rest of the plan does
     /// not depend on them.
-    fn of(seed: u64) -> Self {
-        let mut rng = Rng::of(seed, "caps");
+    fn from_seed(seed: u64) -> Self {
+        let mut rng = Rng::from_seed(seed, "caps");
         let lowest = CAP_BYTES.start + rng.below(CAP_BYTES.len());
         Self(rng.percent(50).then_some(lowest))
     }
 
     /// Returns the cap of one node. Caps differ between nodes, as they can in production.
-    pub(crate) fn of_node(self, node: u64) -> Option<usize> {
+    pub(crate) fn for_node(self, node: u64) -> Option<usize> {
         let more = usize::try_from(node % 3).unwrap_or(0);
         self.0.map(|lowest| lowest + lowest / 5 * more)
     }
@@ -127,8 +127,8 @@ impl fmt::Display for Plan {
 impl Plan {
     /// Derives the plan of a seed. If `only` is not empty, the plan has only faults of these kinds.
     #[must_use]
-    pub(crate) fn of(seed: u64, only: &[Kind]) -> Self {
-        let mut rng = Rng::of(seed, "plan");
+    pub(crate) fn from_seed(seed: u64, only: &[Kind]) -> Self {
+        let mut rng = Rng::from_seed(seed, "plan");
         let nodes = [3, 3, 3, 3, 3, 3, 3, 5, 5, 1][rng.below(10)];
         let shards = u16::try_from(1 + rng.below(3)).unwrap_or(1);
         let prompts = prompts(&mut rng);
@@ -150,7 +150,7 @@ impl Plan {
         } else {
             FIRST_FAULT_MS
         };
-        let is_for_operators = Rng::of(seed, "operators").percent(OPERATOR_RUNS_PERCENT);
+        let is_for_operators = Rng::from_seed(seed, "operators").percent(OPERATOR_RUNS_PERCENT);
         let only = if only.is_empty() && is_for_operators {
             &[Kind::Membership][..]
         } else {
@@ -173,10 +173,10 @@ impl Plan {
             disk_latency,
             faults_during_bootstrap,
             clients,
-            callers: Rng::of(seed, "callers").within(1..4),
+            callers: Rng::from_seed(seed, "callers").within(1..4),
             snapshot_after,
             keep_entries,
-            caps: Caps::of(seed),
+            caps: Caps::from_seed(seed),
             faults,
             faults_end_ms,
         }
@@ -222,7 +222,7 @@ impl Plan {
     /// Returns the replication settings of one process.
     #[must_use]
     pub(crate) fn settings(&self, node: u64, run: u64) -> RaftSettings {
-        let seed = Rng::of(
+        let seed = Rng::from_seed(
             self.seed,
             &format!("elections of node {node} in life {run}"),
         )

@@ -81,8 +81,8 @@ pub(crate) fn find_matches(node: &Node, path: &[u8]) -> BTreeMap<StreamId, Serve
     serving
         .map(|found| {
             (
-                stream_of(&found.worker.id, found.dp_rank),
-                Served::of(&found),
+                stream_id(&found.worker.id, found.dp_rank),
+                Served::from_match(&found),
             )
         })
         .collect()
@@ -90,7 +90,7 @@ pub(crate) fn find_matches(node: &Node, path: &[u8]) -> BTreeMap<StreamId, Serve
 
 /// Creates a stream id.
 #[must_use]
-pub(crate) fn stream_of(worker: &WorkerId, dp_rank: DpRank) -> StreamId {
+pub(crate) fn stream_id(worker: &WorkerId, dp_rank: DpRank) -> StreamId {
     StreamId {
         worker: worker.clone(),
         dp_rank,

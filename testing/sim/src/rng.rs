@@ -40,7 +40,7 @@ impl Rng {
     /// Creates an independent generator for one purpose, so that draws elsewhere do not change its
     /// sequence.
     #[must_use]
-    pub(crate) fn of(seed: u64, purpose: &str) -> Self {
+    pub(crate) fn from_seed(seed: u64, purpose: &str) -> Self {
         Self(xxhash_rust::xxh3::xxh3_64_with_seed(
             purpose.as_bytes(),
             seed,

@@ -78,7 +78,7 @@ impl Run {
             Ok(runtime) => runtime,
             Err(error) => panic!("cannot create the async runtime: {error}"),
         };
-        let plan = Plan::of(self.seed, &self.only);
+        let plan = Plan::from_seed(self.seed, &self.only);
         let report = runtime.block_on(async {
             let world = World::new(plan.clone(), self.mutation, self.verbosity);
             if tokio::time::timeout(MAX_VIRTUAL_TIME, world.run())

@@ -100,7 +100,7 @@ impl World {
             let cap = self
                 .plan
                 .caps
-                .of_node(number)
+                .for_node(number)
                 .filter(|cap| stats.bytes > *cap && stats.entries > 0);
             if let Some(cap) = cap {
                 return Some(format!(

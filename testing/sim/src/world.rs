@@ -69,13 +69,17 @@ impl World {
         let engine = |engine: &EnginePlan| {
             Engine::new(
                 engine.clone(),
-                Rng::of(plan.seed, &engine.stream.to_string()),
+                Rng::from_seed(plan.seed, &engine.stream.to_string()),
             )
         };
         Arc::new(Self {
             checker: Checker::new(&plan, Arc::clone(&trace)),
             requests: RequestChecker::default(),
-            network: Network::new(plan.link, Rng::of(plan.seed, "network"), Arc::clone(&trace)),
+            network: Network::new(
+                plan.link,
+                Rng::from_seed(plan.seed, "network"),
+                Arc::clone(&trace),
+            ),
             engines: plan.engines.iter().map(engine).collect(),
             nodes: Mutex::default(),
             removed: Mutex::default(),
@@ -112,7 +116,7 @@ impl World {
     /// Adds a node and starts it. Returns its number.
     pub(crate) fn add_node(self: &Arc<Self>) -> u64 {
         let number = self.nodes.lock().len() as u64 + 1;
-        let rng = Rng::of(self.plan.seed, &format!("disk of node {number}"));
+        let rng = Rng::from_seed(self.plan.seed, &format!("disk of node {number}"));
         let disk = Disk::new(
             format!("disk of node {number}"),
             self.plan.disk_latency,

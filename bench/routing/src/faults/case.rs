@@ -70,7 +70,7 @@ impl Fault {
     ];
 
     /// Returns the first fault of a seed. The rotation combines each fault with each kind of load.
-    pub(crate) fn of_seed(seed: u64) -> Self {
+    pub(crate) fn from_seed(seed: u64) -> Self {
         let rotation = seed as usize / Self::ALL.len();
         Self::ALL[(seed as usize + rotation) % Self::ALL.len()]
     }
@@ -80,7 +80,7 @@ impl Fault {
     fn draw_second(self, dice: &mut Dice) -> Self {
         let mut others = Self::ALL.to_vec();
         others.retain(|other| ![self, Self::Overload, Self::None].contains(other));
-        dice.one_of(&others)
+        dice.choose(&others)
     }
 
     /// Returns true if the fault takes no capacity away for good, so that its backlog can be
@@ -204,7 +204,7 @@ pub(crate) struct Case {
 
 impl Case {
     pub(crate) fn draw(mut draft: Draft) -> Cases {
-        let fault = Fault::of_seed(draft.seed);
+        let fault = Fault::from_seed(draft.seed);
         let dice = &mut Dice::new(draft.seed.rotate_left(32) + 1);
         simplify_clients(&mut draft, dice);
         draft.fleet.late_engines = 0;
@@ -212,7 +212,7 @@ impl Case {
             Fault::Overload => 1.0,
             _ => dice.uniform(0.3..0.8),
         };
-        let level = draft.load_share * draft.capacity_of(&mut [Peer::LeastRequests]);
+        let level = draft.load_share * draft.measure_capacity(&mut [Peer::LeastRequests]);
         let scenario = draft.scenario(level);
         let healthy = scenario.run(Routing::Peer(Peer::LeastRequests)).served;
         let order_of = |served: &Served| Order {
@@ -327,11 +327,11 @@ impl Case {
                 });
             }
             Fault::Errors => {
-                let state = dice.one_of(&[State::Failing, State::FailingRequests]);
+                let state = dice.choose(&[State::Failing, State::FailingRequests]);
                 self.add_outages(state, begins_s, dice);
             }
             Fault::OddEngine => {
-                let state = dice.one_of(&[State::WithOtherKey, State::WithoutToolParser]);
+                let state = dice.choose(&[State::WithOtherKey, State::WithoutToolParser]);
                 self.description += &format!("; 1 {state:?}");
                 let engine = dice.below(self.engine_count());
                 self.change(begins_s, engine, state);
@@ -368,7 +368,7 @@ impl Case {
     fn some_engines(&self, dice: &mut Dice) -> Vec<usize> {
         let mut engines: Vec<_> = (0..self.engine_count()).collect();
         dice.shuffle(&mut engines);
-        let count = dice.one_of(&[1, 1, 2, engines.len() / 2]);
+        let count = dice.choose(&[1, 1, 2, engines.len() / 2]);
         engines.truncate(count.min(engines.len() - 1));
         engines
     }
@@ -390,7 +390,7 @@ impl Case {
 
     /// Pauses all engines, as for new weights. They do not stop and resume at quite the same time.
     fn add_pause(&mut self, begins_s: f64, dice: &mut Dice) {
-        let spread_s = dice.one_of(&[0.0, 2.0, 20.0]);
+        let spread_s = dice.choose(&[0.0, 2.0, 20.0]);
         let pause_s = spread_s + dice.scale(5.0..120.0);
         self.description += &format!("; paused for {pause_s:.0} s, within {spread_s} s");
         for engine in 0..self.engine_count() {
@@ -431,7 +431,7 @@ impl Case {
         let mut factor = dice.uniform(1.0..2.0);
         if dice.chance(0.5) {
             engines = self.some_engines(dice);
-            factor = dice.one_of(&[0.0, 0.3, 0.7]);
+            factor = dice.choose(&[0.0, 0.3, 0.7]);
         }
         let limit = (factor * open_requests / self.fleet.len() as f64).ceil() as u64;
         self.description += &format!("; {} full with {limit} requests", engines.len());
@@ -452,8 +452,8 @@ impl Case {
     /// Adds failing requests, up to as many as the others. Their client has its own key, or none.
     fn add_bad_client(&mut self, begins_s: f64, dice: &mut Dice) {
         let share = dice.scale(0.05..1.0);
-        let flow = dice.one_of(&[0, u64::MAX]);
-        let effect = dice.one_of(&[Effect::Error, Effect::Rejection]);
+        let flow = dice.choose(&[0, u64::MAX]);
+        let effect = dice.choose(&[Effect::Error, Effect::Rejection]);
         self.description += &format!("; a client gets only {effect:?}");
         for number in 0..self.orders.len() {
             if self.orders[number].at_s < begins_s || !dice.chance(share) {
@@ -514,7 +514,7 @@ impl Case {
 /// Sends every request through the balancer, with one choice. In half of the scenarios, the clients
 /// have several keys.
 fn simplify_clients(draft: &mut Draft, dice: &mut Dice) {
-    let flows = dice.one_of(&[1, 20]);
+    let flows = dice.choose(&[1, 20]);
     draft.clients.direct_share = 0.0;
     draft.clients.choices_share = 0.0;
     for request in &mut draft.load.requests {

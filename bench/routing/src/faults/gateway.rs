@@ -112,7 +112,7 @@ pub(super) struct Gateway {
     queue_ticks: Timer,
 }
 
-fn id_of(order: usize) -> RequestId {
+fn request_id(order: usize) -> RequestId {
     RequestId(order as u64)
 }
 
@@ -154,7 +154,7 @@ impl Gateway {
         }
     }
 
-    fn engine_of(&self, key: EngineKey) -> usize {
+    fn engine_position(&self, key: EngineKey) -> usize {
         self.keys.binary_search(&key).expect("no engine is removed")
     }
 
@@ -216,7 +216,7 @@ impl Gateway {
             .with_matches(engines.map(match_at).collect());
         let submitted = self
             .scheduler
-            .submit(network.time(), id_of(order), described, offer);
+            .submit(network.time(), request_id(order), described, offer);
         if let Some(decision) = submitted.expect("an engine is allowed").decision() {
             self.send(network, order, &decision);
         }
@@ -230,8 +230,12 @@ impl Gateway {
         let engine = network.case.engine(rank);
         if self.omission != Some(Omission::StalledRanks) {
             let known = scheduler::Request::default();
-            self.scheduler
-                .announce(network.time(), id_of(order), known, assignment.placement());
+            self.scheduler.announce(
+                network.time(),
+                request_id(order),
+                known,
+                assignment.placement(),
+            );
         }
         let placed = &network.case.orders[order];
         let cached_tokens = u64::from(assignment.plan.first().cached.all);
@@ -280,7 +284,7 @@ impl Gateway {
                 .end(now, &mut accepted.history, sent.attempt, outcome),
             None => Ending::Cancelled,
         };
-        self.scheduler.finish(now, id_of(order), ending);
+        self.scheduler.finish(now, request_id(order), ending);
     }
 
     fn finish(&mut self, network: &mut Network<'_>, order: usize, answer: Answer) {
@@ -320,7 +324,7 @@ impl Gateway {
         }
     }
 
-    fn call_of(&self, order: usize) -> Option<Call> {
+    fn scheduled_call(&self, order: usize) -> Option<Call> {
         self.accepted[&order].sent.as_ref().map(|sent| sent.call)
     }
 
@@ -330,7 +334,7 @@ impl Gateway {
         while self.shedder.accepted_bytes() > network.case.memory_bytes
             && let Some(order) = self.accepted.keys().next().copied()
         {
-            if let Some(call) = self.call_of(order) {
+            if let Some(call) = self.scheduled_call(order) {
                 network.abort(call);
             }
             self.end_attempt(network.time(), order, Outcome::Cancelled);
@@ -394,7 +398,7 @@ impl Gateway {
             let mut shows_steps = counts_steps;
             for (order, tokens) in network.streams(rank) {
                 self.scheduler
-                    .record_output(now, id_of(order), tokens as u32);
+                    .record_output(now, request_id(order), tokens as u32);
                 shows_steps = true;
             }
             let watch = &mut self.watches[engine];
@@ -409,11 +413,11 @@ impl Gateway {
     fn act(&mut self, network: &mut Network<'_>, action: Action) {
         match action {
             Action::Probe(key) => {
-                let engine = self.engine_of(key);
+                let engine = self.engine_position(key);
                 let call = network.send_to_engine(engine, None);
                 self.watches[engine].probe = Some((call, network.time() + PROBE_TIMEOUT));
             }
-            Action::Hangs(key, hang) => self.leave(network, self.engine_of(key), hang),
+            Action::Hangs(key, hang) => self.leave(network, self.engine_position(key), hang),
             Action::Changed(_, Condition::Open { .. }) => network.tally.ejections += 1,
             Action::Changed(..) | Action::Rejected(_) => {}
         }
@@ -478,14 +482,14 @@ impl Balancer for Gateway {
                 sent.open.has_output = true;
                 self.breakers.first_output(now, &mut accepted.history);
                 if sent.open.work.form == ResponseForm::Streamed {
-                    self.scheduler.end_prefill(now, id_of(order));
+                    self.scheduler.end_prefill(now, request_id(order));
                 }
             }
             Reply::Served => {
                 if network.case.fleet[0].stages == Stages::PrefillAndDecode {
                     let tokens = network.case.orders[order].request.output;
                     self.scheduler
-                        .record_output(now, id_of(order), tokens as u32);
+                        .record_output(now, request_id(order), tokens as u32);
                 }
                 self.end_attempt(now, order, Outcome::Served);
                 self.finish(network, order, Answer::Served);
@@ -499,7 +503,7 @@ impl Balancer for Gateway {
     }
 
     fn cancel(&mut self, network: &mut Network<'_>, order: usize) {
-        if let Some(call) = self.call_of(order) {
+        if let Some(call) = self.scheduled_call(order) {
             network.close(call);
         }
         self.end_attempt(network.time(), order, Outcome::Cancelled);

@@ -30,7 +30,7 @@ impl ClientMix {
     pub(super) fn draw(dice: &mut Dice) -> Self {
         let mut sometimes = |probability, shares: &[f64]| {
             if dice.chance(probability) {
-                dice.one_of(shares)
+                dice.choose(shares)
             } else {
                 0.0
             }
@@ -40,8 +40,8 @@ impl ClientMix {
             unstreamed_share: sometimes(0.2, &[0.3, 1.0]),
             unmatched_share: sometimes(0.12, &[0.1, 0.3, 1.0]),
             choices_share: sometimes(0.12, &[0.1, 0.3]),
-            direct_engines_share: dice.one_of(&[0.5, 1.0]),
-            choices: dice.one_of(&[2, 4, 8]),
+            direct_engines_share: dice.choose(&[0.5, 1.0]),
+            choices: dice.choose(&[2, 4, 8]),
             flows: if dice.chance(0.25) {
                 Flows::PerConversation
             } else {

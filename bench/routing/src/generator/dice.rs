@@ -31,7 +31,7 @@ impl Dice {
         self.0.u64(..end as u64) as usize
     }
 
-    pub(crate) fn one_of<T: Copy>(&mut self, values: &[T]) -> T {
+    pub(crate) fn choose<T: Copy>(&mut self, values: &[T]) -> T {
         values[self.below(values.len())]
     }
 

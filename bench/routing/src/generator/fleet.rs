@@ -37,7 +37,7 @@ impl Inequality {
         if !dice.chance(probability) {
             return Self::NONE;
         }
-        Self(dice.one_of(&[[1, 2], [1, 4], [2, 1], [4, 1]]))
+        Self(dice.choose(&[[1, 2], [1, 4], [2, 1], [4, 1]]))
     }
 
     fn describe(self, size: usize) -> String {
@@ -69,8 +69,8 @@ impl Fleet {
         let has_linear_attention = dice.chance(0.15);
         let base = ModelSpec {
             answer_memory: AnswerMemory::Growing,
-            slots: dice.one_of(&[MIN_SLOTS, 32, 64, 128, 256, 512]),
-            step_tokens: dice.one_of(&[4096, 8192, 8192, 16_384]),
+            slots: dice.choose(&[MIN_SLOTS, 32, 64, 128, 256, 512]),
+            step_tokens: dice.choose(&[4096, 8192, 8192, 16_384]),
             step_s: between(5e-3, 20e-3) * dice.scale(0.75..1.5),
             token_s: between(8e-6, 140e-6),
             context_s: between(8e-9, 32e-9) * dice.scale(0.4..2.0),

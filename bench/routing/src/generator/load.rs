@@ -86,7 +86,7 @@ pub(crate) enum Pacing {
 }
 
 impl Pacing {
-    pub(super) fn of_trace(trace: &[Request]) -> Self {
+    pub(super) fn from_trace(trace: &[Request]) -> Self {
         if trace[0].session.is_some() {
             Self::Closed
         } else {
@@ -129,11 +129,11 @@ impl Load {
     }
 
     /// Returns a part of a trace with about `count` requests, or all of a shorter one.
-    pub(super) fn of_trace(trace: &[Request], count: usize, dice: &mut Dice) -> Self {
+    pub(super) fn from_trace(trace: &[Request], count: usize, dice: &mut Dice) -> Self {
         // The traces' answers are short, so some scenarios get those of a reasoning model.
-        let stretch = dice.one_of(&[1, 1, 1, 8]);
+        let stretch = dice.choose(&[1, 1, 1, 8]);
         let description = format!("answers × {stretch}");
-        let mut load = Self::empty(Pacing::of_trace(trace), BLOCK_TOKENS, description);
+        let mut load = Self::empty(Pacing::from_trace(trace), BLOCK_TOKENS, description);
         match load.pacing {
             Pacing::Closed => load.add_trace_sessions(trace, count, dice),
             Pacing::Open => load.add_trace_window(trace, count.min(trace.len()), dice),
@@ -201,7 +201,7 @@ impl Load {
             start += dice.exponential(1.0);
             let turns = writer.conversation(load.sessions.len() as u64);
             let copies: Vec<_> = (1..shape.group)
-                .map(|_| writer.copy_of(&turns[0]))
+                .map(|_| writer.copy_request(&turns[0]))
                 .collect();
             load.add_session(start, turns);
             for copy in copies {
@@ -287,7 +287,7 @@ enum PrefixRole {
 impl Shape {
     fn draw(kind: Kind, dice: &mut Dice) -> Self {
         let usual = Self {
-            prefixes: dice.one_of(&[1, 1, 1, 4, 16]),
+            prefixes: dice.choose(&[1, 1, 1, 4, 16]),
             prefix: if dice.chance(0.2) {
                 0.0
             } else {
@@ -332,14 +332,14 @@ impl Shape {
             },
             Kind::LongAnswers => Self {
                 answer: dice.scale(1500.0..6000.0),
-                turns: dice.one_of(&[1.0, 2.0]),
+                turns: dice.choose(&[1.0, 2.0]),
                 ..usual
             },
             Kind::Groups => Self {
                 prefix: usual.prefix / 5.0,
                 question: dice.scale(500.0..8000.0),
                 answer: dice.scale(500.0..4000.0),
-                group: dice.one_of(&[4, 8, 16]),
+                group: dice.choose(&[4, 8, 16]),
                 ..usual
             },
         }
@@ -452,7 +452,7 @@ impl Writer {
     }
 
     /// Returns the same prompt with another answer.
-    fn copy_of(&mut self, request: &Request) -> Request {
+    fn copy_request(&mut self, request: &Request) -> Request {
         Request {
             output: self.dice.length(self.shape.answer, ANSWER_SIGMA),
             ..request.clone()

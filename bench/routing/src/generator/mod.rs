@@ -161,10 +161,10 @@ impl<'a> Generator<'a> {
             )
         } else {
             let trace = &self.traces[slot.checked_rem(self.traces.len())?];
-            let pacing = Pacing::of_trace(&trace.requests);
+            let pacing = Pacing::from_trace(&trace.requests);
             (
                 trace.name.as_str(),
-                Load::of_trace(&trace.requests, count(pacing), &mut dice.fork()),
+                Load::from_trace(&trace.requests, count(pacing), &mut dice.fork()),
             )
         };
         if let Some(variation) = self.variation {
@@ -352,13 +352,13 @@ impl Draft {
 
     /// Returns the capacity with the best peer.
     pub(crate) fn find_capacity(&self) -> f64 {
-        self.capacity_of(&mut [Peer::Lmetric, Peer::LlmdSticky, Peer::Smg, Peer::Llmd])
+        self.measure_capacity(&mut [Peer::Lmetric, Peer::LlmdSticky, Peer::Smg, Peer::Llmd])
     }
 
     /// Returns the highest level at which a peer is still fast. That means a p90 of the time to
     /// first token within 2 s plus three times that of an idle engine with a perfect cache, and
     /// [`MAX_STEPS_PER_TOKEN`].
-    pub(crate) fn capacity_of(&self, peers: &mut [Peer]) -> f64 {
+    pub(crate) fn measure_capacity(&self, peers: &mut [Peer]) -> f64 {
         let slowest = self.fleet.spec(1);
         let matched = self.load.requests.iter().zip(self.load.ideal_matches());
         let idle = sorted(matched.map(|(request, cached)| {

@@ -50,7 +50,7 @@ impl Transfers {
         let links: &[u32] = if has_pairs { &PAIR_LINKS } else { &LINKS };
         Self {
             host_factor: dice.scale(1.5..8.0),
-            link_gbits: dice.one_of(links),
+            link_gbits: dice.choose(links),
             prefill_engines: if has_pairs { prefill_engines(draft) } else { 0 },
             grace_s: is_updated.then(|| dice.scale(10.0..120.0)),
             usage: if dice.chance(0.3) {

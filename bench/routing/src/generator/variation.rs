@@ -109,9 +109,11 @@ const NO_METRICS: Change = Change::Conditions(|conditions| conditions.telemetry 
 const NO_USAGE: Change =
     Change::Conditions(|conditions| conditions.telemetry = Telemetry::Requests);
 const OLD_METRICS: Change = Change::Conditions(|conditions| conditions.scrape_age_s = 3.0);
-const NO_CACHE_SIZE: Change = Change::Conditions(|conditions| conditions.told_cache = None);
-const LARGER_CACHE: Change = Change::Conditions(|conditions| conditions.told_cache = Some(0.125));
-const SMALLER_CACHE: Change = Change::Conditions(|conditions| conditions.told_cache = Some(4.0));
+const NO_CACHE_SIZE: Change = Change::Conditions(|conditions| conditions.reported_cache = None);
+const LARGER_CACHE: Change =
+    Change::Conditions(|conditions| conditions.reported_cache = Some(0.125));
+const SMALLER_CACHE: Change =
+    Change::Conditions(|conditions| conditions.reported_cache = Some(4.0));
 const SLOW_REPORTS: Change = Change::Conditions(|conditions| conditions.report_s = 0.2);
 const SLOW_TOKENIZER: Change = Change::Conditions(|conditions| conditions.hop_token_s = 10e-6);
 const LATE_EVENTS: Change = Change::Conditions(|conditions| conditions.event_lag_s = 1.0);

@@ -233,7 +233,7 @@ pub fn agents(
 /// Fills a row, and returns the completed turns a second.
 fn describe_runs(row: &mut Row, runs: &[Run]) -> f64 {
     let each: Vec<_> = runs.iter().map(Run::figures).collect();
-    let figures = Figures::mean_of(&each);
+    let figures = Figures::average(&each);
     let waits = sorted(runs.iter().flat_map(Run::measured).map(Served::wait_s));
     row.set("turns/s", figures.completed)
         .set("hit rate, %", 100.0 * figures.hit_rate)

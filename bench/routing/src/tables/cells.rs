@@ -155,7 +155,7 @@ impl<'a> Cell<'a> {
                 &mut (),
             )
         };
-        let run_all = || Figures::mean_of(&(1..=self.runs).map(run_once).collect::<Vec<_>>());
+        let run_all = || Figures::average(&(1..=self.runs).map(run_once).collect::<Vec<_>>());
         match routing {
             Routing::Peer(peer) => self
                 .bench

@@ -65,7 +65,7 @@ struct Sums {
 }
 
 impl Sums {
-    fn of<'a>(contests: impl Iterator<Item = &'a Contest>, fault: Fault) -> Self {
+    fn from_contests<'a>(contests: impl Iterator<Item = &'a Contest>, fault: Fault) -> Self {
         let mut sums = Self::default();
         for contest in contests.filter(|contest| contest.faults.contains(&fault)) {
             sums.scenarios += 1;
@@ -167,11 +167,11 @@ impl Trial {
 }
 
 fn sums_alone(trials: &[Trial], fault: Fault) -> Sums {
-    Sums::of(trials.iter().map(|trial| &trial.alone), fault)
+    Sums::from_contests(trials.iter().map(|trial| &trial.alone), fault)
 }
 
 fn sums_combined(trials: &[Trial], fault: Fault) -> Sums {
-    Sums::of(trials.iter().map(|trial| &trial.combined), fault)
+    Sums::from_contests(trials.iter().map(|trial| &trial.combined), fault)
 }
 
 /// Returns the invariants that do not hold for a class of faults, alone or beside another fault.
@@ -188,7 +188,7 @@ pub(super) fn violations_without(trials: &[Trial], omission: Omission) -> Vec<St
     let contests = trials
         .iter()
         .filter_map(|trial| trial.with_omission.as_ref());
-    Sums::of(contests, omission.fault()).violations(omission.fault())
+    Sums::from_contests(contests, omission.fault()).violations(omission.fault())
 }
 
 fn listed(violations: &[String]) -> String {

@@ -182,7 +182,7 @@ fn invariants_hold_under_faults() {
             Fault::Death | Fault::Crash | Fault::Overload | Fault::Refusals
         )
     };
-    let more = drafts(60..240).filter(|draft| is_noisy(Fault::of_seed(draft.seed)));
+    let more = drafts(60..240).filter(|draft| is_noisy(Fault::from_seed(draft.seed)));
     let trials: Vec<_> = drafts(0..60).chain(more).map(faults::Trial::run).collect();
     for fault in Fault::ALL {
         let violations = faults::violations(&trials, fault);
@@ -203,7 +203,7 @@ fn invariants_fail_without_a_rule() {
         let generator = Generator::new(&[])
             .with_max_requests(REQUESTS)
             .with_engines(engines);
-        let seeds = (0..240).filter(|seed| Fault::of_seed(*seed) == omission.fault());
+        let seeds = (0..240).filter(|seed| Fault::from_seed(*seed) == omission.fault());
         let drafts = seeds.filter_map(|seed| generator.draw(seed));
         let trials: Vec<_> = drafts.map(faults::Trial::run).collect();
         let violations = faults::violations_without(&trials, omission);

@@ -29,7 +29,7 @@ impl Varied {
         let key = format!("{} capacity of least requests", draft.key());
         let capacity = bench
             .cache
-            .number_or_else(&key, || draft.capacity_of(&mut [Peer::LeastRequests]));
+            .number_or_else(&key, || draft.measure_capacity(&mut [Peer::LeastRequests]));
         let mut scenario = draft.scenario(variation.level_factor() * draft.load_share * capacity);
         variation.change_scenario(&mut scenario);
         let key = format!("{} {}", draft.key(), variation.name);

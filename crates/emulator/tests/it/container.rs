@@ -68,7 +68,7 @@ fn whole() -> Vec<u8> {
     out
 }
 
-fn error_of(bytes: &[u8]) -> String {
+fn read_error(bytes: &[u8]) -> String {
     open(bytes).unwrap_err().to_string()
 }
 
@@ -144,7 +144,7 @@ fn error_names_a_missing_file() {
 #[test]
 fn other_file_formats_are_rejected() {
     for bytes in [b"not gzip at all".to_vec(), gzip(b"KVREC2\n and so on")] {
-        assert!(error_of(&bytes).contains("does not start with KVREC1"));
+        assert!(read_error(&bytes).contains("does not start with KVREC1"));
     }
 }
 
@@ -167,10 +167,10 @@ fn truncation_is_detected_except_between_records() {
 #[test]
 fn truncated_gzip_stream_is_detected() {
     let real = fs::read(case("basic").with_extension("kvrec.gz")).unwrap();
-    let message = error_of(&real[..real.len() / 2]);
+    let message = read_error(&real[..real.len() / 2]);
     assert!(message.contains("truncated"), "{message}");
     // Without the gzip trailer all records are readable, but their checksum is missing.
-    let message = error_of(&real[..real.len() - 4]);
+    let message = read_error(&real[..real.len() - 4]);
     assert!(message.contains("truncated"), "{message}");
 }
 
@@ -186,7 +186,7 @@ fn flipped_bit_is_detected() {
 fn excessive_lengths_are_rejected_before_allocation() {
     let mut header = b"KVREC1\n".to_vec();
     header.extend(u32::MAX.to_be_bytes());
-    let message = error_of(&gzip(&header));
+    let message = read_error(&gzip(&header));
     assert!(
         message.contains("header length is 4294967295, the limit is"),
         "{message}"
@@ -196,7 +196,7 @@ fn excessive_lengths_are_rejected_before_allocation() {
     put(&mut record, &records()[1]);
     let payload_length = record.len() - 4;
     record[payload_length..].copy_from_slice(&u32::MAX.to_be_bytes());
-    let message = error_of(&gzip(&record));
+    let message = read_error(&gzip(&record));
     assert!(
         message.contains("payload length of record 0 is 4294967295"),
         "{message}"
@@ -213,7 +213,7 @@ fn inconsistent_recordings_are_rejected() {
             ..records()[0].clone()
         },
     );
-    let message = error_of(&gzip(&unknown));
+    let message = read_error(&gzip(&unknown));
     assert!(
         message.contains("record 0 belongs to engine 7"),
         "{message}"
@@ -226,7 +226,7 @@ fn inconsistent_recordings_are_rejected() {
         ("\"index\":0", "\"index\":3", "position 0 has index 3"),
         ("00ff", "00+f", "not hexadecimal"),
     ] {
-        let message = error_of(&gzip(&head(&HEADER.replace(from, to))));
+        let message = read_error(&gzip(&head(&HEADER.replace(from, to))));
         assert!(message.contains(want), "{message}");
     }
 }

@@ -11,7 +11,7 @@ fn raw() -> RawWorker {
     }
 }
 
-fn error_of(raw: RawWorker) -> FieldError {
+fn check_error(raw: RawWorker) -> FieldError {
     raw.check(GapPolicy::Purge).unwrap_err()
 }
 
@@ -27,7 +27,7 @@ fn defaults_are_filled_in() {
 #[test]
 fn errors_name_the_field() {
     assert_eq!(
-        error_of(RawWorker {
+        check_error(RawWorker {
             worker_id: String::new(),
             ..raw()
         })
@@ -35,14 +35,14 @@ fn errors_name_the_field() {
         "worker_id"
     );
     assert_eq!(
-        error_of(RawWorker {
+        check_error(RawWorker {
             model: String::new(),
             ..raw()
         })
         .field,
         "model"
     );
-    let engine = error_of(RawWorker {
+    let engine = check_error(RawWorker {
         engine: "tgi".into(),
         ..raw()
     });
@@ -54,7 +54,7 @@ fn errors_name_the_field() {
         ("engine", true)
     );
     assert_eq!(
-        error_of(RawWorker {
+        check_error(RawWorker {
             copies: "many".into(),
             ..raw()
         })
@@ -62,7 +62,7 @@ fn errors_name_the_field() {
         "copies"
     );
     assert_eq!(
-        error_of(RawWorker {
+        check_error(RawWorker {
             gap_policy: "hope".into(),
             ..raw()
         })
@@ -70,7 +70,7 @@ fn errors_name_the_field() {
         "gap_policy"
     );
     let labels = [("a\nb".to_owned(), "c".to_owned())].into();
-    assert_eq!(error_of(RawWorker { labels, ..raw() }).field, "labels");
+    assert_eq!(check_error(RawWorker { labels, ..raw() }).field, "labels");
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn streams_are_listed_or_computed_not_both() {
         endpoint: "tcp://h:9".into(),
         ..raw()
     };
-    assert_eq!(error_of(both).field, "endpoint");
+    assert_eq!(check_error(both).field, "endpoint");
     let definition = RawWorker { streams, ..raw() }
         .check(GapPolicy::Purge)
         .unwrap();
@@ -150,7 +150,7 @@ fn version_that_becomes_known_keeps_the_blocks_unless_it_changes_their_hashes() 
 
 #[test]
 fn old_sglang_is_refused_whether_its_version_is_written_or_told() {
-    let written = error_of(RawWorker {
+    let written = check_error(RawWorker {
         engine: "sglang".into(),
         engine_version: Some("0.5.5".into()),
         ..raw()

@@ -64,7 +64,7 @@ impl Deployment {
         self.pods.iter().find(|pod| pod.name == name).unwrap()
     }
 
-    fn ip_of(&self, name: &str) -> String {
+    fn pod_ip(&self, name: &str) -> String {
         let number = self.pods.iter().position(|pod| pod.name == name);
         format!("10.0.0.{}", number.unwrap() + 1)
     }
@@ -81,7 +81,7 @@ impl Deployment {
             "spec": {"containers": pod.containers, "initContainers": pod.init_containers},
             "status": {
                 "phase": "Running",
-                "podIP": self.ip_of(&pod.name),
+                "podIP": self.pod_ip(&pod.name),
                 "conditions": [{"type": "Ready", "status": "True"}],
                 "containerStatuses": statuses(&pod.containers),
                 "initContainerStatuses": statuses(&pod.init_containers),
@@ -106,7 +106,7 @@ impl Deployment {
         let unasked = evaluate(&objects, &KnownFacts::new(), &config, GapPolicy::Purge);
         let mut facts = KnownFacts::new();
         for pod in self.pods.iter().filter(|pod| pod.expected.needs_answer) {
-            let address = self.address_of(pod, 0);
+            let address = self.rank_address(pod, 0);
             let mut asked = unasked.candidates.values();
             let worker = asked.find(|worker| worker.spec.address.as_ref() == Some(&address));
             let answer = EngineFacts {
@@ -120,25 +120,25 @@ impl Deployment {
         evaluate(&objects, &facts, &config, GapPolicy::Purge)
     }
 
-    fn address_of(&self, pod: &WrittenPod, local_rank: u16) -> String {
+    fn rank_address(&self, pod: &WrittenPod, local_rank: u16) -> String {
         let leader = pod.expected.leader.as_ref();
         let server = leader.map_or(pod, |name| self.pod(name));
         let mut port = server.expected.port.unwrap();
         if server.expected.port_per_rank {
             port += local_rank;
         }
-        format!("{}:{port}", self.ip_of(&server.name))
+        format!("{}:{port}", self.pod_ip(&server.name))
     }
 
     fn expected_ranks(&self) -> BTreeSet<ReachedRank> {
         let mut ranks = BTreeSet::new();
         for pod in &self.pods {
             let expected = &pod.expected;
-            let endpoint = |port| format!("tcp://{}:{port}", self.ip_of(&pod.name));
-            let proxy = |name: &String| self.address_of(self.pod(name), 0);
+            let endpoint = |port| format!("tcp://{}:{port}", self.pod_ip(&pod.name));
+            let proxy = |name: &String| self.rank_address(self.pod(name), 0);
             for (rank, local_rank) in expected.ranks.iter().zip(0..) {
                 ranks.insert(ReachedRank {
-                    address: self.address_of(pod, local_rank),
+                    address: self.rank_address(pod, local_rank),
                     rank: *rank,
                     engine: expected.engine.clone(),
                     role: expected.role.clone(),

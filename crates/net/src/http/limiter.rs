@@ -210,7 +210,7 @@ impl ConnectionLimiter {
                 Ok((stream, from)) => {
                     let from = canonical(from);
                     // Dropping a refused connection closes it.
-                    if let Some(permit) = self.admit(from.ip()) {
+                    if let Some(permit) = self.try_accept(from.ip()) {
                         return AcceptedConnection {
                             stream,
                             from,
@@ -235,7 +235,7 @@ impl ConnectionLimiter {
 
     /// Registers a connection, evicting another one if the limit requires it. Returns `None` if the
     /// connection is refused.
-    fn admit(&self, from: IpAddr) -> Option<ConnectionPermit> {
+    fn try_accept(&self, from: IpAddr) -> Option<ConnectionPermit> {
         let listener = self.listener;
         let limit = self.limit;
         let address = counted_address(from);
@@ -335,7 +335,7 @@ mod tests {
 
     /// Tries to open `tries` connections, and returns the accepted ones, each busy with an
     /// authorized call.
-    fn admitted(
+    fn accepted(
         limiter: &ConnectionLimiter,
         from: &str,
         tries: usize,
@@ -347,7 +347,7 @@ mod tests {
             (permit, call)
         };
         (0..tries)
-            .filter_map(|_| limiter.admit(from.parse().unwrap()))
+            .filter_map(|_| limiter.try_accept(from.parse().unwrap()))
             .map(with_call)
             .collect()
     }
@@ -359,26 +359,26 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn flood_replaces_only_anonymous_connections() {
         let limiter = ConnectionLimiter::new("public", 8, NetMetrics::default());
-        let busy = admitted(&limiter, "192.0.2.1", 2);
-        let (between_calls, call) = admitted(&limiter, "192.0.2.1", 1).remove(0);
+        let busy = accepted(&limiter, "192.0.2.1", 2);
+        let (between_calls, call) = accepted(&limiter, "192.0.2.1", 1).remove(0);
         drop(call);
         let flood: Vec<_> = (0..200)
-            .map(|n| limiter.admit([203, 0, 113, n % 50].into()))
+            .map(|n| limiter.try_accept([203, 0, 113, n % 50].into()))
             .collect();
         assert!(!is_evicted(&between_calls));
         assert!(!busy.iter().any(|(permit, _)| is_evicted(permit)));
         let kept = flood.iter().flatten().filter(|permit| !is_evicted(permit));
         assert_eq!(kept.count(), 5);
-        assert!(limiter.admit([198, 51, 100, 1].into()).is_some());
+        assert!(limiter.try_accept([198, 51, 100, 1].into()).is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn newcomers_get_a_tenth_of_a_port_that_is_full_of_calls() {
         let limiter = ConnectionLimiter::new("public", 100, NetMetrics::default());
         let busy: Vec<_> = (1..=4)
-            .flat_map(|host| admitted(&limiter, &format!("192.0.2.{host}"), 25))
+            .flat_map(|host| accepted(&limiter, &format!("192.0.2.{host}"), 25))
             .collect();
-        let connect = |host: u8| limiter.admit([203, 0, 113, host].into()).unwrap();
+        let connect = |host: u8| limiter.try_accept([203, 0, 113, host].into()).unwrap();
         let newcomers: Vec<_> = (0..10).map(connect).collect();
         assert!(!newcomers.iter().any(is_evicted));
         let _flood: Vec<_> = (10..200).map(connect).collect();
@@ -390,14 +390,14 @@ mod tests {
     fn one_address_cannot_use_all_connections() {
         for (limit, one, other) in [(1, 1, 0), (2, 2, 1), (20, 18, 2), (4096, 3687, 369)] {
             let limiter = ConnectionLimiter::new("public", limit, NetMetrics::default());
-            let first = admitted(&limiter, "192.0.2.1", limit);
+            let first = accepted(&limiter, "192.0.2.1", limit);
             assert_eq!(first.len(), one, "of {limit}");
-            let second = admitted(&limiter, "192.0.2.2", limit);
+            let second = accepted(&limiter, "192.0.2.2", limit);
             assert_eq!(second.len(), other, "of {limit}");
             drop(second);
             drop(first);
             assert_eq!(
-                admitted(&limiter, "192.0.2.2", limit).len(),
+                accepted(&limiter, "192.0.2.2", limit).len(),
                 one,
                 "closed connections are free"
             );
@@ -409,9 +409,9 @@ mod tests {
     #[test]
     fn many_addresses_can_connect_beside_a_greedy_one() {
         let limiter = ConnectionLimiter::new("public", 4096, NetMetrics::default());
-        let _greedy = admitted(&limiter, "192.0.2.1", 4096);
+        let _greedy = accepted(&limiter, "192.0.2.1", 4096);
         let others: Vec<_> = (0..200)
-            .flat_map(|n| admitted(&limiter, &format!("198.51.100.{n}"), 2))
+            .flat_map(|n| accepted(&limiter, &format!("198.51.100.{n}"), 2))
             .collect();
         assert_eq!(others.len(), 400);
     }

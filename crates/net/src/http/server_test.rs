@@ -71,7 +71,7 @@ fn open_with(limit: usize, scheme: Scheme, timeouts: Timeouts) -> Served {
     let listener = crate::listen(address).unwrap();
     let folder = (scheme == Scheme::Https).then(|| {
         let ca = Authority::new("ca");
-        Folder::of(&ca.sign(&["index.test"]), &ca)
+        Folder::with_certificate(&ca.sign(&["index.test"]), &ca)
     });
     let tls_mode = folder.as_ref().map_or(TlsMode::Plaintext, |folder| {
         let named = |key, file| TlsFile::new(key, folder.path(file));

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::*;
 use crate::top::page::MetricsPage;
+use crate::top::sampler::MissingData;
 
 fn stream(generation: u64, applied_seq: Option<u64>) -> v1::WorkerStream {
     let trust = v1::Trust {
@@ -118,14 +119,14 @@ fn first_sample_has_no_rates() {
 #[test]
 fn missing_data_is_noted_and_the_rest_is_shown() {
     let mut now = sample(Instant::now(), &[("a", 1, Some(3))], Some(1));
-    now.cluster = Err("no right".into());
-    now.page = Err("no metrics".into());
+    now.cluster = Err(MissingData::Cluster("no right".into()));
+    now.page = Err(MissingData::Metrics("timeout".into()));
     now.workers.push(v1::Worker {
         worker_id: "silent".into(),
         ..v1::Worker::default()
     });
     let board = Dashboard::new("http://n", &now, Some(&now.clone()));
-    assert_eq!(board.notes, ["no right", "no metrics"]);
+    assert_eq!(board.notes, ["no right", "no metrics: timeout"]);
     assert_eq!(
         (
             board.shards.len(),
@@ -183,6 +184,9 @@ fn incomplete_figures_are_noted() {
         notes,
         ["the figures lack the requests of silent nodes: 2, 3"]
     );
-    now.traffic = Err("no figures".into());
-    assert_eq!(Dashboard::new("http://n", &now, None).notes, ["no figures"]);
+    now.traffic = Err(MissingData::Traffic("timeout".into()));
+    assert_eq!(
+        Dashboard::new("http://n", &now, None).notes,
+        ["no figures of requests: timeout"]
+    );
 }

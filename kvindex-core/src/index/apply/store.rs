@@ -172,7 +172,7 @@ impl Applier<'_> {
         };
         let mut namespace = None;
         if !stored.local_hashes.is_empty() {
-            namespace = blocks.namespaces_mut().admit(
+            namespace = blocks.namespaces_mut().get_or_insert(
                 stream.worker_serial,
                 key,
                 stored.block_size,

@@ -150,7 +150,7 @@ fn alone(plan: &RoundPlan, moments: &Moments, paths: &[Vec<SequenceHash>]) -> Re
 /// Applies the commands of a seed while other threads query.
 fn round(seed: u64) -> Result<Proof, String> {
     let plan = plan(seed, COMMANDS);
-    let moments = Moments::of(&plan);
+    let moments = Moments::from_plan(&plan);
     let paths: Vec<Vec<SequenceHash>> = plan.paths.iter().map(|path| chain(path)).collect();
     alone(&plan, &moments, &paths)?;
     let index = begin(&plan);
@@ -212,7 +212,7 @@ fn concurrent_queries_are_linearizable() {
 #[test]
 fn checker_refuses_impossible_and_outdated_results() {
     let plan = plan(1, COMMANDS);
-    let moments = Moments::of(&plan);
+    let moments = Moments::from_plan(&plan);
     let mut impossible = 0;
     let mut outdated = 0;
     for path in 0..plan.paths.len() {

@@ -65,7 +65,7 @@ impl State {
 }
 
 impl Moments {
-    pub(super) fn of(plan: &RoundPlan) -> Self {
+    pub(super) fn from_plan(plan: &RoundPlan) -> Self {
         let mut on: BTreeMap<Block, Vec<usize>> = BTreeMap::new();
         for (number, path) in plan.paths.iter().enumerate() {
             for end in 1..=path.len() {

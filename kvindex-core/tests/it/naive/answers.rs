@@ -29,7 +29,7 @@ struct ServedByTier {
 
 impl Served {
     /// Returns the part that the index reports in a match.
-    pub(crate) fn of(found: &WorkerMatch) -> Self {
+    pub(crate) fn from_match(found: &WorkerMatch) -> Self {
         if found.matched_blocks == 0 {
             return Self::default();
         }
@@ -87,7 +87,7 @@ pub(crate) struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    pub(crate) fn of(block: &'a PlacedBlock) -> Self {
+    pub(crate) fn from_block(block: &'a PlacedBlock) -> Self {
         Self {
             worker: &block.stream.worker,
             rank: block.stream.dp_rank,
@@ -124,7 +124,7 @@ struct TierView<'a> {
 }
 
 impl<'a> View<'a> {
-    pub(crate) fn of(naive: &'a Naive) -> Self {
+    pub(crate) fn new(naive: &'a Naive) -> Self {
         let streams = naive.workers.values().flat_map(|worker| {
             // A worker without a stream has an empty one in answers.
             let empty = worker
@@ -264,7 +264,7 @@ impl<'a> View<'a> {
                         .iter()
                         .any(|space| held.places.contains(&(*space, *hash)))
                 };
-                self.store_of(stream).any(|(_, held)| holds(held))
+                self.store_view(stream).any(|(_, held)| holds(held))
             };
             let mut longest: Vec<_> = all
                 .into_iter()
@@ -283,7 +283,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns each writer of a stream's shared store, with what it has written.
-    fn store_of(
+    fn store_view(
         &self,
         reader: &StreamView<'_>,
     ) -> impl Iterator<Item = (&StreamView<'a>, &TierView<'a>)> {
@@ -308,7 +308,7 @@ impl<'a> View<'a> {
             let own_chain = if stream.size_known { chain } else { &[] };
             let mut served = stream.serves(own_chain, |held, name| held.names.contains_key(&name));
             let writers = self
-                .store_of(stream)
+                .store_view(stream)
                 .filter(|(writer, _)| writer.size_known);
             let written = writers.map(|(_, held)| {
                 let is_held = |name: &&EngineBlockHash| held.names.contains_key(name);

@@ -35,7 +35,7 @@ pub(crate) fn compare(index: &KvIndex, view: &View<'_>, history: &History) -> Re
 
 fn compare_entries(index: &KvIndex, view: &View<'_>) -> Result<(), String> {
     let held: Vec<_> = placed(index).collect();
-    let mut entries: Vec<_> = held.iter().map(Entry::of).collect();
+    let mut entries: Vec<_> = held.iter().map(Entry::from_block).collect();
     entries.sort_unstable();
     let expected = view.placed();
     let differ = || {
@@ -113,7 +113,7 @@ fn agree(found: &Matches, expected: &[Answer]) -> Result<(), String> {
         let Some(matched) = matched else {
             return Err(format!("{worker}/{rank} is not found"));
         };
-        let answer = Served::of(matched);
+        let answer = Served::from_match(matched);
         let nothing = served.is_empty() && answer.blocks == 0;
         hold(nothing || served.contains(&answer), || {
             format!("{worker}/{rank} serves {answer:?}, expected {served:?}")

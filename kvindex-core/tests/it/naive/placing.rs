@@ -65,7 +65,7 @@ impl Applying<'_> {
         if local.is_empty() {
             return self.place_by_name(tier, engine);
         }
-        let space = self.space_of(run);
+        let space = self.run_space(run);
         if *tier != Tier::Device {
             // Offload connectors omit extra keys, so a known position of the same engine hash is
             // more reliable than the tokens.
@@ -130,7 +130,7 @@ impl Applying<'_> {
         self.stream.tiers.keys().cloned().collect()
     }
 
-    fn space_of(&mut self, run: &StoredChain) -> usize {
+    fn run_space(&mut self, run: &StoredChain) -> usize {
         let tenant = self.spec.tenant.as_str();
         let model = self.spec.model.as_str();
         let is_it = |space: &Namespace| {

@@ -151,7 +151,6 @@ async fn calls_share_their_candidates_and_equal_matches_are_one_group() {
             .matches
             .groups()
             .map(|(cached, engines)| (cached, engines.len()))
-            .into_iter()
             .collect();
         assert_eq!(groups, [(Cached::on_device(4), ENGINES)]);
 

@@ -253,10 +253,7 @@ fn silent_callers_lose_their_place_and_their_reservation() {
     assert_eq!(rig.counts(), (1, 2));
     rig.run_for(TICK);
     assert_eq!(rig.counts(), (1, 0));
-    assert_eq!(
-        rig.all.ids().into_iter().collect::<Vec<_>>(),
-        [RequestId(1)]
-    );
+    assert_eq!(rig.all.ids().collect::<Vec<_>>(), [RequestId(1)]);
     assert_eq!(rig.poll(&poll), None);
     rig.run_for(LEASE - MAX_CALLER_SILENCE);
     assert_eq!(rig.counts(), (0, 0));
@@ -293,10 +290,7 @@ fn request_that_has_left_gets_no_lease_and_may_be_submitted_again() {
         // A poll cannot give up the requests of another list.
         poll.left = [1, 2, 3].map(RequestId).into();
         assert_eq!(rig.poll(&poll), Some(Vec::new()));
-        assert_eq!(
-            rig.all.ids().into_iter().collect::<Vec<_>>(),
-            [1, 3].map(RequestId)
-        );
+        assert_eq!(rig.all.ids().collect::<Vec<_>>(), [1, 3].map(RequestId));
         assert_eq!(rig.all.statistics.expired, 0);
         assert_ne!(rig.submit(2), SchedulerReply::Settled);
     }

@@ -219,7 +219,7 @@ async fn unread_stream_ends_when_its_token_is_removed() {
 async fn http_watch_reports_only_permitted_tenants() {
     let node = Guarded::start(&tokens()).await;
     let watch = node.server.request("GET", "/v1/watch").bearer("a");
-    let mut lines = Lines::of(watch.open().await.unwrap());
+    let mut lines = Lines::from_response(watch.open().await.unwrap());
     register(&node, "b", "b/w").await;
     register(&node, "a", "a/w").await;
     let mut first = lines.read().await;

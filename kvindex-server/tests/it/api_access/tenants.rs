@@ -23,12 +23,12 @@ fn tokens() -> String {
     .concat()
 }
 
-fn tokens_of(count: u32) -> Vec<u32> {
+fn token_range(count: u32) -> Vec<u32> {
     (0..count).collect()
 }
 
 fn stored(worker: &str, seq: u64) -> Value {
-    let event = json!({"type": "stored", "block_hashes": [100, 101, 102], "token_ids": tokens_of(48),
+    let event = json!({"type": "stored", "block_hashes": [100, 101, 102], "token_ids": token_range(48),
         "block_size": 16});
     json!({"worker_id": worker, "generation": 1, "seq": seq, "events": [event]})
 }
@@ -48,7 +48,7 @@ async fn node_with_a() -> Guarded {
     do_as(&node, "a", "register", described("a/w", "a")).await;
     let mut two = stored("a/w", 0);
     two["events"][0]["block_hashes"] = json!([100, 101]);
-    two["events"][0]["token_ids"] = json!(tokens_of(32));
+    two["events"][0]["token_ids"] = json!(token_range(32));
     do_as(&node, "a", "publish", two).await;
     node
 }
@@ -69,7 +69,7 @@ async fn node_with_a_and_b() -> Guarded {
 }
 
 fn prompt(more: &Value) -> Value {
-    let mut prompt = json!({"model": "llama", "token_ids": tokens_of(48)});
+    let mut prompt = json!({"model": "llama", "token_ids": token_range(48)});
     prompt
         .as_object_mut()
         .unwrap()

@@ -37,7 +37,7 @@ pub(super) enum View {
 
 impl View {
     /// Returns the views of a case. Only engines with a CPU tier have more than one.
-    pub(super) fn of(answer: &Answer) -> &'static [Self] {
+    pub(super) fn for_answer(answer: &Answer) -> &'static [Self] {
         match (&answer.present_cpu, answer.present.len()) {
             (None, _) => &[Self::Device],
             (Some(_), 1) => &[Self::Device, Self::Host, Self::Both],

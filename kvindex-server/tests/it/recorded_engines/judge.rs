@@ -44,7 +44,7 @@ pub(super) fn check(case: &str, pinned: Pinned) {
                 ..Setting::default()
             },
         ) {
-            let name = name_of(case, view, cleared);
+            let name = row_name(case, view, cleared);
             println!("{name} by tokens: {}", row.tokens.text());
             println!(
                 "{name} by hashes: {}",
@@ -64,7 +64,7 @@ pub(super) fn check(case: &str, pinned: Pinned) {
     }
 }
 
-fn name_of(case: &str, view: View, cleared: ClearPolicy) -> String {
+fn row_name(case: &str, view: View, cleared: ClearPolicy) -> String {
     let view = match view {
         View::Device => "",
         View::Host => ", host",

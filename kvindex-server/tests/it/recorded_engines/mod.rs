@@ -109,7 +109,7 @@ fn every_recorded_case_has_a_test_and_a_row() {
     let mut tested = TESTED.to_vec();
     tested.sort_unstable();
     assert_eq!(tested, recorded);
-    page::check_rows_are_of(&tested);
+    page::check_row_cases(&tested);
 }
 
 /// If the operator declares that no request uses the inputs that the events hide, answers are not

@@ -162,7 +162,7 @@ pub(super) fn check_row(name: &str, row: &Row) {
 }
 
 /// Asserts that the page has rows for exactly these cases, and that its last row is their sum.
-pub(super) fn check_rows_are_of(cases: &[&str]) {
+pub(super) fn check_row_cases(cases: &[&str]) {
     let _alone = PAGE.lock().unwrap_or_else(PoisonError::into_inner);
     let mut page = Page::read();
     let case_of = |name: &str| name.split(',').next().unwrap_or_default().to_owned();

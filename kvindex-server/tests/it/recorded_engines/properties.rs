@@ -37,7 +37,7 @@ fn compare(
                 engine,
                 query,
             };
-            for view in View::of(truth) {
+            for view in View::for_answer(truth) {
                 let matched = |replayed: &Replayed| {
                     recorded
                         .ask(Way::Tokens, *view, &replayed.index, replayed.stream(engine))

@@ -39,7 +39,7 @@ pub(super) struct Replayed {
 impl Replayed {
     pub(super) fn new(header: &Header, setting: Setting) -> Self {
         let specs: Vec<WorkerSpec> = (0..header.engines.len())
-            .map(|e| spec_of(header, e, setting))
+            .map(|e| worker_spec(header, e, setting))
             .collect();
         let index = KvIndex::new(IndexLimits::default());
         for spec in &specs {
@@ -107,7 +107,7 @@ impl Replayed {
     }
 }
 
-fn spec_of(header: &Header, engine: usize, setting: Setting) -> WorkerSpec {
+fn worker_spec(header: &Header, engine: usize, setting: Setting) -> WorkerSpec {
     let recorded = &header.engines[engine];
     let mut spec = WorkerSpec::new(WorkerId::new(recorded.name.clone()).unwrap(), MODEL);
     spec.engine = match header.engine {
@@ -119,7 +119,7 @@ fn spec_of(header: &Header, engine: usize, setting: Setting) -> WorkerSpec {
     if header.lacks_group_kinds() || setting.register_groups {
         spec.groups = (0..)
             .zip(&recorded.groups)
-            .map(|(at, group)| group_of(at, group))
+            .map(|(at, group)| group_spec(at, group))
             .collect();
     }
     spec.cleared = setting.cleared;
@@ -130,7 +130,7 @@ fn spec_of(header: &Header, engine: usize, setting: Setting) -> WorkerSpec {
     spec
 }
 
-fn group_of(at: u16, group: &GroupHeader) -> GroupSpec {
+fn group_spec(at: u16, group: &GroupHeader) -> GroupSpec {
     let kind = match group.event_kind() {
         Some(EventGroupKind::FullAttention) => GroupKind::Full,
         Some(EventGroupKind::SlidingWindow) => GroupKind::SlidingWindow,

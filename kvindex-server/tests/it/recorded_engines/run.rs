@@ -72,7 +72,7 @@ fn ask_all(
         };
         let stream = engines.stream(engine);
         let ways = |view: &View| [(*view, Way::Tokens), (*view, Way::Hashes)];
-        for (view, way) in View::of(truth).iter().flat_map(ways) {
+        for (view, way) in View::for_answer(truth).iter().flat_map(ways) {
             let Some(ours) = recorded.ask(way, view, &engines.index, stream) else {
                 continue;
             };

@@ -79,7 +79,7 @@ struct Parts {
 }
 
 impl Parts {
-    fn of(warm: &[Sample]) -> Self {
+    fn from_samples(warm: &[Sample]) -> Self {
         let size = warm.len() / PARTS;
         let parts = || warm.chunks_exact(size.max(1)).take(PARTS);
         let time = |number| {
@@ -174,7 +174,7 @@ impl Memory {
             let warm = looks
                 .get(looks.partition_point(|look| look.at < from)..)
                 .unwrap_or_default();
-            let parts = Parts::of(warm);
+            let parts = Parts::from_samples(warm);
             let most = looks.iter().map(|look| look.index).max().unwrap_or(0) as f64;
             good &= parts.is_good() && most <= cap as f64 * MAX_CAP_RATIO;
             let row = |medians: &[f64], digits: usize| {

@@ -71,7 +71,7 @@ pub(crate) async fn run(
         .last()
         .context("the recording has no checkpoint")?;
     let channels = |role| {
-        let of = |number| cluster.channel_of(number, role);
+        let of = |number| cluster.channel_to(number, role);
         cluster.all().map(of).collect::<anyhow::Result<Vec<_>>>()
     };
     let operator = channels(Role::Operator)?;

@@ -110,7 +110,7 @@ pub struct Batch {
 
 impl Batch {
     /// Creates a batch of rank 0, with a fixed time long ago.
-    pub fn of(events: &[Event]) -> Self {
+    pub fn from_events(events: &[Event]) -> Self {
         Self {
             timestamp: 1.0,
             events: events.to_vec(),

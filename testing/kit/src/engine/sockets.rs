@@ -112,7 +112,7 @@ impl EventSocket {
     pub fn publish_as(&self, seq: u64, events: &[Event]) {
         let batch = Batch {
             rank: self.rank,
-            ..Batch::of(events)
+            ..Batch::from_events(events)
         };
         self.send(seq, &batch.encode());
         self.next_seq.store(seq + 1, Ordering::Relaxed);

@@ -27,7 +27,7 @@ const MAX_OVERTAKING: u64 = 80;
 /// Sends requests until the engines stop.
 pub(crate) async fn run(world: Arc<World>) {
     let _running = world.requests.begin_request();
-    let mut router = Router::start(&world, &mut Rng::of(world.plan.seed, "batch job"));
+    let mut router = Router::start(&world, &mut Rng::from_seed(world.plan.seed, "batch job"));
     let overtaking = Arc::new(AtomicU64::new(0));
     for _ in 0..CONCURRENCY {
         let client = router.client.clone();

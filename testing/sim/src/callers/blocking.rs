@@ -32,8 +32,8 @@ pub(super) async fn serve(
     let any_node = |rng: &mut Rng| rng.pick(&nodes).copied().unwrap_or(1);
     let (patience, is_leaving) = draw_patience(&request, &mut rng);
     let began = Instant::now();
-    let scheduler = StableScheduler::of(&world);
-    let is_stable = || scheduler.is_some() && scheduler == StableScheduler::of(&world);
+    let scheduler = StableScheduler::find(&world);
+    let is_stable = || scheduler.is_some() && scheduler == StableScheduler::find(&world);
 
     let first = timeout(patience, connection.schedule(any_node(&mut rng), &request)).await;
     if first.is_err() && is_leaving {

@@ -58,7 +58,7 @@ impl Router {
 
 /// Sends requests until the engines stop.
 pub(crate) async fn run(world: Arc<World>, caller: u64) {
-    let mut rng = Rng::of(world.plan.seed, &format!("caller {caller}"));
+    let mut rng = Rng::from_seed(world.plan.seed, &format!("caller {caller}"));
     let _running = world.requests.begin_request();
     let mut router = Router::start(&world, &mut rng);
     while !world.engines_stopped() {
@@ -207,7 +207,7 @@ async fn respond(mut reservation: Reservation, rng: &mut Rng) {
 /// Sends some requests to the cluster after its recovery. Each must get a node's decision, and
 /// leave the ledger with its end, long before its lease runs out.
 pub(crate) async fn run_last_requests(world: &Arc<World>) {
-    let mut rng = Rng::of(world.plan.seed, "last requests");
+    let mut rng = Rng::from_seed(world.plan.seed, "last requests");
     let client = Router::start(world, &mut rng).client;
     for _ in 0..LAST_REQUESTS {
         let request = v1::ScheduleRequest {
@@ -216,12 +216,13 @@ pub(crate) async fn run_last_requests(world: &Arc<World>) {
             at_deadline: v1::DeadlineAction::Send.into(),
             ..draw_request(world, &mut rng)
         };
-        let before = StableScheduler::of(world);
+        let before = StableScheduler::find(world);
         let scheduled = client.schedule(request).await;
         let id =
             scheduled.map(|(choice, _ends_here)| choice.reservation.unwrap_or_default().request_id);
         let flushed = client.flush().await;
-        let Some(scheduler) = StableScheduler::of(world).filter(|now| Some(now) == before.as_ref())
+        let Some(scheduler) =
+            StableScheduler::find(world).filter(|now| Some(now) == before.as_ref())
         else {
             continue;
         };

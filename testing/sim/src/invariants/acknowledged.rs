@@ -20,7 +20,7 @@ impl Invariant for NothingAcknowledgedLost {
     fn acknowledged(&mut self, acknowledged: &Acknowledged, ledger: &Ledger) -> CheckResult {
         let shard = acknowledged.shard;
         let node = acknowledged.node;
-        let Some(at) = ledger.position_of(shard, acknowledged.entry) else {
+        let Some(at) = ledger.entry_position(shard, acknowledged.entry) else {
             return Err(format!(
                 "node {node} acknowledged an entry of {shard} that no node has applied"
             ));

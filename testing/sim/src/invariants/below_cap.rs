@@ -55,7 +55,7 @@ impl Invariant for BelowCap {
     fn settled(&mut self, replica: &ShardReplica<'_>, _: &Ledger) -> CheckResult {
         let node = replica.node;
         let bytes = replica.index.bytes();
-        match self.caps.of_node(node) {
+        match self.caps.for_node(node) {
             Some(cap) if bytes > cap && replica.index.entry_count() > 0 => Err(format!(
                 "node {node} has {bytes} bytes at rest, its cap is {cap}"
             )),

@@ -57,7 +57,8 @@ impl Invariant for ClearedIsEmpty {
                 cleared.as_ref().is_some_and(|cleared| cleared != tier)
                     || stored.contains(&(tier.clone(), name))
             };
-            if let Some(block) = held::unexpected(&held::of(applied.replica.index, stream), allowed)
+            if let Some(block) =
+                held::unexpected(&held::stream_blocks(applied.replica.index, stream), allowed)
             {
                 let node = applied.replica.node;
                 return Err(format!(

@@ -21,7 +21,9 @@ fn check(replica: &ShardReplica<'_>, ledger: &Ledger) -> CheckResult {
         let Some((seq, runs)) = state.applied.zip(state.runs.as_ref()) else {
             continue;
         };
-        if state.mixed || ledger.shard_of(stream) != shard || index.worker(&stream.worker).is_none()
+        if state.mixed
+            || ledger.stream_shard(stream) != shard
+            || index.worker(&stream.worker).is_none()
         {
             continue;
         }

@@ -49,7 +49,7 @@ impl Invariant for GenerationFence {
                             }
                         }
                     }
-                    let held = held::of(applied.replica.index, stream);
+                    let held = held::stream_blocks(applied.replica.index, stream);
                     if let Some(block) =
                         held::unexpected(&held, |tier, name| stored.contains(&(tier.clone(), name)))
                     {

@@ -18,7 +18,7 @@ pub(super) fn by_stream(index: &KvIndex) -> BTreeMap<StreamId, Truth> {
 
 /// Returns the blocks of one stream.
 #[must_use]
-pub(crate) fn of(index: &KvIndex, stream: &StreamId) -> Truth {
+pub(crate) fn stream_blocks(index: &KvIndex, stream: &StreamId) -> Truth {
     let blocks = index
         .internal()
         .worker_blocks(&stream.worker)

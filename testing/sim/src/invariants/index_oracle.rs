@@ -65,7 +65,7 @@ fn compare(
     recorded: &RecordedAnswer,
     ledger: &Ledger,
 ) -> CheckResult {
-    let expected = View::of(naive).by_hashes(
+    let expected = View::new(naive).by_hashes(
         TenantModel {
             tenant: DEFAULT_TENANT,
             model: MODEL,
@@ -74,7 +74,7 @@ fn compare(
         &sequence_hashes(&recorded.path),
     );
     let mut served = recorded.served.clone();
-    served.retain(|stream, _| ledger.shard_of(stream) == shard);
+    served.retain(|stream, _| ledger.stream_shard(stream) == shard);
     for ((worker, dp_rank), choices) in expected {
         let stream = StreamId { worker, dp_rank };
         let found = served.remove(&stream).unwrap_or_default();

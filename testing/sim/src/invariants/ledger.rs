@@ -104,7 +104,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    pub(crate) fn of(shards: u16, engines: &[EnginePlan]) -> Self {
+    pub(crate) fn new(shards: u16, engines: &[EnginePlan]) -> Self {
         let without = engines.iter().filter(|engine| engine.buffer == 0);
         let without_replay = without.map(|engine| engine.stream.clone()).collect();
         Self {
@@ -121,7 +121,7 @@ impl Ledger {
             .is_some_and(|state| state.mixed)
     }
 
-    pub(crate) fn shard_of(&self, stream: &StreamId) -> ShardId {
+    pub(crate) fn stream_shard(&self, stream: &StreamId) -> ShardId {
         worker_shard(&stream.worker, self.shards)
     }
 
@@ -198,7 +198,7 @@ impl Ledger {
     }
 
     /// Returns the log index of the command with this digest.
-    pub(crate) fn position_of(&self, shard: ShardId, entry: u64) -> Option<u64> {
+    pub(crate) fn entry_position(&self, shard: ShardId, entry: u64) -> Option<u64> {
         self.positions.get(&(shard, entry)).copied()
     }
 
@@ -444,7 +444,7 @@ impl Ledger {
             _ => runs,
         };
         state.runs = Some(runs.clone());
-        let changes = Arc::new(batch.changes.iter().map(kind_of).collect());
+        let changes = Arc::new(batch.changes.iter().map(change_kind).collect());
         let stream = stream.clone();
         effects.push(Effect::Batch {
             stream,
@@ -460,7 +460,7 @@ fn is_recovered(change: &Change) -> bool {
     matches!(change, Change::Stored(chain) if chain.is_recovered)
 }
 
-fn kind_of(change: &Change) -> ChangeKind {
+fn change_kind(change: &Change) -> ChangeKind {
     match change {
         Change::Stored(run) => ChangeKind::Stores(run.tier.clone(), run.engine_hashes.to_vec()),
         Change::Cleared { tier, .. } => ChangeKind::Clears(tier.clone()),

@@ -55,7 +55,7 @@ impl Invariant for Linearizable {
     }
 
     fn acknowledged(&mut self, acknowledged: &Acknowledged, ledger: &Ledger) -> CheckResult {
-        if let Some(at) = ledger.position_of(acknowledged.shard, acknowledged.entry) {
+        if let Some(at) = ledger.entry_position(acknowledged.shard, acknowledged.entry) {
             self.floor.raise_shard(acknowledged.shard, at);
         }
         acknowledged

@@ -36,7 +36,7 @@ pub(crate) use events::{
     acknowledgements,
 };
 use events::{DiskId, ProcessId, describe};
-pub(crate) use held::of as held_of;
+pub(crate) use held::stream_blocks;
 use ledger::Ledger;
 pub use requests::RequestCounts;
 pub(crate) use requests::{
@@ -143,7 +143,7 @@ impl Checker {
             Box::new(index_oracle::IndexOracle::new(shards)),
         ];
         let state = CheckerState {
-            ledger: Ledger::of(shards, engines),
+            ledger: Ledger::new(shards, engines),
             invariants,
             violation: None,
         };

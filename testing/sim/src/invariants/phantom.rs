@@ -13,7 +13,7 @@ fn check(replica: &ShardReplica<'_>, ledger: &Ledger) -> CheckResult {
     let shard = replica.shard;
     let index = replica.index;
     for (stream, held) in held::by_stream(index) {
-        if ledger.shard_of(&stream) != shard || ledger.is_mixed(&stream) {
+        if ledger.stream_shard(&stream) != shard || ledger.is_mixed(&stream) {
             continue;
         }
         let runs = ledger

@@ -142,7 +142,7 @@ pub(crate) struct StableScheduler {
 
 impl StableScheduler {
     /// Returns `None` unless exactly one node schedules the model.
-    pub(crate) fn of(world: &World) -> Option<Self> {
+    pub(crate) fn find(world: &World) -> Option<Self> {
         let all = world.network.all_running();
         let schedules = |running: &&Arc<Running>| running.services.schedules(DEFAULT_TENANT, MODEL);
         let [scheduling] = all.iter().filter(schedules).collect::<Vec<_>>()[..] else {
@@ -155,7 +155,7 @@ impl StableScheduler {
                 process.node,
                 process.number,
                 terms.collect(),
-                state_of(running).unforwarded,
+                scheduler_state(running).unforwarded,
             )
         };
         Some(Self {
@@ -166,11 +166,11 @@ impl StableScheduler {
 
     pub(crate) fn has_request(&self, world: &World, id: u64) -> bool {
         let running = world.network.running(self.node);
-        running.is_some_and(|running| state_of(&running).open_requests.contains(&id))
+        running.is_some_and(|running| scheduler_state(&running).open_requests.contains(&id))
     }
 }
 
-fn state_of(running: &Running) -> SchedulerState {
+fn scheduler_state(running: &Running) -> SchedulerState {
     let state = running.services.scheduler_state(DEFAULT_TENANT, MODEL);
     state.unwrap_or_default()
 }
@@ -271,7 +271,7 @@ impl RequestChecker {
 
     fn check_node(&self, world: &World, running: &Running) {
         let node = running.process.node;
-        let state = state_of(running);
+        let state = scheduler_state(running);
         let open = state.open_requests.len();
         if state.ledger_requests > open {
             let in_ledger = state.ledger_requests;
@@ -328,7 +328,7 @@ impl RequestChecker {
             ));
         }
         world.network.all_running().iter().find_map(|running| {
-            let state = state_of(running);
+            let state = scheduler_state(running);
             let is_empty = state.open_requests.is_empty()
                 && state.ledger_requests == 0
                 && state.backlog_tokens == 0;

@@ -84,7 +84,7 @@ impl Invariant for Watermark {
         let process = replica.process();
         // A stream that was unregistered may start again at a lower position.
         self.streams.retain(|(known, stream), _| {
-            *known != process || ledger.shard_of(stream) != replica.shard
+            *known != process || ledger.stream_shard(stream) != replica.shard
         });
         replica
             .progress

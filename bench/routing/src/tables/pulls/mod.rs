@@ -34,7 +34,7 @@ impl Outcome {
         };
         let requests = runs.iter().flat_map(Run::measured);
         Self {
-            figures: Figures::mean_of(&runs.iter().map(Run::figures).collect::<Vec<_>>()),
+            figures: Figures::average(&runs.iter().map(Run::figures).collect::<Vec<_>>()),
             pull_share: mean(requests.map(|served| f64::from(served.has_pull))),
         }
     }

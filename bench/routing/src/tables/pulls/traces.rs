@@ -43,7 +43,7 @@ struct Case<'a> {
 }
 
 impl<'a> Case<'a> {
-    fn all_of(cell: Cell<'a>) -> Vec<Self> {
+    fn all_for_cell(cell: Cell<'a>) -> Vec<Self> {
         let usual = Self {
             name: cell.name(),
             cell,
@@ -103,7 +103,7 @@ impl<'a> Case<'a> {
 /// Returns an error if a request does not fit into the small cache, or if no cell is selected.
 pub fn compare(bench: &Bench, traces: &[Trace], options: &TraceOptions) -> anyhow::Result<Results> {
     let cells = Cell::all(bench, traces, CellOptions::default())?;
-    let mut cases: Vec<_> = cells.into_iter().flat_map(Case::all_of).collect();
+    let mut cases: Vec<_> = cells.into_iter().flat_map(Case::all_for_cell).collect();
     if !options.only.is_empty() {
         cases.retain(|case| options.only.iter().any(|text| case.name.ends_with(text)));
     }

@@ -93,7 +93,7 @@ async fn exchange(
 #[tokio::test]
 async fn clients_with_the_right_ca_and_name_are_served() {
     let ca = Authority::new("ca");
-    let folder = Folder::of(&ca.sign(&["index.test", "127.0.0.1"]), &ca);
+    let folder = Folder::with_certificate(&ca.sign(&["index.test", "127.0.0.1"]), &ca);
     let tls = public(&folder, None).unwrap();
     for name in ["index.test", "127.0.0.1"] {
         assert_eq!(
@@ -108,7 +108,7 @@ async fn clients_with_the_right_ca_and_name_are_served() {
 async fn client_errors_explain_untrusted_certificates() {
     let ca = Authority::new("ca");
     let other = Authority::new("other");
-    let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
+    let folder = Folder::with_certificate(&ca.sign(&["index.test"]), &ca);
     let tls = public(&folder, None).unwrap();
     let (_, asked) = exchange(tls.public(), client(&other, None), "index.test").await;
     assert_eq!(
@@ -132,7 +132,7 @@ async fn client_errors_explain_untrusted_certificates() {
 async fn only_certificates_of_the_configured_ca_are_accepted() {
     let ca = Authority::new("ca");
     let other = Authority::new("other");
-    let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
+    let folder = Folder::with_certificate(&ca.sign(&["index.test"]), &ca);
     let own = ca.sign(&["router"]);
     let foreign = other.sign(&["router"]);
     let old = ca.sign_until(&["router"], 2021);
@@ -176,7 +176,7 @@ async fn errors_name_the_invalid_file_and_the_reason() {
     let ca = Authority::new("ca");
     let good = ca.sign(&["index.test"]);
     let refused = |change: &dyn Fn(&Folder), expected: &[&str]| {
-        let folder = Folder::of(&good, &ca);
+        let folder = Folder::with_certificate(&good, &ca);
         change(&folder);
         let error = public(&folder, Some(ClientAuth::Require))
             .unwrap_err()
@@ -213,7 +213,7 @@ async fn errors_name_the_invalid_file_and_the_reason() {
 async fn valid_certificates_are_reloaded_and_invalid_ones_rejected() {
     let ca = Authority::new("ca");
     let next = Authority::new("next");
-    let folder = Folder::of(&ca.sign(&["index.test"]), &ca);
+    let folder = Folder::with_certificate(&ca.sign(&["index.test"]), &ca);
     let metrics = NetMetrics::default();
     let (tls, reload) = PublicTls::load(&files(&folder), ClientAuth::default(), &metrics).unwrap();
     tokio::spawn(reload);
@@ -281,7 +281,7 @@ async fn between(
 async fn nodes_verify_each_others_certificates() {
     let ca = Authority::new("ca");
     let other = Authority::new("other");
-    let folder = |signed: &Signed| Folder::of(signed, &ca);
+    let folder = |signed: &Signed| Folder::with_certificate(signed, &ca);
     let by_address = folder(&ca.sign(&["127.0.0.1", "node-1.test"]));
     let node = peer(&by_address, None);
     for host in ["127.0.0.1", "node-1.test", "node-1.test."] {
@@ -294,7 +294,7 @@ async fn nodes_verify_each_others_certificates() {
     let (_, asked) = between(&node, &node, "node-2.test").await;
     assert!(asked.unwrap_err().contains("another name"));
     // A certificate of another CA, on either end.
-    let foreign = Folder::of(&other.sign(&["127.0.0.1"]), &ca);
+    let foreign = Folder::with_certificate(&other.sign(&["127.0.0.1"]), &ca);
     let foreign = peer(&foreign, None);
     let (served, asked) = between(&node, &foreign, "127.0.0.1").await;
     assert!(
@@ -314,11 +314,11 @@ async fn nodes_verify_each_others_certificates() {
 #[tokio::test]
 async fn shared_peer_name_is_verified_at_both_ends() {
     let ca = Authority::new("ca");
-    let shared = Folder::of(&ca.sign(&["peers.test"]), &ca);
+    let shared = Folder::with_certificate(&ca.sign(&["peers.test"]), &ca);
     let node = peer(&shared, Some("peers.test"));
     assert_eq!(between(&node, &node, "127.0.0.1").await, (Ok(()), Ok(())));
     // Signed by the same CA for another purpose, for example for a client of the public port.
-    let client = Folder::of(&ca.sign(&["router.test", "127.0.0.1"]), &ca);
+    let client = Folder::with_certificate(&ca.sign(&["router.test", "127.0.0.1"]), &ca);
     let client = peer(&client, Some("peers.test"));
     let (served, _) = between(&node, &client, "127.0.0.1").await;
     assert!(served.unwrap_err().contains("another name"));
