@@ -18,10 +18,12 @@ use crate::query::spec;
 pub(crate) const REGISTERS: u64 = 2;
 /// Label that holds a register's value.
 const VALUE: &str = "value";
-/// The capacity that each engine tells. One of the callers' long prompts fits, but not two.
+/// The capacity that each engine reports. One of the callers' long prompts fits, but not two.
 const CACHE_TOKENS: u64 = 100_000;
 /// Model of the registers, which no query uses.
 const NO_MODEL: &str = "register";
+/// Model of the batch job in `callers/batch_job.rs`.
+pub(crate) const BATCH_MODEL: &str = "batch";
 
 /// Returns the endpoint of a stream.
 #[must_use]
@@ -48,7 +50,7 @@ pub(crate) fn all(engines: &[EnginePlan]) -> Vec<WorkerDefinition> {
     workers.into_values().collect()
 }
 
-/// Tells a node the sizes of the engines' caches, which it would otherwise read from their metrics.
+/// Reports to a node the sizes of the engines' caches, which it would otherwise read from their metrics.
 pub(crate) fn describe_engines(node: &Node, engines: &[EnginePlan]) {
     let description = EngineDescription {
         cache_tokens: Some(CACHE_TOKENS),
@@ -61,6 +63,12 @@ pub(crate) fn describe_engines(node: &Node, engines: &[EnginePlan]) {
     for worker in all(engines) {
         node.reports().store(&worker.spec, &report);
     }
+}
+
+/// Returns the only worker of [`BATCH_MODEL`]. A node schedules only models that have a worker.
+pub(crate) fn batch_worker() -> WorkerDefinition {
+    let id = WorkerId::new("batch-engine").expect("the id is valid");
+    without_streams(WorkerSpec::new(id, BATCH_MODEL))
 }
 
 fn without_streams(spec: WorkerSpec) -> WorkerDefinition {

@@ -257,7 +257,9 @@ impl World {
             .iter()
             .map(|engine| engine.plan.clone())
             .collect();
-        for (first, worker) in workers::all(&engines).into_iter().enumerate() {
+        let mut definitions = workers::all(&engines);
+        definitions.push(workers::batch_worker());
+        for (first, worker) in definitions.into_iter().enumerate() {
             // Retry until the registration is confirmed. Registering again changes nothing.
             for node in first.. {
                 let members = self.members();

@@ -1,5 +1,9 @@
 //! A batch job below the highest priority. Its requests have no deadline, so only the order of the
 //! queue keeps its one longer prompt from starving.
+//!
+//! The job has its own model, and so its own scheduler. The queue orders requests by their
+//! estimated prefill time on arrival. If other callers raised the speed estimate by a tenth, newer
+//! requests would rightly overtake these minute-long prompts for several seconds.
 
 use kvindex_client::{Client, v1};
 use std::sync::Arc;
@@ -9,8 +13,8 @@ use tokio::time::sleep;
 
 use super::Router;
 use crate::invariants::NO_STARVATION;
-use crate::query::MODEL;
 use crate::rng::Rng;
+use crate::workers::BATCH_MODEL;
 use crate::world::World;
 
 /// An engine computes one such prompt at a time. The longer one takes about a second more.
@@ -55,7 +59,7 @@ pub(crate) async fn run(world: Arc<World>) {
 async fn serve(client: &Client, tokens: u64) -> bool {
     let request = v1::ScheduleRequest {
         prompt: Some(v1::Prompt {
-            model: MODEL.into(),
+            model: BATCH_MODEL.into(),
             ..v1::Prompt::default()
         }),
         unmatched: "batch".into(),

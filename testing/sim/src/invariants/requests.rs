@@ -25,6 +25,7 @@ use tokio::time::sleep;
 use crate::node::Running;
 use crate::process::ProcessRun;
 use crate::query::MODEL;
+use crate::workers::BATCH_MODEL;
 use crate::world::World;
 
 pub(crate) const ONE_DECISION: &str = "each request gets one decision";
@@ -34,6 +35,8 @@ const COUNTED_ONCE: &str = "each end counts once";
 const AGE: &str = "a request keeps its age through a failover";
 pub(crate) const NO_STARVATION: &str = "no request starves within its priority";
 
+/// The models whose requests are scheduled.
+const MODELS: [&str; 2] = [MODEL, BATCH_MODEL];
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for a message's second hop, and for the scheduler's next tick.
 const MARGIN_MS: u64 = 400;
@@ -155,7 +158,7 @@ impl StableScheduler {
                 process.node,
                 process.number,
                 terms.collect(),
-                scheduler_state(running).unforwarded,
+                scheduler_state(running, MODEL).unforwarded,
             )
         };
         Some(Self {
@@ -166,12 +169,12 @@ impl StableScheduler {
 
     pub(crate) fn has_request(&self, world: &World, id: u64) -> bool {
         let running = world.network.running(self.node);
-        running.is_some_and(|running| scheduler_state(&running).open_requests.contains(&id))
+        running.is_some_and(|running| scheduler_state(&running, MODEL).open_requests.contains(&id))
     }
 }
 
-fn scheduler_state(running: &Running) -> SchedulerState {
-    let state = running.services.scheduler_state(DEFAULT_TENANT, MODEL);
+fn scheduler_state(running: &Running, model: &str) -> SchedulerState {
+    let state = running.services.scheduler_state(DEFAULT_TENANT, model);
     state.unwrap_or_default()
 }
 
@@ -264,14 +267,16 @@ impl RequestChecker {
         loop {
             sleep(CHECK_INTERVAL).await;
             for running in world.network.all_running() {
-                world.requests.check_node(&world, &running);
+                for model in MODELS {
+                    world.requests.check_node(&world, &running, model);
+                }
             }
         }
     }
 
-    fn check_node(&self, world: &World, running: &Running) {
+    fn check_node(&self, world: &World, running: &Running, model: &str) {
         let node = running.process.node;
-        let state = scheduler_state(running);
+        let state = scheduler_state(running, model);
         let open = state.open_requests.len();
         if state.ledger_requests > open {
             let in_ledger = state.ledger_requests;
@@ -328,11 +333,13 @@ impl RequestChecker {
             ));
         }
         world.network.all_running().iter().find_map(|running| {
-            let state = scheduler_state(running);
-            let is_empty = state.open_requests.is_empty()
-                && state.ledger_requests == 0
-                && state.backlog_tokens == 0;
-            (!is_empty).then(|| format!("node {} has {state:?}", running.process.node))
+            MODELS.into_iter().find_map(|model| {
+                let state = scheduler_state(running, model);
+                let is_empty = state.open_requests.is_empty()
+                    && state.ledger_requests == 0
+                    && state.backlog_tokens == 0;
+                (!is_empty).then(|| format!("node {} has {state:?}", running.process.node))
+            })
         })
     }
 }
