@@ -136,7 +136,7 @@ impl BenchArgs {
 
     fn router_arguments(&self) -> Vec<OsString> {
         let engines = self.engines.iter().map(engine_address::for_worker);
-        let mut arguments: Vec<_> = engines.map(OsString::from).into_iter().collect();
+        let mut arguments: Vec<_> = engines.map(OsString::from).collect();
         if let Some(path) = &self.engine_key_file {
             arguments.extend(["--engine-key-file".into(), path.into()]);
         }

@@ -37,7 +37,7 @@ impl<'a> PeerEngine<'a> {
 /// their peers.
 pub(super) fn check_fleet(workers: &[v1::Worker], schedules: &[v1::ModelSchedule]) -> Vec<Finding> {
     let problems = schedules.iter().flat_map(|model| &model.pull_problems);
-    let problems: Vec<_> = problems.cloned().into_iter().collect();
+    let problems: Vec<_> = problems.cloned().collect();
     let unconnected: BTreeSet<_> = problems
         .iter()
         .map(|problem| problem.worker_id.as_str())
@@ -320,10 +320,7 @@ mod tests {
         }];
         let texts = |workers: &[v1::Worker]| {
             let findings = check_fleet(workers, &schedules).into_iter();
-            findings
-                .map(|finding| finding.what)
-                .into_iter()
-                .collect::<Vec<_>>()
+            findings.map(|finding| finding.what).collect::<Vec<_>>()
         };
         let verdict = "model m: pulls are on for 2 of 3 engines";
         assert_eq!(texts(&workers), [verdict, "worker a: cause"]);

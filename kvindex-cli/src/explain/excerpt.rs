@@ -110,7 +110,7 @@ impl Excerpt {
 /// Formats an excerpt's location as a clause that ends a sentence.
 fn place_text(place: &Place) -> String {
     let named = place.fields.iter().take(MAX_NAMED_FIELDS);
-    let mut sources: Vec<_> = named.map(|path| quote::path(path)).into_iter().collect();
+    let mut sources: Vec<_> = named.map(|path| quote::path(path)).collect();
     if place.fields.len() > MAX_NAMED_FIELDS {
         sources.push(format!(
             "{} more fields",

@@ -117,7 +117,6 @@ pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, rows: &[EngineRow<'_>]) {
     let lengths = lengths.chain(columns.iter().map(|column| column.name.len()));
     let mut widths: Vec<_> = lengths
         .map(|length| Constraint::Length(length as u16))
-        .into_iter()
         .collect();
     if is_wide {
         names.push("model");
