@@ -193,6 +193,10 @@ impl Breakers {
         if any_responder(&targets, has_no_recent_error) {
             targets.retain(|(_, breaker)| has_no_recent_error(breaker));
         }
+        // A paused engine is the last choice, because it may hang instead.
+        if any_responder(&targets, |breaker| !will_resume(breaker)) {
+            targets.retain(|(_, breaker)| !will_resume(breaker));
+        }
         let group = self.groups.get(&history.group);
         let has_token = group.is_some_and(|group| group.retry_tokens >= 1.0);
         if targets.is_empty() || !(is_free || has_token) {

@@ -414,3 +414,17 @@ fn hung_engine_gets_no_retry_and_a_paused_one_no_rejected_request() {
     );
     assert_eq!(calls(1, 60, Failure::Rejected), [0]);
 }
+
+#[test]
+fn retry_prefers_a_working_engine_to_a_paused_one() {
+    let mut rig = pause_from(2, 5);
+    rig.pass(60);
+    let mut history = rig.breakers.arrive(GROUP, USER);
+    let attempt = rig.begin(&mut history, 0);
+    rig.breakers
+        .end(rig.now, &mut history, attempt, failed(Failure::Broken));
+    let targets = rig
+        .breakers
+        .retry_targets(&history, Failure::Broken, &rig.keys());
+    assert_eq!(targets.expect("one retry").engines, [rig.engines[1].key]);
+}
