@@ -19,8 +19,8 @@ pub struct Verdict {
     pub answers: u64,
     /// Answers that differ and are flagged as uncertain.
     pub undecidable: u64,
-    /// Answers that differ from the engine's own, without an uncertainty flag (doubt) that explains
-    /// the difference.
+    /// Number of answers that differ from the engine's own, and carry no uncertainty flag (doubt)
+    /// that explains the difference.
     pub wrong: u64,
     /// Number of differences in excess of the reference model's, flagged or not.
     pub excess: u64,

@@ -206,9 +206,9 @@ impl GatewayStream {
         Ok(())
     }
 
-    /// Answers with the model list or card merged from the engines, or forwards the request to one
-    /// engine if that answer does not fit into one message. Also forwards a request that the
-    /// engines refused, because the gateway may add their API key later.
+    /// Responds with the model list or card, merged from all engines. Forwards the request to one
+    /// engine instead if the response does not fit into one message, or if the engines refused the
+    /// request, because the gateway may add their API key later.
     async fn list_models(&mut self, query: &ModelQuery) -> Result<(), Refusal> {
         let sent = headers_to_read(&self.exchange.request);
         let answer = self.picker.models.answer(query, &sent).await?;

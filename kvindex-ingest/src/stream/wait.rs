@@ -1,5 +1,5 @@
-//! The pause between two rounds of a stream's loop: executes orders (lead, stand by, stop), and
-//! waits until there is work and the memory budget allows proposing more commands to the index.
+//! Suspends a stream's task until it has work, and the memory budget allows it to propose more
+//! commands to the index. While it waits, the task executes orders to lead, stand by or stop.
 
 use std::future::poll_fn;
 use std::ops::ControlFlow;

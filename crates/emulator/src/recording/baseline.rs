@@ -26,11 +26,11 @@ pub struct Baseline {
 pub struct BaselineCounts {
     /// Answers compared.
     pub answers: u64,
-    /// Answers of the reference model that differ from the engine's own.
+    /// Number of the reference model's answers that differ from the engine's own.
     pub mismatches: u64,
-    /// Answers that report more than the engine holds.
+    /// Number of answers that report more than the engine holds.
     pub too_high: u64,
-    /// Answers that report less than the engine holds.
+    /// Number of answers that report less than the engine holds.
     pub too_low: u64,
     /// Answers whose blocks on the CPU tier differ, by
     /// [`Answer::present_cpu`](crate::recording::Answer::present_cpu).
