@@ -56,7 +56,7 @@ LIBRARIES = [
         "kvindex_client",
         siblings=["kvindex_proto"],
         reexports=["v1"],
-        foreign={"http": ["HeaderMap"], "tonic": ["Code"]},
+        foreign={"futures-util": ["Stream"], "http": ["HeaderMap"], "tonic": ["Code"]},
     ),
 ]
 

@@ -28,8 +28,8 @@ done
 default_steps=("${lints[@]}" "${rust[@]}" "${engines[@]}" "${e2e[@]}")
 all_steps=("${default_steps[@]}" "${long[@]}")
 
-# The fuzz targets and the comparison with peers are outside the workspace.
-manifests=(Cargo.toml testing/fuzz/Cargo.toml bench/index/Cargo.toml)
+# The fuzz targets, the comparison with peers and the generator of the protocol's code are outside the workspace.
+manifests=(Cargo.toml testing/fuzz/Cargo.toml bench/index/Cargo.toml proto/codegen/Cargo.toml)
 
 # Builds the programs with the features of `cargo test`, so that both share one build.
 build_programs() {
@@ -45,6 +45,13 @@ build_programs() {
 pytest() {
     build_programs
     KVINDEX_BIN=target/debug/kvindex timeout --foreground --verbose --kill-after=1m 40m testing/e2e/run "$@"
+}
+
+# Replaces a folder by the code that is generated from the protocol files.
+generate_protocol() {
+    cargo build --locked --manifest-path proto/codegen/Cargo.toml --target-dir target/codegen
+    rm -rf "$1"
+    target/codegen/debug/kvindex-codegen "$1"
 }
 
 run_e2e_file() {
@@ -98,6 +105,9 @@ step_generated() {
         cargo update --quiet --workspace --locked --manifest-path "$manifest" ||
             fail "The lock file of $manifest is out of date. Run: .ci/check --write"
     done
+    generate_protocol target/codegen/generated
+    diff --recursive --brief proto/src/generated target/codegen/generated ||
+        fail "proto/src/generated is out of date. Run: .ci/check --write"
     pytest -m generated --quiet --quiet
 }
 
@@ -138,6 +148,7 @@ step_write() {
     for manifest in "${manifests[@]:1}"; do
         cargo fmt --manifest-path "$manifest"
     done
+    generate_protocol proto/src/generated
     testing/e2e/python -m ruff check --quiet --fix-only
     testing/e2e/python -m ruff format --quiet
     pytest -m generated --quiet --quiet --write

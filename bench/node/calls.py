@@ -33,7 +33,7 @@ from rig import processes
 from rig.background import repeating
 
 PROMPT_TOKENS = 4000
-PACKED_TEXT = kvindex.prompt_of_tokens(MODEL, SHARED_TEXT).token_ids_le
+PACKED_TEXT = kvindex.token_prompt(MODEL, SHARED_TEXT).token_ids_le
 BEST = 16
 CALLERS = 2
 # Registrations that overlap share a log entry, which shortens the setup.
@@ -54,9 +54,9 @@ class Call(StrEnum):
 
 
 QUERY_OPTIONS = {
-    Call.BEST: {"top_k": BEST},
-    Call.LENGTHS: {"top_k": BEST, "lengths": True},
-    Call.ROWS: {},
+    Call.BEST: {"lengths": False},
+    Call.LENGTHS: {},
+    Call.ROWS: {"top_k": 0, "lengths": False},
 }
 
 
@@ -71,7 +71,7 @@ def prompt():
     """Returns the shared text with an ending that no other prompt has."""
     own_tokens = PROMPT_TOKENS - len(SHARED_TEXT)
     own_part = next(numbers).to_bytes(4, "little") * own_tokens
-    return kvindex.prompt_of_tokens(MODEL, PACKED_TEXT + own_part)
+    return kvindex.token_prompt(MODEL, PACKED_TEXT + own_part)
 
 
 class Caller:
@@ -84,9 +84,7 @@ class Caller:
         self._selection = kvindex.EngineList(names).without(names[-1])
 
     def _query(self, call):
-        request = kvindex.question(prompt(), **QUERY_OPTIONS[call])
-        request.skip_hits = True
-        answer = self.node.client.match(request)
+        answer = self.node.client.match(prompt(), skip_hits=True, **QUERY_OPTIONS[call])
         assert answer, answer
         return answer
 

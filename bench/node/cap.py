@@ -104,10 +104,8 @@ def resident_bytes(node):
 
 
 def query_for(batch):
-    prompt = kvindex.prompt_of_tokens(MODEL, [batch.first_token, *PROMPT_ENDING])
-    request = kvindex.question(prompt, top_k=16)
-    request.skip_hits = True
-    return request
+    prompt = kvindex.token_prompt(MODEL, [batch.first_token, *PROMPT_ENDING])
+    return kvindex.match_request(prompt, lengths=False, skip_hits=True)
 
 
 class CappedNode(MeasuredNode):

@@ -10,7 +10,7 @@ wrong.
 import os
 from functools import partial
 
-from bench.node.calls import BEST, Fleet, start
+from bench.node.calls import Fleet, start
 from bench.node.engines import HYBRIDS, PLAIN, Engine, Prefixes
 from bench.node.measured import MODEL, Program, kvindex, microseconds, progress
 from bench.report import print_results
@@ -30,7 +30,7 @@ def measure(caller, model, length):
     node.register(holder.name)
     node.publish(holder.name, 0, holder.payload())
     tokens = holder.tokens + NEW_TOKENS * [1]
-    prompt = kvindex.prompt_of_tokens(MODEL, tokens)
+    prompt = kvindex.token_prompt(MODEL, tokens)
 
     def schedule():
         options = {"streamed": True, "queue_timeout_ms": 0}
@@ -41,13 +41,11 @@ def measure(caller, model, length):
         assert engine.device_tokens == len(holder.tokens), engine
 
     def match():
-        request = kvindex.question(prompt, top_k=BEST)
-        request.skip_hits = True
-        best = node.client.match(request).workers[0]
+        best = node.client.match(prompt, skip_hits=True).workers[0]
         assert best.matched_tokens == len(holder.tokens), best
 
     def match_by_json():
-        query = {"prompt": {"model": MODEL, "token_ids": tokens}, "top_k": BEST}
+        query = {"prompt": {"model": MODEL, "token_ids": tokens}}
         best = node.call("/v1/match", query | {"skip_hits": True})["workers"][0]
         assert best["matched_tokens"] == len(holder.tokens), best
 

@@ -103,7 +103,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'By default, clients stop waiting after 20 ms and route without the index.'
+              description: 'By default, clients stop waiting after 20 to 500 ms and route without the index.'
               runbook_url: 'docs/runbook.md#kvindexmatchslow'
               summary: 'Match takes 24.85ms at 10.0.0.1:9590 (p99)'
   - name: one connection per second is refused
@@ -1276,11 +1276,11 @@ tests:
         values: '1x150'
       - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="a",dp_rank="0",state="suspect"}'
         values: '0x150'
-      - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="a",dp_rank="0",state="rebuilding"}'
+      - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="a",dp_rank="0",state="partial"}'
         values: '0x150'
       - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="a",dp_rank="0",state="pending"}'
         values: '0x150'
-      - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="joined-late",dp_rank="0",state="rebuilding"}'
+      - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="joined-late",dp_rank="0",state="partial"}'
         values: '1x150'
       - series: 'kvindex_ingest_unplaced_streams{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '1x2 0x147'

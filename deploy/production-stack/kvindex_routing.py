@@ -12,7 +12,7 @@ from vllm_router.services.callbacks_service.custom_callbacks import (
 )
 from vllm_router.services.request_service import request as forwarding
 
-from kvindex import AsyncClient, EngineList, prompt_of_tokens
+from kvindex import AsyncClient, EngineList, token_prompt
 
 # A response's `usage` is within this many bytes of its end.
 USAGE_BYTES = 4096
@@ -59,7 +59,7 @@ class KvindexRouter(
         fallback = self._qps_routing(endpoints, request_stats)
         try:
             tokens = await tokenize(request, body, list(urls.values()))
-            prompt = prompt_of_tokens(
+            prompt = token_prompt(
                 body["model"], tokens, cache_salt=body.get("cache_salt")
             )
             max_tokens = body.get("max_completion_tokens") or body.get("max_tokens")

@@ -37,8 +37,8 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         role: args.filter.role,
         pd_group: args.filter.group,
         tier: args.filter.tier,
-        top_k: args.filter.top,
-        lengths: false,
+        top_k: Some(args.filter.top.unwrap_or(0)),
+        lengths: Some(false),
         min_matched_blocks: args.min_blocks,
         group_rollup: args.rollup,
         consistency: args.filter.consistency.unwrap_or_default().into(),
@@ -54,7 +54,7 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         };
         match client.match_prompt(request).await {
             Answer::Known(response) => Ok((response, estimate)),
-            Answer::Unknown { reason } => Err(failure::from_unknown(&args.server.server, &reason)),
+            Answer::Unknown(reason) => Err(failure::from_call(&args.server.server, reason)),
         }
     })?;
     match format {

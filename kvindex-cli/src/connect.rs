@@ -162,22 +162,22 @@ pub(crate) fn nodes(addresses: &str) -> ClientConfig {
 pub(crate) fn config(server: &ServerArgs) -> anyhow::Result<ClientConfig> {
     let timeout = server.timeout;
     let mut config = nodes(&server.server)
-        .routing_timeout(timeout)
-        .admin_timeout(timeout);
+        .with_routing_timeout(timeout)
+        .with_admin_timeout(timeout);
     if let Some(ca) = &server.ca {
-        config = config.ca(read("--ca", ca)?);
+        config = config.with_ca(read("--ca", ca)?);
     }
     if let (Some(certificate), Some(key)) = (&server.client_cert, &server.client_key) {
-        config = config.client_certificate(
+        config = config.with_client_certificate(
             read("--client-cert", certificate)?,
             read("--client-key", key)?,
         );
     }
     if let Some(name) = &server.server_name {
-        config = config.server_name(name);
+        config = config.with_server_name(name);
     }
     if let Some(token) = token(server.token_file.as_deref())? {
-        config = config.token(token);
+        config = config.with_token(token);
     }
     Ok(config)
 }

@@ -1,6 +1,6 @@
 //! Error messages and exit codes.
 
-use kvindex_client::{CallError, UnknownReason, v1};
+use kvindex_client::{CallError, v1};
 use std::fmt;
 use std::io;
 use std::process::ExitCode;
@@ -84,7 +84,7 @@ pub(crate) fn check_no_match(no_match: Option<v1::NoMatch>) -> anyhow::Result<Ex
     })
 }
 
-/// Converts a failed admin call to `server` into a CLI error.
+/// Converts a failed call to `server` into a CLI error.
 #[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
     match error {
@@ -100,27 +100,6 @@ pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
         }
         .into(),
         _ => anyhow::anyhow!("the call to {server} failed: {error}"),
-    }
-}
-
-/// Converts a failed routing call to `server` into a CLI error.
-#[deny(clippy::wildcard_enum_match_arm)]
-pub(crate) fn from_unknown(server: &str, reason: &UnknownReason) -> anyhow::Error {
-    match reason {
-        UnknownReason::TimedOut { .. } | UnknownReason::Unreachable { .. } => {
-            Failure::Unreachable {
-                server: server.to_owned(),
-                reason: reason.to_string(),
-            }
-            .into()
-        }
-        UnknownReason::Refused { code, message } => Failure::Refused {
-            server: server.to_owned(),
-            code: *code,
-            message: message.clone(),
-        }
-        .into(),
-        _ => anyhow::anyhow!("the call to {server} failed: {reason}"),
     }
 }
 

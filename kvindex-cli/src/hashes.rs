@@ -10,8 +10,7 @@ pub(crate) fn format(hash: u64) -> String {
     format!("{hash:0DIGITS$x}")
 }
 
-/// Parses a list of hashes. Also accepts the notations of the JSON API: decimal, or hexadecimal
-/// with a `0x` prefix.
+/// Parses a list of hashes. Also accepts decimal numbers, and hexadecimal ones with a `0x` prefix.
 ///
 /// The notation is detected for the whole list, because a single hash is ambiguous: one decimal
 /// hash in 2,000 has 16 digits, like a hexadecimal one.

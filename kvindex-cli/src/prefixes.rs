@@ -136,14 +136,13 @@ async fn holders(
         return Ok(None);
     };
     let request = v1::MatchRequest {
-        prompt: Some(prompt),
         min_matched_blocks: u32::try_from(prefix.blocks)?,
         skip_hits: true,
-        ..v1::MatchRequest::default()
+        ..v1::MatchRequest::from(prompt).with_all_details()
     };
     let matches = match client.match_prompt(request).await {
         Answer::Known(response) => response.workers,
-        Answer::Unknown { reason } => return Err(failure::from_unknown(server, &reason)),
+        Answer::Unknown(reason) => return Err(failure::from_call(server, reason)),
     };
     let holders = matches.into_iter().map(|matched| Holder {
         worker_id: matched.worker_id,

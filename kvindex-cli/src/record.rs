@@ -228,7 +228,7 @@ fn print_summary(path: &Path, stats: RecorderStats, format: Output) -> anyhow::R
     if stats.missed > 0 {
         lines.push(format!(
             "{} batches are missing, because the engine could not replay them; a node that follows the recording \
-             will be `rebuilding`",
+             will be `partial`",
             stats.missed
         ));
     }

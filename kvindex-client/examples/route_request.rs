@@ -1,6 +1,6 @@
 //! Routes one request: the index chooses the engine, by caches and by the load of all routers.
 //!
-//! `cargo run -p kvindex-client --example route_request -- http://127.0.0.1:9590 llama 1,2,3,4`
+//! `cargo run -p kvindex-client -F schedule --example route_request -- 127.0.0.1 llama 1,2,3,4`
 
 use std::error::Error;
 

@@ -1,11 +1,9 @@
 //! The result of a routing call. It is never an error.
 
-use std::fmt;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use kvindex_proto::{code_name, parse_code, v1};
-use tonic::Code;
+use kvindex_proto::{parse_code, v1};
 
 use crate::error::CallError;
 
@@ -23,8 +21,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// # async fn main() -> Result<(), kvindex_client::ConnectError> {
 /// // No node listens on this port.
 /// let client = Client::connect(ClientConfig::new("127.0.0.1:1"))?;
-/// let answer = client.match_tokens(&PromptTokens::new("llama", &[1, 2, 3])).await;
-/// assert!(matches!(answer, Answer::Unknown { .. }));
+/// let answer = client.match_prompt(&PromptTokens::new("llama", &[1, 2, 3])).await;
+/// assert!(matches!(answer, Answer::Unknown(_)));
 /// assert!(answer.workers().is_empty());
 /// # Ok(())
 /// # }
@@ -37,33 +35,7 @@ pub enum Answer {
     Known(v1::MatchResponse),
     /// The index did not answer. Route without it. The first such answer is logged as a warning,
     /// later ones at most once a minute.
-    Unknown {
-        /// The cause, for logs and counters.
-        reason: UnknownReason,
-    },
-}
-
-/// Why an answer is unknown.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum UnknownReason {
-    /// No answer within the routing timeout.
-    TimedOut {
-        /// The timeout.
-        after: Duration,
-    },
-    /// No connection to the node, or the connection was lost during the call.
-    Unreachable {
-        /// The transport's error.
-        reason: String,
-    },
-    /// The node rejected the query: it is invalid or exceeds a limit of the node.
-    Refused {
-        /// The gRPC status code.
-        code: Code,
-        /// The node's error message. Starts with the invalid field, if there is one.
-        message: String,
-    },
+    Unknown(CallError),
 }
 
 impl Answer {
@@ -78,36 +50,81 @@ impl Answer {
     pub fn known(self) -> Option<v1::MatchResponse> {
         match self {
             Self::Known(response) => Some(response),
-            Self::Unknown { .. } => None,
+            Self::Unknown(_) => None,
         }
     }
 
+    /// Returns the match of the worker with this address (`host:port`, as registered) or else this
+    /// id. A worker that has none of the prompt matches 0 tokens. `None` means that the index does
+    /// not know the worker for this model, that a filter excludes it, or that no node answered.
+    ///
+    /// If several data-parallel ranks or workers share the name, the result is their longest match,
+    /// and holds only for its `dp_rank`. Use [`rank`](Self::rank) to get another.
+    ///
+    /// Only the matches in [`workers`](Self::workers) have doubts, labels and all tiers.
+    /// O(workers), so iterate over [`lengths`](Self::lengths) to score a large fleet.
+    #[must_use]
+    pub fn worker(&self, name: &str) -> Option<v1::WorkerMatch> {
+        self.look_up(name, None)
+    }
+
+    /// Like [`worker`](Self::worker), for one data-parallel rank.
+    #[must_use]
+    pub fn rank(&self, name: &str, dp_rank: u32) -> Option<v1::WorkerMatch> {
+        self.look_up(name, Some(dp_rank))
+    }
+
+    fn look_up(&self, name: &str, dp_rank: Option<u32>) -> Option<v1::WorkerMatch> {
+        let host_and_port = name
+            .split_once("://")
+            .map_or(name, |(_, rest)| rest.trim_end_matches('/'));
+        // Addresses come first: a worker's id is often the address of only its first rank.
+        self.longest(dp_rank, |_, address| address == Some(host_and_port))
+            .or_else(|| self.longest(dp_rank, |id, _| id == name))
+    }
+
+    /// Returns the longest match whose worker id and address satisfy `is_named`.
+    fn longest(
+        &self,
+        dp_rank: Option<u32>,
+        is_named: impl Fn(&str, Option<&str>) -> bool,
+    ) -> Option<v1::WorkerMatch> {
+        let Self::Known(response) = self else {
+            return None;
+        };
+        let is_rank = |rank| dp_rank.is_none_or(|wanted| wanted == rank);
+        let mut rows = response.workers.iter();
+        if let Some(row) = rows
+            .find(|row| is_rank(row.dp_rank) && is_named(&row.worker_id, row.address.as_deref()))
+        {
+            return Some(row.clone());
+        }
+        let stream = self
+            .lengths()
+            .find(|stream| is_rank(stream.dp_rank) && is_named(stream.worker_id, stream.address))?;
+        let mut row = stream.to_match();
+        row.uncached_tokens = response.prompt_tokens.saturating_sub(row.matched_tokens);
+        Some(row)
+    }
+
     /// Returns the matches of all workers in short form, longest first; none if the index did not
-    /// answer, or if the query did not ask for them.
+    /// answer, or if the query switched them off.
     pub fn lengths(&self) -> impl Iterator<Item = v1::StreamLength<'_>> {
         let lengths = match self {
             Self::Known(response) => &response.lengths[..],
-            Self::Unknown { .. } => &[],
+            Self::Unknown(_) => &[],
         };
         lengths.iter().flat_map(v1::MatchLength::streams)
     }
 
-    /// Returns the best workers, best first; none if the index did not answer.
+    /// Returns the best matches in detail, 16 by default; none if the index did not answer. Ties go
+    /// to the lowest worker ids, so a router should not choose from these alone.
     #[must_use]
     pub fn workers(&self) -> &[v1::WorkerMatch] {
         match self {
             Self::Known(response) => &response.workers,
-            Self::Unknown { .. } => &[],
+            Self::Unknown(_) => &[],
         }
-    }
-
-    pub(crate) fn unknown(error: CallError) -> Self {
-        let reason = match error {
-            CallError::TimedOut { after } => UnknownReason::TimedOut { after },
-            CallError::Unreachable { reason } => UnknownReason::Unreachable { reason },
-            CallError::Refused { code, message } => UnknownReason::Refused { code, message },
-        };
-        Self::logged(reason)
     }
 
     /// Converts the result of one query.
@@ -118,7 +135,7 @@ impl Answer {
         static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
         let Some(response) = response else {
             let error = error.unwrap_or_default();
-            return Self::logged(UnknownReason::Refused {
+            return Self::unknown(CallError::Refused {
                 code: parse_code(&error.code),
                 message: error.message,
             });
@@ -137,14 +154,14 @@ impl Answer {
         Self::Known(response)
     }
 
-    fn logged(reason: UnknownReason) -> Self {
+    pub(crate) fn unknown(reason: CallError) -> Self {
         static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
         if is_due(&LAST_WARNING, Instant::now()) {
             tracing::warn!(%reason, "no answer from kvindex; routing without it");
         } else {
             tracing::debug!(%reason, "no answer from kvindex; routing without it");
         }
-        Self::Unknown { reason }
+        Self::Unknown(reason)
     }
 }
 
@@ -158,18 +175,6 @@ fn is_due(last: &Mutex<Option<Instant>>, now: Instant) -> bool {
         *last = Some(now);
     }
     is_due
-}
-
-impl fmt::Display for UnknownReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::TimedOut { after } => write!(f, "no answer within {} ms", after.as_millis()),
-            Self::Unreachable { reason } => write!(f, "cannot reach the server: {reason}"),
-            Self::Refused { code, message } => {
-                write!(f, "refused ({}): {message}", code_name(*code))
-            }
-        }
-    }
 }
 
 #[cfg(test)]

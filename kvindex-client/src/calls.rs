@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvindex_proto::v1;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Response, Status};
@@ -17,6 +16,7 @@ use crate::balancer::{CallChannel, Endpoint, EndpointHealth, PendingCall, Timing
 use crate::client::Client;
 use crate::config::Hedge;
 use crate::error::{self, CallError, CallVerdict};
+use crate::limits::{CallLimits, QuerySize, TOLERATED_PAUSE};
 
 /// The query client over an endpoint's channel.
 pub(crate) type QueryClient = QueryServiceClient<CallChannel>;
@@ -27,54 +27,6 @@ pub(crate) fn query_client(channel: CallChannel, max_answer_bytes: usize) -> Que
 
 /// Maximum attempts of a routing call, including a hedged one.
 const MAX_ATTEMPTS: usize = 3;
-
-/// Number of tokens and block hashes above which a call is [`QuerySize::Large`].
-const LARGE_QUERY: usize = 65_536;
-
-/// The size class of a routing call, which determines whether its latency reflects the node's
-/// health.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum QuerySize {
-    Ordinary,
-    /// The call may be slow at a healthy node. It is not hedged, and its timeout does not count
-    /// against the node, so that one user's long prompts cannot make the client stop using that
-    /// node for every user.
-    Large,
-}
-
-impl QuerySize {
-    pub(crate) fn from_requests<'a>(
-        requests: impl IntoIterator<Item = &'a v1::MatchRequest>,
-    ) -> Self {
-        Self::from_prompts(
-            requests
-                .into_iter()
-                .filter_map(|request| request.prompt.as_ref()),
-        )
-    }
-
-    pub(crate) fn from_prompts<'a>(prompts: impl IntoIterator<Item = &'a v1::Prompt>) -> Self {
-        let length = |prompt: &v1::Prompt| {
-            let hashes = prompt.sequence_hashes.len() + prompt.engine_block_hashes.len();
-            prompt.token_ids.len() + prompt.token_ids_le.len() / size_of::<u32>() + hashes
-        };
-        if prompts.into_iter().map(length).sum::<usize>() > LARGE_QUERY {
-            Self::Large
-        } else {
-            Self::Ordinary
-        }
-    }
-}
-
-/// The timeout of a routing call, and the rules for counting a slow call against the node.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct CallLimits {
-    pub(crate) size: QuerySize,
-    pub(crate) timeout: Duration,
-    /// Grace period after a first timeout. Timeouts count against a node only if it answers nothing
-    /// for this long.
-    pub(crate) tolerated_pause: Duration,
-}
 
 /// Extra time for a membership change, on top of the admin timeout. The node responds within about
 /// 20 s.
@@ -98,36 +50,17 @@ pub(crate) enum RetryRule {
     IfUnsent,
 }
 
-/// An answer, and whether it is older than [`ClientConfig::max_age`](crate::ClientConfig::max_age).
+/// An answer, and whether it is older than [`ClientConfig::with_max_age`](crate::ClientConfig::with_max_age).
 struct CheckedAnswer<T> {
     answer: T,
     is_stale: bool,
 }
 
 impl Client {
-    /// Makes a routing call within the routing timeout. Uses another endpoint if the first one
-    /// fails or is slow.
+    /// Makes a routing call. Uses another endpoint if the first one fails or is slow.
     pub(crate) async fn routing_call<T, F>(
         &self,
-        size: QuerySize,
-        call: impl Fn(CallChannel) -> F,
-        age: impl Fn(&T) -> Option<Duration>,
-    ) -> Result<T, CallError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let limits = CallLimits {
-            size,
-            timeout: self.config.routing_timeout,
-            tolerated_pause: Duration::ZERO,
-        };
-        self.routing_call_within(limits, call, age).await
-    }
-
-    /// Like [`Client::routing_call`], but with explicit `limits`.
-    pub(crate) async fn routing_call_within<T, F>(
-        &self,
-        limits: CallLimits,
+        mut limits: CallLimits,
         call: impl Fn(CallChannel) -> F,
         age: impl Fn(&T) -> Option<Duration>,
     ) -> Result<T, CallError>
@@ -139,6 +72,12 @@ impl Client {
             .counts
             .routing_calls
             .fetch_add(1, Ordering::Relaxed);
+        // While all nodes are down, a call only tests whether one has recovered, and stays short.
+        limits.timeout = if balancer.are_all_down() {
+            self.config.routing_timeout
+        } else {
+            limits.timeout.max(self.config.routing_timeout)
+        };
         balancer.retries.earn();
         balancer.hedges.earn();
         let answered = self.attempts(limits, call, age).await;
@@ -280,7 +219,7 @@ impl Client {
                 Ok(CheckedAnswer { answer, is_stale })
             }
             Err((error, mut verdict)) => {
-                verdict.tolerated_pause = limits.tolerated_pause;
+                verdict.tolerated_pause = TOLERATED_PAUSE;
                 if size == QuerySize::Large && matches!(error, CallError::TimedOut { .. }) {
                     attempt.end(&CallVerdict::cancelled());
                     endpoint.request_probe();

@@ -5,9 +5,14 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use super::*;
+use crate::limits::LARGE_QUERY;
 use crate::{ClientConfig, EndpointState, PromptTokens};
 
 const MS: Duration = Duration::from_millis(1);
+const SHORT_PROMPT: CallLimits = CallLimits {
+    size: QuerySize::Ordinary,
+    timeout: Duration::ZERO,
+};
 
 /// Returns a client whose endpoints are never connected to.
 fn client(endpoints: usize, hedge: Hedge) -> Client {
@@ -15,9 +20,18 @@ fn client(endpoints: usize, hedge: Hedge) -> Client {
     let names = (1..=endpoints).map(|port| format!("http://127.0.0.1:{port}"));
     // Disable probes: nothing listens on these ports.
     let config = ClientConfig::from_servers(names)
-        .probe_interval(Duration::from_secs(3600))
-        .hedge(hedge);
-    Client::connect(config.routing_timeout(Duration::from_secs(2))).unwrap()
+        .with_probe_interval(Duration::from_secs(3600))
+        .with_hedge(hedge);
+    Client::connect(config.with_routing_timeout(Duration::from_secs(2))).unwrap()
+}
+
+fn default_client() -> Client {
+    let config = ClientConfig::new("127.0.0.1:1").with_probe_interval(Duration::from_secs(3600));
+    Client::connect(config).unwrap()
+}
+
+fn limits(tokens: usize) -> CallLimits {
+    CallLimits::for_queries(&[PromptTokens::new("llama", &vec![1; tokens]).into()])
 }
 
 fn fresh((): &()) -> Option<Duration> {
@@ -45,7 +59,7 @@ async fn hedged_calls_do_not_shorten_the_hedge_delay() {
             }
         };
         client
-            .routing_call(QuerySize::Ordinary, call, fresh)
+            .routing_call(SHORT_PROMPT, call, fresh)
             .await
             .unwrap();
     }
@@ -69,7 +83,7 @@ async fn hedged_call_counts_as_an_attempt() {
             }
         }
     };
-    let failed: Result<(), CallError> = client.routing_call(QuerySize::Ordinary, call, fresh).await;
+    let failed: Result<(), CallError> = client.routing_call(SHORT_PROMPT, call, fresh).await;
     assert!(
         matches!(failed, Err(CallError::TimedOut { .. })),
         "{failed:?}"
@@ -85,9 +99,9 @@ async fn hedged_call_counts_as_an_attempt() {
 async fn stale_answer_is_returned_if_the_next_endpoint_refuses() {
     let names = ["http://127.0.0.1:1", "http://127.0.0.1:2"];
     let config = ClientConfig::from_servers(names)
-        .probe_interval(Duration::from_secs(3600))
-        .hedge(Hedge::Off);
-    let client = Client::connect(config.max_age(MS)).unwrap();
+        .with_probe_interval(Duration::from_secs(3600))
+        .with_hedge(Hedge::Off);
+    let client = Client::connect(config.with_max_age(MS)).unwrap();
     let first = AtomicBool::new(true);
     let call = |_| {
         let is_first = first.swap(false, Ordering::Relaxed);
@@ -100,7 +114,7 @@ async fn stale_answer_is_returned_if_the_next_endpoint_refuses() {
         }
     };
     let answered = client
-        .routing_call(QuerySize::Ordinary, call, |(): &()| Some(2 * MS))
+        .routing_call(SHORT_PROMPT, call, |(): &()| Some(2 * MS))
         .await;
     assert!(answered.is_ok(), "{answered:?}");
     assert_eq!(
@@ -125,11 +139,10 @@ async fn only_timeouts_of_ordinary_queries_exclude_a_node() {
         (LARGE_QUERY, EndpointState::Broken),
     ] {
         let client = client(1, Hedge::Off);
-        let size =
-            QuerySize::from_requests([&(&PromptTokens::new("llama", &vec![1; tokens])).into()]);
+        let limits = limits(tokens);
         for _ in 0..30 {
             client
-                .routing_call(size, |_| std::future::pending(), fresh)
+                .routing_call(limits, |_| std::future::pending(), fresh)
                 .await
                 .unwrap_err();
         }
@@ -143,15 +156,10 @@ async fn only_timeouts_of_ordinary_queries_exclude_a_node() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_long_pause_excludes_a_node() {
-    let client = client(1, Hedge::Off);
-    let limits = CallLimits {
-        size: QuerySize::Ordinary,
-        timeout: 20 * MS,
-        tolerated_pause: 250 * MS,
-    };
+    let client = default_client();
     let time_out = async |calls: usize| {
         for _ in 0..calls {
-            let call = client.routing_call_within(limits, |_| std::future::pending(), fresh);
+            let call = client.routing_call(SHORT_PROMPT, |_| std::future::pending(), fresh);
             call.await.unwrap_err();
         }
         client.stats().endpoints[0].state
@@ -159,8 +167,19 @@ async fn only_a_long_pause_excludes_a_node() {
     for _ in 0..10 {
         assert_eq!(time_out(10).await, EndpointState::Active);
         let answer = |_| std::future::ready(Ok(Response::new(())));
-        let call = client.routing_call_within(limits, answer, fresh);
+        let call = client.routing_call(SHORT_PROMPT, answer, fresh);
         call.await.unwrap();
     }
     assert_eq!(time_out(20).await, EndpointState::Broken);
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_of_a_match_grows_with_its_prompt() {
+    for (tokens, timeout_ms) in [(100, 20), (20_000, 250), (100_000, 500)] {
+        let client = default_client();
+        let began = Instant::now();
+        let call = client.routing_call(limits(tokens), |_| std::future::pending(), fresh);
+        call.await.unwrap_err();
+        assert_eq!(began.elapsed(), timeout_ms * MS, "{tokens} tokens");
+    }
 }

@@ -9,17 +9,16 @@ use crate::channel::Transport;
 use crate::config::ClientConfig;
 use crate::deliveries::FlushError;
 use crate::error::ConnectError;
-use crate::ids::Ids;
-use crate::prefill_speeds::PrefillSpeeds;
 use crate::reports::{self, Reports};
+#[cfg(feature = "schedule")]
+use crate::schedule_state::ScheduleState;
 use crate::stats::ClientStats;
-use crate::waiting::{self, WaitLists};
 
 /// A client of one node or of several nodes of a cluster. Clones share the connections: create one
 /// client and clone it.
 ///
 /// The [crate's first page](crate) says which call to use. The client's background tasks stop when
-/// its last clone and its last [`Reservation`](crate::Reservation) are dropped.
+/// its last clone and its last `Reservation` are dropped.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) parts: Arc<ClientParts>,
@@ -31,9 +30,8 @@ pub struct Client {
 pub(crate) struct ClientParts {
     balancer: Arc<Balancer>,
     reports: Arc<Reports>,
-    pub(crate) wait_lists: Arc<WaitLists>,
-    pub(crate) ids: Ids,
-    pub(crate) prefill_speeds: PrefillSpeeds,
+    #[cfg(feature = "schedule")]
+    pub(crate) scheduling: ScheduleState,
     /// Whether the application has ever called `served`. If so, each query notifies the node to
     /// expect a report of which worker served the request.
     pub(crate) has_routes: AtomicBool,
@@ -43,7 +41,7 @@ pub(crate) struct ClientParts {
 impl Client {
     /// Creates a client. It connects at the first call and reconnects when a connection is lost;
     /// connecting counts towards that call's deadline. To connect before the first routing call,
-    /// make an admin call such as [`Client::list_workers`]. With several nodes, readiness probes
+    /// call [`Client::tokenize`] or [`Client::list_workers`]. With several nodes, readiness probes
     /// connect to each of them immediately.
     ///
     /// It starts a few tasks on the current tokio runtime, and does not wait for the network.
@@ -64,40 +62,29 @@ impl Client {
     /// certificates cannot be used, or the function is called outside of a tokio runtime. An
     /// unreachable node is not an error.
     pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
-        Self::start(config, None, None)
+        Self::start(config, None)
     }
 
     pub(crate) fn start(
         config: ClientConfig,
         transport: Option<&Arc<dyn Transport>>,
-        id_seed: Option<u64>,
     ) -> Result<Self, ConnectError> {
         config.check_limits()?;
         let config = config.with_urls()?;
         let mut tasks = Tasks::default();
         let balancer = Balancer::start(&config, transport, &mut tasks)?;
-        let ids = Ids::new(id_seed);
         let reports = Arc::new(Reports::default());
-        let wait_lists = Arc::new(WaitLists::new(ids.next()));
         let sending = reports::run(
             Arc::clone(&reports),
             Arc::clone(&balancer),
             config.progress_timeout,
         );
         tasks.spawn("reports", sending);
-        let polling = waiting::run(
-            Arc::clone(&wait_lists),
-            Arc::clone(&reports),
-            Arc::clone(&balancer),
-            config.clone(),
-        );
-        tasks.spawn("polls of waiting requests", polling);
         let parts = ClientParts {
+            #[cfg(feature = "schedule")]
+            scheduling: ScheduleState::start(&config, &balancer, &reports, &mut tasks),
             balancer,
             reports,
-            wait_lists,
-            ids,
-            prefill_speeds: PrefillSpeeds::default(),
             has_routes: false.into(),
             tasks,
         };
@@ -107,23 +94,20 @@ impl Client {
         })
     }
 
-    /// Waits until a background task of this client has ended or panicked, and returns the task's
-    /// name. The client then no longer notices changes to its nodes or its token file. This is a
-    /// bug; a server that uses this client should exit.
-    pub async fn failed_task(&self) -> &'static str {
+    /// Waits until a background task has ended or panicked, and returns its name.
+    pub(crate) async fn failed_task(&self) -> &'static str {
         self.parts.tasks.failed().await.task
     }
 
     /// Waits until each report made before this call has been accepted by a node or is lost.
     ///
-    /// The reports are those of [`served`](Self::served), [`report`](Self::report),
-    /// [`announce`](Self::announce) and each [`Reservation`](crate::Reservation), from this client
-    /// and its clones. They are sent in the background, so a process that exits at once loses them.
-    /// Call this when a router shuts down, after its last reservation is dropped:
+    /// The reports are those of [`served`](Self::served), [`report`](Self::report) and each
+    /// `Reservation`, from this client and its clones. They are sent in the background, so a
+    /// process that exits at once loses them. Call this when a router shuts down, after its last
+    /// request has ended:
     ///
     /// ```no_run
-    /// # async fn shut_down(client: kvindex_client::Client, reservation: kvindex_client::Reservation) {
-    /// drop(reservation);
+    /// # async fn shut_down(client: kvindex_client::Client) {
     /// if let Err(error) = client.flush().await {
     ///     eprintln!("{error}");
     /// }
@@ -132,7 +116,7 @@ impl Client {
     ///
     /// The wait always ends, because it adds no retries and ignores reports that are made after
     /// this future is first polled. If no node answers, it takes about four times the [progress
-    /// timeout](crate::ClientConfig::progress_timeout).
+    /// timeout](crate::ClientConfig::with_progress_timeout).
     ///
     /// In a cluster, the node that accepts a report may have to pass it on to another one. A
     /// failure of that second step is not detected.

@@ -12,7 +12,8 @@ use crate::error::{self, ConnectError};
 use crate::tls::Tls;
 use crate::token::{Bearer, Token, TokenFileError};
 
-/// Default timeout of routing calls. A later answer costs more latency than it saves.
+/// Default timeout of a routing call with a short prompt, for which a later answer costs more
+/// latency than it saves.
 pub const DEFAULT_ROUTING_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Default timeout of admin calls.
@@ -63,7 +64,7 @@ pub enum Hedge {
 /// use kvindex_client::ClientConfig;
 /// use std::time::Duration;
 ///
-/// let config = ClientConfig::new("http://index:9590").routing_timeout(Duration::from_millis(5));
+/// let config = ClientConfig::new("http://index:9590").with_routing_timeout(Duration::from_millis(50));
 /// assert_eq!(config.server(), "http://index:9590");
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +78,8 @@ pub struct ClientConfig {
     pub(crate) max_age: Option<Duration>,
     pub(crate) probe_interval: Duration,
     pub(crate) every_address: bool,
+    /// Seed of the client's random ids, for simulations.
+    pub(crate) id_seed: Option<u64>,
     token: Token,
     token_file: Option<PathBuf>,
     tls: Tls,
@@ -86,7 +89,7 @@ impl ClientConfig {
     /// Creates a configuration for one node, with default timeouts.
     ///
     /// The address is `host`, `host:port`, or a URL without a path. Without a scheme, the default
-    /// port is 9590, and the client uses TLS if a [CA](Self::ca) is set.
+    /// port is 9590, and the client uses TLS if a [CA](Self::with_ca) is set.
     #[must_use]
     pub fn new(server: impl Into<String>) -> Self {
         Self::from_servers([server])
@@ -101,8 +104,8 @@ impl ClientConfig {
     /// use std::time::Duration;
     ///
     /// let config = ClientConfig::from_servers(["http://10.0.0.1:9590", "http://10.0.0.2:9590", "http://10.0.0.3:9590"])
-    ///     .hedge(Hedge::After(Duration::from_millis(3)))
-    ///     .max_age(Duration::from_secs(2));
+    ///     .with_hedge(Hedge::After(Duration::from_millis(3)))
+    ///     .with_max_age(Duration::from_secs(2));
     /// assert_eq!(config.servers().len(), 3);
     /// ```
     #[must_use]
@@ -117,47 +120,49 @@ impl ClientConfig {
             max_age: None,
             probe_interval: DEFAULT_PROBE_INTERVAL,
             every_address: false,
+            id_seed: None,
             token: Token::default(),
             token_file: None,
             tls: Tls::default(),
         }
     }
 
-    /// Sets the timeout of routing calls: 20 ms by default. After it, the answer is
-    /// [`Answer::Unknown`](crate::Answer::Unknown).
-    /// [`Client::schedule`](crate::Client::schedule) allows a long prompt more time.
+    /// Sets the shortest timeout of `match_prompt`, `match_batch` and `schedule`: 20 ms by default.
+    ///
+    /// A long prompt gets a quarter of its prefill time if that is more, up to 500 ms. A match
+    /// assumes 20,000 tokens a second, so a prompt of 8,000 tokens gets 100 ms.
     #[must_use]
-    pub fn routing_timeout(mut self, timeout: Duration) -> Self {
+    pub fn with_routing_timeout(mut self, timeout: Duration) -> Self {
         self.routing_timeout = timeout.min(MAX_DURATION);
         self
     }
 
-    /// Sets the timeout of admin calls: 5 s by default.
+    /// Sets the timeout of all other calls, including `tokenize`: 5 s by default.
     #[must_use]
-    pub fn admin_timeout(mut self, timeout: Duration) -> Self {
+    pub fn with_admin_timeout(mut self, timeout: Duration) -> Self {
         self.admin_timeout = timeout.min(MAX_DURATION);
         self
     }
 
-    /// Sets how long a node may take to accept the reports of [`Reservation`](crate::Reservation)s:
+    /// Sets how long a node may take to accept the reports of `Reservation`s:
     /// 500 ms by default. After this timeout, the reports go to a second node. If it is longer than
     /// a second, one frozen node can make reservations expire.
     #[must_use]
-    pub fn progress_timeout(mut self, timeout: Duration) -> Self {
+    pub fn with_progress_timeout(mut self, timeout: Duration) -> Self {
         self.progress_timeout = timeout.min(MAX_DURATION);
         self
     }
 
     /// Sets the maximum size of a response, in bytes: 64 MiB by default.
     #[must_use]
-    pub fn max_answer_bytes(mut self, bytes: usize) -> Self {
+    pub fn with_max_answer_bytes(mut self, bytes: usize) -> Self {
         self.max_answer_bytes = bytes;
         self
     }
 
     /// Sets when a routing call is also sent to a second node.
     #[must_use]
-    pub fn hedge(mut self, hedge: Hedge) -> Self {
+    pub fn with_hedge(mut self, hedge: Hedge) -> Self {
         self.hedge = match hedge {
             Hedge::After(after) => Hedge::After(after.min(MAX_DURATION)),
             other => other,
@@ -169,7 +174,7 @@ impl ClientConfig {
     /// excluded for one second, and the query is retried at another one. If all nodes are behind,
     /// the stale answer is returned. For a guarantee, set the query's `consistency`.
     #[must_use]
-    pub fn max_age(mut self, age: Duration) -> Self {
+    pub fn with_max_age(mut self, age: Duration) -> Self {
         self.max_age = Some(age);
         self
     }
@@ -177,7 +182,7 @@ impl ClientConfig {
     /// Sets the interval of readiness probes. Several nodes are probed all the time; a single node
     /// only while calls to it fail.
     #[must_use]
-    pub fn probe_interval(mut self, interval: Duration) -> Self {
+    pub fn with_probe_interval(mut self, interval: Duration) -> Self {
         self.probe_interval = interval;
         self
     }
@@ -186,7 +191,7 @@ impl ClientConfig {
     /// Names are resolved again every 10 s, and every second while a node is excluded. By default a
     /// name is one node, resolved for each new connection.
     #[must_use]
-    pub fn every_address(mut self) -> Self {
+    pub fn with_every_address(mut self) -> Self {
         self.every_address = true;
         self
     }
@@ -194,15 +199,15 @@ impl ClientConfig {
     /// Sets the access token sent with every call. Surrounding white space, such as a trailing line
     /// break, is removed.
     #[must_use]
-    pub fn token(mut self, token: impl Into<String>) -> Self {
+    pub fn with_token(mut self, token: impl Into<String>) -> Self {
         self.token = Token::new(token);
         self
     }
 
     /// Reads the access token from a file. The file is read again every 5 s, so that the token can
-    /// be replaced while the client runs. The file takes precedence over a [`token`](Self::token).
+    /// be replaced while the client runs. The file takes precedence over a [`token`](Self::with_token).
     #[must_use]
-    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
+    pub fn with_token_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.token_file = Some(path.into());
         self
     }
@@ -233,14 +238,18 @@ impl ClientConfig {
 
     /// Sets the CA that signed the nodes' certificates, as PEM. Required for `https`.
     #[must_use]
-    pub fn ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
+    pub fn with_ca(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.tls.ca = Some(pem.into());
         self
     }
 
     /// Sets the client certificate and its private key, as PEM.
     #[must_use]
-    pub fn client_certificate(mut self, pem: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
+    pub fn with_client_certificate(
+        mut self,
+        pem: impl Into<Vec<u8>>,
+        key: impl Into<Vec<u8>>,
+    ) -> Self {
         self.tls.identity = Some((pem.into(), key.into()));
         self
     }
@@ -248,7 +257,7 @@ impl ClientConfig {
     /// Sets the name expected in the node's certificate, if it differs from the host in the
     /// address.
     #[must_use]
-    pub fn server_name(mut self, name: impl Into<String>) -> Self {
+    pub fn with_server_name(mut self, name: impl Into<String>) -> Self {
         self.tls.server_name = Some(name.into());
         self
     }

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 use crate::stats::CallOutcome;
 
 /// Why a call to a node failed.
-#[derive(Debug, Clone, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
     /// No answer within the call's timeout. The call may have taken effect.
@@ -35,7 +35,8 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Returns true if the same call may succeed later: the node was unreachable or overloaded.
+    /// Returns true if the same call may succeed later: the node was unreachable, unavailable or
+    /// too slow.
     ///
     /// ```
     /// use kvindex_client::CallError;
@@ -244,7 +245,7 @@ pub enum ConnectError {
     /// pause.
     #[error("{setting} is zero: give a larger value, or keep the default")]
     Zero {
-        /// The name of the [`ClientConfig`](crate::ClientConfig) method that set the value.
+        /// The name of the setting in [`ClientConfig`](crate::ClientConfig).
         setting: &'static str,
     },
     /// There is no tokio runtime to drive the connection.

@@ -1,41 +1,47 @@
-//! Asks a kvindex cluster which LLM inference engine should get a request, or how much of a prompt
-//! each has cached.
+//! Asks kvindex how much of a prompt each LLM inference engine has in its KV cache.
 //!
-//! Use this crate in a router or gateway. It needs a tokio runtime, and a running node
-//! (`kvindex serve`) that follows your engines.
+//! Use this crate in a router or gateway. It needs a tokio runtime, and a *node* (`kvindex serve`)
+//! that follows your engines.
 //!
 //! ```no_run
-//! use kvindex_client::{Client, ClientConfig, PromptTokens};
+//! use kvindex_client::{Client, ClientConfig};
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let client = Client::connect(ClientConfig::new("127.0.0.1:9590"))?;
-//!     let prompt = PromptTokens::new("llama", &[101, 102, 103]);
-//!     let (choice, reservation) = client.schedule(&prompt).await?;
-//!     println!("send the request to {:?}", choice.prompt_engine());
-//!     drop(reservation); // When the response has ended.
-//!     client.flush().await?; // Before the process exits.
+//!     let client = Client::connect(ClientConfig::new("127.0.0.1:9590"))?; // create one and clone it
+//!     let chat = r#"{"model": "llama", "messages": [{"role": "user", "content": "Hello"}]}"#;
+//!
+//!     let prompt = client.tokenize(chat).await?; // an engine renders it; this can fail
+//!     let answer = client.match_prompt(prompt).await; // never an error
+//!     for address in ["10.0.0.7:8000", "10.0.0.8:8000"] {
+//!         match answer.worker(address) {
+//!             Some(worker) => println!("{address}: {} tokens cached", worker.matched_tokens),
+//!             None => println!("{address}: not registered, or no node answered"),
+//!         }
+//!     }
 //!     Ok(())
 //! }
 //! ```
 //!
-//! Create one [`Client`] and clone it. A real router does not pass on the error of `schedule`,
-//! because a request must not fail only because the index is down: it chooses an engine itself.
-//! [`Client::schedule`] shows how.
+//! Engines cache whole blocks, usually of 16 tokens, so a shorter prompt matches 0. If you have the
+//! token ids already, skip `tokenize`, and pass `PromptTokens::new("llama", &token_ids)`.
+//!
+//! A request must not fail because the index is down. So where the example has `?` after
+//! `tokenize`, a router chooses by load alone, as it does for `Answer::Unknown`.
 //!
 //! # Which call to use
 //!
-//! | you want to | call | default timeout | on failure |
-//! |---|---|---|---|
-//! | let kvindex choose the engine, by caches and the load of all routers | [`schedule`](Client::schedule) | 20 to 500 ms, and up to 30 s in the queue | [`ScheduleError`] |
-//! | choose by yourself, and need the cached lengths | [`match_tokens`](Client::match_tokens), [`match_hashes`](Client::match_hashes), [`match_prompt`](Client::match_prompt), [`match_batch`](Client::match_batch) | 20 ms | [`Answer::Unknown`] |
-//! | know why a prompt misses | [`explain`](Client::explain), [`hits`](Client::hits) | 5 s | [`CallError`] |
-//! | see the last minutes: hit rate, time to first token, errors | [`traffic`](Client::traffic) | 5 s | [`CallError`] |
-//! | manage engines | [`register`](Client::register), [`list_workers`](Client::list_workers), [`drain`](Client::drain), [`unregister`](Client::unregister) | 5 s | [`CallError`] |
-//! | keep a copy of the index's state | [`follow`](Client::follow) | none | continues at another node |
+//! | you want to | call | Cargo feature | default timeout | on failure |
+//! |---|---|---|---|---|
+//! | know each engine's prefix match | [`match_prompt`](Client::match_prompt), [`match_batch`](Client::match_batch) | | 20 to 500 ms, by the prompt's length | [`Answer::Unknown`] |
+//! | get a request's prompt, or the engines | [`tokenize`](Client::tokenize), [`list_workers`](Client::list_workers) | | 5 s | [`CallError`] |
+//! | report your choice for `kvindex hits` | [`served`](Client::served), [`report`](Client::report) | | returns at once | logs a warning |
+//! | let kvindex choose the engine, by caches and the load of all routers | `schedule`, `schedule_with` | `schedule` | 20 to 500 ms, and up to 30 s in the queue | `ScheduleError` |
+//! | know why a prompt misses | `explain`, `hits` | `admin` | 5 s | [`CallError`] |
+//! | manage engines and nodes | `register`, `drain`, `publish`, `cluster_status` | `admin` | 5 s | [`CallError`] |
+//! | receive the index's changes | `follow` | `admin` | none | continues at another node |
 //!
-//! The calls of the first two rows are *routing calls*. The others are *admin calls*;
-//! [`CallError::is_retryable`] indicates whether a retry may succeed.
+//! Matching and scheduling are *routing calls*. Those with a timeout of 5 s are *admin calls*.
 //!
 //! # Concepts
 //!
@@ -43,8 +49,6 @@
 //!   own cache and match.
 //! - A match has a [trust state](v1::TrustState), which indicates whether it may be too short or
 //!   too long.
-//! - A [`Reservation`] stands for a request in flight. It reports the request's progress in the
-//!   background, and ends the request when it is dropped.
 //! - With [several nodes](ClientConfig::from_servers), the client prefers the fastest, tries
 //!   another if a call fails or is slow, and excludes failing nodes. [`Client::stats`] shows their
 //!   state.
@@ -59,50 +63,57 @@
 //! `http::HeaderMap`, appear in this crate's API. They are re-exported, so that you need not match
 //! their versions.
 
+// The shared modules have a few items that only a feature's calls use.
+#![cfg_attr(not(all(feature = "admin", feature = "schedule")), allow(dead_code))]
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 mod address;
+#[cfg(feature = "admin")]
 mod admin;
 mod answer;
 mod balancer;
 mod calls;
 mod channel;
 mod client;
-mod cluster;
 mod config;
 mod deliveries;
-mod engine_list;
 mod error;
-mod hits;
-mod ids;
 #[doc(hidden)]
 pub mod internal;
-mod prefill_speeds;
+mod limits;
 mod prompt;
-mod pull;
 mod reports;
 mod routing;
+#[cfg(feature = "schedule")]
 mod schedule;
+#[cfg(feature = "schedule")]
+mod schedule_state;
+mod served;
 mod stats;
 mod tls;
 mod token;
-mod traffic;
-mod waiting;
-mod watch;
 
-pub use admin::Watcher;
-pub use answer::{Answer, UnknownReason};
+#[cfg(feature = "admin")]
+pub use admin::{
+    cluster::Digests,
+    watch::{Followed, ReconnectingWatcher, ResyncReason, Watcher},
+};
+pub use answer::Answer;
 pub use client::Client;
-pub use cluster::Digests;
 pub use config::{
     ClientConfig, DEFAULT_ADMIN_TIMEOUT, DEFAULT_PROBE_INTERVAL, DEFAULT_ROUTING_TIMEOUT, Hedge,
 };
 pub use deliveries::FlushError;
-pub use engine_list::{EngineList, EngineSelection, ListedEngine};
 pub use error::{CallError, ConnectError};
 pub use kvindex_proto::{prost, v1};
 pub use prompt::{PromptHashes, PromptTokens};
-pub use schedule::{Reservation, ScheduleError};
+#[cfg(feature = "schedule")]
+pub use schedule::{
+    Reservation, ScheduleError,
+    engine_list::{EngineList, EngineSelection, ListedEngine},
+    options::ScheduleOptions,
+};
 pub use stats::{ClientStats, EndpointState, EndpointStats, LATENCY_BOUNDS};
-pub use watch::{Followed, ReconnectingWatcher, ResyncReason};
 pub use {http, tonic};
 
 /// Compiles the README's example.

@@ -7,7 +7,7 @@ use kvindex_proto::v1;
 /// ```
 /// use kvindex_client::PromptTokens;
 ///
-/// let prompt = PromptTokens::new("llama", &[1, 2, 3]).tenant("acme").cache_salt("s").item("4f1c", 1, 2);
+/// let prompt = PromptTokens::new("llama", &[1, 2, 3]).with_tenant("acme").with_cache_salt("s").with_item("4f1c", 1, 2);
 /// assert_eq!(prompt.message().token_ids_le.len(), 12);
 /// ```
 #[derive(Debug, Clone, PartialEq)]
@@ -47,14 +47,14 @@ impl PromptTokens {
 
     /// Sets the tenant. The default is `default`.
     #[must_use]
-    pub fn tenant(mut self, tenant: impl Into<String>) -> Self {
+    pub fn with_tenant(mut self, tenant: impl Into<String>) -> Self {
         self.prompt.tenant = tenant.into();
         self
     }
 
     /// Sets the LoRA adapter that the prompt runs with.
     #[must_use]
-    pub fn lora(mut self, name: impl Into<String>) -> Self {
+    pub fn with_lora(mut self, name: impl Into<String>) -> Self {
         self.prompt.lora_name = Some(name.into());
         self
     }
@@ -62,7 +62,7 @@ impl PromptTokens {
     /// Sets the cache salt, which separates this prompt's blocks from those of equal tokens with
     /// another salt (vLLM's `cache_salt`).
     #[must_use]
-    pub fn cache_salt(mut self, salt: impl Into<String>) -> Self {
+    pub fn with_cache_salt(mut self, salt: impl Into<String>) -> Self {
         self.prompt.cache_salt = Some(salt.into());
         self
     }
@@ -70,7 +70,7 @@ impl PromptTokens {
     /// Adds an image, audio clip or other multimodal item: its content hash, the position of its
     /// first placeholder token, and the number of placeholder tokens.
     #[must_use]
-    pub fn item(mut self, identifier: impl Into<String>, offset: u64, length: u64) -> Self {
+    pub fn with_item(mut self, identifier: impl Into<String>, offset: u64, length: u64) -> Self {
         self.prompt.items.push(v1::PromptItem {
             identifier: identifier.into(),
             offset,
@@ -81,7 +81,7 @@ impl PromptTokens {
 
     /// Matches only workers with this block size, in tokens.
     #[must_use]
-    pub fn block_size(mut self, tokens: u32) -> Self {
+    pub fn with_block_size(mut self, tokens: u32) -> Self {
         self.prompt.block_size = tokens;
         self
     }
@@ -122,14 +122,14 @@ impl PromptHashes {
 
     /// Sets the tenant. The default is `default`.
     #[must_use]
-    pub fn tenant(mut self, tenant: impl Into<String>) -> Self {
+    pub fn with_tenant(mut self, tenant: impl Into<String>) -> Self {
         self.prompt.tenant = tenant.into();
         self
     }
 
     /// Sets the LoRA adapter that the prompt runs with.
     #[must_use]
-    pub fn lora(mut self, name: impl Into<String>) -> Self {
+    pub fn with_lora(mut self, name: impl Into<String>) -> Self {
         self.prompt.lora_name = Some(name.into());
         self
     }
@@ -141,21 +141,21 @@ impl PromptHashes {
     }
 }
 
-impl From<&PromptTokens> for v1::MatchRequest {
-    fn from(prompt: &PromptTokens) -> Self {
-        // The packed tokens are shared, not copied.
-        Self {
-            prompt: Some(prompt.prompt.clone()),
-            ..Self::default()
+/// Converts a prompt to requests with default options. Packed tokens are shared, not copied.
+macro_rules! into_requests {
+    ($prompt:ty => $($request:ty),*) => {$(
+        impl From<$prompt> for $request {
+            fn from(prompt: $prompt) -> Self {
+                prompt.prompt.into()
+            }
         }
-    }
-}
 
-impl From<&PromptHashes> for v1::MatchRequest {
-    fn from(prompt: &PromptHashes) -> Self {
-        Self {
-            prompt: Some(prompt.prompt.clone()),
-            ..Self::default()
+        impl From<&$prompt> for $request {
+            fn from(prompt: &$prompt) -> Self {
+                prompt.clone().into()
+            }
         }
-    }
+    )*};
 }
+into_requests!(PromptTokens => v1::MatchRequest, v1::ExplainRequest, v1::ScheduleRequest);
+into_requests!(PromptHashes => v1::MatchRequest, v1::ExplainRequest, v1::ScheduleRequest);

@@ -1,4 +1,4 @@
-//! The routing calls, which end within a deadline and return no errors.
+//! The calls of a router that chooses engines by itself.
 
 use crate::client::Client;
 use std::time::Duration;
@@ -6,27 +6,30 @@ use std::time::Duration;
 use kvindex_proto::v1;
 
 use crate::answer::Answer;
-use crate::calls::{QuerySize, query_client};
+use crate::calls::{RetryRule, query_client};
 use crate::error::CallError;
-use crate::prompt::{PromptHashes, PromptTokens};
+use crate::limits::CallLimits;
 
 impl Client {
-    /// Returns the length of the cached prefix of these tokens: in `lengths` for all workers, and
-    /// in `workers` for the best 16, with their cache tiers and doubts (reasons why a match may be
-    /// inexact).
+    /// Returns how much of a prompt each worker has cached: every worker's match in short form, and
+    /// the best 16 in detail.
     ///
-    /// The call takes one round trip, sends 4 bytes for each token, and ends within the [routing
-    /// timeout](crate::ClientConfig::routing_timeout). It reserves nothing, so cancelling it is
-    /// safe.
+    /// Pass the result of [`tokenize`](Self::tokenize), a [`PromptTokens`](crate::PromptTokens) or
+    /// a [`PromptHashes`](crate::PromptHashes). For filters and other options, pass a
+    /// [`v1::MatchRequest`].
+    ///
+    /// The call takes one round trip. Its [timeout](crate::ClientConfig::with_routing_timeout)
+    /// grows with the prompt, from 20 to 500 ms. It reserves nothing, so cancelling it is safe.
     ///
     /// ```no_run
-    /// # use kvindex_client::{Client, PromptTokens};
+    /// # use kvindex_client::{Client, PromptTokens, v1::MatchRequest};
     /// # async fn example(client: Client) {
-    /// let answer = client.match_tokens(&PromptTokens::new("llama", &[101, 102, 103])).await;
-    /// match answer.workers().first() {
-    ///     Some(best) => println!("{} has {} tokens, {}", best.worker_id, best.matched_tokens, best.trust_state()),
-    ///     None => println!("route without the index"),
-    /// }
+    /// let prompt = PromptTokens::new("llama", &[101, 102, 103]).with_cache_salt("team-a");
+    /// let answer = client.match_prompt(&prompt).await;
+    /// let cached_tokens = answer.worker("10.0.0.7:8000").map(|worker| worker.matched_tokens);
+    ///
+    /// let only_decode = MatchRequest { role: Some("decode".into()), ..(&prompt).into() };
+    /// let answer = client.match_prompt(only_decode).await;
     /// # }
     /// ```
     ///
@@ -34,49 +37,16 @@ impl Client {
     /// There is no error value. The answer is [`Answer::Unknown`] if no node answers in time or the
     /// query is rejected. If the query cannot match, for example because of a mistyped model, the
     /// response's `no_match` says why.
-    pub async fn match_tokens(&self, prompt: &PromptTokens) -> Answer {
-        self.match_prompt(best_and_lengths(prompt.into())).await
-    }
-
-    /// Like [`Client::match_tokens`], with the hashes of the prompt's blocks.
-    ///
-    /// The call sends 8 bytes for each block, and the node need not hash the prompt.
-    ///
-    /// ```no_run
-    /// # use kvindex_client::{Client, PromptHashes};
-    /// # async fn example(client: Client) {
-    /// let prompt = PromptHashes::sequence("llama", 16, vec![0x4cf1, 0x77aa]);
-    /// for stream in client.match_hashes(&prompt).await.lengths() {
-    ///     println!("{} has {} tokens", stream.worker_id, stream.length.matched_tokens);
-    /// }
-    /// # }
-    /// ```
-    pub async fn match_hashes(&self, prompt: &PromptHashes) -> Answer {
-        self.match_prompt(best_and_lengths(prompt.into())).await
-    }
-
-    /// Like [`Client::match_tokens`], with all options of a query: candidates, role, group, labels,
-    /// tier, top k. Without `top_k`, the response has a detailed entry for every worker, so set it
-    /// for a large fleet.
-    ///
-    /// ```no_run
-    /// use kvindex_client::{Client, PromptTokens, v1::MatchRequest};
-    ///
-    /// # async fn ask(client: Client) {
-    /// let prompt = PromptTokens::new("llama", &[1, 2, 3]);
-    /// let request = MatchRequest { role: Some("decode".into()), top_k: Some(3), ..(&prompt).into() };
-    /// let answer = client.match_prompt(request).await;
-    /// # }
-    /// ```
-    pub async fn match_prompt(&self, mut request: v1::MatchRequest) -> Answer {
+    pub async fn match_prompt(&self, request: impl Into<v1::MatchRequest>) -> Answer {
+        let mut request = request.into();
         request.will_report |= self.will_report();
-        let size = QuerySize::from_requests([&request]);
+        let limits = CallLimits::for_queries(std::slice::from_ref(&request));
         let call = |channel| {
             let mut query = query_client(channel, self.config.max_answer_bytes);
             let request = request.clone();
             async move { query.r#match(request).await }
         };
-        match self.routing_call(size, call, response_age).await {
+        match self.routing_call(limits, call, response_age).await {
             Ok(response) => Answer::from_parts(Some(response), None),
             Err(error) => Answer::unknown(error),
         }
@@ -84,7 +54,7 @@ impl Client {
 
     /// Sends many queries in one call. Returns one answer for each, in the same order.
     ///
-    /// All queries share one routing timeout. If the call fails, each answer is
+    /// The timeout is that of one prompt with all their tokens. If the call fails, each answer is
     /// [`Answer::Unknown`]; an invalid query affects only its own answer.
     ///
     /// One round trip. The node takes about as long as for the same queries one by one, so a large
@@ -104,14 +74,14 @@ impl Client {
         requests
             .iter_mut()
             .for_each(|request| request.will_report |= self.will_report());
-        let size = QuerySize::from_requests(&requests);
+        let limits = CallLimits::for_queries(&requests);
         let request = v1::MatchBatchRequest { requests };
         let call = |channel| {
             let mut query = query_client(channel, self.config.max_answer_bytes);
             let request = request.clone();
             async move { query.match_batch(request).await }
         };
-        let failed = match self.routing_call(size, call, oldest_age).await {
+        let failed = match self.routing_call(limits, call, oldest_age).await {
             Ok(response) if response.results.len() == query_count => {
                 return response
                     .results
@@ -130,13 +100,67 @@ impl Client {
         };
         vec![Answer::unknown(failed); query_count]
     }
-}
 
-fn best_and_lengths(request: v1::MatchRequest) -> v1::MatchRequest {
-    v1::MatchRequest {
-        top_k: Some(16),
-        lengths: true,
-        ..request
+    /// Has one of the model's engines tokenize a request. Pass the request's JSON body, or a
+    /// [`v1::TokenizeRequest`]. The result also has the request's adapter, cache salt and images,
+    /// so pass all of it to [`match_prompt`](Self::match_prompt).
+    ///
+    /// The call takes one round trip to a node, which waits for the engine, and ends within the
+    /// [admin timeout](crate::ClientConfig::with_admin_timeout). A node runs 32 such calls of one
+    /// client at once, and lets 128 more wait. The engine later tokenizes the request again, so a
+    /// router with heavy traffic should bring its own token ids.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvindex_client::Client) {
+    /// let body = r#"{"model": "llama", "messages": [{"role": "user", "content": "Hello"}]}"#;
+    /// match client.tokenize(body).await {
+    ///     Ok(prompt) => println!("{:?}", client.match_prompt(prompt).await.workers()),
+    ///     Err(error) => println!("route by load alone: {error}"),
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// If no node is reachable, the model is unknown, or its engines do not render the request.
+    pub async fn tokenize(
+        &self,
+        request: impl Into<v1::TokenizeRequest>,
+    ) -> Result<v1::TokenizeResponse, CallError> {
+        let request = request.into();
+        let max_bytes = self.config.max_answer_bytes;
+        let call = |channel| {
+            let request = request.clone();
+            async move { query_client(channel, max_bytes).tokenize(request).await }
+        };
+        self.admin(RetryRule::Always, call).await
+    }
+
+    /// Returns the registered workers with their event streams.
+    ///
+    /// The response grows with the number of streams, so do not call it for each request.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, v1};
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// for worker in client.list_workers(v1::ListWorkersRequest::default()).await?.workers {
+    ///     println!("{}", worker.worker_id);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// If no node is reachable or the node does not answer in time.
+    pub async fn list_workers(
+        &self,
+        request: v1::ListWorkersRequest,
+    ) -> Result<v1::ListWorkersResponse, CallError> {
+        let max_bytes = self.config.max_answer_bytes;
+        let call = |channel| {
+            let request = request.clone();
+            async move { query_client(channel, max_bytes).list_workers(request).await }
+        };
+        self.admin(RetryRule::Always, call).await
     }
 }
 

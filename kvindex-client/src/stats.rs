@@ -48,7 +48,7 @@ pub struct ClientStats {
     pub hedges_won: u64,
     /// Hedged calls that were suppressed by their budget.
     pub hedges_refused: u64,
-    /// Requests in flight; see [`Reservation`](crate::Reservation).
+    /// Requests in flight; see `Reservation`.
     pub open_reservations: usize,
     /// Requests that the nodes' statistics may lack, because no node has confirmed their reports.
     pub lost_reports: u64,
@@ -61,7 +61,7 @@ pub struct EndpointStats {
     /// The address as configured.
     pub server: String,
     /// The resolved address, with
-    /// [`ClientConfig::every_address`](crate::ClientConfig::every_address).
+    /// [`ClientConfig::with_every_address`](crate::ClientConfig::with_every_address).
     pub address: Option<SocketAddr>,
     /// Whether calls are sent to the endpoint.
     pub state: EndpointState,
@@ -73,7 +73,7 @@ pub struct EndpointStats {
     pub latency: Option<Duration>,
     /// Calls answered.
     pub answered: u64,
-    /// Calls whose answer was older than [`ClientConfig::max_age`](crate::ClientConfig::max_age).
+    /// Calls whose answer was older than [`ClientConfig::with_max_age`](crate::ClientConfig::with_max_age).
     pub stale: u64,
     /// Calls that timed out.
     pub timed_out: u64,
@@ -100,7 +100,7 @@ pub enum EndpointState {
     #[default]
     Active,
     /// Excluded: its answers were older than
-    /// [`ClientConfig::max_age`](crate::ClientConfig::max_age).
+    /// [`ClientConfig::with_max_age`](crate::ClientConfig::with_max_age).
     Behind,
     /// Excluded: it reports that it is not ready, or does not answer probes.
     NotReady,

@@ -240,6 +240,7 @@ pub struct StreamEvents {
     pub batches: Batches,
     /// XXH3-64 of the last batch's payload as the engine sent it; `None` if it was not computed.
     /// With it, another subscriber to the same stream can check that it reads the same generation.
+    /// `apply_batch` has no payload, and digests the timestamp and the changes instead.
     #[serde(with = "crate::columns::optional")]
     pub payload_digest: Option<u64>,
     /// Registration of the worker that the command was created for. The command is ignored if the

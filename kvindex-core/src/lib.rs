@@ -101,6 +101,7 @@
 //!
 //! - `replication` adds the module of that name. Its `ReplicatedIndex` keeps the same index on
 //!   several nodes with Raft. It needs tokio.
+//! - `sled` is for `kvindex-server`, which can keep its log in sled. It adds no public item.
 //!
 //! # What to read next
 //!

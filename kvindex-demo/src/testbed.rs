@@ -6,7 +6,7 @@ use axum::http::{HeaderMap, Method, Request, header};
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use kvindex_client::v1::{self, TrustState};
-use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
+use kvindex_client::{Client, ClientConfig, PromptTokens};
 use kvindex_net::HttpClient;
 use kvindex_server::config::Config;
 use kvindex_server::{App, RunningApp};
@@ -192,9 +192,9 @@ impl Testbed {
             // Long timeouts: a busy machine must not change the routing.
             let config = ClientConfig::new(format!("http://{}", index.local_addr()));
             let config = config
-                .routing_timeout(STEP_TIMEOUT)
-                .admin_timeout(STEP_TIMEOUT)
-                .progress_timeout(STEP_TIMEOUT);
+                .with_routing_timeout(STEP_TIMEOUT)
+                .with_admin_timeout(STEP_TIMEOUT)
+                .with_progress_timeout(STEP_TIMEOUT);
             let client = Client::connect(config.clone())?;
             let mut engines = Vec::new();
             for EngineSpec { id, role, group } in specs {
@@ -344,11 +344,11 @@ impl Testbed {
         let began = Instant::now();
         while began.elapsed() < STEP_TIMEOUT {
             let prompt = PromptTokens::new(self.model.as_str(), tokens);
-            if let Answer::Known(answer) = self.client.match_tokens(&prompt).await {
-                let row = answer.workers.iter().find(|row| row.worker_id == worker);
-                if let Some(row) = row.filter(|row| row.matched_tokens >= min_tokens) {
-                    return Ok(row.matched_tokens);
-                }
+            let answer = self.client.match_prompt(&prompt).await;
+            if let Some(row) = answer.worker(worker)
+                && row.matched_tokens >= min_tokens
+            {
+                return Ok(row.matched_tokens);
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -52,7 +52,7 @@ pub fn gateway(envoy: &Path) -> BoxFuture<'_, anyhow::Result<String>> {
             .replace(" 8001}", &format!(" {}}}", port_of(1)))
             .replace(" 9002}", &format!(" {}}}", listener.local_addr()?.port()));
         let index = ClientConfig::new(testbed.index_url().unwrap_or_default())
-            .routing_timeout(STEP_TIMEOUT);
+            .with_routing_timeout(STEP_TIMEOUT);
         let options = PickerOptions {
             gateway: gateway_options(),
             fallbacks: 1,

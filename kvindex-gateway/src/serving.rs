@@ -47,7 +47,7 @@ pub(crate) async fn serve_until_failure(
             flush_reports(client).await;
             return Ok(());
         }
-        task = client.failed_task() => (task, "ended unexpectedly".to_owned()),
+        task = kvindex_client::internal::failed_task(client) => (task, "ended unexpectedly".to_owned()),
         failure = tasks.failed() => (failure.task, failure.cause),
     };
     tracing::error!(task, cause, "background task failed; exiting");
@@ -81,7 +81,7 @@ mod tests {
     async fn shutdown_waits_for_the_last_reports_but_not_for_a_silent_node() {
         let silent_node = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let config = ClientConfig::new(silent_node.local_addr().unwrap().to_string());
-        let client = Client::connect(config.progress_timeout(60 * FLUSH_TIMEOUT)).unwrap();
+        let client = Client::connect(config.with_progress_timeout(60 * FLUSH_TIMEOUT)).unwrap();
         let start = tokio::time::Instant::now();
         let serving = async {
             client.report(v1::RequestReport::default());

@@ -64,7 +64,7 @@
 //! | state | the match | for example, because |
 //! |---|---|---|
 //! | [`Live`](TrustState::Live) | is right | the engine is connected, and all its events are applied |
-//! | [`Rebuilding`](TrustState::Rebuilding) | may be too short | events are being applied or are lost, or the memory cap evicted blocks |
+//! | [`Partial`](TrustState::Partial) | may be too short | events are being applied or are lost, or the memory cap evicted blocks |
 //! | [`Suspect`](TrustState::Suspect) | may be too long or too short | the engine was killed |
 //! | [`Pending`](TrustState::Pending) | is empty | the engine has published nothing yet |
 //!
@@ -78,7 +78,7 @@
 //! prefix from your queries: when the engine next stores a block that extends the prefix, this
 //! proves that the prefix is cached. That needs no setting for SGLang, or for vLLM from 0.29 on. If
 //! vLLM runs with `PYTHONHASHSEED` or another hash algorithm, call [`Engine::with_hash_profile`].
-//! The engine's trust state stays `Rebuilding`, because other blocks may still be missing.
+//! The engine's trust state stays `Partial`, because other blocks may still be missing.
 //!
 //! # Concepts
 //!

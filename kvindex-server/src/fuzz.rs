@@ -4,8 +4,8 @@
 use kvindex_core::command::{Change, GapPolicy};
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::internal::replication;
+use kvindex_core::internal::replication::ShardCommand;
 use kvindex_core::limits::IndexLimits;
-use kvindex_core::replication::ShardCommand;
 use kvindex_core::{Command, KvEvent, KvIndex, StreamHasher};
 use kvindex_proto::v1;
 use prost::Message;

@@ -24,7 +24,7 @@
 //!
 //!     // Other programs call the node at this address. So can this one.
 //!     let config = ClientConfig::new(format!("http://{}", app.local_addr()));
-//!     let client = Client::connect(config.admin_timeout(Duration::from_secs(60)))?;
+//!     let client = Client::connect(config.with_admin_timeout(Duration::from_secs(60)))?;
 //!     let engine = v1::RegisterRequest {
 //!         worker_id: "vllm-0".into(),
 //!         model: "qwen".into(),

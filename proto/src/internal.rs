@@ -12,7 +12,7 @@ pub mod peer {
         unreachable_pub
     )]
     pub mod v1 {
-        tonic::include_proto!("kvindex.peer.v1");
+        include!("generated/kvindex.peer.v1.rs");
     }
 }
 
@@ -26,7 +26,7 @@ pub mod dialects {
         unreachable_pub
     )]
     pub mod sglang {
-        tonic::include_proto!("kv_indexer.v1");
+        include!("generated/kv_indexer.v1.rs");
     }
 }
 

@@ -9,6 +9,8 @@ use crate::v1::{MatchLength, TierMatch, Trust, WorkerMatch};
 pub struct StreamLength<'a> {
     /// The worker's id.
     pub worker_id: &'a str,
+    /// The address that serves this rank, if the worker has one.
+    pub address: Option<&'a str>,
     /// The data-parallel rank.
     pub dp_rank: u32,
     /// Generation of the engine's cache, which changes when the engine restarts.
@@ -21,7 +23,9 @@ impl MatchLength {
     /// Returns the stream at a position of `worker_ids`.
     #[must_use]
     pub fn stream(&self, at: usize) -> Option<StreamLength<'_>> {
+        let address = self.addresses.get(at).map(String::as_str);
         Some(StreamLength {
+            address: address.filter(|address| !address.is_empty()),
             worker_id: self.worker_ids.get(at)?,
             dp_rank: *self.dp_ranks.get(at)?,
             generation: *self.generations.get(at)?,
@@ -50,8 +54,8 @@ impl MatchLength {
 
 impl StreamLength<'_> {
     /// Converts the match to a `WorkerMatch`, which the `served` method of `kvindex-client` takes.
-    /// The result lacks the worker's description and `doubts`, and its `tiers` contain only the
-    /// prefix on the device.
+    /// The result lacks `doubts`, `uncached_tokens` and the worker's description, and its `tiers`
+    /// contain only the prefix on the device.
     #[must_use]
     pub fn to_match(&self) -> WorkerMatch {
         let MatchLength {
@@ -76,6 +80,7 @@ impl StreamLength<'_> {
         };
         WorkerMatch {
             worker_id: self.worker_id.into(),
+            address: self.address.map(Into::into),
             dp_rank: self.dp_rank,
             block_size,
             matched_blocks: blocks(matched_tokens),

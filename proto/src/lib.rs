@@ -13,7 +13,7 @@
 //!     token_ids: vec![101, 102, 103],
 //!     ..Default::default()
 //! };
-//! let query = v1::MatchRequest { prompt: Some(prompt), top_k: Some(16), ..Default::default() };
+//! let query = v1::MatchRequest { prompt: Some(prompt), ..Default::default() };
 //! let bytes = query.encode_to_vec();
 //! assert_eq!(v1::MatchRequest::decode(&bytes[..]), Ok(query));
 //! ```
@@ -69,13 +69,18 @@
 #[cfg(feature = "server")]
 mod base64_bytes;
 mod codes;
+#[cfg(feature = "server")]
 mod encoded;
+#[cfg(feature = "server")]
+mod hex64;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod internal;
 #[cfg(feature = "server")]
 mod json_words;
 mod lengths;
 mod plans;
+mod requests;
 mod words;
 
 pub use codes::{code_name, parse_code};
@@ -91,12 +96,12 @@ pub use {bytes, prost, tonic};
 )]
 pub mod v1 {
     pub use crate::lengths::StreamLength;
-    tonic::include_proto!("kvindex.v1");
+    include!("generated/kvindex.v1.rs");
 }
 
 /// The files of package `kvindex.v1` with their comments, as an encoded
 /// `google.protobuf.FileDescriptorSet`.
-pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("kvindex.v1");
+pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/kvindex.v1.binpb");
 
 /// Compiles the README's example.
 #[cfg(doctest)]

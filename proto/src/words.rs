@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use crate::v1::{self, Doubt, Trust, TrustState, WorkerMatch};
 
-/// Implements the string conversions of an enum. The build script emits one call for each enum,
+/// Implements the string conversions of an enum. The generator emits one call for each enum,
 /// with its names in numeric order.
 macro_rules! words {
     ($name:ident, $words:expr) => {
@@ -82,7 +82,7 @@ macro_rules! words {
     };
 }
 
-include!(concat!(env!("OUT_DIR"), "/words.rs"));
+include!("generated/words.rs");
 
 /// A text or number is no value of an enum. Displays with the accepted words.
 #[derive(Debug, Clone, PartialEq, Eq)]

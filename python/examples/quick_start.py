@@ -1,22 +1,18 @@
-"""Schedules a request, and lists its matches: python quick_start.py 127.0.0.1:9590"""
+"""Prints the matches of a request: python quick_start.py [NODE [REQUEST_BODY]]"""
 
 import sys
 
-from kvindex import Client, word
+from kvindex import Client, enum_name
 
-address = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1"
 # A prompt of token ids needs no engine. A chat works in the same way.
-request = {"model": "llama", "prompt": list(range(1, 11))}
+EXAMPLE_BODY = '{"model": "llama", "prompt": [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]}'
 
-client = Client(address)  # create one and share it
-prompt = client.tokenize(request).prompt  # the token ids of a request's body
+node = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1"
+body = sys.argv[2] if len(sys.argv) > 2 else EXAMPLE_BODY
 
-# Let kvindex choose. The request counts as load until the block ends.
-with client.schedule(prompt) as reservation:
-    # The address is empty if no node has answered in time.
-    print("send it to", reservation.engine.address or "any engine")
-
-# Or choose yourself, from the best 16 matches.
-for worker in client.match_tokens(prompt.model, prompt.token_ids).workers:
-    trust = word(worker.trust, "state")
+client = Client(node)  # create one and share it
+answer = client.match(client.tokenize(body))
+# The best 16 workers; none if no node has answered.
+for worker in answer.workers:
+    trust = enum_name(worker.trust, "state")
     print(f"{worker.worker_id}: {worker.matched_tokens} tokens cached, {trust}")

@@ -5,6 +5,8 @@ Run with `testing/e2e/run test_python_client.py`, or with KVINDEX_BIN naming the
 """
 
 import asyncio
+import contextlib
+import inspect
 import json
 import os
 import re
@@ -22,6 +24,7 @@ from typing import Any
 from unittest import mock
 
 import grpc
+import numpy
 
 from kvindex import (
     AsyncClient,
@@ -32,11 +35,11 @@ from kvindex import (
     Settings,
     Unknown,
     _calls,
-    prompt_of_tokens,
-    question,
+    enum_name,
+    enum_names,
+    match_request,
+    token_prompt,
     v1,
-    word,
-    words,
 )
 from kvindex._schedule import Reporter
 from kvindex.v1.schedule_pb2 import RequestReport, RoutedRequest
@@ -147,9 +150,7 @@ class WithANode(unittest.TestCase):
         async def follow(first: Any) -> None:
             async with AsyncClient(self.client.settings) as client:
                 waiting = asyncio.ensure_future(
-                    client.schedule(
-                        prompt_of_tokens("llama", [7] * BLOCK), ["b"], **long
-                    )
+                    client.schedule(token_prompt("llama", [7] * BLOCK), ["b"], **long)
                 )
                 # Longer than a lease, so the first request must have been renewed.
                 await asyncio.wait([waiting], timeout=4)
@@ -162,7 +163,7 @@ class WithANode(unittest.TestCase):
                     )
 
         with self.client.schedule(
-            prompt_of_tokens("llama", range(4 * BLOCK)), **long
+            token_prompt("llama", range(4 * BLOCK)), **long
         ) as first:
             self.assertEqual(
                 (first.engine.worker_id, first.engine.cached_tokens), ("b", 3 * BLOCK)
@@ -170,10 +171,10 @@ class WithANode(unittest.TestCase):
             asyncio.run(asyncio.wait_for(follow(first), 60))
 
     def test_plan_gives_its_engines_and_the_field_for_its_pull(self) -> None:
-        prompt = prompt_of_tokens("llama", range(4 * BLOCK))
+        prompt = token_prompt("llama", range(4 * BLOCK))
         with self.client.schedule(prompt, accepts_pulls=True) as reservation:
             self.assertEqual(
-                [word(step, "kind") for step in reservation.plan], ["serve"]
+                [enum_name(step, "kind") for step in reservation.plan], ["serve"]
             )
             self.assertEqual(reservation.engine, reservation.responder)
             self.assertIsNone(reservation.kv_transfer_params())
@@ -211,7 +212,7 @@ class WithANode(unittest.TestCase):
 
     def schedule_long(self, token: int, **more: Any) -> Any:
         return self.client.schedule(
-            prompt_of_tokens("llama", [token] * BLOCK),
+            token_prompt("llama", [token] * BLOCK),
             ["b"],
             total_tokens=500_000,
             streamed=True,
@@ -313,7 +314,7 @@ class WithANode(unittest.TestCase):
 
     def test_engine_list_is_sent_again_only_to_a_node_that_lacks_it(self) -> None:
         engines = EngineList(["a", "b"])
-        prompt = prompt_of_tokens("llama", range(4 * BLOCK))
+        prompt = token_prompt("llama", range(4 * BLOCK))
 
         def choose(candidates: EngineList) -> tuple[str, list[bool]]:
             """Returns the engine, and for each call whether it had names."""
@@ -336,7 +337,7 @@ class WithANode(unittest.TestCase):
     def test_output_tokens_are_reported_with_renewals_and_the_end(self) -> None:
         reporter = self.client._scheduling.reporter
         with mock.patch.object(reporter, "report") as report:
-            prompt = prompt_of_tokens("llama", [1])
+            prompt = token_prompt("llama", [1])
             with self.client.schedule(prompt, sequences=2) as reservation:
                 reservation.first_token()
                 reservation.set_output_tokens(8)
@@ -351,7 +352,7 @@ class WithANode(unittest.TestCase):
         with self.client.announce("llama", "a", 500_000):
             while (
                 self.client.schedule(
-                    prompt_of_tokens("llama", [1]), ["a"], queue_timeout_ms=0
+                    token_prompt("llama", [1]), ["a"], queue_timeout_ms=0
                 ).engine.backlog_tokens
                 < 1e5
             ):
@@ -393,10 +394,10 @@ class WithANode(unittest.TestCase):
             (GeneratorExit, "cancelled"),
         ):
             with mock.patch.object(reporter, "report") as report:
-                reservation = self.client.schedule(prompt_of_tokens("llama", [1]))
+                reservation = self.client.schedule(token_prompt("llama", [1]))
                 with self.assertRaises(error), reservation:
                     raise error
-            self.assertEqual(word(report.call_args.args[0], "state"), state, error)
+            self.assertEqual(enum_name(report.call_args.args[0], "state"), state, error)
 
     def test_both_clients_tokenize_a_body_in_each_form(self) -> None:
         # Token ids need no engine.
@@ -417,18 +418,18 @@ class WithANode(unittest.TestCase):
 
     def test_schedule_raises_only_for_a_mistake_in_the_call(self) -> None:
         self.assertEqual(
-            self.client.schedule(prompt_of_tokens("other", [1])).unknown.code,
+            self.client.schedule(token_prompt("other", [1])).unknown.code,
             "not_found",
         )
-        prompt = prompt_of_tokens("llama", [1])
-        with self.assertRaisesRegex(ValueError, "no_such_field"):
+        prompt = token_prompt("llama", [1])
+        with self.assertRaisesRegex(TypeError, "no_such_field"):
             self.client.schedule(prompt, no_such_field=1)
         with self.assertRaisesRegex(CallError, "fallbacks"):
             self.client.schedule(prompt, fallbacks=17)
         with self.assertRaises(TypeError):
             self.client.schedule(prompt, "10.0.0.7:8000")
         self.node.stop()
-        with self.client.schedule(prompt_of_tokens("llama", [1])) as reservation:
+        with self.client.schedule(token_prompt("llama", [1])) as reservation:
             reservation.first_token()
             self.assertFalse(reservation)
 
@@ -445,24 +446,48 @@ class WithANode(unittest.TestCase):
         self.assertEqual([w.matched_blocks for w in by_engine.workers], [2, 1])
         salted = self.client.match_tokens("llama", tokens, cache_salt="s")
         self.assertEqual([w.matched_blocks for w in salted.workers], [0, 0])
-        best = self.client.match(question(prompt_of_tokens("llama", tokens), top_k=1))
+        best = self.client.match_tokens("llama", tokens, top_k=1)
         self.assertEqual([w.worker_id for w in best.workers], ["b"])
 
     def test_lengths_have_the_workers_beyond_top_k(self) -> None:
-        answer = self.client.match(
-            question(prompt_of_tokens("llama", range(64)), top_k=1, lengths=True)
-        )
+        answer = self.client.match(token_prompt("llama", range(64)), top_k=1)
         lengths = {
             stream: length.matched_tokens for stream, length in answer.lengths.items()
         }
         self.assertEqual(lengths, {("b", 0): 3 * BLOCK, ("a", 0): BLOCK})
         self.assertEqual(
-            [answer.match_of(name).matched_tokens for name in "abc"],
-            [BLOCK, 3 * BLOCK, 0],
-        )
-        self.assertEqual(
             self.client.match_tokens("llama", range(64)).lengths.keys(), lengths.keys()
         )
+
+    def test_every_worker_is_found_by_id_and_by_address(self) -> None:
+        for number in range(40):
+            definition = v1.RegisterRequest(
+                worker_id=f"pod-{number}", model="llama", address=f"127.0.1.{number}:1"
+            )
+            self.client.register(definition)
+            if number:
+                self.client.publish(stored(f"pod-{number}", number))
+        self.client.drain("pod-1")
+        body = {"model": "llama", "prompt": list(range(40 * BLOCK))}
+        answer = self.client.match(self.client.tokenize(body))
+        salted = self.client.match(self.client.tokenize({**body, "cache_salt": "s"}))
+        for number in range(40):
+            address = f"127.0.1.{number}:1"
+            for name in f"pod-{number}", address, f"http://{address}/":
+                worker = answer.worker(name)
+                self.assertEqual(worker.matched_tokens, number * BLOCK)
+                self.assertEqual(worker.uncached_tokens, (40 - number) * BLOCK)
+                self.assertEqual(worker.drained, number == 1)
+                self.assertEqual(
+                    enum_name(worker.trust, "state"), "live" if number else "pending"
+                )
+                self.assertEqual(salted.worker(name).matched_tokens, 0)
+        self.assertIsNone(answer.worker("127.0.1.40:1"))
+
+    def test_register_takes_an_address(self) -> None:
+        address = nowhere()
+        with self.assertRaisesRegex(CallError, f"failed_precondition.*{address}"):
+            self.client.register(address)
 
     def test_first_failure_of_each_kind_is_logged(self) -> None:
         with (
@@ -480,7 +505,7 @@ class WithANode(unittest.TestCase):
                     v1.NO_MATCH_REASON_UNKNOWN_MODEL,
                 )
                 self.assertFalse(
-                    self.client.schedule(prompt_of_tokens("other", [1])),
+                    self.client.schedule(token_prompt("other", [1])),
                 )
         cannot_match, no_answer = logs.output
         self.assertIn("known models: llama", cannot_match)
@@ -496,14 +521,14 @@ class WithANode(unittest.TestCase):
         self.assertEqual(self.client.clear("b"), 3)
         workers = self.client.match_tokens("llama", range(64)).workers
         self.assertEqual(
-            [(w.matched_blocks, word(w.trust, "state")) for w in workers],
-            [(1, "live"), (0, "rebuilding")],
+            [(w.matched_blocks, enum_name(w.trust, "state")) for w in workers],
+            [(1, "live"), (0, "partial")],
         )
 
     def test_prompt_tokens_of_the_usage_replace_an_estimate(self) -> None:
         reporter = self.client._scheduling.reporter
         with mock.patch.object(reporter, "report") as report:
-            with self.client.schedule(prompt_of_tokens("llama", [1])) as reservation:
+            with self.client.schedule(token_prompt("llama", [1])) as reservation:
                 reservation.end(cached_tokens=32, prompt_tokens=40)
             end = report.call_args.args[0]
         self.assertEqual((end.prompt_tokens, end.request.prompt_tokens), (40, 40))
@@ -530,8 +555,8 @@ class WithANode(unittest.TestCase):
                 assert isinstance(answer, Known), (servers, answer)
 
     def test_each_query_in_a_batch_gets_its_own_answer(self) -> None:
-        good = question(prompt_of_tokens("llama", range(32)))
-        bad = question(prompt_of_tokens("", range(32)))
+        good = match_request(token_prompt("llama", range(32)))
+        bad = match_request(token_prompt("", range(32)))
         answers = self.client.match_batch([good, bad, good])
         self.assertEqual([bool(answer) for answer in answers], [True, False, True])
         assert isinstance(answers[1], Unknown)
@@ -542,9 +567,11 @@ class WithANode(unittest.TestCase):
         self.assertEqual(
             [worker.worker_id for worker in self.client.list_workers()], ["a", "b"]
         )
-        explained = self.client.explain(prompt_of_tokens("llama", range(64)))
+        explained = self.client.explain(token_prompt("llama", range(64)))
         self.assertEqual(
-            [(w.matched.worker_id, word(w, "reason")) for w in explained.workers][0],
+            [(w.matched.worker_id, enum_name(w, "reason")) for w in explained.workers][
+                0
+            ],
             ("b", "never_stored"),
         )
         with self.assertRaises(CallError) as raised:
@@ -594,7 +621,7 @@ class WithANode(unittest.TestCase):
                 with self.assertRaises(CallError):
                     await client.publish(v1.PublishRequest(worker_id="nobody"))
                 batch = await client.match_batch(
-                    [question(prompt_of_tokens("llama", range(16)))]
+                    [match_request(token_prompt("llama", range(16)))]
                 )
                 self.assertEqual([bool(answer) for answer in batch], [True])
 
@@ -617,15 +644,143 @@ class WithANode(unittest.TestCase):
 class Words(unittest.TestCase):
     def test_enums_are_written_and_read_as_words(self) -> None:
         self.assertEqual(
-            word(
-                question(prompt_of_tokens("m", [1]), consistency="lease"), "consistency"
+            enum_name(
+                match_request(token_prompt("m", [1]), consistency="lease"),
+                "consistency",
             ),
             "lease",
         )
         self.assertEqual(
-            words(v1.WorkerMatch(doubts=[v1.DOUBT_SILENT_CLEAR]), "doubts"),
+            enum_names(v1.WorkerMatch(doubts=[v1.DOUBT_SILENT_CLEAR]), "doubts"),
             ["silent_clear"],
         )
+
+
+def sent(kind: Any, method: str, *arguments: Any, **options: Any) -> Any:
+    """Returns the message and the timeout of a call by a client with default settings."""
+
+    async def call() -> Any:
+        async with contextlib.AsyncExitStack() as stack:
+            client = kind(nowhere())
+            (stack.callback if kind is Client else stack.push_async_callback)(
+                client.close
+            )
+            send = stack.enter_context(
+                mock.patch.object(client, "_call", side_effect=grpc.RpcError)
+            )
+            with contextlib.suppress(CallError):
+                result = getattr(client, method)(*arguments, **options)
+                if kind is AsyncClient:
+                    await result
+        return send.call_args.args[1:]
+
+    with mock.patch("secrets.randbits", return_value=1):
+        return asyncio.run(call())
+
+
+class Arguments(unittest.TestCase):
+    def test_each_option_is_declared_and_changes_the_message(self) -> None:
+        values = {
+            "str": "x",
+            "int": 7,
+            "bool": True,
+            "Iterable[str]": ["x"],
+            "Iterable[int]": [7],
+            "Iterable[v1.PromptItem]": [v1.PromptItem()],
+            "Mapping[str, str]": {"x": "y"},
+            "Consistency": "lease",
+            "Api": "chat",
+            "v1.DeadlineAction": 1,
+            "v1.SchedulePolicy": 1,
+            "v1.PreviousTurn": v1.PreviousTurn(tokens=7),
+        }
+        prompt = token_prompt("m", [1])
+        calls = [
+            ("match", prompt),
+            ("match_tokens", "m", [1]),
+            ("match_hashes", "m", BLOCK),
+            ("tokenize", "{}"),
+            ("schedule", prompt),
+            ("explain", prompt),
+            ("hits",),
+            ("list_workers",),
+        ]
+        for call in calls:
+            signature = inspect.signature(getattr(Client, call[0]))
+            self.assertEqual(
+                signature, inspect.signature(getattr(AsyncClient, call[0]))
+            )
+            messages = [sent(Client, *call)]
+            for name, parameter in signature.parameters.items():
+                self.assertIsNot(parameter.kind, parameter.VAR_KEYWORD)
+                if parameter.kind is parameter.KEYWORD_ONLY:
+                    kind = re.sub(r"Optional\[(.*)\]", r"\1", parameter.annotation)
+                    option = {name: values[kind]}
+                    message = sent(Client, *call, **option)
+                    self.assertNotIn(message, messages, (call, name))
+                    self.assertEqual(message, sent(AsyncClient, *call, **option))
+                    messages.append(message)
+
+    def test_no_argument_is_ignored_or_misread(self) -> None:
+        with Client(Settings(nowhere(), admin_timeout=3), routing_timeout=2) as client:
+            self.assertEqual(client.settings.routing_timeout, 2)
+            self.assertEqual(client.settings.admin_timeout, 3)
+            with self.assertRaisesRegex(TypeError, "list of names"):
+                client.match_tokens("m", [1], candidates="10.0.0.7:8000")
+            with self.assertRaisesRegex(TypeError, "result of `tokenize`"):
+                client.match({"model": "m"})
+        with self.assertRaisesRegex(ValueError, "token or token_file"):
+            Client(nowhere(), token="a", token_file="b")
+
+    def test_timeout_grows_with_the_prompt(self) -> None:
+        for tokens, timeout in (1, 0.25), (30_000, 0.375), (100_000, 0.5):
+            prompt = token_prompt("m", range(tokens))
+            for call in (
+                ("match", prompt),
+                ("match_batch", [prompt]),
+                ("schedule", prompt),
+            ):
+                for kind in Client, AsyncClient:
+                    self.assertEqual(sent(kind, *call)[1], timeout)
+
+    def test_arrays_are_checked_and_packed_without_a_loop(self) -> None:
+        class NotIterable(numpy.ndarray):
+            __iter__ = None
+
+        expected = token_prompt("m", [0, 2, 4])
+        for dtype in "<i8", ">i4", "<u4", "u1":
+            ids = numpy.arange(6, dtype=dtype)[::2].view(NotIterable)
+            self.assertEqual(token_prompt("m", ids), expected)
+        self.assertEqual(token_prompt("m", memoryview(array("q", [0, 2, 4]))), expected)
+        for invalid in [-1], [2**32], [1.5], [[1]]:
+            with self.assertRaises((TypeError, OverflowError)):
+                token_prompt("m", numpy.array(invalid))
+
+    def test_shared_name_gives_the_longest_match_and_an_address_precedes_an_id(
+        self,
+    ) -> None:
+        response = v1.MatchResponse()
+        # The ranks of `a:1` have their own ports. `x` and `y` are two pods of one engine.
+        for tokens, worker_id, rank, address in [
+            (64, "a:1", 1, "a:2"),
+            (48, "y", 1, "b:1"),
+            (32, "x", 0, "b:1"),
+            (16, "a:1", 0, "a:1"),
+        ]:
+            response.lengths.add(
+                matched_tokens=tokens,
+                worker_ids=[worker_id],
+                dp_ranks=[rank],
+                addresses=[address],
+                generations=[1],
+            )
+        answer = Known(response)
+        matched = [
+            answer.worker(name).matched_tokens for name in ("a:1", "a:2", "b:1", "x")
+        ]
+        self.assertEqual(matched, [16, 64, 48, 32])
+        self.assertEqual(answer.worker("b:1", dp_rank=0).worker_id, "x")
+        self.assertIsNone(answer.worker("b:1", dp_rank=2))
 
 
 class WithoutANode(unittest.TestCase):
@@ -651,7 +806,7 @@ class WithoutANode(unittest.TestCase):
                 self.assertIn(answer.code, ("unavailable", "deadline_exceeded"))
                 self.assertFalse(answer)
                 self.assertEqual(list(answer.workers), [])
-                batch = [question(prompt_of_tokens("llama", [1]))] * 3
+                batch = [match_request(token_prompt("llama", [1]))] * 3
                 self.assertEqual(
                     [bool(one) for one in client.match_batch(batch)], [False] * 3
                 )
@@ -659,7 +814,7 @@ class WithoutANode(unittest.TestCase):
 
     def test_only_a_new_client_has_time_to_connect(self) -> None:
         """The first call fails here: a node that is down must not delay the later ones."""
-        prompt = prompt_of_tokens("llama", [1])
+        prompt = token_prompt("llama", [1])
         channel = mock.Mock()
         send = channel.unary_unary.return_value
         send.side_effect = grpc.RpcError
@@ -759,8 +914,8 @@ class WithoutANode(unittest.TestCase):
                 ("cancelled", False),
             )
         with Client(nowhere(), admin_timeout=0.1) as client:
-            wrong: Any = "no request"
-            with self.assertRaises(CallError):
+            wrong: Any = {"address": "127.0.0.1:1"}
+            with self.assertRaises(TypeError):
                 client.register(wrong)
 
         async def ask() -> None:
@@ -836,6 +991,35 @@ class WithoutANode(unittest.TestCase):
 
 
 class WithTokens(unittest.TestCase):
+    def test_overload_is_retryable_and_an_oversized_call_is_not(self) -> None:
+        with tempfile.TemporaryDirectory() as folder:
+            access = Path(folder, "access.toml")
+            access.write_text(
+                f'[[tokens]]\nname = "router"\nsha256 = "{ABC}"\nrights = ["read"]\ntenants = ["*"]\nqueries_per_s = 1\n'
+            )
+            node = Node("--access-file", str(access))
+            self.addCleanup(node.stop)
+
+            async def flood(settings: Settings) -> None:
+                async with AsyncClient(settings) as client:
+                    for _ in range(500):
+                        await client.list_workers()
+
+            with Client(node.address, admin_timeout=SOON, token="abc") as client:
+                for call, retryable in [
+                    (
+                        lambda: client.explain(token_prompt("m", [1], lora="x" * 9000)),
+                        False,
+                    ),
+                    (lambda: [client.list_workers() for _ in range(500)], True),
+                    (lambda: asyncio.run(flood(client.settings)), True),
+                ]:
+                    with self.assertRaisesRegex(
+                        CallError, "resource_exhausted"
+                    ) as raised:
+                        call()
+                    self.assertEqual(raised.exception.retryable, retryable)
+
     def test_token_is_sent_and_its_file_read_again(self) -> None:
         with tempfile.TemporaryDirectory() as folder:
             access = Path(folder, "access.toml")

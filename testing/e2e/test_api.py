@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from rig import ROOT, processes, tools
+from rig import ROOT, processes, reference, tools
 
 PROTO = ROOT / "proto"
 # The protocol that clients rely on. `--write` replaces it; after the first release, do that only for additions.
@@ -48,8 +48,47 @@ def test_a_tool_calls_a_node_by_reflection(node):
     )
 
 
+def shortened(response, example):
+    """Returns a response with only the fields that the example shows."""
+    if isinstance(example, dict):
+        return {name: shortened(response[name], example[name]) for name in example}
+    if isinstance(example, list):
+        return [shortened(*pair) for pair in zip(response, example, strict=True)]
+    return response
+
+
+def test_examples_of_the_openapi_document_get_their_responses(node):
+    paths = node.call("/openapi.json")["paths"]
+    setup = ["/v1/workers", "/v1/publish"]
+    for path in dict.fromkeys([*setup, *reference.MAIN_CALLS]):
+        request, response = reference.example(paths[path]["post"])
+        assert shortened(node.call(path, request), response) == response, path
+
+
+def test_openapi_document_marks_required_fields(node):
+    schemas = node.call("/openapi.json")["components"]["schemas"]
+    assert schemas["MatchRequest"]["required"] == ["prompt"]
+    assert schemas["Prompt"]["required"] == ["model"]
+    assert "client_id" in schemas["PollDecisionsRequest"]["required"]
+
+
+# How the node refuses a missing field, where that is not by one of the usual statuses.
+SCHEMATHESIS_CONFIG = """
+# Each query of a batch gets its own error in the body.
+[[operations]]
+include-path = "/v1/match_batch"
+checks.negative_data_rejection.expected-statuses = [200, 400, 405, 415]
+
+# A missing node id reads as 0, which is no voter.
+[[operations]]
+include-path = "/v1/cluster/transfer_leadership"
+checks.negative_data_rejection.expected-statuses = [400, 405, 412, 415]
+"""
+
+
 @pytest.mark.needs(tools.SCHEMATHESIS)
 def test_node_follows_its_openapi_document(node, folder):
+    (folder / "schemathesis.toml").write_text(SCHEMATHESIS_CONFIG)
     node.add_worker("engine-0", "m", list(range(16)))
     flags = [
         *(

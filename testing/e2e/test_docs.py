@@ -197,7 +197,7 @@ def test_commands_that_do_not_run_here_are_marked():
 
 def python_check(page):
     """Returns commands that repeat a page's Python program until it prints the text block after it. On a busy machine,
-    a query can miss its 20 ms."""
+    a query can miss its deadline."""
     code = [(block["language"], block["code"]) for block in blocks(page)]
     position = [language for language, _ in code].index("python")
     program = shlex.quote(code[position][1])

@@ -9,11 +9,12 @@ import json
 import random
 import re
 import shutil
+import sys
 from collections import defaultdict
 
 import pytest
 
-from rig import pages, processes, requests, tools, web
+from rig import ROOT, pages, processes, requests, tools, web
 from rig.embedder import Embedder
 from rig.endpoints import EchoEngine
 from rig.engines import ADAPTER, BLOCK_SIZE, MODEL, RustVllm, Sglang, VisionVllm, Vllm
@@ -446,7 +447,7 @@ def test_lost_batches_never_make_a_match_too_long(
         until("the stream is live", lambda: state() == "live")
         assert_hit(observer.check(*prompt("stored")))
     else:
-        assert state() == "rebuilding"
+        assert state() == "partial"
 
 
 @both_engines
@@ -613,6 +614,42 @@ def test_match_request_equals_cached_tokens(deployment, new_request, kind):
     assert_equals_cached_tokens(
         output["workers"][0]["matched_tokens"], deployment.observer.send(path, body)
     )
+
+
+QUICK_STARTS = {
+    "python": [sys.executable, "-B", ROOT / "python/examples/quick_start.py"],
+    "rust": [ROOT / "target/debug/examples/quick_start"],
+}
+
+
+@needs_envoy
+@on_engines("vllm")
+@pytest.mark.needs(tools.NEWEST_GRPC)
+@pytest.mark.parametrize("client", QUICK_STARTS)
+def test_tokenize_and_match_of_a_client_equal_cached_tokens(
+    deployment, new_request, client, record
+):
+    """The chats have the same tokens, so a client that drops the salt or the adapter matches too much."""
+    env = {"PYTHONPATH": f"{ROOT}/python/src:{tools.NEWEST_GRPC.folder}"}
+
+    def match(body):
+        command = [*QUICK_STARTS[client], deployment.node.address, json.dumps(body)]
+        # A busy machine may miss the default deadline, and the example then prints nothing.
+        output = until(
+            "the client has an answer",
+            lambda: processes.run(*command, env=env, check=False).stdout,
+        )
+        return int(re.search(r"(\d+) tokens cached", output)[1])
+
+    path, plain = new_request("chat")
+    for fields in {}, {"cache_salt": client}, {"model": ADAPTER}:
+        for is_cached in False, True:
+            deployment.observer.catch_up()
+            matched = match(plain | fields)
+            answer = deployment.observer.send(path, plain | fields)
+            record(f"{fields}: matched {matched}, cached {cached_tokens(answer)}")
+            assert usable(matched, prompt_tokens(answer)) == cached_tokens(answer)
+            assert (matched >= 128) == is_cached
 
 
 # The field that has the long text of each kind of request.

@@ -50,7 +50,9 @@ def installed():
     "libraries",
     [
         pytest.param(
-            tool, id=tool.name, marks=pytest.mark.needs(tool, tools.WHEELHOUSE)
+            tool,
+            id=tool.name,
+            marks=pytest.mark.needs(tool, tools.WHEELHOUSE, tools.NUMPY),
         )
         for tool in (tools.OLDEST_GRPC, tools.NEWEST_GRPC)
     ],
@@ -58,7 +60,7 @@ def installed():
 def test_own_tests_pass(libraries, installed, folder, record):
     done = run_module(
         *("unittest", "discover", "--start-directory", PACKAGE / "tests"),
-        path=[installed, libraries.folder],
+        path=[installed, libraries.folder, tools.NUMPY.folder],
         env={"KVINDEX_BIN": KVINDEX},
         cwd=folder,
     )

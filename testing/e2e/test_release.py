@@ -73,7 +73,7 @@ def code_blocks(page, language, address):
 
 
 def assert_prints_the_match(*command):
-    # The examples use the clients' deadline of 20 ms, which a busy machine may miss.
+    # The examples use the clients' default deadlines, which a busy machine may miss.
     def prints_match():
         return (
             "engine-0: 8 tokens cached, live"

@@ -542,7 +542,7 @@ spec:
             severity: warning
           annotations:
             summary: "Match takes {{ $value | humanizeDuration }} at {{ $labels.instance }} (p99)"
-            description: "By default, clients stop waiting after 20 ms and route without the index."
+            description: "By default, clients stop waiting after 20 to 500 ms and route without the index."
             runbook_url: https://runbooks.example/kvindex#kvindexmatchslow
         - alert: KvindexConnectionsRefused
           expr: 'sum by (namespace, job, instance, listener) (rate(kvindex_connections_refused_total[5m])) > 0'

@@ -125,8 +125,7 @@ pub(crate) fn run(args: ClusterArgs, format: Output) -> anyhow::Result<ExitCode>
 /// Returns the cluster's status if any node is down. Returns `None` otherwise, or if the status
 /// cannot be read, for example because the access token lacks permission.
 pub(crate) async fn outage(client: &kvindex_client::Client) -> Option<v1::ClusterStatusResponse> {
-    client
-        .probe_cluster(Digests::Skip)
+    kvindex_client::internal::probe_cluster(client, Digests::Skip)
         .await
         .ok()
         .filter(|status| !status.warning.is_empty())
@@ -145,7 +144,7 @@ fn status(args: &StatusArgs, format: Output) -> anyhow::Result<ExitCode> {
         } else {
             Digests::Skip
         };
-        let result = client.probe_cluster(digests).await;
+        let result = kvindex_client::internal::probe_cluster(&client, digests).await;
         result.map_err(|error| failure::from_call(&args.server.server, error))
     })?;
     match format {
@@ -204,7 +203,7 @@ async fn apply(client: &Client, change: Change) -> Result<(), kvindex_client::Ca
         Change::Remove { node } => client.remove_node(node).await,
         Change::Promote { node } => client.promote_node(node).await,
         Change::Demote { node } => client.demote_node(node).await,
-        Change::Transfer { shard, to } => client.hand_over(shard, to).await,
+        Change::Transfer { shard, to } => client.transfer_leadership(shard, to).await,
     }
 }
 

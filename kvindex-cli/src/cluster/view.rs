@@ -37,7 +37,7 @@ impl ClusterView {
             .iter()
             .filter(|node| node.node_id != queried.node_id)
             .cloned();
-        let config = connect::config(server)?.admin_timeout(PEER_TIMEOUT);
+        let config = connect::config(server)?.with_admin_timeout(PEER_TIMEOUT);
         let status_of = |node: v1::ClusterNode| {
             let at = node.address.clone();
             fetch_status(node, with_server(config.clone(), at))

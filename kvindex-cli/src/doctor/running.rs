@@ -55,7 +55,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             None
         }
     };
-    let status = client.probe_cluster(Digests::Skip).await;
+    let status = kvindex_client::internal::probe_cluster(&client, Digests::Skip).await;
     let shards = status.as_ref().map_or(0, |status| status.shards.len());
     cluster(status, server, findings).await;
     if let Some(listed) = &listed {
@@ -357,7 +357,7 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 what,
                 "start the engine with KV events enabled, and let the node connect to it (NetworkPolicy, firewall, a container's port mapping)",
             ),
-            TrustState::Rebuilding => Finding::warning(
+            TrustState::Partial => Finding::warning(
                 "streams",
                 what,
                 "usually none: missed prefixes are recovered from queries, and an error here says if they are not. If the state lasts, restarting the engine ends it",

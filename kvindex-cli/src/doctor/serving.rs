@@ -283,7 +283,7 @@ pub(super) fn is_connected(stream: &v1::WorkerStream) -> bool {
         .trust
         .as_ref()
         .is_some_and(|trust| match trust.state() {
-            TrustState::Live | TrustState::Rebuilding => true,
+            TrustState::Live | TrustState::Partial => true,
             TrustState::Pending => trust
                 .reason
                 .contains(TrustReason::NothingAnnounced.as_str()),

@@ -225,7 +225,7 @@ impl Tree<'_> {
         let colour = match state {
             TrustState::Live => Colour::Green,
             TrustState::Suspect => Colour::Red,
-            TrustState::Rebuilding | TrustState::Pending => Colour::Yellow,
+            TrustState::Partial | TrustState::Pending => Colour::Yellow,
             TrustState::Unspecified => Colour::Dim,
         };
         let trusted = self.paint.coloured(colour, word);

@@ -34,9 +34,10 @@ pub(super) fn connect(
     gateway: &GatewayArgs,
     node: Arc<dyn RequestHandler>,
 ) -> anyhow::Result<Client> {
-    let mut config = ClientConfig::from_servers([NODE_URL]).admin_timeout(gateway.server.timeout);
+    let mut config =
+        ClientConfig::from_servers([NODE_URL]).with_admin_timeout(gateway.server.timeout);
     if let Some(token) = connect::token(gateway.server.token_file.as_deref())? {
-        config = config.token(token);
+        config = config.with_token(token);
     }
     let transport: Arc<dyn Transport> = Arc::new(InProcess(node));
     Ok(connect_through(

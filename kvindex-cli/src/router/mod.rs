@@ -250,18 +250,18 @@ impl GatewayArgs {
     /// Returns a client that uses every address that `--server` resolves to, and avoids lagging
     /// nodes.
     pub(crate) fn connect(&self) -> anyhow::Result<Client> {
-        let config = self.for_routing(connect::config(&self.server)?.every_address());
+        let config = self.for_routing(connect::config(&self.server)?.with_every_address());
         Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))
     }
 
     /// Adds the time limits of a gateway's calls, and its token file.
     fn for_routing(&self, config: ClientConfig) -> ClientConfig {
         let config = config
-            .max_age(MAX_ANSWER_AGE)
-            .routing_timeout(self.match_timeout);
+            .with_max_age(MAX_ANSWER_AGE)
+            .with_routing_timeout(self.match_timeout);
         match &self.server.token_file {
             // The client reloads the token file when it changes.
-            Some(path) => config.token_file(path),
+            Some(path) => config.with_token_file(path),
             None => config,
         }
     }
@@ -373,7 +373,7 @@ impl ShutdownSignals {
 
 async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
     let mut signals = ShutdownSignals::listen()?;
-    let client = connect::nodes(&args.index).admin_timeout(Duration::from_secs(5));
+    let client = connect::nodes(&args.index).with_admin_timeout(Duration::from_secs(5));
     let client = Client::connect(client).context("--index")?;
     let model = args.model;
     let blocks = args.blocks;

@@ -125,7 +125,7 @@ impl Sampler {
                 )
             },
             self.client.traffic(self.traffic.clone()),
-            self.client.probe_cluster(Digests::Skip),
+            kvindex_client::internal::probe_cluster(&self.client, Digests::Skip),
             self.client.hot_prefixes(hot),
             self.client
                 .schedule_status(v1::ScheduleStatusRequest::default()),

@@ -58,7 +58,7 @@ fn trust_rank(row: &WorkerRow) -> u8 {
         TrustState::Live if row.reason.is_empty() => 0,
         TrustState::Live => 1,
         TrustState::Pending => 2,
-        TrustState::Rebuilding => 3,
+        TrustState::Partial => 3,
         TrustState::Suspect | TrustState::Unspecified => 4,
     }
 }

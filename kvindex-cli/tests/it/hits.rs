@@ -191,8 +191,8 @@ async fn check_findings(faults: &[(&str, &str, &str)]) {
     let node = KVINDEX.serve(&[]);
     let client = Client::connect(
         ClientConfig::new(&*node.url)
-            .routing_timeout(wait::TIMEOUT)
-            .admin_timeout(wait::TIMEOUT),
+            .with_routing_timeout(wait::TIMEOUT)
+            .with_admin_timeout(wait::TIMEOUT),
     )
     .unwrap();
     let mut totals = Vec::new();

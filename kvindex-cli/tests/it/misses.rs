@@ -214,7 +214,7 @@ pub(crate) fn check_clear(node: &ServerProcess) {
     assert_eq!(
         [state("a"), state("b")],
         [
-            json!([0, "cleared", "rebuilding"]),
+            json!([0, "cleared", "partial"]),
             json!([3, "complete", "live"])
         ]
     );

@@ -66,7 +66,7 @@ const CASES: [(&str, Sends, &str, &str, &str); 10] = [
     (
         "json",
         |n| numbered(n, b"[1, []]".into()),
-        "rebuilding",
+        "partial",
         "could not be read",
         "event batch skipped",
     ),

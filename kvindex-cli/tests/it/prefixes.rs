@@ -101,3 +101,31 @@ fn top_begins_with_queries_if_no_router_reports_requests() {
         "{out}"
     );
 }
+
+#[test]
+fn commands_show_all_of_40_workers() {
+    let node = queried();
+    for number in 2..40 {
+        let id = format!("w{number}");
+        let stored = json!({"type": "stored", "block_size": 16, "block_hashes": [1], "token_ids": (0..16).collect::<Vec<_>>()});
+        for (call, body) in [
+            ("workers", json!({"worker_id": id, "model": "llama"})),
+            (
+                "publish",
+                json!({"worker_id": id, "generation": 1, "events": [stored]}),
+            ),
+        ] {
+            let request = Request::post(format!("{}/v1/{call}", node.url)).json(&body);
+            assert_eq!(request.send_blocking().status, 200);
+        }
+    }
+    for command in ["match", "explain"] {
+        let answer = node.json(&[command, "--tokens", &tokens(1)]);
+        assert_eq!(answer["workers"].as_array().unwrap().len(), 40, "{command}");
+    }
+    let listed = node.json(&["prefixes"]);
+    assert_eq!(
+        listed["prefixes"][0]["holders"].as_array().unwrap().len(),
+        40
+    );
+}

@@ -34,7 +34,7 @@ pub(crate) fn push(node: &ServerProcess, worker_id: &str, seq: u64, event: v1::P
         .build()
         .unwrap();
     let published = runtime.block_on(async {
-        let config = ClientConfig::new(node.url.as_str()).admin_timeout(wait::TIMEOUT);
+        let config = ClientConfig::new(node.url.as_str()).with_admin_timeout(wait::TIMEOUT);
         let client = Client::connect(config).unwrap();
         let request = v1::PublishRequest {
             worker_id: worker_id.into(),

@@ -18,7 +18,7 @@ fn balancer(servers: usize) -> (Running, Vec<Arc<Endpoint>>) {
     fastrand::seed(kvindex_testkit::seed());
     let names = (1..=servers).map(|port| format!("http://127.0.0.1:{port}"));
     // Disable probes: nothing listens on these ports.
-    let config = ClientConfig::from_servers(names).probe_interval(Duration::from_secs(3600));
+    let config = ClientConfig::from_servers(names).with_probe_interval(Duration::from_secs(3600));
     let mut tasks = Tasks::default();
     let balancer = Balancer::start(&config, None, &mut tasks).unwrap();
     let running = Running {

@@ -59,7 +59,7 @@ pub(crate) enum Timing {
 }
 
 /// One node, or one address of a host name with
-/// [`ClientConfig::every_address`](crate::ClientConfig::every_address).
+/// [`ClientConfig::with_every_address`](crate::ClientConfig::with_every_address).
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     /// The address as configured.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kvindex_client::{Answer, Client, ClientConfig, EndpointState, Hedge, UnknownReason};
+use kvindex_client::{Answer, CallError, Client, ClientConfig, EndpointState, Hedge};
 use kvindex_net::metric_samples;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::TestNode;
@@ -40,7 +40,7 @@ async fn wait_for_matches(nodes: &[TestNode], min: u64) -> u64 {
 
 async fn wait_until_answered(client: &Client) {
     wait::until("a query is answered", async || {
-        let answer = client.match_tokens(&prompt()).await;
+        let answer = client.match_prompt(&prompt()).await;
         answer.known().ok_or_else(|| client.stats().endpoints)
     })
     .await;
@@ -57,18 +57,16 @@ async fn matches_at_all(nodes: &[TestNode]) -> u64 {
 async fn open_breaker_fails_fast_and_closes_after_recovery() {
     let (nodes, links) = nodes(1).await;
     let client =
-        Client::connect(config(&links).routing_timeout(Duration::from_millis(500))).unwrap();
+        Client::connect(config(&links).with_routing_timeout(Duration::from_millis(500))).unwrap();
     wait_until_answered(&client).await;
     links[0].set(Way::Held);
     let (reason, stats) = wait::until("the breaker opens", async || {
-        let answer = client.match_tokens(&prompt()).await;
+        let answer = client.match_prompt(&prompt()).await;
         let stats = client.stats();
         // After a stall the pause may be over, and the state is that of the probes.
         let is_broken = stats.endpoints[0].state == EndpointState::Broken;
         match answer {
-            Answer::Unknown {
-                reason: UnknownReason::Unreachable { reason },
-            } if is_broken => Ok((reason, stats)),
+            Answer::Unknown(CallError::Unreachable { reason }) if is_broken => Ok((reason, stats)),
             _ => Err(stats.endpoints),
         }
     })
@@ -81,7 +79,7 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
     assert!(timed_out >= 5, "{stats:#?}");
     let before = matches_at(&nodes[0]).await;
     for _ in 0..1_000 {
-        let _ = client.match_tokens(&prompt()).await;
+        let _ = client.match_prompt(&prompt()).await;
     }
     // Trial calls may be made meanwhile.
     let arrived = matches_at(&nodes[0]).await - before;
@@ -101,7 +99,7 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
 async fn hedged_calls_are_bounded() {
     const CALLS: usize = 300;
     let (nodes, links) = nodes(2).await;
-    let hedged = config(&links).hedge(Hedge::After(Duration::from_millis(1)));
+    let hedged = config(&links).with_hedge(Hedge::After(Duration::from_millis(1)));
     let client = Client::connect(hedged).unwrap();
     ask_until(&client, "both nodes answered", |stats| {
         stats.endpoints.iter().all(|e| e.answered > 0)
@@ -111,8 +109,9 @@ async fn hedged_calls_are_bounded() {
         .iter()
         .for_each(|link| link.set(Way::Slow(Duration::from_millis(60))));
     let before = client.stats();
+    let tokens = prompt();
     for _ in 0..CALLS / 20 {
-        let answers = join_all((0..20).map(|_| client.match_prompt((&prompt()).into()))).await;
+        let answers = join_all((0..20).map(|_| client.match_prompt(&tokens))).await;
         assert!(answers.into_iter().all(|answer| answer.known().is_some()));
     }
     let after = client.stats();
@@ -161,11 +160,11 @@ async fn retries_are_bounded_when_all_nodes_refuse() {
     }
     let urls = nodes.iter().map(TestNode::url);
     let config = patient(ClientConfig::from_servers(urls))
-        .token("abc")
-        .hedge(Hedge::Off);
+        .with_token("abc")
+        .with_hedge(Hedge::Off);
     let client = Client::connect(config).unwrap();
     for _ in 0..CALLS {
-        let _ = client.match_tokens(&prompt()).await;
+        let _ = client.match_prompt(&prompt()).await;
     }
     let stats = client.stats();
     let arrived = wait_for_matches(&nodes, CALLS + stats.retries).await;
@@ -191,14 +190,9 @@ async fn unreachable_nodes_are_not_called_for_every_query() {
     join_all(links.iter().map(|link| link.set_and_wait(Way::Cut))).await;
     let client = Client::connect(config(&links)).unwrap();
     for _ in 0..CALLS {
-        let answer = client.match_tokens(&prompt()).await;
+        let answer = client.match_prompt(&prompt()).await;
         assert!(
-            matches!(
-                answer,
-                Answer::Unknown {
-                    reason: UnknownReason::Unreachable { .. }
-                }
-            ),
+            matches!(answer, Answer::Unknown(CallError::Unreachable { .. })),
             "{answer:?}"
         );
     }
@@ -221,20 +215,21 @@ async fn token_file_is_read_again_after_a_change() {
     let node = guarded(&folder, "").await;
     let file = write(&folder, "token", "wrong\n");
     let url = node.url();
-    let config = patient(ClientConfig::new(&url)).token_file(&file);
+    let config = patient(ClientConfig::new(&url)).with_token_file(&file);
     let client = Client::connect(config).unwrap();
-    let answer = client.match_tokens(&prompt()).await;
+    let answer = client.match_prompt(&prompt()).await;
     let refused = matches!(
         &answer,
-        Answer::Unknown { reason: UnknownReason::Refused { code, .. } } if *code == tonic::Code::Unauthenticated
+        Answer::Unknown(CallError::Refused { code, .. }) if *code == tonic::Code::Unauthenticated
     );
     assert!(refused, "{answer:?}");
     write(&folder, "token", "abc\n");
     wait_until_answered(&client).await;
-    let missing = Client::connect(ClientConfig::new(&url).token_file(folder.path().join("none")))
-        .unwrap_err();
+    let missing =
+        Client::connect(ClientConfig::new(&url).with_token_file(folder.path().join("none")))
+            .unwrap_err();
     assert!(missing.to_string().contains("cannot be read"), "{missing}");
     write(&folder, "token", "\n");
-    let empty = Client::connect(ClientConfig::new(url).token_file(file)).unwrap_err();
+    let empty = Client::connect(ClientConfig::new(url).with_token_file(file)).unwrap_err();
     assert!(empty.to_string().contains("is empty"), "{empty}");
 }

@@ -26,8 +26,8 @@ fn config(nodes: &[&TestNode]) -> ClientConfig {
     patient(ClientConfig::from_servers(
         nodes.iter().map(|node| node.url()),
     ))
-    .probe_interval(Duration::from_millis(50))
-    .hedge(Hedge::Off)
+    .with_probe_interval(Duration::from_millis(50))
+    .with_hedge(Hedge::Off)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,7 +58,7 @@ async fn node_that_is_not_ready_is_excluded() {
     );
     // A node that is not ready is still used if there is no other.
     let alone = Client::connect(config(&[waits])).unwrap();
-    let _ = alone.match_tokens(&prompt()).await;
+    let _ = alone.match_prompt(&prompt()).await;
     assert_eq!(alone.stats().endpoints[0].outstanding, 0);
     assert_eq!(
         alone.stats().endpoints[0].unavailable + alone.stats().endpoints[0].answered,
@@ -82,20 +82,20 @@ async fn stale_node_is_excluded_with_max_age() {
     .await;
     let age = Duration::from_millis(800);
     // If all nodes are behind, the stale answer is returned, with its age.
-    let only = Client::connect(config(&[behind]).max_age(age)).unwrap();
+    let only = Client::connect(config(&[behind]).with_max_age(age)).unwrap();
     wait::until("the answer is stale", async || {
-        let answer = only.match_tokens(&prompt()).await.known().unwrap();
+        let answer = only.match_prompt(&prompt()).await.known().unwrap();
         let age_ms = answer.freshness.unwrap().age_ms;
         wait::satisfies(age_ms, |age_ms| age_ms.is_none_or(|ms| ms > 800))
     })
     .await;
-    let fresh = Client::connect(config(&[behind, &current]).max_age(age)).unwrap();
+    let fresh = Client::connect(config(&[behind, &current]).with_max_age(age)).unwrap();
     ask_until(&fresh, "the first node is stale", |stats| {
         stats.endpoints[0].stale > 0
     })
     .await;
     for _ in 0..50 {
-        let answer = fresh.match_tokens(&prompt()).await.known().unwrap();
+        let answer = fresh.match_prompt(&prompt()).await.known().unwrap();
         let age_ms = answer.freshness.unwrap().age_ms;
         assert_eq!(
             age_ms,

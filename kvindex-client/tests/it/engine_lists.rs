@@ -1,13 +1,14 @@
 //! The candidates of `Schedule` against real nodes: lists by id, exclusions, and the matches of
 //! each engine.
 
-use kvindex_client::{Client, EngineList, EngineSelection, ListedEngine, PromptTokens, v1};
+use kvindex_client::{
+    Client, EngineList, EngineSelection, ListedEngine, PromptTokens, ScheduleOptions, v1,
+};
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use kvindex_testkit::seeds;
 use kvindex_testkit_node::messages::{batch, removed, tokens, worker};
 use kvindex_testkit_node::{TestCluster, TestNode};
 use tonic::Code;
-use tonic::codegen::http::HeaderMap;
 
 use crate::clustered::cluster_with_worker;
 use crate::node::{self, client_for, store};
@@ -34,7 +35,10 @@ async fn schedule(
     request: v1::ScheduleRequest,
     engines: &EngineSelection,
 ) -> v1::ScheduleResponse {
-    let scheduled = client.schedule_among(request, engines, HeaderMap::new());
+    let scheduled = client.schedule_with(
+        request,
+        ScheduleOptions::default().with_engines(engines.clone()),
+    );
     let (response, reservation) = scheduled.await.unwrap();
     reservation.cancel();
     response
@@ -244,7 +248,10 @@ async fn role_in_a_call_applies_only_where_the_definition_has_none() {
     for (name, can_decode) in [("defined", true), ("plain", false), ("no-worker", false)] {
         let list = EngineList::new([ListedEngine::new(name).with_role("prefill")]);
         let engines = list.unwrap().all();
-        let scheduled = client.schedule_among(request("llama", 64), &engines, HeaderMap::new());
+        let scheduled = client.schedule_with(
+            request("llama", 64),
+            ScheduleOptions::default().with_engines(engines.clone()),
+        );
         assert_eq!(scheduled.await.is_ok(), can_decode, "{name}");
     }
 }

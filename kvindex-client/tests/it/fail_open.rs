@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use kvindex_client::{
-    Answer, CallError, Client, ClientConfig, ConnectError, PromptTokens, UnknownReason, v1,
-};
+use kvindex_client::{Answer, CallError, Client, ClientConfig, ConnectError, PromptTokens, v1};
 use kvindex_testkit::ReservedPort;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -29,7 +27,7 @@ pub(crate) async fn silent_node() -> (JoinHandle<()>, String) {
 
 pub(crate) fn hasty(address: &str) -> Client {
     let config = ClientConfig::new(format!("http://{address}"));
-    Client::connect(config.routing_timeout(SHORT).admin_timeout(SHORT)).unwrap()
+    Client::connect(config.with_routing_timeout(SHORT).with_admin_timeout(SHORT)).unwrap()
 }
 
 fn prompt() -> PromptTokens {
@@ -41,18 +39,13 @@ fn prompt() -> PromptTokens {
 async fn maximum_durations_are_accepted() {
     let port = ReservedPort::new().unwrap();
     let longest = ClientConfig::new(format!("http://{}", port.address()))
-        .routing_timeout(Duration::MAX)
-        .admin_timeout(Duration::MAX)
-        .hedge(kvindex_client::Hedge::After(Duration::MAX));
+        .with_routing_timeout(Duration::MAX)
+        .with_admin_timeout(Duration::MAX)
+        .with_hedge(kvindex_client::Hedge::After(Duration::MAX));
     let client = Client::connect(longest).unwrap();
-    let answer = client.match_tokens(&prompt()).await;
+    let answer = client.match_prompt(&prompt()).await;
     assert!(
-        matches!(
-            answer,
-            Answer::Unknown {
-                reason: UnknownReason::Unreachable { .. }
-            }
-        ),
+        matches!(answer, Answer::Unknown(CallError::Unreachable { .. })),
         "{answer:?}"
     );
     assert!(client.explain(v1::ExplainRequest::default()).await.is_err());
@@ -62,11 +55,11 @@ async fn maximum_durations_are_accepted() {
 async fn unreachable_server_gives_unknown() {
     let port = ReservedPort::new().unwrap();
     let client = client_for(port.address());
-    let Answer::Unknown { reason } = client.match_tokens(&prompt()).await else {
+    let Answer::Unknown(reason) = client.match_prompt(&prompt()).await else {
         panic!("known")
     };
     assert!(
-        matches!(reason, UnknownReason::Unreachable { .. }),
+        matches!(reason, CallError::Unreachable { .. }),
         "{reason:?}"
     );
     assert!(reason.to_string().contains("refused"), "{reason}");
@@ -77,7 +70,7 @@ async fn unreachable_server_gives_unknown() {
     assert!(
         answers
             .iter()
-            .all(|answer| matches!(answer, Answer::Unknown { .. }))
+            .all(|answer| matches!(answer, Answer::Unknown(_)))
     );
 }
 
@@ -87,13 +80,11 @@ async fn silent_server_costs_one_deadline() {
     let client = hasty(&address);
     for _ in 0..3 {
         let started = Instant::now();
-        let answer = client.match_tokens(&prompt()).await;
+        let answer = client.match_prompt(&prompt()).await;
         let took = started.elapsed();
         assert_eq!(
             answer,
-            Answer::Unknown {
-                reason: UnknownReason::TimedOut { after: SHORT }
-            }
+            Answer::Unknown(CallError::TimedOut { after: SHORT })
         );
         assert!(took >= SHORT && took < SHORT * 2, "took {took:?}");
     }
@@ -120,8 +111,8 @@ async fn server_without_grpc_gives_unknown() {
                 .await;
         }
     });
-    let answer = hasty(&address).match_tokens(&prompt()).await;
-    assert!(matches!(answer, Answer::Unknown { .. }), "{answer:?}");
+    let answer = hasty(&address).match_prompt(&prompt()).await;
+    assert!(matches!(answer, Answer::Unknown(_)), "{answer:?}");
     garbage.abort();
 }
 
@@ -133,12 +124,12 @@ async fn default_deadline_is_20_ms() {
     );
     let (_held, address) = silent_node().await;
     let client = Client::connect(ClientConfig::new(format!("http://{address}"))).unwrap();
-    let Answer::Unknown { reason } = client.match_tokens(&prompt()).await else {
+    let Answer::Unknown(reason) = client.match_prompt(&prompt()).await else {
         panic!("known")
     };
     assert_eq!(
         reason,
-        UnknownReason::TimedOut {
+        CallError::TimedOut {
             after: Duration::from_millis(20)
         }
     );
@@ -206,14 +197,20 @@ fn connect_without_a_runtime_is_an_error() {
 async fn limit_of_zero_is_an_error_that_names_its_setting() {
     let config = || ClientConfig::new("127.0.0.1");
     for (setting, config) in [
-        ("routing_timeout", config().routing_timeout(Duration::ZERO)),
-        ("admin_timeout", config().admin_timeout(Duration::ZERO)),
+        (
+            "routing_timeout",
+            config().with_routing_timeout(Duration::ZERO),
+        ),
+        ("admin_timeout", config().with_admin_timeout(Duration::ZERO)),
         (
             "progress_timeout",
-            config().progress_timeout(Duration::ZERO),
+            config().with_progress_timeout(Duration::ZERO),
         ),
-        ("probe_interval", config().probe_interval(Duration::ZERO)),
-        ("max_answer_bytes", config().max_answer_bytes(0)),
+        (
+            "probe_interval",
+            config().with_probe_interval(Duration::ZERO),
+        ),
+        ("max_answer_bytes", config().with_max_answer_bytes(0)),
     ] {
         let error = Client::connect(config).unwrap_err();
         assert_eq!(error, ConnectError::Zero { setting });

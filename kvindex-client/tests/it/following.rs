@@ -75,7 +75,7 @@ async fn watch_continues_at_another_node_and_reports_a_resync() {
         wait_for_change(&mut watcher, &late).await;
         links[at].set(Way::Open);
         wait::until("both nodes are in use again", async || {
-            let _ = client.match_tokens(&prompt()).await;
+            let _ = client.match_prompt(&prompt()).await;
             wait::satisfies(client.stats().endpoints, |endpoints| {
                 endpoints
                     .iter()

@@ -21,9 +21,9 @@ pub(crate) async fn start() -> (TestNode, Client) {
 /// Sets timeouts that do not expire on a busy machine.
 pub(crate) fn patient(config: ClientConfig) -> ClientConfig {
     config
-        .routing_timeout(wait::TIMEOUT)
-        .admin_timeout(wait::TIMEOUT)
-        .progress_timeout(wait::TIMEOUT)
+        .with_routing_timeout(wait::TIMEOUT)
+        .with_admin_timeout(wait::TIMEOUT)
+        .with_progress_timeout(wait::TIMEOUT)
 }
 
 pub(crate) fn client_for(address: SocketAddr) -> Client {

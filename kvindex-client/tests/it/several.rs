@@ -35,8 +35,8 @@ pub(crate) async fn nodes(count: usize) -> (Vec<TestNode>, Vec<Link>) {
 /// Returns a configuration whose timeouts only expire after a fault.
 pub(crate) fn config(links: &[Link]) -> ClientConfig {
     patient(ClientConfig::from_servers(links.iter().map(Link::url)))
-        .probe_interval(Duration::from_millis(100))
-        .hedge(Hedge::Off)
+        .with_probe_interval(Duration::from_millis(100))
+        .with_hedge(Hedge::Off)
 }
 
 pub(crate) fn prompt() -> PromptTokens {
@@ -44,7 +44,7 @@ pub(crate) fn prompt() -> PromptTokens {
 }
 
 pub(crate) async fn ask(client: &Client) {
-    let answer = client.match_tokens(&prompt()).await;
+    let answer = client.match_prompt(&prompt()).await;
     assert!(
         matches!(answer, Answer::Known(_)),
         "{answer:?}: {:#?}",
@@ -117,7 +117,7 @@ async fn calls_are_balanced_and_succeed_after_a_node_is_killed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_to_a_stalled_node_are_answered_by_another() {
     let (_nodes, links) = nodes(3).await;
-    let hedged = config(&links).hedge(Hedge::After(Duration::from_millis(100)));
+    let hedged = config(&links).with_hedge(Hedge::After(Duration::from_millis(100)));
     let client = Client::connect(hedged).unwrap();
     ask_until(&client, "all nodes are used", |stats| {
         stats.endpoints.iter().all(|e| e.answered > 0)
@@ -190,8 +190,8 @@ async fn slow_node_gets_few_calls() {
 async fn admin_calls_fail_over_to_another_node() {
     let (_nodes, links) = nodes(2).await;
     // Disable probes, so that the calls themselves must detect the failure.
-    let client = Client::connect(config(&links).probe_interval(wait::TIMEOUT * 10)).unwrap();
-    assert!(client.match_tokens(&prompt()).await.known().is_some());
+    let client = Client::connect(config(&links).with_probe_interval(wait::TIMEOUT * 10)).unwrap();
+    assert!(client.match_prompt(&prompt()).await.known().is_some());
     for (cut, open) in [(0, 1), (1, 0)] {
         links[open].set_and_wait(Way::Open).await;
         links[cut].set_and_wait(Way::Cut).await;
@@ -223,12 +223,12 @@ async fn each_address_of_a_name_is_an_endpoint() {
     store(&direct, "a", 2).await;
     let url = format!("http://localhost:{}", running.address().port());
     let config = ClientConfig::new(&url)
-        .every_address()
-        .routing_timeout(wait::TIMEOUT)
-        .hedge(Hedge::Off);
-    let client = Client::connect(config.probe_interval(Duration::from_millis(100))).unwrap();
+        .with_every_address()
+        .with_routing_timeout(wait::TIMEOUT)
+        .with_hedge(Hedge::Off);
+    let client = Client::connect(config.with_probe_interval(Duration::from_millis(100))).unwrap();
     let endpoints = wait::until("the resolved address answers", async || {
-        let is_known = client.match_tokens(&prompt()).await.known().is_some();
+        let is_known = client.match_prompt(&prompt()).await.known().is_some();
         wait::satisfies(client.stats().endpoints, |endpoints| {
             is_known
                 && endpoints.iter().any(|endpoint| {

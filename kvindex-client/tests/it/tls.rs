@@ -1,7 +1,7 @@
 //! The client and a node over TLS: accepted and rejected certificates, and a certificate that
 //! changes while a stream is open.
 
-use kvindex_client::{Answer, Client, ClientConfig, ConnectError, PromptTokens, UnknownReason, v1};
+use kvindex_client::{Answer, CallError, Client, ClientConfig, ConnectError, PromptTokens, v1};
 use kvindex_net::{ClientAuth, TlsFile, TlsFiles};
 use kvindex_server::config::PublicTlsConfig;
 use kvindex_testkit::wait;
@@ -44,7 +44,7 @@ async fn call_error(config: ClientConfig) -> String {
 }
 
 fn with_certificate(config: ClientConfig, signed: &Signed) -> ClientConfig {
-    config.client_certificate(signed.cert.as_str(), signed.key.as_str())
+    config.with_client_certificate(signed.cert.as_str(), signed.key.as_str())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,23 +54,23 @@ async fn calls_need_the_right_ca_name_and_scheme() {
     let folder = Folder::with_certificate(&ca.sign(&["127.0.0.1", "index.test"]), &ca);
     let node = tls_node(&folder, None).await;
     let https = config("https", &node);
-    let client = Client::connect(https.clone().ca(ca.pem.as_str())).unwrap();
+    let client = Client::connect(https.clone().with_ca(ca.pem.as_str())).unwrap();
     store(&client, "w-0", 3).await;
     let prompt = PromptTokens::new("llama", &tokens(48));
     assert!(
-        matches!(client.match_tokens(&prompt).await, Answer::Known(answer) if answer.workers.len() == 1)
+        matches!(client.match_prompt(&prompt).await, Answer::Known(answer) if answer.workers.len() == 1)
     );
-    let trusting = https.clone().ca(ca.pem.as_str());
+    let trusting = https.clone().with_ca(ca.pem.as_str());
     assert_eq!(
-        call_error(trusting.clone().server_name("index.test")).await,
+        call_error(trusting.clone().with_server_name("index.test")).await,
         ""
     );
-    let wrong_name = call_error(trusting.server_name("elsewhere.test")).await;
+    let wrong_name = call_error(trusting.with_server_name("elsewhere.test")).await;
     assert!(
         wrong_name.contains("for another name") && wrong_name.contains("index.test"),
         "{wrong_name}"
     );
-    let wrong_ca = call_error(https.ca(other.pem.as_str())).await;
+    let wrong_ca = call_error(https.with_ca(other.pem.as_str())).await;
     assert!(wrong_ca.contains("not signed by this CA"), "{wrong_ca}");
     let plain = call_error(config("http", &node)).await;
     assert!(plain.contains("use https://"), "{plain}");
@@ -83,7 +83,7 @@ async fn only_client_certificates_of_the_ca_are_accepted() {
     let other = Authority::new("other");
     let folder = Folder::with_certificate(&ca.sign(&["127.0.0.1"]), &ca);
     let node = tls_node(&folder, Some("ca.pem")).await;
-    let https = config("https", &node).ca(ca.pem.as_str());
+    let https = config("https", &node).with_ca(ca.pem.as_str());
     assert_eq!(
         call_error(with_certificate(https.clone(), &ca.sign(&["router"]))).await,
         ""
@@ -101,7 +101,7 @@ async fn only_client_certificates_of_the_ca_are_accepted() {
 async fn https_to_a_node_without_tls_suggests_http() {
     let ca = Authority::new("ca");
     let node = TestNode::start().await;
-    let text = call_error(config("https", &node).ca(ca.pem.as_str())).await;
+    let text = call_error(config("https", &node).with_ca(ca.pem.as_str())).await;
     assert!(
         text.contains("does not speak TLS there: use http://"),
         "{text}"
@@ -115,11 +115,11 @@ async fn open_stream_survives_a_certificate_change() {
     let next = Authority::new("next");
     let folder = Folder::with_certificate(&ca.sign(&["127.0.0.1"]), &ca);
     let node = tls_node(&folder, None).await;
-    let client = Client::connect(config("https", &node).ca(ca.pem.as_str())).unwrap();
+    let client = Client::connect(config("https", &node).with_ca(ca.pem.as_str())).unwrap();
     store(&client, "w-0", 3).await;
     let mut watcher = client.watch(v1::WatchRequest::default()).await.unwrap();
     let prompt = PromptTokens::new("llama", &tokens(48));
-    let ask = async || client.match_tokens(&prompt).await;
+    let ask = async || client.match_prompt(&prompt).await;
     assert!(matches!(ask().await, Answer::Known(_)));
     folder.put(&next.sign(&["127.0.0.1"]));
     wait::until("the new certificate is used", async || {
@@ -128,7 +128,7 @@ async fn open_stream_survives_a_certificate_change() {
             "queries still work"
         );
         wait::equal(
-            call_error(config("https", &node).ca(next.pem.as_str())).await,
+            call_error(config("https", &node).with_ca(next.pem.as_str())).await,
             "",
         )
     })
@@ -137,7 +137,7 @@ async fn open_stream_survives_a_certificate_change() {
     // The stream still uses the old connection. Changes from before the removal may come first.
     while watcher.next().await.unwrap().unwrap().kind() != v1::ChangeKind::Unregistered {}
     assert!(
-        call_error(config("https", &node).ca(ca.pem.as_str()))
+        call_error(config("https", &node).with_ca(ca.pem.as_str()))
             .await
             .contains("not signed by this CA")
     );
@@ -154,12 +154,12 @@ async fn invalid_tls_options_are_rejected_by_connect() {
     };
     refused(ClientConfig::new("https://127.0.0.1:1"), "needs the CA");
     refused(
-        ClientConfig::new("http://127.0.0.1:1").ca(ca.pem.as_str()),
+        ClientConfig::new("http://127.0.0.1:1").with_ca(ca.pem.as_str()),
         "with https:// only",
     );
-    let keyless = ClientConfig::new("https://127.0.0.1:1").ca(ca.pem.as_str());
+    let keyless = ClientConfig::new("https://127.0.0.1:1").with_ca(ca.pem.as_str());
     let error = refused(
-        keyless.client_certificate(ca.pem.as_str(), "no key"),
+        keyless.with_client_certificate(ca.pem.as_str(), "no key"),
         "certificates:",
     );
     assert!(matches!(error, ConnectError::Certificates { .. }));
@@ -174,13 +174,12 @@ async fn invalid_tls_options_are_rejected_by_connect() {
         "{printed}"
     );
     // Routing calls fail open.
-    let client = Client::connect(ClientConfig::new("https://[::1]:1").ca(ca.pem.as_str())).unwrap();
-    let answer = client.match_tokens(&PromptTokens::new("llama", &[1])).await;
+    let client =
+        Client::connect(ClientConfig::new("https://[::1]:1").with_ca(ca.pem.as_str())).unwrap();
+    let answer = client.match_prompt(&PromptTokens::new("llama", &[1])).await;
     let unknown = matches!(
         &answer,
-        Answer::Unknown {
-            reason: UnknownReason::Unreachable { .. } | UnknownReason::TimedOut { .. }
-        }
+        Answer::Unknown(CallError::Unreachable { .. } | CallError::TimedOut { .. })
     );
     assert!(unknown, "{answer:?}");
 }

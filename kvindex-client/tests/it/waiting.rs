@@ -53,7 +53,8 @@ async fn wait_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes
     first.first_token();
     let _second = waiting.await.unwrap().unwrap();
 
-    let config = patient(ClientConfig::new(link.url())).routing_timeout(Duration::from_secs(3));
+    let config =
+        patient(ClientConfig::new(link.url())).with_routing_timeout(Duration::from_secs(3));
     let waiting = enqueue(&Client::connect(config).unwrap(), 4).await;
     link.set(Way::Held);
     let error = waiting.await.unwrap().unwrap_err();
@@ -126,7 +127,7 @@ async fn request_that_a_node_has_lost_waits_at_the_next() {
         nodes.push((node, direct));
     }
     let config = patient(ClientConfig::from_servers(links.iter().map(Link::url)))
-        .hedge(kvindex_client::Hedge::Off);
+        .with_hedge(kvindex_client::Hedge::Off);
     let client = Client::connect(config).unwrap();
     let call = spawn_schedule(&client, 2);
     let lost = wait::until("the request waits at a node", async || {

@@ -7,29 +7,33 @@ use crate::replication::{MemberStatus, NodeAddress, NodeId, Role, ShardId, Shard
 
 pub use crate::replication::agreement::Agreement;
 pub use crate::replication::atomic_file::replace_file;
+pub use crate::replication::command::ShardCommand;
 pub use crate::replication::copy::CopyError;
 pub use crate::replication::counters::{LogCounters, ProposalCounters};
-pub use crate::replication::deps::ReplicaParts;
-pub use crate::replication::entry::{EntryEncoder, decode, encode};
+pub use crate::replication::deps::{ReplicaDeps, ReplicaParts};
+pub use crate::replication::entry::{CodecError, Entry, EntryEncoder, decode, encode};
 pub use crate::replication::envelope::{
     Envelope, ReceivedRequest, Refusal, ReplyError, ShardSender, decode_response, encode_response,
 };
 pub use crate::replication::lags::ShardLags;
+pub use crate::replication::machine::{LogPosition, MachineError, Piece, StateMachine};
 pub use crate::replication::open_files::max_storage_files;
 pub use crate::replication::placement::worker_shard;
 pub use crate::replication::recovery::StoppedReplica;
 pub use crate::replication::replica_internals::ReplicaInternals;
+pub use crate::replication::shard::ReadLevel;
 pub use crate::replication::snapshot::{
     FileSnapshotStore, MemorySnapshotStore, SnapshotFile, SnapshotStore,
 };
-pub use crate::replication::version::Versions;
+pub use crate::replication::version::{VersionError, Versions};
 
 /// The store of a node's logs, and its storage engines.
 pub mod log_store {
+    #[cfg(feature = "sled")]
+    pub use crate::replication::log_store::SledBackend;
     pub use crate::replication::log_store::{
         BackendKind, DiskFault, DiskSpace, LogBackend, LogChange, LogError, LogStore,
-        MemoryBackend, SegmentBackend, SledBackend, StateField, StoredShard, WriteMode,
-        stored_backend,
+        MemoryBackend, SegmentBackend, StateField, StoredShard, WriteMode, stored_backend,
     };
 }
 

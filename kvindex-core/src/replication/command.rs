@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::Command;
 
 /// A command in a shard's log. One log entry can hold many, see
-/// [`Replica::encode`](super::Replica::encode).
+/// `ReplicaInternals::encode`.
 ///
 /// The enum is exhaustive, because a state machine that skipped a command would differ from its
 /// replicas.

@@ -12,7 +12,7 @@ use super::replica::{NodeIdentity, StartError};
 use super::snapshot::{FileSnapshotStore, MemorySnapshotStore, SnapshotStore};
 use super::transport::Transport;
 
-/// Storage, state machine and transport for [`Replica::start`](super::Replica::start).
+/// Storage, state machine and transport for `ReplicaInternals::start`.
 #[derive(Debug)]
 pub struct ReplicaDeps {
     pub(super) parts: ReplicaParts,

@@ -57,7 +57,7 @@ pub enum Envelope {
     AnyNode,
     /// Every member of this cluster. The host application defines the body.
     Member(ClusterId),
-    /// One replica of a shard. [`Replica::handle`](super::Replica::handle) processes the request.
+    /// One replica of a shard. `ReplicaInternals::handle` processes the request.
     Shard {
         /// The sending replica.
         sender: ShardSender,

@@ -61,7 +61,7 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
     }
 
     /// Returns the number of shards that the machine requires, or `None` if it works with any.
-    /// [`Replica::start`](super::Replica::start) fails if the cluster has a different number. A
+    /// A replica's start fails if the cluster has a different number. A
     /// machine that wraps another should forward this call.
     fn shard_count(&self) -> Option<u16> {
         None

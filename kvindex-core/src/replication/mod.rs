@@ -41,15 +41,12 @@
 //! - **The events**, each batch to one node. As with a plain index, unregister dead engines, and
 //!   [limit the memory](ReplicatedIndex::apply).
 //! - **Supervision.** Stop the node once [`Replica::failure`] returns a reason.
-//!
-//! To replicate other state in the same log, implement [`StateMachine`] and start a [`Replica`]
-//! yourself.
 
 mod acked_entries;
 pub(crate) mod agreement;
 pub(crate) mod atomic_file;
 mod cluster_id;
-mod command;
+pub(crate) mod command;
 pub(crate) mod copy;
 pub(crate) mod counters;
 pub(crate) mod deps;
@@ -59,19 +56,20 @@ mod ids;
 mod index_machine;
 pub(crate) mod lags;
 pub(crate) mod log_store;
-mod machine;
+pub(crate) mod machine;
 mod network;
 pub(crate) mod open_files;
 pub(crate) mod placement;
 mod progress;
 mod raft;
+mod read_only;
 pub(crate) mod recovery;
 mod replica;
 pub(crate) mod replica_internals;
 mod replicated_index;
 mod serving;
 mod settings;
-mod shard;
+pub(crate) mod shard;
 pub(crate) mod snapshot;
 mod state;
 mod status;
@@ -82,19 +80,13 @@ mod wire;
 #[cfg(test)]
 mod golden_test;
 
-pub use crate::index::snapshot::pieces::StreamRange;
-pub use crate::version::Version;
 pub use cluster_id::ClusterId;
-pub use command::ShardCommand;
-pub use deps::ReplicaDeps;
-pub use entry::{CodecError, Entry};
 pub use ids::{NodeAddress, NodeId, ShardId};
-pub use machine::{LogPosition, MachineError, Piece, StateMachine};
 pub use progress::ShardLag;
+pub use read_only::ReadOnlyIndex;
 pub use replica::{NodeIdentity, Replica, StartError};
 pub use replicated_index::{ReplicatedIndex, ReplicatedIndexConfig, WriteError};
 pub use settings::RaftSettings;
-pub use shard::{ProposeError, ReadError, ReadLevel};
+pub use shard::{ProposeError, ReadError};
 pub use status::{MemberStatus, Role, ShardStatus};
 pub use transport::{Transport, TransportError};
-pub use version::VersionError;

@@ -4,29 +4,26 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use futures_util::future::{join_all, select_all};
+use futures_util::future::select_all;
 use openraft::ChangeMembers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::cluster_id::ClusterId;
-use super::command::ShardCommand;
 use super::counters::ProposalCounters;
 use super::deps::{ReplicaDeps, ReplicaParts};
-use super::entry::{self, CodecError};
 use super::envelope::{Envelope, ReceivedRequest, Refusal, encode_response};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::ShardLags;
 use super::log_store::{LogError, LogStore};
-use super::machine::{LogPosition, StateMachine};
+use super::machine::StateMachine;
 use super::placement::worker_shard;
 use super::settings::RaftSettings;
-use super::shard::{ProposeError, ReadError, ReadLevel, Shard, ShardDeps};
+use super::shard::{ProposeError, Shard, ShardDeps};
 use super::status::ShardStatus;
-use super::version::Version;
 use crate::ids::WorkerId;
 
 /// Time after which `log_refusal` logs the same reason for rejecting a peer's request again.
@@ -66,35 +63,22 @@ impl StartError {
     }
 }
 
-/// One node's replicas of all shards of a cluster. A [`ReplicatedIndex`](super::ReplicatedIndex)
-/// starts a `Replica` with an index as its state machine.
-///
-/// All methods take `&self`, so tasks can share a replica in an [`Arc`]. Call
-/// [`shutdown`](Self::shutdown) before dropping it.
+/// One node's replicas of all shards of a cluster: their status, and their members. Returned by
+/// [`ReplicatedIndex::replica`](super::ReplicatedIndex::replica).
 #[derive(Debug)]
 pub struct Replica {
     identity: NodeIdentity,
-    shards: Vec<Arc<Shard>>,
+    pub(super) shards: Vec<Arc<Shard>>,
     pub(super) lags: ShardLags,
     pub(super) logs: LogStore,
-    machine: Arc<dyn StateMachine>,
+    pub(super) machine: Arc<dyn StateMachine>,
     pub(super) proposals: ProposalCounters,
     /// The last rejection that was logged, and when.
     last_refusal: parking_lot::Mutex<Option<(Refusal, Instant)>>,
 }
 
 impl Replica {
-    /// Starts all shards from their stored state: imports each snapshot into the state machine, and
-    /// applies the committed entries after it. The shards load concurrently. O(stored data).
-    ///
-    /// A node without stored state belongs to no cluster until it is
-    /// [initialized](Self::initialize), or a leader [adds](Self::add) it.
-    ///
-    /// # Errors
-    /// Returns an error if a log or snapshot cannot be read or used, if the settings are invalid,
-    /// if the [directory](ReplicaDeps::on_disk) belongs to another identity, or if the state
-    /// machine has another [number of shards](StateMachine::shard_count).
-    pub async fn start(
+    pub(super) async fn start(
         identity: NodeIdentity,
         settings: RaftSettings,
         deps: ReplicaDeps,
@@ -114,7 +98,7 @@ impl Replica {
             Err(error) => {
                 // Wait for all writes to finish, because the caller may move the files after a
                 // failed start.
-                replica.shutdown().await;
+                replica.internal().shutdown().await;
                 Err(error)
             }
         }
@@ -198,118 +182,10 @@ impl Replica {
         self.shards.get(usize::from(shard.0)).ok_or_else(no_such)
     }
 
-    /// Initializes all shards with these voters, which must include this node. Has no effect on
-    /// shards that are already initialized.
-    ///
-    /// Writes one entry to the log of each new shard, and does not wait for a leader.
-    ///
-    /// # Errors
-    /// Returns an error if a shard cannot be initialized. Other shards may already be.
-    pub async fn initialize(
-        &self,
-        voters: &BTreeMap<NodeId, NodeAddress>,
-    ) -> Result<(), StartError> {
-        for shard in &self.shards {
-            shard
-                .initialize(voters.clone())
-                .await
-                .map_err(|error| StartError::Other(error.to_string()))?;
-        }
-        Ok(())
-    }
-
-    /// Returns the cluster version as this node knows it. That version selects how log entries are
-    /// encoded and applied.
-    #[must_use]
-    pub fn version(&self) -> Version {
-        self.machine.version()
-    }
-
-    /// Encodes commands as one log entry, in the cluster's version.
-    ///
-    /// O(size of the commands).
-    ///
-    /// # Errors
-    /// Returns an error if a command cannot be serialized, or if this program does not support the
-    /// cluster's version.
-    pub fn encode(&self, commands: &[ShardCommand]) -> Result<Bytes, CodecError> {
-        entry::encode(self.version(), commands)
-    }
-
-    /// Proposes an encoded entry (see [`Replica::encode`]) if this node leads the shard. Returns
-    /// its log position and the result of [`StateMachine::apply`]. A follower does not forward the
-    /// entry: the host application sends its change to the leader, which may have to prepare for
-    /// it.
-    ///
-    /// The call takes one round trip to a majority of the voters, and one flush of their logs. So
-    /// put many commands into one entry. They must all belong to `shard`, see
-    /// [`worker_shard`](Self::worker_shard).
-    ///
-    /// # Errors
-    /// Returns [`ProposeError::NotLeader`] if the entry must go to another node, and
-    /// [`ProposeError::Refused`] if the shard does not exist or the entry is too large. After
-    /// [`ProposeError::UnknownOutcome`], for example at the `timeout`, the entry may still be
-    /// applied.
-    pub async fn propose_as_leader(
-        &self,
-        shard: ShardId,
-        entry: Bytes,
-        timeout: Duration,
-    ) -> Result<(LogPosition, Bytes), ProposeError> {
-        let started = Instant::now();
-        let proposed = self
-            .shard(shard)?
-            .propose_as_leader(entry, started + timeout)
-            .await;
-        if proposed.is_ok() {
-            self.proposals.record_applied(started.elapsed());
-        } else {
-            self.proposals.record_failed();
-        }
-        proposed
-    }
-
-    /// Waits until reads of `shards` on this node satisfy `level`. Shards that do not exist are
-    /// skipped.
-    ///
-    /// On a follower, [`ReadLevel::Lease`] costs a round trip to the leader.
-    /// [`ReadLevel::Linearizable`] adds a round trip from the leader to a majority of the voters.
-    ///
-    /// # Errors
-    /// Returns an error if a shard has no leader with a quorum within `timeout`.
-    pub async fn barrier(
-        &self,
-        shards: impl IntoIterator<Item = ShardId>,
-        level: ReadLevel,
-        timeout: Duration,
-    ) -> Result<(), ReadError> {
-        let deadline = Instant::now() + timeout;
-        let requested: BTreeSet<ShardId> = shards.into_iter().collect();
-        let shards = requested
-            .iter()
-            .filter_map(|shard| self.shards.get(usize::from(shard.0)));
-        join_all(shards.map(|shard| shard.barrier(level, deadline)))
-            .await
-            .into_iter()
-            .collect()
-    }
-
-    /// Handles a request of another node for one of the shards, and returns the response.
-    ///
-    /// `request` is what that node has passed to its [`Transport`](super::Transport). If it is
-    /// malformed, or meant for another cluster or node, the response is a refusal, which is also
-    /// logged.
-    ///
-    /// O(size of the request). A request that appends entries also waits for a flush of this node's
-    /// log.
-    pub async fn handle(&self, request: &[u8]) -> Bytes {
-        self.pass_to_shard(request).await.unwrap_or_else(|refusal| {
-            self.log_refusal(&refusal);
-            refusal.to_response()
-        })
-    }
-
-    fn pass_to_shard<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+    pub(super) fn pass_to_shard<'a>(
+        &'a self,
+        request: &'a [u8],
+    ) -> BoxFuture<'a, Result<Bytes, Refusal>> {
         Box::pin(async move {
             let request = ReceivedRequest::parse(request)?;
             let Envelope::Shard { sender, .. } = request.envelope() else {
@@ -382,8 +258,8 @@ impl Replica {
     /// Adds a node as a learner, or updates the addresses of a member. Only the shard's leader can
     /// do this.
     ///
-    /// Commits one entry, like [`propose_as_leader`](Self::propose_as_leader), but without a
-    /// timeout. It does not wait until the node has received the shard's data.
+    /// Commits one entry, and has no timeout. It does not wait until the node has received the
+    /// shard's data.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -479,57 +355,5 @@ impl Replica {
             shard,
             reason: error.to_string(),
         })
-    }
-
-    /// Starts a snapshot of a shard, without waiting for it.
-    ///
-    /// The snapshot takes O(size of the shard's state) in the background.
-    ///
-    /// # Errors
-    /// Returns an error if the shard does not exist or has stopped.
-    pub async fn snapshot(&self, shard: ShardId) -> Result<(), ProposeError> {
-        let taken = self.shard(shard)?.snapshot().await;
-        taken.map_err(|error| ProposeError::Refused {
-            shard,
-            reason: error.to_string(),
-        })
-    }
-
-    /// Takes a snapshot whenever a shard's log has grown by more than the larger of
-    /// [`RaftSettings::snapshot_after`] bytes and the size of its last snapshot, so that the log
-    /// can drop its older entries. Runs until the future is dropped.
-    ///
-    /// Checks the logs once a second, in O(shards).
-    pub async fn compact_logs(&self, settings: RaftSettings) {
-        // Size of each shard's log after its last snapshot, in bytes. Growth is measured from this
-        // baseline, because the entries that a log retains after a snapshot can be large.
-        let mut baseline = vec![0; self.shards.len()];
-        loop {
-            sleep(Duration::from_secs(1)).await;
-            for (id, (shard, baseline)) in (0..).zip(self.shards.iter().zip(&mut baseline)) {
-                let bytes = shard.log_bytes();
-                *baseline = bytes.min(*baseline);
-                if bytes - *baseline
-                    > settings.snapshot_threshold(ShardId(id), shard.snapshot_bytes())
-                {
-                    *baseline = bytes;
-                    // Fails only if the shard has stopped, which its status reports too.
-                    let _ = shard.snapshot().await;
-                }
-            }
-        }
-    }
-
-    /// Stops all shards and closes the log.
-    ///
-    /// Stops one shard after the other, and waits for the writes that have begun.
-    pub async fn shutdown(&self) {
-        self.logs.stop_waiting();
-        for shard in &self.shards {
-            shard.shutdown().await;
-        }
-        if let Err(error) = self.logs.close().await {
-            tracing::error!(%error, "cannot close the log");
-        }
     }
 }

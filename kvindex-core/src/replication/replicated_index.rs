@@ -20,6 +20,7 @@ use super::deps::ReplicaDeps;
 use super::envelope::{Envelope, ReceivedRequest, decode_response, encode_response};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::index_machine::{IndexMachine, MachineAnswer};
+use super::read_only::ReadOnlyIndex;
 use super::replica::{NodeIdentity, Replica, StartError};
 use super::settings::RaftSettings;
 use super::shard::{ProposeError, RETRY_DELAY, ReadError, ReadLevel};
@@ -128,7 +129,7 @@ pub struct ReplicatedIndex {
     transport: Arc<dyn Transport>,
     timeout: Duration,
     attempt_timeout: Duration,
-    /// Task that runs [`Replica::compact_logs`] until the node is dropped.
+    /// Task that compacts the logs until the node is dropped.
     _compaction: JoinSet<()>,
 }
 
@@ -159,7 +160,7 @@ impl ReplicatedIndex {
         let replica = Arc::new(Replica::start(config.identity, raft, deps).await?);
         let mut compaction = JoinSet::new();
         let compacted = Arc::clone(&replica);
-        compaction.spawn(async move { compacted.compact_logs(raft).await });
+        compaction.spawn(async move { compacted.internal().compact_logs(raft).await });
         Ok(Self {
             index,
             replica,
@@ -185,14 +186,13 @@ impl ReplicatedIndex {
             let public = String::new();
             addresses.insert(node, NodeAddress { peer, public });
         }
-        self.replica.initialize(&addresses).await
+        self.replica.internal().initialize(&addresses).await
     }
 
-    /// Returns this node's copy of the index, for queries. Do not change it directly, because it
-    /// would then differ from the other nodes' copies.
+    /// Returns this node's copy of the index, for queries.
     #[must_use]
-    pub fn local(&self) -> &KvIndex {
-        &self.index
+    pub fn local(&self) -> ReadOnlyIndex<'_> {
+        self.index.as_ref().into()
     }
 
     /// Returns the node's Raft groups, to read their status and to change their members.
@@ -210,7 +210,10 @@ impl ReplicatedIndex {
     pub async fn barrier(&self) -> Result<(), ReadError> {
         let shards = (0..self.index.shard_count()).map(ShardId);
         let level = ReadLevel::Linearizable;
-        self.replica.barrier(shards, level, self.timeout).await
+        self.replica
+            .internal()
+            .barrier(shards, level, self.timeout)
+            .await
     }
 
     /// Adds a worker on all nodes, like [`KvIndex::register`].
@@ -258,18 +261,18 @@ impl ReplicatedIndex {
     /// Applies a batch on all nodes, with the rules of [`KvIndex::apply_batch`] for restarts and
     /// gaps.
     ///
-    /// Pass each batch of a stream (the events of one engine rank) **once, to one node**, and await
-    /// the call before you pass the next batch. Passing the same batch to a second node looks like
-    /// an engine restart. The next batch may go to any node, and different streams can be fed
-    /// concurrently.
+    /// Pass the batches of a stream in order, and await each call before the next. Any node can
+    /// take the next batch, and different streams can be fed concurrently. Do not feed one stream
+    /// from two processes, because the slower one's batches would look like an engine restart.
     ///
     /// A call takes a few round trips and one flush of the log. During a failover, it waits for the
     /// new leader. If it has to retry then, the [`Outcome`] may count the batch as a duplicate,
     /// although it was applied once.
     ///
     /// # Errors
-    /// See [`WriteError`] and [`KvIndex::apply_batch`]. After any error, continue with the next
-    /// batch. If this one was lost, the index then sees the gap.
+    /// See [`WriteError`] and [`KvIndex::apply_batch`]. After [`WriteError::Unavailable`], repeat
+    /// the call, at any node: if the batch was applied after all, it counts as a duplicate. After
+    /// other errors, continue with the next batch.
     pub async fn apply_batch(
         &self,
         stream: &StreamId,
@@ -290,7 +293,7 @@ impl ReplicatedIndex {
     }
 
     /// Applies a command on all nodes, like [`KvIndex::apply`]. To limit the index's memory, call
-    /// [`KvIndex::plan_eviction_to`] on one node, and pass the resulting commands to this method.
+    /// [`ReadOnlyIndex::plan_eviction_to`] on one node, and pass its commands to this method.
     ///
     /// # Errors
     /// See [`WriteError`]. If the index ignores the command, for example because its worker is
@@ -307,7 +310,7 @@ impl ReplicatedIndex {
     pub async fn handle(&self, request: &[u8]) -> Bytes {
         let forwarded = match ReceivedRequest::parse(request) {
             Ok(parsed) if matches!(parsed.envelope(), Envelope::Member(_)) => parsed,
-            _ => return self.replica.handle(request).await,
+            _ => return self.replica.internal().handle(request).await,
         };
         match forwarded.body_for(Some(self.replica.identity())) {
             Ok(command) => encode_response(&self.propose(&command, self.attempt_timeout).await),
@@ -320,7 +323,7 @@ impl ReplicatedIndex {
 
     /// Stops the node, and waits for the writes to its log that have begun.
     pub async fn shutdown(&self) {
-        self.replica.shutdown().await;
+        self.replica.internal().shutdown().await;
     }
 
     /// Calls `read` with a shard's writer locked, so that no command is applied meanwhile. Blocks
@@ -348,7 +351,10 @@ impl ReplicatedIndex {
     async fn catch_up(&self, shard: ShardId, deadline: Instant) -> Result<(), ReadError> {
         let time_left = deadline.saturating_duration_since(Instant::now());
         let level = ReadLevel::Linearizable;
-        self.replica.barrier([shard], level, time_left).await
+        self.replica
+            .internal()
+            .barrier([shard], level, time_left)
+            .await
     }
 
     /// Sends a command to its shard's leader, retrying until it is committed, and waits until this
@@ -400,9 +406,14 @@ impl ReplicatedIndex {
     /// Appends a command to the log, if this node leads its shard.
     async fn propose(&self, command: &Command, timeout: Duration) -> Result<Outcome, AttemptError> {
         let shard = self.replica.worker_shard(command.worker());
-        let entry = self.replica.encode(&[command.clone().into()]);
+        let entry = self.replica.internal().encode(&[command.clone().into()]);
         let entry = entry.map_err(|error| AttemptError::Permanent(error.to_string()))?;
-        let answer = match self.replica.propose_as_leader(shard, entry, timeout).await {
+        let answer = match self
+            .replica
+            .internal()
+            .propose_as_leader(shard, entry, timeout)
+            .await
+        {
             Ok((_, answer)) => answer,
             Err(ProposeError::Refused { reason, .. }) => {
                 return Err(AttemptError::Permanent(reason));

@@ -4,6 +4,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use super::batch_digest::batch_digest;
 use super::{ApplyError, EvictError, KvIndex, RegisterError, ShardWriter};
 use crate::command::{Batch, Command, StreamEvents};
 use crate::event::{BlockStored, EventBatch, KvEvent, StreamHasher};
@@ -83,18 +84,19 @@ impl KvIndex {
     /// Hashes and applies a batch that a registered worker has published with the number `seq`.
     /// Returns the counts of what it changed. O(its tokens + blocks that it drops).
     ///
-    /// Pass every batch once and in order, also empty ones, because the numbers show restarts and
-    /// gaps:
+    /// Pass every batch in order, also empty ones, because the numbers show restarts and gaps:
     ///
     /// | `seq` | meaning | earlier blocks of the stream | [coverage](crate::Coverage) |
     /// |---|---|---|---|
     /// | the next number; 0 at first | | stay | unchanged |
-    /// | not above the last number | the engine has restarted | are dropped | complete if `seq` is 0, else incomplete |
+    /// | the last number, with the same events and timestamp | a duplicate, which is ignored | stay | unchanged |
+    /// | otherwise, not above the last number | the engine has restarted | are dropped | complete if `seq` is 0, else incomplete |
     /// | above the next number | batches are missing | are dropped | incomplete |
     ///
-    /// So a repeated batch looks like a restart. A restart is missed if the first batch that you
-    /// receive after it has exactly the next number. For these cases, for replays, and to keep
-    /// blocks after a gap, use [`apply`](Self::apply).
+    /// So you can retry the last batch, but an older one looks like a restart. Set each batch's
+    /// [timestamp](EventBatch::engine_time_ms), which distinguishes equal batches of two runs of an
+    /// engine. A restart is missed if the first batch that you receive after it has exactly the
+    /// next number. For replays, and to keep blocks after a gap, use [`apply`](Self::apply).
     ///
     /// # Errors
     /// After these errors the index is unchanged:
@@ -326,7 +328,7 @@ impl ShardWriter<'_> {
     }
 
     /// Hashes the next batch of a stream. A batch number that is not above the last one starts a
-    /// new generation.
+    /// new generation, unless the batch repeats the last one.
     pub(crate) fn batch_events(
         &self,
         stream: &StreamId,
@@ -335,15 +337,35 @@ impl ShardWriter<'_> {
     ) -> Result<StreamEvents, ApplyError> {
         check_rank(stream, batch)?;
         let stamp = self.stream(stream).unwrap_or_default();
+        if stamp.applied == Some(seq) {
+            let events = self.hash_batch(stream, stamp.generation, seq, batch)?;
+            if events.payload_digest == stamp.payload_digest {
+                // Within the current generation, the index ignores the batch as a duplicate.
+                return Ok(events);
+            }
+        }
         let has_restarted = stamp.applied.is_some_and(|applied| seq <= applied);
         let generation = Generation(stamp.generation.0.saturating_add(has_restarted.into()));
+        self.hash_batch(stream, generation, seq, batch)
+    }
+
+    fn hash_batch(
+        &self,
+        stream: &StreamId,
+        generation: Generation,
+        seq: BatchSeq,
+        batch: &EventBatch,
+    ) -> Result<StreamEvents, ApplyError> {
         let Some(mut hasher) = self.stream_hasher(stream, generation) else {
             let worker = stream.worker.clone();
             return Err(ApplyError::UnknownWorker { worker });
         };
         let changes = hasher.hash(batch);
+        let digest = batch_digest(batch.engine_time_ms, &changes);
         let events = StreamEvents::new(stream.clone(), generation, [Batch { seq, changes }].into());
-        Ok(events.with_at_ms(batch.engine_time_ms))
+        Ok(events
+            .with_at_ms(batch.engine_time_ms)
+            .with_payload_digest(Some(digest)))
     }
 }
 

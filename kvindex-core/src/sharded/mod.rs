@@ -1,6 +1,7 @@
 //! The public index: one shard or several, each with its own lock and writer. Each worker belongs
 //! to one shard.
 
+mod batch_digest;
 pub(crate) mod changes;
 mod duplication;
 mod errors;

@@ -27,7 +27,7 @@ async fn cluster_with_a_wrong_word() -> Rig {
 }
 
 async fn store_snapshot(rig: &Rig, node: u64) {
-    rig.replica(node).snapshot(SHARD).await.unwrap();
+    rig.replica(node).internal().snapshot(SHARD).await.unwrap();
     rig.until("the snapshot is stored", |rig| {
         let status = rig.replica(node).shard_status(SHARD).unwrap();
         status.snapshot == status.lag.applied

@@ -1,9 +1,11 @@
 //! State machine for the tests: an index, and for each shard a counter of host commands.
 
 use bytes::Bytes;
-use kvindex_core::replication::{
-    Entry, LogPosition, MachineError, Piece, ShardCommand, ShardId, StateMachine, StreamRange,
+use kvindex_core::internal::StreamRange;
+use kvindex_core::internal::replication::{
+    Entry, LogPosition, MachineError, Piece, ShardCommand, StateMachine,
 };
+use kvindex_core::replication::ShardId;
 use kvindex_core::{Command, KvIndex, StreamId};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

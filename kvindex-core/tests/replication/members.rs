@@ -16,7 +16,11 @@ async fn new_node_receives_a_snapshot_and_can_be_promoted() {
         words.push(format!("w{n}"));
         rig.propose(ShardId(0), &word(&words[n])).await;
     }
-    rig.replica(1).snapshot(ShardId(0)).await.unwrap();
+    rig.replica(1)
+        .internal()
+        .snapshot(ShardId(0))
+        .await
+        .unwrap();
     rig.until("there is a snapshot", |rig| {
         rig.replica(1)
             .shard_status(ShardId(0))
@@ -112,7 +116,11 @@ async fn restarted_node_loads_its_snapshot() {
     for text in ["a", "b", "c", "d", "e", "f"] {
         rig.propose(ShardId(1), &word(text)).await;
     }
-    rig.replica(1).snapshot(ShardId(1)).await.unwrap();
+    rig.replica(1)
+        .internal()
+        .snapshot(ShardId(1))
+        .await
+        .unwrap();
     rig.until("there is a snapshot", |rig| {
         rig.replica(1)
             .shard_status(ShardId(1))

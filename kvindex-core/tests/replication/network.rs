@@ -72,7 +72,7 @@ impl Transport for Wire {
                 .wires
                 .find(&self.own, address)
                 .ok_or_else(unreachable)?;
-            let answer = tokio::time::timeout(timeout, replica.handle(&request))
+            let answer = tokio::time::timeout(timeout, replica.internal().handle(&request))
                 .await
                 .map_err(|_| late)?;
             // The connection may have been cut before the reply.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvindex_core::internal::replication::log_store::{LogStore, MemoryBackend};
-use kvindex_core::internal::replication::{MemorySnapshotStore, ReplicaParts};
+use kvindex_core::internal::replication::{MemorySnapshotStore, ReplicaInternals, ReplicaParts};
 use kvindex_core::replication::{
     ClusterId, NodeId, NodeIdentity, RaftSettings, Replica, Transport, TransportError,
 };
@@ -29,7 +29,7 @@ impl Transport for Misled {
         _: Duration,
     ) -> BoxFuture<'a, Result<Bytes, TransportError>> {
         async move {
-            let answer = self.to.handle(&request).await;
+            let answer = self.to.internal().handle(&request).await;
             if answer.get(1) == Some(&1) {
                 self.refusals
                     .lock()
@@ -68,7 +68,7 @@ async fn replica(identity: NodeIdentity, transport: Arc<dyn Transport>) -> Arc<R
     }
     .into_deps();
     Arc::new(
-        Replica::start(identity, RaftSettings::default(), deps)
+        ReplicaInternals::start(identity, RaftSettings::default(), deps)
             .await
             .unwrap(),
     )
@@ -86,7 +86,7 @@ async fn refusal(caller: NodeIdentity, answering: NodeIdentity) -> String {
     let voters = [caller.node, NodeId(2)]
         .map(|node| (node, super::rig::address(node.0)))
         .into();
-    replica.initialize(&voters).await.unwrap();
+    replica.internal().initialize(&voters).await.unwrap();
     wait::until("a message is refused", async || {
         misled.refusals.lock().first().cloned()
     })
@@ -144,8 +144,9 @@ async fn invalid_and_newer_messages_are_refused() {
         shards: 1,
     };
     let replica = replica(identity, Arc::new(Nowhere)).await;
-    let refused =
-        async |bytes: &[u8]| String::from_utf8_lossy(&replica.handle(bytes).await).into_owned();
+    let refused = async |bytes: &[u8]| {
+        String::from_utf8_lossy(&replica.internal().handle(bytes).await).into_owned()
+    };
     assert!(
         refused(b"")
             .await

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvindex_core::replication::{
-    ClusterId, NodeId, NodeIdentity, ReplicatedIndex, ReplicatedIndexConfig, StartError, Transport,
-    TransportError, WriteError,
+    ClusterId, NodeId, NodeIdentity, ReadOnlyIndex, ReplicatedIndex, ReplicatedIndexConfig,
+    StartError, Transport, TransportError, WriteError,
 };
 use kvindex_core::{
     ApplyError, BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, IndexLimits, KvEvent,
@@ -116,7 +116,7 @@ fn store(prompt: u32) -> EventBatch {
 }
 
 /// Returns every worker's match of every prompt, with the state of its stream.
-fn all_matches(index: &KvIndex) -> Vec<String> {
+fn all_matches(index: ReadOnlyIndex<'_>) -> Vec<String> {
     let mut rows = Vec::new();
     for prompt in 0..PROMPTS {
         for found in index
@@ -130,6 +130,11 @@ fn all_matches(index: &KvIndex) -> Vec<String> {
         }
     }
     rows
+}
+
+fn digest(index: ReadOnlyIndex<'_>) -> u64 {
+    let copy = KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap();
+    copy.internal().digest()
 }
 
 fn index_error<E: std::fmt::Debug>(error: WriteError<E>) -> E {
@@ -179,16 +184,28 @@ async fn any_node_follows_the_rules_of_a_plain_index_despite_lost_responses_and_
                     };
                     next_seqs[number] = seq + 1;
                     let batch = store(random.u32(..PROMPTS));
+                    if random.bool() {
+                        // An earlier attempt at any node, whose result the caller has not seen.
+                        let other = &nodes[random.usize(..nodes.len())];
+                        let _ = other.apply_batch(&stream, BatchSeq(seq), &batch).await;
+                    }
                     let result = node.apply_batch(&stream, BatchSeq(seq), &batch).await;
                     let expected = plain.apply_batch(&stream, BatchSeq(seq), &batch);
                     assert_eq!(result.map_err(index_error).err(), expected.err(), "{case}");
                 }
             }
             // A node sees its own change without a barrier, and needs one for the other shard.
-            let own = |index: &KvIndex| index.stream(&stream);
-            assert_eq!(own(node.local()), own(&plain), "{case}");
+            assert_eq!(
+                node.local().stream(&stream),
+                plain.stream(&stream),
+                "{case}"
+            );
             node.barrier().await.unwrap();
-            assert_eq!(all_matches(node.local()), all_matches(&plain), "{case}");
+            assert_eq!(
+                all_matches(node.local()),
+                all_matches((&plain).into()),
+                "{case}"
+            );
             if step == 40 {
                 let leader = node.replica().status()[0].leader;
                 network.stop(leader.unwrap_or(NodeId(1))).await;
@@ -277,21 +294,21 @@ async fn restart_restores_the_index_from_snapshots_and_log() {
         assert_eq!(applied.unwrap().stored, 1);
         if number == 12 {
             let shard = node.replica().worker_shard(&stream.worker);
-            node.replica().snapshot(shard).await.unwrap();
+            node.replica().internal().snapshot(shard).await.unwrap();
             wait::until("the snapshot is stored", async || {
                 node.replica().shard_status(shard)?.snapshot
             })
             .await;
         }
     }
-    let digest = node.local().internal().digest();
+    let before = digest(node.local());
     node.shutdown().await;
     drop(node);
 
     let node = restart_on_disk(directory.path()).await;
     node.barrier().await.unwrap();
     assert_eq!(node.local().workers().len(), 16);
-    assert_eq!(node.local().internal().digest(), digest);
+    assert_eq!(digest(node.local()), before);
     node.shutdown().await;
 }
 

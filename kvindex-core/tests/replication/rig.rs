@@ -2,10 +2,12 @@
 
 use bytes::Bytes;
 use kvindex_core::internal::replication::log_store::{LogBackend, LogStore, MemoryBackend};
-use kvindex_core::internal::replication::{MemorySnapshotStore, ReplicaParts};
+use kvindex_core::internal::replication::{
+    LogPosition, MemorySnapshotStore, ReplicaInternals, ReplicaParts, ShardCommand,
+};
 use kvindex_core::replication::{
-    ClusterId, LogPosition, NodeAddress, NodeId, NodeIdentity, ProposeError, RaftSettings, Replica,
-    Role, ShardCommand, ShardId,
+    ClusterId, NodeAddress, NodeId, NodeIdentity, ProposeError, RaftSettings, Replica, Role,
+    ShardId,
 };
 use kvindex_testkit::wait;
 use std::collections::BTreeMap;
@@ -64,7 +66,12 @@ impl Rig {
         let voters: BTreeMap<NodeId, NodeAddress> = (1..=nodes)
             .map(|node| (NodeId(node), address(node)))
             .collect();
-        rig.nodes[&1].replica.initialize(&voters).await.unwrap();
+        rig.nodes[&1]
+            .replica
+            .internal()
+            .initialize(&voters)
+            .await
+            .unwrap();
         rig.until("every shard has a leader", |rig| {
             (0..shards).all(|shard| rig.leader(shard).is_some())
         })
@@ -98,7 +105,7 @@ impl Rig {
             shards: self.shards,
         };
         let replica = Arc::new(
-            Replica::start(identity, settings(node), deps)
+            ReplicaInternals::start(identity, settings(node), deps)
                 .await
                 .unwrap(),
         );
@@ -109,7 +116,7 @@ impl Rig {
     pub(crate) async fn stop(&mut self, node: u64) {
         self.wires.leave(&address(node).peer);
         let stopped = self.nodes.remove(&node).unwrap();
-        stopped.replica.shutdown().await;
+        stopped.replica.internal().shutdown().await;
     }
 
     /// Returns the node that a majority and the node itself regard as leader.
@@ -142,8 +149,12 @@ impl Rig {
     ) -> (LogPosition, Bytes) {
         wait::until("a leader accepts the commands", async || {
             let leader = self.replica(self.leader(shard.0)?);
-            let entry = leader.encode(commands).unwrap();
-            match leader.propose_as_leader(shard, entry, wait::TIMEOUT).await {
+            let entry = leader.internal().encode(commands).unwrap();
+            match leader
+                .internal()
+                .propose_as_leader(shard, entry, wait::TIMEOUT)
+                .await
+            {
                 Err(ProposeError::NotLeader { .. }) => None,
                 result => Some(result.unwrap()),
             }

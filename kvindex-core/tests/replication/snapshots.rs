@@ -2,14 +2,13 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use kvindex_core::internal::StreamRange;
 use kvindex_core::internal::replication::log_store::LogStore;
 use kvindex_core::internal::replication::{
-    FileSnapshotStore, MemorySnapshotStore, ReplicaParts, SnapshotFile, SnapshotStore,
+    Entry, FileSnapshotStore, LogPosition, MachineError, MemorySnapshotStore, Piece, ReadLevel,
+    ReplicaInternals, ReplicaParts, ShardCommand, SnapshotFile, SnapshotStore, StateMachine,
 };
-use kvindex_core::replication::{
-    ClusterId, Entry, LogPosition, MachineError, NodeId, NodeIdentity, Piece, RaftSettings,
-    ReadLevel, Replica, ShardCommand, ShardId, StateMachine, StreamRange,
-};
+use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity, RaftSettings, Replica, ShardId};
 use kvindex_core::{Command, DpRank, StreamId, WorkerId};
 use kvindex_testkit::wait::TIMEOUT;
 use parking_lot::Mutex;
@@ -173,7 +172,7 @@ async fn start(disk: &Disk) -> (Replica, Arc<Recording>) {
         shards: 1,
     };
     (
-        Replica::start(identity, RaftSettings::default(), deps)
+        ReplicaInternals::start(identity, RaftSettings::default(), deps)
             .await
             .unwrap(),
         machine,
@@ -185,27 +184,30 @@ async fn entries_between_pieces_are_restored_exactly_once() {
     let disk = Disk::default();
     let (replica, original) = start(&disk).await;
     replica
+        .internal()
         .initialize(&BTreeMap::from([(NodeId(1), address(1))]))
         .await
         .unwrap();
     replica
+        .internal()
         .barrier([SHARD], ReadLevel::Linearizable, TIMEOUT)
         .await
         .unwrap();
     for n in 0..300 {
         // Scattered ids: known and new streams, on both sides of the last exported one.
-        let entry = replica.encode(&clear(n * 37 % 120)).unwrap();
+        let entry = replica.internal().encode(&clear(n * 37 % 120)).unwrap();
         replica
+            .internal()
             .propose_as_leader(SHARD, entry, TIMEOUT)
             .await
             .unwrap();
         sleep(STEP).await;
         if n == 100 {
-            replica.snapshot(SHARD).await.unwrap();
+            replica.internal().snapshot(SHARD).await.unwrap();
         }
     }
     assert!(replica.shard_status(SHARD).unwrap().snapshot.is_some());
-    replica.shutdown().await;
+    replica.internal().shutdown().await;
 
     let (_replica, restored) = start(&disk).await;
     assert!(

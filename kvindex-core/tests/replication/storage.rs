@@ -3,11 +3,9 @@
 use futures_util::future::BoxFuture;
 use kvindex_core::internal::replication::log_store::{LogBackend, LogStore, MemoryBackend};
 use kvindex_core::internal::replication::{
-    MemorySnapshotStore, ReplicaParts, SnapshotFile, SnapshotStore,
+    MemorySnapshotStore, ReadLevel, ReplicaInternals, ReplicaParts, SnapshotFile, SnapshotStore,
 };
-use kvindex_core::replication::{
-    ClusterId, NodeId, NodeIdentity, ReadLevel, Replica, ShardId, StartError,
-};
+use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity, Replica, ShardId, StartError};
 use kvindex_testkit::wait::{self, TIMEOUT};
 use std::collections::BTreeMap;
 use std::io;
@@ -47,28 +45,33 @@ async fn start_shards(
         node: NodeId(1),
         shards,
     };
-    Replica::start(identity, settings(1), deps).await
+    ReplicaInternals::start(identity, settings(1), deps).await
 }
 
 /// Runs a cluster of one until a snapshot has replaced the beginning of its log.
 async fn write_snapshot(log: &Arc<MemoryBackend>, snapshots: impl SnapshotStore) {
     let replica = start(log, snapshots).await.unwrap();
     let voters = BTreeMap::from([(NodeId(1), address(1))]);
-    replica.initialize(&voters).await.unwrap();
-    let leading = replica.barrier([SHARD], ReadLevel::Linearizable, TIMEOUT);
+    replica.internal().initialize(&voters).await.unwrap();
+    let leading = replica
+        .internal()
+        .barrier([SHARD], ReadLevel::Linearizable, TIMEOUT);
     leading.await.unwrap();
     for number in 0..20 {
-        let entry = replica.encode(&unregister(&format!("w{number}"))).unwrap();
-        let proposed = replica.propose_as_leader(SHARD, entry, TIMEOUT);
+        let entry = replica
+            .internal()
+            .encode(&unregister(&format!("w{number}")))
+            .unwrap();
+        let proposed = replica.internal().propose_as_leader(SHARD, entry, TIMEOUT);
         proposed.await.unwrap();
     }
-    replica.snapshot(SHARD).await.unwrap();
+    replica.internal().snapshot(SHARD).await.unwrap();
     wait::until("the log is purged", async || {
         log.shard(SHARD).await.unwrap().purged
     })
     .await;
     assert_eq!(replica.failure(), None);
-    replica.shutdown().await;
+    replica.internal().shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -133,5 +136,5 @@ async fn shards_load_concurrently() {
     let log = Arc::default();
     let starting = start_shards(shards, &log, snapshots);
     let started = wait::within_timeout("all shards load", starting).await;
-    started.unwrap().shutdown().await;
+    started.unwrap().internal().shutdown().await;
 }

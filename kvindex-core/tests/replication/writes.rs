@@ -1,8 +1,9 @@
 //! Proposals and reads.
 
-use kvindex_core::internal::replication::encode;
+use kvindex_core::internal::Version;
 use kvindex_core::internal::replication::log_store::{LogBackend, LogChange, StateField};
-use kvindex_core::replication::{ProposeError, ReadLevel, ShardId, Version};
+use kvindex_core::internal::replication::{ReadLevel, encode};
+use kvindex_core::replication::{ProposeError, ShardId};
 use kvindex_testkit::wait::{self, TIMEOUT};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -37,6 +38,7 @@ async fn follower_error_names_the_leader() {
     let entry = encode(Version(1), &unregister("a")).unwrap();
     let refused = rig
         .replica(follower)
+        .internal()
         .propose_as_leader(ShardId(0), entry.clone(), TIMEOUT)
         .await
         .unwrap_err();
@@ -45,6 +47,7 @@ async fn follower_error_names_the_leader() {
         "{refused}"
     );
     rig.replica(leader)
+        .internal()
         .propose_as_leader(ShardId(0), entry, TIMEOUT)
         .await
         .unwrap();
@@ -64,9 +67,10 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
     );
 
     let short = Duration::from_millis(1500);
-    let entry = rig.replica(old).encode(&word("lost")).unwrap();
+    let entry = rig.replica(old).internal().encode(&word("lost")).unwrap();
     let refused = rig
         .replica(old)
+        .internal()
         .propose_as_leader(ShardId(0), entry, short)
         .await
         .unwrap_err();
@@ -80,12 +84,14 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
     for level in [ReadLevel::Lease, ReadLevel::Linearizable] {
         let late = rig
             .replica(old)
+            .internal()
             .barrier([ShardId(0)], level, short)
             .await
             .unwrap_err();
         assert_eq!(late.shard, ShardId(0));
     }
     rig.replica(old)
+        .internal()
         .barrier([ShardId(0)], ReadLevel::Local, short)
         .await
         .unwrap();
@@ -93,6 +99,7 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
     rig.propose(ShardId(0), &word("during")).await;
     rig.wires.heal();
     rig.replica(old)
+        .internal()
         .barrier([ShardId(0)], ReadLevel::Linearizable, TIMEOUT)
         .await
         .unwrap();
@@ -126,6 +133,7 @@ async fn reads_see_writes_acknowledged_by_other_nodes() {
             ReadLevel::Lease
         };
         rig.replica(reader)
+            .internal()
             .barrier([ShardId(0)], level, TIMEOUT)
             .await
             .unwrap();

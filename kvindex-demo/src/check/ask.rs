@@ -140,10 +140,9 @@ pub fn build_queries(header: &Header, query_index: usize, query: &Query) -> Vec<
                 .collect()
         };
         let request = prompt.map(|prompt| v1::MatchRequest {
-            prompt: Some(prompt),
             candidates,
             tier: mode.tier(query),
-            ..v1::MatchRequest::default()
+            ..v1::MatchRequest::from(prompt).with_all_details()
         });
         DemoQuery {
             mode,
@@ -221,4 +220,32 @@ pub fn node_answer(answer: Option<&v1::MatchResponse>, worker: &str) -> NodeAnsw
             doubts: w.doubts.iter().copied().map(ReportedDoubt).collect(),
         })
         .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::check::source::Case;
+    use crate::engine::EngineOptions;
+    use crate::testbed::Testbed;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn queries_return_all_of_40_workers() {
+        let testbed = Testbed::start(&[], EngineOptions::default()).await.unwrap();
+        for number in 0..40 {
+            let worker = v1::RegisterRequest {
+                worker_id: format!("w{number}"),
+                model: MODEL.into(),
+                ..v1::RegisterRequest::default()
+            };
+            testbed.client.register(worker).await.unwrap();
+        }
+        let mut case = Case::open(None).unwrap();
+        let checkpoint = case.checkpoints.next().unwrap().unwrap();
+        let queries = build_queries(case.header(), 0, &checkpoint.queries[0]);
+        let request = queries[0].request.clone().unwrap();
+        let answer = testbed.client.match_prompt(request).await;
+        assert_eq!(answer.known().unwrap().workers.len(), 40);
+    }
 }

@@ -34,7 +34,7 @@ const THINKING_TIME: Duration = Duration::from_millis(1200);
 
 /// Registers the engines with a node, and keeps them busy. Returns only after an error.
 pub(super) async fn converse(node: SocketAddr) -> anyhow::Result<()> {
-    let config = ClientConfig::new(format!("http://{node}")).admin_timeout(STEP_TIMEOUT);
+    let config = ClientConfig::new(format!("http://{node}")).with_admin_timeout(STEP_TIMEOUT);
     let client = Client::connect(config)?;
     let options = EngineOptions {
         slowness: 1.0,

@@ -236,7 +236,7 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
         reply = send() => panic!("{reply:?}"),
         decisions = decisions(2) => decisions,
     };
-    let answer = stage.client.match_tokens(&prompt).await.known().unwrap();
+    let answer = stage.client.match_prompt(&prompt).await.known().unwrap();
     assert!(
         answer.workers.iter().all(|row| row.matched_tokens == 0),
         "no engine has announced the prompt yet"

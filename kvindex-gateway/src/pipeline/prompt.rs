@@ -100,7 +100,7 @@ impl PreparedPrompt {
         // that it has just routed to the engine, even if their hashes are wrong.
         let chosen = &route.plan.first().scheduled;
         let is_confirmed = chosen.device_tokens >= u64::from(least);
-        if !is_confirmed && chosen.state() == v1::TrustState::Rebuilding {
+        if !is_confirmed && chosen.state() == v1::TrustState::Partial {
             let matched_blocks = chosen.device_tokens / u64::from(query.block_size);
             token_queries.record_missing(query.sequence_hashes[matched_blocks as usize]);
         }

@@ -1,7 +1,8 @@
 //! Chooses the engines for a request. A node schedules for all replicas; if none is available, this
 //! replica's local scheduler decides.
 
-use kvindex_client::{CallError, Reservation, ScheduleError, v1};
+use kvindex_client::internal::into_attempt;
+use kvindex_client::{CallError, Reservation, ScheduleError, ScheduleOptions, v1};
 use kvindex_core::EngineKind;
 use kvindex_engines::workers::PeerAddress;
 use kvindex_resilience::RetryTargets;
@@ -265,7 +266,7 @@ impl Routing<'_> {
         if !self.is_from_stranger() {
             let record = reservations.unannounced.take();
             reservations.shared =
-                record.map(|record| self.pipeline.client.announce(record).into_attempt());
+                record.map(|record| into_attempt(self.pipeline.client.announce(record)));
         }
         Ok((route, reservations))
     }
@@ -411,14 +412,16 @@ impl Routing<'_> {
             *offered = current;
             offered.for_node()
         };
-        let call = pipeline
-            .client
-            .schedule_with_updates(message, engines, headers, new_engines);
+        let options = ScheduleOptions::default()
+            .with_engines(engines)
+            .with_headers(headers)
+            .with_engine_updates(new_engines);
+        let call = pipeline.client.schedule_with(message, options);
         // The reservation covers only this attempt. The request's record reports the final result
         // to a node after the last attempt.
         let scheduled = call
             .await
-            .map(|(response, reservation)| (response, reservation.into_attempt()));
+            .map(|(response, reservation)| (response, into_attempt(reservation)));
         if self.terms.needs_admission && self.terms.at_deadline == v1::DeadlineAction::Send {
             // Wait until this replica sees an engine awake. The engines may sleep while a request
             // waits for admission, and the node sees them wake first.

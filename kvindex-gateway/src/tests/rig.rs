@@ -46,9 +46,9 @@ impl Rig {
     pub(super) async fn without_engines(front: Front, options: GatewayOptions) -> Self {
         let index = TestNode::start().await;
         let config = ClientConfig::new(index.url())
-            .routing_timeout(wait::TIMEOUT)
-            .admin_timeout(wait::TIMEOUT)
-            .progress_timeout(wait::TIMEOUT);
+            .with_routing_timeout(wait::TIMEOUT)
+            .with_admin_timeout(wait::TIMEOUT)
+            .with_progress_timeout(wait::TIMEOUT);
         let client = Client::connect(config).unwrap();
         let StartedFront {
             address,

@@ -163,7 +163,7 @@ async fn router_restarts_without_a_node_only_with_a_saved_list() {
     let port = rig.index.take().unwrap().stop().await;
     first.stop().await;
 
-    let client = Client::connect(ClientConfig::new(url).admin_timeout(wait::TIMEOUT)).unwrap();
+    let client = Client::connect(ClientConfig::new(url).with_admin_timeout(wait::TIMEOUT)).unwrap();
     let damaged = directory.path().join("damaged");
     std::fs::write(&damaged, &std::fs::read(&path).unwrap()[..40]).unwrap();
     let missing = directory.path().join("no/directory");

@@ -103,7 +103,7 @@ impl Engine {
     /// Without a replay socket, the index misses what the engine cached before it was added, and
     /// drops the engine's blocks when a batch is lost. The index
     /// [recovers](crate#engines-that-already-run) the prefixes that are still in use, but the
-    /// matches have the trust state [rebuilding](crate::TrustState::Rebuilding) until the engine
+    /// matches have the trust state [partial](crate::TrustState::Partial) until the engine
     /// restarts.
     pub fn with_replay(mut self, endpoint: impl Into<String>) -> Self {
         self.first_rank.replay = Some(endpoint.into());

@@ -78,7 +78,7 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// There is no notification when a state changes. Each match has the current one; to watch all,
 /// poll [`streams`](Self::streams).
 ///
-/// If an engine's trust state stays at rebuilding, the index lacks some of its blocks, and the
+/// If an engine's trust state stays at partial, the index lacks some of its blocks, and the
 /// reason is [incomplete](crate::TrustReason::Incomplete). That reason does not distinguish between
 /// these causes:
 ///
@@ -94,7 +94,7 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// A thread checks the index ten times a second. Above [`FleetConfig::max_bytes`], 1 GiB by
 /// default, it evicts the least recently stored blocks and logs a warning through `tracing`.
 /// Queries continue meanwhile, and events wait without blocking a thread of the runtime. An engine
-/// that has lost blocks is [rebuilding](crate::TrustState::Rebuilding) until it restarts or clears
+/// that has lost blocks is [partial](crate::TrustState::Partial) until it restarts or clears
 /// its cache.
 ///
 /// The cap does not limit the memory of the whole process. Events applied between two checks can
@@ -267,9 +267,9 @@ impl FleetIndex {
     ///   [pending](crate::TrustState::Pending).
     /// - An engine without a replay socket is ready when it is connected.
     /// - An engine that no longer has its first batches is ready when the batches that it still has
-    ///   are applied. It is then [rebuilding](crate::TrustState::Rebuilding).
+    ///   are applied. It is then [partial](crate::TrustState::Partial).
     /// - An engine that publishes while its replay socket does not answer becomes ready too, and is
-    ///   rebuilding if batches are missing.
+    ///   partial if batches are missing.
     ///
     /// It checks the streams that are not ready yet every 10 ms, each in O(1), and sends nothing to
     /// the engines.

@@ -25,8 +25,8 @@
 //! | node: a pushed batch was refused because an earlier one is missing | `Suspect`, until the stream goes on |
 //! | a batch has waited for more than [`MAX_DELAY`] | `Suspect` |
 //! | node: a batch has waited as long in the log, or on another node | `Suspect` |
-//! | *behind*: the phase is `CatchingUp` or was so for the match, or a received batch is not applied | `Rebuilding`, until it is applied |
-//! | *incomplete*: coverage is `Incomplete` | `Rebuilding`, until the engine restarts or clears its cache |
+//! | *behind*: the phase is `CatchingUp` or was so for the match, or a received batch is not applied | `Partial`, until it is applied |
+//! | *incomplete*: coverage is `Incomplete` | `Partial`, until the engine restarts or clears its cache |
 //! | otherwise | `Live` |
 //!
 //! These functions are `#[inline]` because a node evaluates every stream of a model for some
@@ -165,10 +165,10 @@ fn state_and_reason(
         return (TrustState::Suspect, Some(reason));
     }
     if is_behind(status) || precedes_catching_up(stamp, status) {
-        return (TrustState::Rebuilding, Some(TrustReason::Behind));
+        return (TrustState::Partial, Some(TrustReason::Behind));
     }
     if stamp.coverage != Coverage::Complete {
-        return (TrustState::Rebuilding, Some(incomplete_reason(status)));
+        return (TrustState::Partial, Some(incomplete_reason(status)));
     }
     (TrustState::Live, live_warning(status))
 }

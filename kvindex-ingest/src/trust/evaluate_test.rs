@@ -39,9 +39,9 @@ fn worst_condition_determines_the_state() {
         (None, Complete, true, false, TrustState::Pending),
         (None, Complete, false, false, TrustState::Pending),
         (Some(3), Complete, true, false, TrustState::Live),
-        (Some(3), Complete, true, true, TrustState::Rebuilding),
+        (Some(3), Complete, true, true, TrustState::Partial),
         (Some(3), Complete, false, false, TrustState::Suspect),
-        (Some(3), Incomplete, true, false, TrustState::Rebuilding),
+        (Some(3), Incomplete, true, false, TrustState::Partial),
         (Some(3), Incomplete, false, true, TrustState::Suspect),
         (Some(3), Suspect, true, false, TrustState::Suspect),
     ] {
@@ -72,7 +72,7 @@ fn stream_with_delayed_batches_is_suspect_at_any_coverage() {
     for coverage in [Complete, Incomplete] {
         let stamp = stamp(Some(3), coverage);
         let after = |lag| trust(&stamp, |status| status.behind = Some(lag));
-        assert_eq!(after(MAX_DELAY).state, TrustState::Rebuilding);
+        assert_eq!(after(MAX_DELAY).state, TrustState::Partial);
         let too_long = MAX_DELAY + Duration::from_millis(1);
         assert_eq!(after(too_long).state, TrustState::Suspect);
         assert_eq!(after(too_long).lag, too_long);
@@ -108,7 +108,7 @@ fn state_of_a_pushed_stream_follows_from_its_stamp() {
     assert_eq!(live.reason, None);
 
     let incomplete = pushed(Some(3), Incomplete);
-    assert_eq!(incomplete.state, TrustState::Rebuilding);
+    assert_eq!(incomplete.state, TrustState::Partial);
     let text = incomplete.reason_text();
     assert!(text.contains("until the engine restarts"), "{text}");
 
@@ -171,7 +171,7 @@ fn unreadable_messages_are_reported_as_the_reason() {
             Some(0),
             Incomplete,
             Warning::Unreadable,
-            TrustState::Rebuilding,
+            TrustState::Partial,
         ),
     ] {
         let trust = trust(&stamp(applied, coverage), |status| {
@@ -190,7 +190,7 @@ fn unreadable_messages_are_reported_as_the_reason() {
 fn hash_mismatch_is_reported_at_any_coverage() {
     for (coverage, state) in [
         (Complete, TrustState::Live),
-        (Incomplete, TrustState::Rebuilding),
+        (Incomplete, TrustState::Partial),
     ] {
         let stamp = stamp(Some(0), coverage);
         let differing = trust(&stamp, |status| status.hash_check = HashCheck::Differs);

@@ -39,14 +39,14 @@ pub enum TrustState {
     /// evicted some of its blocks. Its matches are never too long, and a lost block returns only if
     /// the engine announces it again, or if it is [recovered](crate#engines-that-already-run) from
     /// a query.
-    Rebuilding,
+    Partial,
     /// No batch has been applied yet, so every match is empty.
     Pending,
 }
 
 impl TrustState {
     /// All states, in the order of their definition.
-    pub const ALL: [Self; 4] = [Self::Live, Self::Suspect, Self::Rebuilding, Self::Pending];
+    pub const ALL: [Self; 4] = [Self::Live, Self::Suspect, Self::Partial, Self::Pending];
 
     /// Returns the name of the state in lower case, as a kvindex node reports it.
     #[must_use]
@@ -54,7 +54,7 @@ impl TrustState {
         match self {
             Self::Live => "live",
             Self::Suspect => "suspect",
-            Self::Rebuilding => "rebuilding",
+            Self::Partial => "partial",
             Self::Pending => "pending",
         }
     }

@@ -39,13 +39,13 @@ pub enum TrustReason {
     KeptAfterGap,
     /// Suspect: a batch that is known to exist has not been applied for more than 3 s.
     Delayed,
-    /// Suspect or rebuilding: some of the engine's messages could not be read. The stream is
-    /// suspect if a block removal may have been skipped, and rebuilding if the index dropped the
+    /// Suspect or partial: some of the engine's messages could not be read. The stream is
+    /// suspect if a block removal may have been skipped, and partial if the index dropped the
     /// stream's blocks instead.
     UnreadableMessages,
-    /// Rebuilding: batches are queued or being replayed. This ends by itself.
+    /// Partial: batches are queued or being replayed. This ends by itself.
     Behind,
-    /// Rebuilding: batches are lost, or blocks were evicted to keep the memory cap.
+    /// Partial: batches are lost, or blocks were evicted to keep the memory cap.
     ///
     /// It lasts until the engine restarts or clears its cache. After lost batches, only a clear of
     /// [all tiers](kvindex_core::engine::ClearPolicy) counts. The usual causes are:
@@ -58,10 +58,10 @@ pub enum TrustReason {
     /// - The replay port is wrong. Compare it with the engine's `replay_endpoint`.
     /// - The engine no longer has its first batches. Follow it from its start.
     Incomplete,
-    /// Rebuilding: both [`Incomplete`](Self::Incomplete) and [`HashesDiffer`](Self::HashesDiffer)
+    /// Partial: both [`Incomplete`](Self::Incomplete) and [`HashesDiffer`](Self::HashesDiffer)
     /// apply.
     IncompleteAndHashesDiffer,
-    /// Live or rebuilding: further data-parallel ranks publish on the stream's port, and are
+    /// Live or partial: further data-parallel ranks publish on the stream's port, and are
     /// skipped.
     SeveralRanks,
     /// Live: the match is right for the rank that publishes on this port, but that is not the

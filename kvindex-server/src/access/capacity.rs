@@ -11,7 +11,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use strum::VariantArray;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, timeout_at};
 
 use crate::config::Config;
 
@@ -19,6 +20,10 @@ use crate::config::Config;
 /// load on the engines. One tenant may use half of them: enough for 50 calls per second that take
 /// 600 ms each on busy engines.
 const MAX_TOKENIZE_CALLS: usize = 64;
+
+/// Maximum number of calls that wait for a tokenizer. One account's running and waiting calls, 32
+/// and 128, must leave some of a connection's 200 HTTP/2 streams to its queries.
+const MAX_WAITING_TOKENIZE_CALLS: usize = 256;
 
 /// Amount of work, expressed as bytes to hash, above which a call is *long* and moves off the async
 /// runtime's threads. The threshold is high because the move wakes another thread, which can take
@@ -59,6 +64,8 @@ pub(crate) enum Resource {
     Streams,
     /// Calls to engines' tokenizers.
     TokenizeCalls,
+    /// Calls that wait to become one of the `TokenizeCalls`.
+    WaitingTokenizeCalls,
     /// Bytes of request bodies.
     RequestBytes,
     /// Bytes of answers that are being computed, or that their clients have not read.
@@ -79,7 +86,10 @@ impl Resource {
     fn held_per_free(self) -> usize {
         match self {
             Self::Calls | Self::Streams => 9,
-            Self::TokenizeCalls | Self::RequestBytes | Self::AnswerBytes => 1,
+            Self::TokenizeCalls
+            | Self::WaitingTokenizeCalls
+            | Self::RequestBytes
+            | Self::AnswerBytes => 1,
         }
     }
 
@@ -99,6 +109,9 @@ impl Resource {
                 "concurrent tokenize calls",
                 "retry later, or send token ids",
             ),
+            Self::WaitingTokenizeCalls => {
+                ("waiting tokenize calls", "retry later, or send token ids")
+            }
             Self::RequestBytes => (
                 "bytes of request bodies (set by limits.max_body)",
                 "send smaller requests or fewer at a time, or raise the limit",
@@ -135,6 +148,7 @@ pub(crate) struct Capacity {
     threads: usize,
     in_flight: Gauge,
     usage: Mutex<CapacityUsage>,
+    tokenize_call_ended: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -149,6 +163,8 @@ struct AccountUsage {
     held: Amounts,
     /// Permits for the threads of long calls. Created when they are first needed.
     threads: Option<Arc<Semaphore>>,
+    /// Orders the calls that wait for a tokenizer: the first one holds the lock.
+    tokenize_queue: Option<Arc<tokio::sync::Mutex<()>>>,
 }
 
 impl Capacity {
@@ -159,6 +175,7 @@ impl Capacity {
             Resource::Calls => config.access.open_calls,
             Resource::Streams => config.limits.streams,
             Resource::TokenizeCalls => MAX_TOKENIZE_CALLS,
+            Resource::WaitingTokenizeCalls => MAX_WAITING_TOKENIZE_CALLS,
             Resource::RequestBytes | Resource::AnswerBytes => config.access.held_bytes,
         });
         Arc::new(Self {
@@ -166,6 +183,7 @@ impl Capacity {
             threads: config.access.running_queries,
             in_flight,
             usage: Mutex::default(),
+            tokenize_call_ended: Notify::new(),
         })
     }
 
@@ -218,6 +236,16 @@ impl Capacity {
             usage.accounts.remove(account);
         }
         self.publish(usage);
+        if amounts[Resource::TokenizeCalls as usize] > 0 {
+            self.tokenize_call_ended.notify_waiters();
+        }
+    }
+
+    /// Returns the tokenizer queue of an account, which must hold a resource.
+    fn tokenize_queue(&self, account: &Account) -> Arc<tokio::sync::Mutex<()>> {
+        let mut usage = self.usage.lock();
+        let account = usage.accounts.entry(account.clone()).or_default();
+        Arc::clone(account.tokenize_queue.get_or_insert_default())
     }
 
     fn publish(&self, usage: &CapacityUsage) {
@@ -267,6 +295,32 @@ impl CallBudget {
             self.held[resource as usize].fetch_add(amount, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Waits behind the account's earlier calls until its share allows another call to a
+    /// tokenizer. That call counts until the returned budget is dropped.
+    ///
+    /// # Errors
+    /// Returns an error if too many calls wait, or if the share is still used up at `until`.
+    pub(crate) async fn tokenize_permit(&self, until: Instant) -> Result<Self, ShareExceeded> {
+        let permit = Self::new(&self.capacity, self.account.clone());
+        permit.take(Resource::WaitingTokenizeCalls, 1)?;
+        let queue = self.capacity.tokenize_queue(&self.account);
+        let acquire = async {
+            let _first_in_queue = queue.lock().await;
+            loop {
+                let call_ended = self.capacity.tokenize_call_ended.notified();
+                if permit.take(Resource::TokenizeCalls, 1).is_ok() {
+                    return;
+                }
+                call_ended.await;
+            }
+        };
+        if timeout_at(until, acquire).await.is_err() {
+            permit.take(Resource::TokenizeCalls, 1)?;
+        }
+        permit.release(Resource::WaitingTokenizeCalls, 1);
+        Ok(permit)
     }
 
     /// Releases an amount that the call acquired.
@@ -329,8 +383,10 @@ impl Drop for CallBudget {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use futures_util::future::join_all;
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use std::time::Duration;
 
     const LIMIT: usize = 1000;
 
@@ -354,6 +410,33 @@ mod tests {
             refused.starts_with("tenant \"0\" holds 500 and needs 1 more"),
             "{refused}"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tokenize_calls_wait_in_order_within_bounds_and_delay_no_other_account() {
+        let capacity = capacity();
+        let began = Instant::now();
+        // Each call takes a second. Its result is whether it ran, and when its wait ended.
+        let call = async |tenant| {
+            let until = began + Duration::from_millis(3500);
+            let permit = budget(&capacity, tenant).tokenize_permit(until).await;
+            let waited_ms = began.elapsed().as_millis();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            (permit.is_ok(), waited_ms)
+        };
+        let flood = tokio::task::unconstrained(join_all((0..200).map(|_| call(0))));
+        let late_call = async {
+            tokio::time::sleep(Duration::from_millis(3200)).await;
+            call(1).await
+        };
+        let (flood, other) = tokio::join!(flood, late_call);
+
+        let mut expected: Vec<_> = (0..128).map(|number| (true, number / 32 * 1000)).collect();
+        expected.extend([(false, 3500); 32]);
+        expected.extend([(false, 0); 40]);
+        assert_eq!(flood, expected);
+        assert_eq!(other, (true, 3200));
+        assert!(capacity.usage.lock().accounts.is_empty());
     }
 
     proptest! {

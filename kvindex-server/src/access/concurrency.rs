@@ -32,8 +32,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::capacity::Account;
 
-/// How long a query without a timeout waits for a slot.
-const DEFAULT_WAIT: Duration = Duration::from_millis(20);
+/// How long a query without a timeout waits for a slot. Two cores answer a burst of 32 long
+/// prompts within this time, and a match saves seconds of prefill. A waiting query's body stays
+/// charged to its account, which bounds the memory of the queue.
+const DEFAULT_WAIT: Duration = Duration::from_millis(500);
 
 /// The last 1/`ANSWER_SHARE` of the caller's timeout is reserved for answering. Without this
 /// reserve, an overloaded node would start each query just before its caller gives up.
@@ -106,6 +108,15 @@ impl WaitLimit {
         Self {
             latest_start: Instant::now() + wait,
             deadline: None,
+        }
+    }
+
+    /// Returns when to give up another wait of the call, which may last up to `max_wait`.
+    pub(crate) fn end_of_wait(&self, max_wait: Duration) -> Instant {
+        let end = Instant::now() + max_wait;
+        match self.deadline {
+            Some(_) => end.min(self.latest_start),
+            None => end,
         }
     }
 

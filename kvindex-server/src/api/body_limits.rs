@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
+use super::error::ApiError;
 use crate::access::{CallBudget, LONG_WORK, Resource, ShareExceeded};
 use kvindex_net::size_hint_with;
 
@@ -84,7 +85,7 @@ impl BodyLimiter {
     /// Counts received bytes toward the caller's share.
     fn received(&mut self, chunk: &Bytes) -> Result<(), Status> {
         let taken = self.budget.take(Resource::RequestBytes, chunk.len());
-        taken.map_err(|exceeded| Status::resource_exhausted(exceeded.to_string()))?;
+        taken.map_err(ApiError::from)?;
         self.received_bytes += chunk.len();
         if self.received_bytes > LONG_WORK {
             // Mark the call as long, which moves it off the runtime's threads. This must happen

@@ -5,8 +5,8 @@ use std::time::Duration;
 use std::time::SystemTime;
 
 use kvindex_core::WorkerId;
-use kvindex_core::internal::replication::Agreement;
-use kvindex_core::replication::{NodeId, ReadLevel, Role, ShardId, ShardStatus};
+use kvindex_core::internal::replication::{Agreement, ReadLevel};
+use kvindex_core::replication::{NodeId, Role, ShardId, ShardStatus};
 use kvindex_proto::v1;
 
 use super::Api;
@@ -230,18 +230,18 @@ impl Api {
         Ok(v1::SetVoterResponse {})
     }
 
-    pub(super) async fn hand_over(
+    pub(super) async fn transfer_leadership(
         &self,
         caller: &Caller,
-        request: v1::HandOverRequest,
-    ) -> Result<v1::HandOverResponse, ApiError> {
+        request: v1::TransferLeadershipRequest,
+    ) -> Result<v1::TransferLeadershipResponse, ApiError> {
         caller.require_global(Right::Admin, CLUSTER_RESOURCE)?;
         let shard = u16::try_from(request.shard)
             .map_err(|_| ApiError::invalid("shard", "must be from 0 to 65535"))?;
         self.cluster
             .transfer_leadership(ShardId(shard), NodeId(request.node_id))
             .await?;
-        Ok(v1::HandOverResponse {})
+        Ok(v1::TransferLeadershipResponse {})
     }
 }
 

@@ -31,8 +31,8 @@ const MATCH_BYTES: usize = size_of::<TrustedMatch>();
 /// worker's description.
 const ROW_BYTES: usize = 1 << 10;
 
-/// Memory of one stream in an answer's `lengths`, in bytes, excluding its id.
-const LENGTH_BYTES: usize = 64;
+/// Memory of one stream in an answer's `lengths`, in bytes, excluding its id and address.
+const LENGTH_BYTES: usize = 96;
 
 /// Number of copies of a worker's description to budget per row. They cover the message, and an
 /// encoding buffer that doubles as it grows.
@@ -163,9 +163,11 @@ impl Api {
         caller: &Caller,
         lengths: &[v1::MatchLength],
     ) -> Result<(), ApiError> {
-        let ids = lengths.iter().flat_map(|length| &length.worker_ids);
-        let bytes = ids
-            .map(|id| LENGTH_BYTES + DESCRIPTION_COPIES * id.len())
+        let streams = lengths
+            .iter()
+            .flat_map(|length| length.worker_ids.iter().zip(&length.addresses));
+        let bytes = streams
+            .map(|(id, address)| LENGTH_BYTES + DESCRIPTION_COPIES * (id.len() + address.len()))
             .sum::<usize>();
         self.take(
             caller,

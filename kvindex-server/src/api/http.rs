@@ -26,7 +26,9 @@ pub(super) async fn tokenize(
     let context = RequestContext::from_extensions(&api, request.extensions())?;
     let parse = |bytes: &Bytes| parse_tokenize(bytes, &api.limits);
     let message = read_query_body(&api, request, usize::MAX, parse).await?;
-    let response = api.tokenize(&context.caller, &message).await?;
+    let response = api
+        .tokenize(&context.caller, &message, context.arrived)
+        .await?;
     Ok(Json(response))
 }
 

@@ -438,7 +438,7 @@ mod tests {
             "unregister",
             "list_workers",
             "watch",
-            "hand_over",
+            "transfer_leadership",
         ] {
             assert_eq!(
                 MessageLimits::for_call(named(call).spec, &limits).max_message_bytes,

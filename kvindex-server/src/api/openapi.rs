@@ -37,6 +37,17 @@ const ERRORS: [(&str, &str); 10] = [
     ("503", "The node or its cluster cannot answer now"),
 ];
 
+/// The calls that answer a query about an unknown model with 200 and `no_match`.
+const MATCH_CALLS: [&str; 3] = ["match", "match_batch", "explain"];
+/// The statuses about a model, worker or node, which [`MATCH_CALLS`] never return.
+const STATE_ERRORS: [&str; 3] = ["404", "409", "412"];
+
+/// A request and a shortened response for each of the main calls, by the call's name.
+/// `testing/e2e/test_api.py` runs them.
+static EXAMPLES: LazyLock<Value> = LazyLock::new(|| {
+    serde_json::from_str(include_str!("examples.json")).expect("the examples are valid JSON")
+});
+
 pub(super) static PROTOCOL: LazyLock<FileDescriptorSet> = LazyLock::new(|| {
     FileDescriptorSet::decode(kvindex_proto::FILE_DESCRIPTOR_SET).expect("it is generated")
 });
@@ -63,6 +74,7 @@ fn document() -> Value {
                 complete(operation, call, &mut schemas);
         }
     }
+    schemas.values_mut().for_each(mark_required_fields);
     json!({
         "openapi": "3.1.0",
         "info": {
@@ -75,17 +87,49 @@ fn document() -> Value {
     })
 }
 
-/// Adds a call's name, summary, errors and authentication.
+/// Marks the fields whose comment in the protocol has the sentence "Required.".
+fn mark_required_fields(message: &mut Value) {
+    let Some(Value::Object(fields)) = message.get_mut("properties") else {
+        return;
+    };
+    let mut required = Vec::new();
+    for (name, field) in fields {
+        // A field whose type is a message has the schema `oneOf: [null, message]`, and a hash has
+        // `oneOf: [Hex64]`.
+        let variant = field.get("oneOf").and_then(|all| all.as_array()?.last());
+        let mut present = variant.unwrap_or(field).clone();
+        let description = present["description"].as_str().unwrap_or_default();
+        if description.contains("Required.") {
+            if let Some(keywords) = present.as_object_mut() {
+                keywords.remove("default");
+            }
+            *field = present;
+            required.push(name.clone());
+        }
+    }
+    if !required.is_empty() {
+        message["required"] = required.into();
+    }
+}
+
+/// Adds a call's name, summary, example, errors and authentication.
 fn complete(mut operation: Value, call: &NativeCall, schemas: &mut Schemas) -> Value {
     operation["operationId"] = call.spec.name.into();
     if let Some(comment) = call.rpc.and_then(method_comment) {
         operation["summary"] = comment.into();
+    }
+    if let Some(example) = EXAMPLES.get(call.spec.name) {
+        operation["requestBody"]["content"][JSON]["example"] = example["request"].clone();
+        operation["responses"]["200"]["content"][JSON]["example"] = example["response"].clone();
     }
     if call.spec.kind != CallKind::Probe {
         // A node without an access file needs no token.
         operation["security"] = json!([{}, {"token": []}]);
         let error = reference::<ErrorBody>(schemas);
         for (status, description) in ERRORS {
+            if MATCH_CALLS.contains(&call.spec.name) && STATE_ERRORS.contains(&status) {
+                continue;
+            }
             operation["responses"][status] =
                 json!({"description": description, "content": {JSON: {"schema": error}}});
         }

@@ -71,7 +71,7 @@ fn queries() -> Vec<NativeCall> {
             .rpc("/kvindex.v1.QueryService/Tokenize")
             .route("POST", "/v1/tokenize")
             .large(&shapes::LEAF)
-            .protobuf(|cx, request| async move { cx.api.tokenize(&cx.caller, &request).await }, None)
+            .protobuf(|cx, request| async move { cx.api.tokenize(&cx.caller, &request, cx.arrived).await }, None)
             .raw_http(http::tokenize, openapi::tokenize),
         call("list_workers", Query)
             .rpc("/kvindex.v1.QueryService/ListWorkers")
@@ -186,11 +186,12 @@ fn cluster() -> Vec<NativeCall> {
             .post("/v1/cluster/set_voter", |cx, request| async move {
                 cx.api.set_voter(&cx.caller, request).await
             }),
-        call("hand_over", Change)
-            .rpc("/kvindex.v1.ClusterService/HandOver")
-            .post("/v1/cluster/hand_over", |cx, request| async move {
-                cx.api.hand_over(&cx.caller, request).await
-            }),
+        call("transfer_leadership", Change)
+            .rpc("/kvindex.v1.ClusterService/TransferLeadership")
+            .post(
+                "/v1/cluster/transfer_leadership",
+                |cx, request| async move { cx.api.transfer_leadership(&cx.caller, request).await },
+            ),
     ]
 }
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 use strum::VariantArray;
 
 use super::Api;
+use super::arrived::Arrived;
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Resource, Right};
 
@@ -27,6 +28,8 @@ use crate::access::{Caller, Resource, Right};
 /// attempts fit into a client's default timeout, unless the prompt is long.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 2;
+/// Longest wait of a call beyond its account's share: as long as both attempts of an earlier call.
+const MAX_WAIT: Duration = Duration::from_secs(4);
 /// Additional timeout per request byte. An idle engine needs less than half of this.
 const MICROS_PER_BYTE: u64 = 2;
 /// Additional timeout per image, for up to `MAX_TIMED_MEDIA` images. An idle engine needs up to
@@ -90,13 +93,16 @@ impl Api {
         &self,
         caller: &Caller,
         request: &v1::TokenizeRequest,
+        arrived: Arrived,
     ) -> Result<v1::TokenizeResponse, ApiError> {
         let tenant = caller.tenant(Right::Read, &request.tenant)?;
-        self.take(caller, Resource::TokenizeCalls, 1)?;
-        caller.budget().continue_long().await;
         let mebibytes =
             (request.text.len() + request.request.len()).min(MAX_MEDIA_REQUEST_BYTES) >> 20;
         self.charge_tenant(caller, tenant, 1 + mebibytes)?;
+        let until = arrived.wait_limit().end_of_wait(MAX_WAIT);
+        let permit = caller.budget().tokenize_permit(until).await;
+        let _permit = permit.inspect_err(|_| self.record_overload())?;
+        caller.budget().continue_long().await;
 
         let (api, mut body) = read_body(request)?;
         let name = body.model();

@@ -307,7 +307,7 @@ impl StreamAssignment {
             replica, proposer, ..
         }: &MemberState,
     ) -> bool {
-        let Ok(empty_entry) = replica.encode(&[]) else {
+        let Ok(empty_entry) = replica.internal().encode(&[]) else {
             return true;
         };
         let led: BTreeMap<ShardId, u64> = (replica.status().into_iter())
@@ -337,6 +337,7 @@ impl StreamAssignment {
             let _turn = timeout(time_limit, proposer.turn(*shard)).await.ok()?;
             let remaining = time_limit.saturating_sub(began.elapsed());
             let done = replica
+                .internal()
                 .propose_as_leader(*shard, Bytes::clone(&empty_entry), remaining)
                 .await;
             done.is_ok_and(|(at, _)| at.term == *term)

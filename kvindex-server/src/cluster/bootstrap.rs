@@ -12,10 +12,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_core::internal::replication::Versions;
-use kvindex_core::replication::{
-    ClusterId, NodeAddress, NodeId, NodeIdentity, ReadLevel, Replica, ShardId, VersionError,
-};
+use kvindex_core::internal::replication::{ReadLevel, VersionError, Versions};
+use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, NodeIdentity, Replica, ShardId};
 
 use super::changes::ClusterError;
 use super::directory::{DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
@@ -358,7 +356,7 @@ impl Cluster {
             .iter()
             .map(|(id, known)| (*id, known.address.clone()))
             .collect();
-        while let Err(error) = member.replica.initialize(&voters).await {
+        while let Err(error) = member.replica.internal().initialize(&voters).await {
             tracing::warn!(%error, "first election failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -445,6 +443,7 @@ impl Cluster {
 
     async fn directory_is_fresh(&self, replica: &Replica) -> bool {
         replica
+            .internal()
             .barrier([ShardId(0)], ReadLevel::Linearizable, DIRECTORY_TIMEOUT)
             .await
             .is_ok()

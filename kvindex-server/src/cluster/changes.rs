@@ -6,7 +6,8 @@ use tokio::time::{Instant, sleep};
 
 use kvindex_core::WorkerId;
 use kvindex_core::command::StreamEvents;
-use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardCommand, ShardId};
+use kvindex_core::internal::replication::ShardCommand;
+use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardId};
 
 use super::Cluster;
 use super::directory::{DirectoryAnswer, DirectoryChange, MemberCommand};
@@ -282,6 +283,7 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<Bytes, ClusterError> {
         let entry = replica
+            .internal()
             .encode(&[ShardCommand::Host(command.to_bytes())])
             .map_err(|error| ClusterError::Refused(error.to_string()))?;
         let with_streams = match command {
@@ -293,7 +295,10 @@ impl Cluster {
             None => None,
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let (_, answer) = replica.propose_as_leader(shard, entry, remaining).await?;
+        let (_, answer) = replica
+            .internal()
+            .propose_as_leader(shard, entry, remaining)
+            .await?;
         if let Some(paused) = paused {
             paused.resume().await;
         }
@@ -422,7 +427,7 @@ impl Cluster {
             .ok_or_else(no_leader)?
             .address
             .peer;
-        let request = MemberRequest::HandOver { shard, to };
+        let request = MemberRequest::TransferLeadership { shard, to };
         match self
             .call_member(address, request, self.settings.change_timeout)
             .await

@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::ids::Generation;
-use kvindex_core::replication::{LogPosition, Role, StateMachine};
+use kvindex_core::internal::replication::{LogPosition, StateMachine};
+use kvindex_core::replication::Role;
 use kvindex_core::{
     BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId,
 };

@@ -5,8 +5,9 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-use kvindex_core::internal::replication::Versions;
-use kvindex_core::replication::{NodeAddress, NodeId, Version, VersionError};
+use kvindex_core::internal::Version;
+use kvindex_core::internal::replication::{VersionError, Versions};
+use kvindex_core::replication::{NodeAddress, NodeId};
 
 /// A node that belongs to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use kvindex_core::internal::ShardLimit;
-use kvindex_core::replication::{NodeId, ReadLevel, Replica, Role, ShardCommand, ShardId};
+use kvindex_core::internal::replication::{ReadLevel, ShardCommand};
+use kvindex_core::replication::{NodeId, Replica, Role, ShardId};
 use kvindex_core::{Command, KvIndex};
 use serde::{Deserialize, Serialize};
 
@@ -181,7 +182,9 @@ async fn evict(
     let Some(_round) = cluster.evictions.try_start(*shard) else {
         return Ok(());
     };
-    let barrier = replica.barrier([*shard], ReadLevel::Linearizable, TIMEOUT);
+    let barrier = replica
+        .internal()
+        .barrier([*shard], ReadLevel::Linearizable, TIMEOUT);
     barrier.await.map_err(|error| error.to_string())?;
     let commands = in_place(|| {
         let index = cluster.node.index();
@@ -199,9 +202,11 @@ async fn evict(
     }
     for commands in group_into_entries(commands) {
         let entry = replica
+            .internal()
             .encode(&commands)
             .map_err(|error| error.to_string())?;
         replica
+            .internal()
             .propose_as_leader(*shard, entry, TIMEOUT)
             .await
             .map_err(|error| error.to_string())?;

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 
 use kvindex_core::command::{Batch, GapPolicy, StreamEvents};
 use kvindex_core::ids::{Generation, Registration};
-use kvindex_core::internal::replication::Versions;
-use kvindex_core::replication::{
-    Entry, LogPosition, NodeAddress, ShardCommand, StateMachine, StreamRange, Version,
+use kvindex_core::internal::replication::{
+    Entry, LogPosition, ShardCommand, StateMachine, Versions,
 };
+use kvindex_core::internal::{StreamRange, Version};
+use kvindex_core::replication::NodeAddress;
 use kvindex_core::{
     BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamHasher, StreamId,
 };
@@ -225,7 +226,7 @@ fn member_requests_version_1() {
             shard,
             command: HostCommand::Checkpoint.to_bytes(),
         },
-        MemberRequest::HandOver {
+        MemberRequest::TransferLeadership {
             shard,
             to: NodeId(2),
         },

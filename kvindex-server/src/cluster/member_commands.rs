@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-use kvindex_core::replication::{NodeId, ReadError, ReadLevel, ShardId, ShardStatus};
+use kvindex_core::internal::replication::ReadLevel;
+use kvindex_core::replication::{NodeId, ReadError, ShardId, ShardStatus};
 
 use super::directory::{DirectoryAnswer, DirectoryChange, MemberCommand};
 use super::membership::{has_majority, voter_set};

@@ -24,8 +24,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
+use kvindex_core::internal::replication::ReadLevel;
 use kvindex_core::replication::{
-    NodeAddress, NodeId, ProposeError, ReadLevel, Replica, Role, ShardId, ShardStatus,
+    NodeAddress, NodeId, ProposeError, Replica, Role, ShardId, ShardStatus,
 };
 
 use super::leadership::is_caught_up;
@@ -76,6 +77,7 @@ async fn confirmed_step(cluster: &Cluster, replica: &Replica, shard: ShardId) ->
         cluster.barrier(level, BARRIER_TIMEOUT).await
     } else {
         replica
+            .internal()
             .barrier([DIRECTORY_SHARD], level, BARRIER_TIMEOUT)
             .await
     };

@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::StreamId;
+use kvindex_core::internal::Version;
 use kvindex_core::internal::replication::Versions;
-use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version};
+use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId};
 use kvindex_ingest::internal::SampledChains;
 
 use super::directory::{DirectoryChange, KnownNode, MemberCommand};
@@ -92,7 +93,7 @@ pub(crate) enum MemberRequest {
     /// entry.
     Change { shard: ShardId, command: Bytes },
     /// Asks the shard's leader to transfer leadership to `to`.
-    HandOver { shard: ShardId, to: NodeId },
+    TransferLeadership { shard: ShardId, to: NodeId },
     /// Asks how well the receiver could lead some of the shards that the sender leads. Each shard
     /// maps to the engine event streams whose batches do not reach the sender.
     Candidacies {

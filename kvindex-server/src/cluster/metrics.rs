@@ -8,9 +8,10 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use std::sync::atomic::Ordering::Relaxed;
 
+use kvindex_core::internal::Version;
 use kvindex_core::internal::replication::Versions;
 use kvindex_core::internal::replication::log_store::DiskFault;
-use kvindex_core::replication::{Replica, Role, ShardStatus, Version};
+use kvindex_core::replication::{Replica, Role, ShardStatus};
 
 use super::Cluster;
 use crate::node::metrics::HistogramSnapshot;

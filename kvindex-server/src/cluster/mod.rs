@@ -81,10 +81,11 @@ use tokio::sync::watch;
 
 use kvindex_core::WorkerId;
 use kvindex_core::internal::replication::log_store::{DiskFault, LogStore};
-use kvindex_core::internal::replication::{Agreement, Envelope, ReplicaParts};
+use kvindex_core::internal::replication::{
+    Agreement, Envelope, ReadLevel, ReplicaInternals, ReplicaParts, VersionError,
+};
 use kvindex_core::replication::{
-    ClusterId, NodeId, ReadError, ReadLevel, Replica, ShardId, ShardStatus, StartError, Transport,
-    VersionError,
+    ClusterId, NodeId, ReadError, Replica, ShardId, ShardStatus, StartError, Transport,
 };
 
 use crate::node::Node;
@@ -300,7 +301,7 @@ impl Cluster {
         }
         self.start_shards(&record).await?;
         if let Some(replica) = self.replica() {
-            replica.shutdown().await;
+            replica.internal().shutdown().await;
         }
         Ok(())
     }
@@ -366,7 +367,7 @@ impl Cluster {
             transport: Arc::clone(&self.transport),
         }
         .into_deps();
-        let replica = Arc::new(Replica::start(identity, self.settings.raft, deps).await?);
+        let replica = Arc::new(ReplicaInternals::start(identity, self.settings.raft, deps).await?);
         self.node.set_lags(replica.internal().lags().clone());
         let wakeups = Arc::clone(&self.assignment.wakeups);
         let proposer = Arc::new(proposer::Proposer::new(
@@ -464,7 +465,7 @@ impl Cluster {
     pub async fn barrier(&self, level: ReadLevel, timeout: Duration) -> Result<(), ReadError> {
         let replica = self.replica().ok_or_else(not_joined_error)?;
         let shards = (0..replica.identity().shards).map(ShardId);
-        replica.barrier(shards, level, timeout).await
+        replica.internal().barrier(shards, level, timeout).await
     }
 
     /// Waits until this node has applied every acknowledged change of `worker`.
@@ -478,6 +479,7 @@ impl Cluster {
     ) -> Result<(), ReadError> {
         let replica = self.replica().ok_or_else(not_joined_error)?;
         replica
+            .internal()
             .barrier(
                 [replica.worker_shard(worker)],
                 ReadLevel::Linearizable,
@@ -535,7 +537,7 @@ impl Cluster {
     async fn compact_logs(self: Arc<Self>) {
         self.until_joined().await;
         if let Some(replica) = self.replica() {
-            replica.compact_logs(self.settings.raft).await;
+            replica.internal().compact_logs(self.settings.raft).await;
         }
     }
 
@@ -599,7 +601,7 @@ impl Cluster {
         let Some(replica) = self.replica() else {
             return;
         };
-        replica.shutdown().await;
+        replica.internal().shutdown().await;
         let Some(damage) = replica.internal().damage() else {
             return;
         };

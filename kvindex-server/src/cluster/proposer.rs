@@ -18,10 +18,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use kvindex_core::internal::replication::{EntryEncoder, encode};
-use kvindex_core::replication::{
-    CodecError, ProposeError, Replica, Role, ShardCommand, ShardId, Version,
-};
+use kvindex_core::internal::Version;
+use kvindex_core::internal::replication::{CodecError, EntryEncoder, ShardCommand, encode};
+use kvindex_core::replication::{ProposeError, Replica, Role, ShardId};
 use kvindex_core::{Command, KvIndex, StreamId};
 use kvindex_ingest::{CommandSink, Rejected, Resume};
 
@@ -121,6 +120,7 @@ async fn propose(
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
         match replica
+            .internal()
             .propose_as_leader(shard, entry.clone(), remaining)
             .await
         {
@@ -255,7 +255,7 @@ impl Proposer {
             deadline,
             senders,
         } = queue.take_turn();
-        match propose_in_order(self.replica.version(), commands, |entry| {
+        match propose_in_order(self.replica.internal().version(), commands, |entry| {
             propose(&self.replica, shard, entry, deadline)
         })
         .await

@@ -14,11 +14,11 @@ use futures_util::future::BoxFuture;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kvindex_core::internal::replication::StoppedReplica;
+use kvindex_core::internal::Version;
 use kvindex_core::internal::replication::log_store::{LogError, LogStore, stored_backend};
+use kvindex_core::internal::replication::{ShardCommand, StateMachine, StoppedReplica};
 use kvindex_core::replication::{
-    ClusterId, NodeAddress, NodeId, NodeIdentity, ShardCommand, ShardId, StartError, StateMachine,
-    Version,
+    ClusterId, NodeAddress, NodeId, NodeIdentity, ShardId, StartError,
 };
 
 use super::directory::DirectoryChange;

@@ -49,7 +49,7 @@ pub(super) async fn handle(
         Envelope::Member(_) => {
             handle_member_request(cluster, replica?, request.body_for(receiver)?, application).await
         }
-        Envelope::Shard { .. } => return Ok(replica?.handle(bytes).await),
+        Envelope::Shard { .. } => return Ok(replica?.internal().handle(bytes).await),
     };
     Ok(encode_response(&response))
 }
@@ -76,7 +76,7 @@ async fn handle_member_request(
         MemberRequest::Change { shard, command } => {
             cluster.handle_change(replica, shard, &command).await
         }
-        MemberRequest::HandOver { shard, to } => {
+        MemberRequest::TransferLeadership { shard, to } => {
             match leadership::transfer_on_request(cluster, replica, shard, to).await {
                 Ok(()) => NodeResponse::Done,
                 Err(error) => NodeResponse::Refused(error.to_string()),

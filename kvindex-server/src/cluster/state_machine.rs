@@ -8,12 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use tokio::sync::watch;
 
-use kvindex_core::internal::ExportedPiece;
-use kvindex_core::internal::replication::{Versions, worker_shard};
-use kvindex_core::replication::{
-    Entry, LogPosition, MachineError, Piece, ShardCommand, ShardId, StateMachine, StreamRange,
-    Version,
+use kvindex_core::internal::replication::{
+    Entry, LogPosition, MachineError, Piece, ShardCommand, StateMachine, Versions, worker_shard,
 };
+use kvindex_core::internal::{ExportedPiece, StreamRange, Version};
+use kvindex_core::replication::ShardId;
 use kvindex_core::{StreamId, WorkerId};
 
 use super::checkpoints::{Checkpoint, Checkpoints};

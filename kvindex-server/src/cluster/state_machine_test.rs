@@ -135,11 +135,11 @@ fn replicas_are_equal_after_a_panic_at_any_point_of_an_entry() {
     for replica in &replicas {
         assert_eq!(
             matches(&replica.node, &PROMPT),
-            [(0, TrustState::Rebuilding), (3, TrustState::Live)]
+            [(0, TrustState::Partial), (3, TrustState::Live)]
         );
         assert_eq!(
             matches(&replica.node, &[7, 8])[0],
-            (2, TrustState::Rebuilding),
+            (2, TrustState::Partial),
             "later batches count"
         );
         assert_eq!(replica.node.digest(), restored.node.digest());
@@ -165,7 +165,7 @@ fn node_reports_the_lost_blocks_and_accepts_the_next_batch() {
     node.publish(batch("a", 2, &[1])).unwrap();
     assert_eq!(
         matches(&node, &PROMPT),
-        [(1, TrustState::Rebuilding), (3, TrustState::Live)]
+        [(1, TrustState::Partial), (3, TrustState::Live)]
     );
 }
 
@@ -187,9 +187,9 @@ fn second_panic_while_blocks_are_copied_costs_all_blocks_but_no_worker() {
     let nodes: Vec<Arc<Node>> = (3..).map_while(all_lost).collect();
     assert!(nodes.len() >= 5, "{}", nodes.len());
     for node in nodes {
-        assert_eq!(matches(&node, &PROMPT), [(0, TrustState::Rebuilding); 2]);
+        assert_eq!(matches(&node, &PROMPT), [(0, TrustState::Partial); 2]);
         node.publish(batch("b", 1, &PROMPT)).unwrap();
-        assert_eq!(matches(&node, &PROMPT)[1], (3, TrustState::Rebuilding));
+        assert_eq!(matches(&node, &PROMPT)[1], (3, TrustState::Partial));
     }
 }
 

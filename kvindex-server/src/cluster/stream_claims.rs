@@ -14,7 +14,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-use kvindex_core::replication::{ReadLevel, Role};
+use kvindex_core::internal::replication::ReadLevel;
+use kvindex_core::replication::Role;
 use kvindex_engines::workers::WorkerDefinition;
 
 use super::messages::{MemberRequest, NodeResponse};

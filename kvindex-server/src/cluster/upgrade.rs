@@ -31,7 +31,7 @@ pub(super) async fn run(cluster: Arc<Cluster>) {
             .shard_status(DIRECTORY_SHARD)
             .is_some_and(|status| status.role == Role::Leader);
         if leads
-            && replica.version() < Versions::OWN.newest
+            && replica.internal().version() < Versions::OWN.newest
             && let Some(change) = possible_upgrade(&cluster).await
             && let Err(error) = cluster.change_directory(change).await
         {

@@ -520,7 +520,7 @@ pub(super) async fn workers(
 fn listener(stream: &v1::WorkerStream) -> ListedRank {
     let state = stream.trust.as_ref().map(v1::Trust::state);
     let status = match state {
-        Some(v1::TrustState::Live | v1::TrustState::Rebuilding) => "active",
+        Some(v1::TrustState::Live | v1::TrustState::Partial) => "active",
         Some(v1::TrustState::Suspect) => "failed",
         Some(v1::TrustState::Pending | v1::TrustState::Unspecified) | None => "pending",
     };

@@ -36,10 +36,7 @@ impl RequestContext {
         if is_empty {
             prompt.token_ids = vec![0];
         }
-        let request = v1::MatchRequest {
-            prompt: Some(prompt),
-            ..v1::MatchRequest::default()
-        };
+        let request = v1::MatchRequest::from(prompt).with_all_details();
         let mut workers = self
             .api
             .find(&self.caller, &request, self.arrived)
@@ -67,7 +64,7 @@ impl QueryResult {
         let worst = states.max_by_key(|state| match state {
             v1::TrustState::Unspecified | v1::TrustState::Live => 0,
             v1::TrustState::Pending => 1,
-            v1::TrustState::Rebuilding => 2,
+            v1::TrustState::Partial => 2,
             v1::TrustState::Suspect => 3,
         });
         let word = worst.map(|state| match state {

@@ -154,9 +154,8 @@ fn to_match_request(
         ..v1::Prompt::default()
     };
     Ok(v1::MatchRequest {
-        prompt: Some(prompt),
         min_matched_blocks: 1,
-        ..v1::MatchRequest::default()
+        ..v1::MatchRequest::from(prompt).with_all_details()
     })
 }
 

@@ -279,7 +279,7 @@ impl NodeHits<'_> {
                 .find(|found| found.dp_rank == dp_rank)?;
             let health = self.node.health_lookup()(StreamRef::from(&found));
             let state = health.trust(&found.stream).state;
-            (state != TrustState::Rebuilding).then_some(StoredPrefix {
+            (state != TrustState::Partial).then_some(StoredPrefix {
                 // Exclude matches in a KV store that engines share, because other engines may have
                 // stored those blocks.
                 tokens: found.local_tokens(),

@@ -40,6 +40,8 @@ pub struct TrustedMatch {
     pub trust: Trust,
     /// Whether the worker is drained.
     pub drained: bool,
+    /// The rank's address, if it differs from the worker's.
+    pub rank_address: Option<String>,
 }
 
 /// An explanation with its trust stamp.
@@ -51,6 +53,8 @@ pub struct ExplainedWorker {
     pub trust: Trust,
     /// Whether the worker is drained.
     pub drained: bool,
+    /// The rank's address, if it differs from the worker's.
+    pub rank_address: Option<String>,
 }
 
 /// Options of [`Node::find`].
@@ -191,19 +195,27 @@ impl Node {
         let sample =
             counted.and_then(|context| self.hits().count_query(query, &mut prepared, context));
         let health = self.health_lookup();
-        let trusted = |matched: WorkerMatch| {
+        // `health` holds this lock too, so a plain read could deadlock with a waiting writer.
+        let registry = self.registry.read_recursive();
+        let trusted = |mut matched: WorkerMatch| {
+            // The index lists a worker without events as rank 0, which the worker may not have.
+            if matched.stream.applied.is_none() {
+                matched.dp_rank = registry.defined_rank(StreamRef::from(&matched));
+            }
             let health = health(StreamRef::from(&matched));
             TrustedMatch {
                 trust: health.trust(&matched.stream),
                 drained: health.drained,
+                rank_address: registry.rank_address(StreamRef::from(&matched)),
                 matched,
             }
         };
         let mut workers: Vec<TrustedMatch> = matches.workers.into_iter().map(trusted).collect();
         let stamped = matches.lengths.stamped();
         let (mut lengths, states) = stamped
-            .map(|streams| group_lengths(streams, &health))
+            .map(|streams| group_lengths(streams, effective.min_blocks, &registry, &health))
             .unwrap_or_default();
+        drop(registry);
         drop(health);
         let groups = if group_rollup {
             best_of_groups(&workers)
@@ -276,11 +288,14 @@ impl Node {
         let explanation = prepared.explain(&index);
         let no_match = prepared.no_match(&index);
         let health = self.health_lookup();
+        // `health` holds this lock too, so a plain read could deadlock with a waiting writer.
+        let registry = self.registry.read_recursive();
         let trusted = |explanation: WorkerExplanation| {
             let health = health(StreamRef::from(&explanation.matched));
             ExplainedWorker {
                 trust: health.trust(&explanation.matched.stream),
                 drained: health.drained,
+                rank_address: registry.rank_address(StreamRef::from(&explanation.matched)),
                 explanation,
             }
         };

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use kvindex_core::ids::Registration;
 use kvindex_core::internal::StreamRef;
-use kvindex_core::{StreamId, WorkerId};
+use kvindex_core::{DpRank, StreamId, WorkerId};
 
 use super::block_sizes::BlockSizes;
 use super::stream_budget::StreamLimitError;
@@ -106,6 +106,35 @@ pub enum RegisterError {
     TooManyStreams(#[from] StreamLimitError),
 }
 
+/// Where the ranks of a worker serve requests.
+#[derive(Debug)]
+pub(super) struct WorkerAddresses {
+    worker: Option<String>,
+    /// Maps each rank to its address, if that differs from the worker's. Empty if the definition
+    /// has no rank other than 0.
+    pub(super) ranks: BTreeMap<DpRank, Option<String>>,
+}
+
+impl WorkerAddresses {
+    fn new(definition: &WorkerDefinition) -> Self {
+        let mut ranks = definition.ranks();
+        if ranks.last() == Some(&DpRank(0)) {
+            ranks.clear();
+        }
+        let with_address = |rank| (rank, definition.rank_address(rank));
+        Self {
+            worker: definition.spec.address.clone(),
+            ranks: ranks.into_iter().map(with_address).collect(),
+        }
+    }
+
+    /// Returns the address that serves a rank.
+    pub(super) fn get(&self, rank: DpRank) -> Option<&str> {
+        let own = self.ranks.get(&rank).and_then(Option::as_deref);
+        own.or(self.worker.as_deref())
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Registry {
     workers: BTreeMap<WorkerId, RegisteredWorker>,
@@ -115,6 +144,8 @@ pub(super) struct Registry {
     /// Workers reported as drained, including those of terminating pods. Kept as a hash set,
     /// because a query looks up every worker in its result.
     drained: hashbrown::HashSet<WorkerId>,
+    /// The addresses of each worker. Kept as a hash map, for the same reason.
+    addresses: hashbrown::HashMap<WorkerId, WorkerAddresses>,
     pub(super) block_sizes: BlockSizes,
     pub(super) stream_totals: StreamTotals,
     /// Counter that is incremented on every change.
@@ -132,6 +163,10 @@ impl Registry {
         self.block_sizes.add(&worker.definition);
         self.stream_totals.add(&worker.definition);
         self.with_source.extend(sourced_streams(&worker));
+        self.addresses.insert(
+            worker.definition.spec.id.clone(),
+            WorkerAddresses::new(&worker.definition),
+        );
         if worker.drained || worker.definition.pod_terminating {
             self.drained.insert(worker.definition.spec.id.clone());
         }
@@ -145,6 +180,7 @@ impl Registry {
         self.version += 1;
         let known = self.workers.remove(worker)?;
         self.drained.remove(worker);
+        self.addresses.remove(worker);
         self.block_sizes.remove(&known.definition);
         self.stream_totals.remove(&known.definition);
         for stream in sourced_streams(&known) {
@@ -155,6 +191,28 @@ impl Registry {
 
     pub(super) fn all(&self) -> impl ExactSizeIterator<Item = &RegisteredWorker> {
         self.workers.values()
+    }
+
+    pub(super) fn addresses(&self, worker: &WorkerId) -> Option<&WorkerAddresses> {
+        self.addresses.get(worker)
+    }
+
+    /// Returns a stream's rank, or its worker's first rank if the worker does not have that one.
+    pub(super) fn defined_rank(&self, stream: StreamRef<'_>) -> DpRank {
+        let ranks = self
+            .addresses(stream.worker)
+            .map(|addresses| &addresses.ranks);
+        let other_ranks = ranks.filter(|ranks| !ranks.contains_key(&stream.dp_rank));
+        let first = other_ranks.and_then(|ranks| ranks.keys().next().copied());
+        first.unwrap_or(stream.dp_rank)
+    }
+
+    /// Returns the address of a rank if it differs from its worker's.
+    pub(super) fn rank_address(&self, stream: StreamRef<'_>) -> Option<String> {
+        self.addresses(stream.worker)?
+            .ranks
+            .get(&stream.dp_rank)?
+            .clone()
     }
 
     pub(super) fn is_drained(&self, worker: &WorkerId) -> bool {

@@ -28,7 +28,7 @@ pub(crate) fn api_trust_state(state: TrustState) -> v1::TrustState {
     match state {
         TrustState::Live => v1::TrustState::Live,
         TrustState::Suspect => v1::TrustState::Suspect,
-        TrustState::Rebuilding => v1::TrustState::Rebuilding,
+        TrustState::Partial => v1::TrustState::Partial,
         TrustState::Pending => v1::TrustState::Pending,
     }
 }

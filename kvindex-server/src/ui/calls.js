@@ -37,7 +37,7 @@ export async function callApi(path, body) {
   } catch (error) {
     throw new ApiError(0, error.name === "TimeoutError" ? `no response within ${TIMEOUT_MS / 1000} s` : "the node cannot be reached");
   }
-  if (response.ok) return parse(text);
+  if (response.ok) return JSON.parse(text);
   let message = text.trim();
   try {
     message = JSON.parse(text).error.message;
@@ -45,15 +45,6 @@ export async function callApi(path, body) {
     // The error is from a proxy, not from the node.
   }
   throw new ApiError(response.status, message.slice(0, 400), Number(response.headers.get("retry-after")) || 0);
-}
-
-/**
- * Parses a response. Hashes and their lists become strings, because JavaScript's numbers are not precise enough. The pattern cannot
- * match inside strings, where quotes are escaped.
- */
-function parse(text) {
-  const lists = text.replace(/"sequence_hashes":\[([\d,]*)\]/g, '"sequence_hashes":"$1"');
-  return JSON.parse(lists.replace(/"(sequence_hash|digest)":(\d+)/g, '"$1":"$2"'));
 }
 
 /** Returns whether the node is ready, and the reason if it is not. */

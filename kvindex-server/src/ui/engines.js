@@ -12,7 +12,7 @@ const MAX_PROBLEMS = 6;
 const MAX_NAMES = 3;
 
 // The class of each status, which gives it a colour and a shape. The most severe is first.
-const STATUS_CLASSES = { unreachable: "suspect", asleep: "rebuilding", drained: "pending", up: "live", unknown: "pending" };
+const STATUS_CLASSES = { unreachable: "suspect", asleep: "partial", drained: "pending", up: "live", unknown: "pending" };
 const STATUSES = Object.keys(STATUS_CLASSES);
 
 /** Draws these workers. `models` has their traffic. */
@@ -71,7 +71,7 @@ function noteOf(engines, found, shown) {
 }
 
 function engineRow({ id, description, status, events, flags, traffic }) {
-  const isEventProblem = events.state === "suspect" || events.state === "rebuilding";
+  const isEventProblem = events.state === "suspect" || events.state === "partial";
   const bar = (share) => (isMeasured(share) ? shareBar(share) : NOT_MEASURED);
   const flagLabel = flags.length > 0 && el("span.flags", { title: flags.join(" ") }, `${count(flags.length, "flag")} to change`);
   return row(

@@ -51,14 +51,14 @@ async function resolveSingleHash() {
   const [format, input, tenant, model, lora] = ["format", "prompt", "tenant", "model", "lora"].map((name) => byId(`explain-${name}`).value);
   if (format !== "sequence_hashes") return;
   const hashes = parseNumbers(input, format);
-  if (!hashes.includes(",")) await fillWithHotPrefix({ tenant, model, lora, hash: hashes });
+  if (hashes.length === 1) await fillWithHotPrefix({ tenant, model, lora, hash: hashes[0] });
 }
 
 async function fillWithHotPrefix({ tenant, model, lora, hash }) {
   const { prefixes } = await callApi(`v1/hot?${new URLSearchParams({ tenant, model, sequence_hash: hash })}`);
-  const prefix = prefixes.find((prefix) => prefix.sequence_hashes !== "");
+  const prefix = prefixes.find((prefix) => prefix.sequence_hashes.length > 0);
   if (prefix === undefined) throw new Error("cannot resolve this hash: the node keeps the blocks only of its hot prefixes");
-  const values = { tenant, model, lora, "cache-salt": "", format: "sequence_hashes", "block-size": prefix.block_size, prompt: prefix.sequence_hashes };
+  const values = { tenant, model, lora, "cache-salt": "", format: "sequence_hashes", "block-size": prefix.block_size, prompt: prefix.sequence_hashes.join(",") };
   for (const [name, value] of Object.entries(values)) byId(`explain-${name}`).value = value;
   showFormat();
 }
@@ -71,7 +71,7 @@ async function run(fillForm) {
   try {
     await fillForm();
     const { prompt, estimate } = await readPrompt();
-    const response = await callApi("v1/explain", `{"prompt":${prompt},"top_k":${MAX_WORKERS}}`);
+    const response = await callApi("v1/explain", JSON.stringify({ prompt, top_k: MAX_WORKERS }));
     setText("explain-status", `${count(response.workers.length, "stream")}, answered in ${number(response.timing.hash_us + response.timing.search_us)} µs`);
     draw(response);
     if (estimate) byId("explain-result").prepend(el("p.notice.warn", {}, `This is an estimate: ${estimate}.`));
@@ -84,7 +84,7 @@ async function run(fillForm) {
   }
 }
 
-/** Returns the prompt as JSON text, and the reason if it stands only for a part of a request. */
+/** Returns the prompt, and the reason if it stands only for a part of a request. */
 async function readPrompt() {
   const names = ["format", "prompt", "model", "tenant", "lora", "cache-salt", "block-size"];
   const [format, input, model, tenant, lora, salt, size] = names.map((name) => byId(`explain-${name}`).value);
@@ -93,15 +93,11 @@ async function readPrompt() {
   const identity = { ...(lora && { lora_name: lora }), ...(salt && { cache_salt: salt }) };
   const tokenize = async (request, overrides) => {
     const { prompt, estimate } = await callApi("v1/tokenize", JSON.stringify({ tenant, ...request }));
-    // `callApi` has turned this empty list into a string.
-    delete prompt.sequence_hashes;
-    return { prompt: JSON.stringify({ ...prompt, ...blockSize, ...overrides }), estimate };
+    return { prompt: { ...prompt, ...blockSize, ...overrides }, estimate };
   };
   if (format in REQUEST_APIS) return tokenize({ request: input, api: REQUEST_APIS[format] }, {});
   if (format === "text") return tokenize({ model, text: input }, identity);
-  // Joined as text, because JavaScript's numbers are not precise enough for 64-bit hashes.
-  const others = JSON.stringify({ model, tenant, ...blockSize, ...identity });
-  return { prompt: `{"${format}":[${parseNumbers(input, format)}],${others.slice(1)}` };
+  return { prompt: { model, tenant, ...blockSize, ...identity, [format]: parseNumbers(input, format) } };
 }
 
 /** Parses numbers separated by spaces, commas, brackets or line breaks. Hashes may be written as this page shows them. */
@@ -115,9 +111,8 @@ function parseNumbers(text, format) {
       const literal = areHashes ? `0x${word}` : word;
       const value = /^(\d+|0x[0-9a-f]+)$/i.test(literal) ? BigInt(literal) : undefined;
       if (value === undefined || value > max) throw new Error(`value ${i + 1}, ${JSON.stringify(word.slice(0, 40))}, is not an integer from 0 to ${max}`);
-      return value.toString();
-    })
-    .join(",");
+      return format === "token_ids" ? Number(value) : value.toString(16).padStart(16, "0");
+    });
 }
 
 function draw(response) {

@@ -20,7 +20,7 @@ function hotCells(prefix) {
     cachedBy: count(prefix.held_by, "stream"),
     model: prefix.model,
     description: [prefix.lora_name && `LoRA ${prefix.lora_name}`, prefix.tenant !== "default" && `tenant ${prefix.tenant}`].filter(Boolean).join(" · "),
-    hash: BigInt(prefix.sequence_hash).toString(16).padStart(16, "0"),
+    hash: prefix.sequence_hash,
   };
 }
 

@@ -9,8 +9,8 @@ const MAX_NAMES = 5;
 
 // The levels of notices, most severe first. The last one only informs.
 const LEVELS = ["bad", "warn", ""];
-// A live stream gets a notice only if it has a problem all the same. Rebuilding is normal after a late join.
-const STREAM_LEVELS = { suspect: "bad", rebuilding: "", live: "warn", pending: "" };
+// A live stream gets a notice only if it has a problem all the same. Partial is normal after a late join.
+const STREAM_LEVELS = { suspect: "bad", partial: "", live: "warn", pending: "" };
 
 /** Draws `problems`, and the problems that the responses in `data` show. */
 export function drawNotices(data, readiness, problems) {

@@ -59,7 +59,7 @@ function modelSection({ name, pulls }) {
 
 function sourceState(peer) {
   if (!peer.is_source) return el("span.state.suspect", {}, "unavailable");
-  if (isMeasured(peer.cooldown_ms)) return el("span.state.rebuilding", {}, `in cooldown for ${time(peer.cooldown_ms)}`);
+  if (isMeasured(peer.cooldown_ms)) return el("span.state.partial", {}, `in cooldown for ${time(peer.cooldown_ms)}`);
   return el("span.state.live", {}, "available");
 }
 

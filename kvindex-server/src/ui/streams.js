@@ -6,7 +6,7 @@ import { byId, compact, count, el, number, rate, row, setText, sum, time, update
 const MAX_ROWS = 200;
 
 /** Trust states, most severe first. */
-export const STATES = ["suspect", "rebuilding", "pending", "live"];
+export const STATES = ["suspect", "partial", "pending", "live"];
 // The trust of a worker that pushes its events, and has not sent any.
 const NO_STREAM_YET = { state: "pending", reason: "no event stream yet", lag_ms: 0, generation: 0 };
 

@@ -205,9 +205,16 @@ async fn resubscribing_keeps_a_generation_without_batches() {
     };
     let replica = server.running.cluster().replica().unwrap();
     let shard = replica.worker_shard(restarted.worker());
-    let commands = [kvindex_core::replication::ShardCommand::Index(restarted)];
+    let commands = [kvindex_core::internal::replication::ShardCommand::Index(
+        restarted,
+    )];
     replica
-        .propose_as_leader(shard, replica.encode(&commands).unwrap(), wait::TIMEOUT)
+        .internal()
+        .propose_as_leader(
+            shard,
+            replica.internal().encode(&commands).unwrap(),
+            wait::TIMEOUT,
+        )
         .await
         .unwrap();
     let again = v1::RegisterRequest {

@@ -79,8 +79,8 @@ async fn hot_prefixes_include_their_number_of_holders() {
         ..prompt(Vec::new())
     };
     assert_eq!(
-        by_hash.sequence_hashes.get(5),
-        first["sequence_hash"].as_u64().as_ref(),
+        format!("{:016x}", by_hash.sequence_hashes[5]),
+        first["sequence_hash"],
         "{answer}"
     );
     assert_eq!(server.find(by_hash).await.workers[0].matched_blocks, 9);

@@ -275,13 +275,10 @@ async fn workers_with_one_system_prompt_share_one_length() {
             .await;
     }
     server.register("silent").await;
-    let all = v1::MatchRequest {
-        prompt: Some(prompt(tokens(48))),
-        ..v1::MatchRequest::default()
-    };
+    let all = v1::MatchRequest::from(prompt(tokens(48))).with_all_details();
     let short = v1::MatchRequest {
         top_k: Some(1),
-        lengths: true,
+        lengths: None,
         ..all.clone()
     };
     let all = server.query.r#match(all).await.unwrap().into_inner();
@@ -312,7 +309,7 @@ async fn workers_with_one_system_prompt_share_one_length() {
             .map(|it| (it.dp_rank, it.generation))
             .eq([(0, 1); 100])
     );
-    assert!(prost::Message::encoded_len(&short) * 5 < prost::Message::encoded_len(&all));
+    assert!(prost::Message::encoded_len(&short) * 3 < prost::Message::encoded_len(&all));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -29,7 +29,7 @@ const ROUTES: [(&str, &str); 26] = [
     ("get", "/v1/cluster"),
     ("post", "/v1/cluster/remove_node"),
     ("post", "/v1/cluster/set_voter"),
-    ("post", "/v1/cluster/hand_over"),
+    ("post", "/v1/cluster/transfer_leadership"),
     ("get", "/openapi.json"),
     ("get", "/metrics"),
     ("get", "/healthz"),

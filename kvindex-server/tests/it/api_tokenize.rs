@@ -1,6 +1,7 @@
 //! `Tokenize`: what reaches the engine, and the prompt that comes back. Real engines are in
 //! testing/e2e.
 
+use futures_util::future::join_all;
 use kvindex_proto::v1;
 use kvindex_testkit::engine::{OTHER_PATHS, Request, ScriptedEngine, StatusCode};
 use kvindex_testkit::wait;
@@ -334,4 +335,42 @@ async fn a_render_service_replaces_the_engines_of_its_model() {
         200
     );
     assert_eq!((rendered(&engine).len(), rendered(&service).len()), (0, 1));
+}
+
+#[tokio::test]
+async fn burst_of_100_chats_is_answered_and_blocks_no_query() {
+    kvindex_testkit::test_clock::ignore_stalls();
+    let chat = json!({"model": "llama", "messages": []});
+    for (path, body) in [
+        ("/v1/tokenize", json!({"request": chat})),
+        (
+            "/match_sort",
+            json!({"server_ip": ["127.0.0.1"], "body": chat}),
+        ),
+    ] {
+        let engine = start_engine();
+        let mut server =
+            TestNode::with(config(|config| config.dialects.served.infernex = true)).await;
+        register(&mut server, &engine).await;
+        let (release, released) = tokio::sync::watch::channel(false);
+        engine.answer_with("/v1/chat/completions/render", move |_| {
+            let mut released = released.clone();
+            async move {
+                released.wait_for(|is_released| *is_released).await.unwrap();
+                r#"{"token_ids": [1, 2]}"#
+            }
+        });
+        let burst = join_all((0..100).map(|_| server.post(path, &body)));
+        let query_meanwhile = async {
+            // The scrape is an open call too.
+            server.wait_for_metric("kvindex_api_in_flight", 101).await;
+            let query = json!({"prompt": {"model": "llama", "token_ids": [1]}});
+            assert_eq!(server.post("/v1/match", &query).await.0, 200);
+            release.send_replace(true);
+        };
+        let (answers, ()) = tokio::join!(burst, query_meanwhile);
+        for (status, answer) in answers {
+            assert_eq!(status, 200, "{path}: {answer}");
+        }
+    }
 }

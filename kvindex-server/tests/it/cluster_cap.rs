@@ -108,7 +108,7 @@ async fn nodes_respect_their_memory_caps_and_hold_equal_blocks() {
         let trust = worker.streams[0].trust.clone().unwrap();
         let large = ["w0", "w1"].contains(&worker.worker_id.as_str());
         let expected = if large {
-            v1::TrustState::Rebuilding
+            v1::TrustState::Partial
         } else {
             v1::TrustState::Live
         };

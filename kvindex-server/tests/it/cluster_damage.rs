@@ -92,7 +92,7 @@ fn copy(directory: &Path) -> TempDir {
 
 async fn take_snapshot(rig: &TestCluster, slot: usize) {
     let replica = rig.running(slot).cluster().replica().unwrap();
-    replica.snapshot(ShardId(1)).await.unwrap();
+    replica.internal().snapshot(ShardId(1)).await.unwrap();
     let snapshot = rig.data_dir(slot).join(SNAPSHOT);
     rig.wait("there is a snapshot", |_| snapshot.exists()).await;
 }

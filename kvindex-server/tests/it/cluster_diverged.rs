@@ -46,7 +46,7 @@ fn drop_blocks(rig: &TestCluster, slot: usize) {
 async fn store_snapshot(rig: &TestCluster, slot: usize) {
     let replica = rig.running(slot).cluster().replica().unwrap();
     let applied = rig.shards(slot)[0].lag.applied;
-    replica.snapshot(SHARD).await.unwrap();
+    replica.internal().snapshot(SHARD).await.unwrap();
     rig.wait("the snapshot is stored", |rig| {
         rig.shards(slot)[0].snapshot >= applied
     })

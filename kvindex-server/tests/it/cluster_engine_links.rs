@@ -161,7 +161,7 @@ impl RelayedEngine {
     fn is_followed_at(&self, rig: &TestCluster, slot: usize) -> bool {
         self.socket.publish(&[]);
         let state = self.trust(rig, slot).state;
-        matches!(state, TrustState::Live | TrustState::Rebuilding)
+        matches!(state, TrustState::Live | TrustState::Partial)
     }
 
     /// Returns true if all nodes have applied the last published batch.

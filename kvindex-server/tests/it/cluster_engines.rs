@@ -213,7 +213,7 @@ async fn an_idle_engine_is_live_at_every_node() {
         // In the node's first seconds: if other nodes were connected for longer, it passes
         // leadership on.
         let (shard, _) = views(&rig, &publisher);
-        rig.hand_over(slot, shard, slot).await;
+        rig.transfer_leadership(slot, shard, slot).await;
         all_live(
             &rig,
             &publisher,

@@ -205,14 +205,19 @@ async fn leadership_is_handed_over_through_any_node() {
         })
         .await;
     }
-    let refused = async |request| rig.cluster_client(0).hand_over(request).await.unwrap_err();
-    let no_shard = refused(v1::HandOverRequest {
+    let refused = async |request| {
+        rig.cluster_client(0)
+            .transfer_leadership(request)
+            .await
+            .unwrap_err()
+    };
+    let no_shard = refused(v1::TransferLeadershipRequest {
         shard: 99,
         node_id: 1,
     })
     .await;
     assert!(no_shard.message().contains("no shard"), "{no_shard}");
-    let no_node = refused(v1::HandOverRequest {
+    let no_node = refused(v1::TransferLeadershipRequest {
         shard: 0,
         node_id: 9,
     })

@@ -69,7 +69,7 @@ async fn lose_two_disks_recover_and_grow(log_store: BackendKind) {
     rig.wait_ready().await;
     fill(&mut rig, 0, "in-snapshot").await;
     let replica = rig.running(1).cluster().replica().unwrap();
-    replica.snapshot(ShardId(0)).await.unwrap();
+    replica.internal().snapshot(ShardId(0)).await.unwrap();
     rig.wait("the snapshot is stored", |rig| rig.shards(1)[0].snapshot)
         .await;
     fill(&mut rig, 0, "in-log").await;
@@ -356,7 +356,7 @@ async fn directory_that_is_empty_in_use_or_damaged_is_refused() {
     assert!(matches!(error, RecoveryError::InUse(_)), "{error}");
     fill(&mut rig, 0, "w").await;
     let replica = rig.running(0).cluster().replica().unwrap();
-    replica.snapshot(ShardId(1)).await.unwrap();
+    replica.internal().snapshot(ShardId(1)).await.unwrap();
     rig.wait("the snapshot is stored", |rig| rig.shards(0)[1].snapshot)
         .await;
     rig.stop(0).await;

@@ -37,7 +37,13 @@ async fn check_restart(log_store: BackendKind, on_disk: OnDisk) {
         for slot in 0..3 {
             let cluster = rig.node(slot).running.cluster().clone();
             for shard in (0..SHARDS).map(ShardId) {
-                cluster.replica().unwrap().snapshot(shard).await.unwrap();
+                cluster
+                    .replica()
+                    .unwrap()
+                    .internal()
+                    .snapshot(shard)
+                    .await
+                    .unwrap();
             }
         }
         let has = |rig: &TestCluster, slot| {

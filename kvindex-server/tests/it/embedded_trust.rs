@@ -58,7 +58,7 @@ async fn wait_for_both_subscriptions(events: &EventSocket) {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_and_fleet_index_agree_throughout_the_life_of_an_engine() {
     use TrustReason::{Disconnected, Incomplete, MayHaveRestarted, NotConnected, NothingAnnounced};
-    use TrustState::{Live, Pending, Rebuilding, Suspect};
+    use TrustState::{Live, Partial, Pending, Suspect};
 
     let events = EventSocket::start();
     events.stop();
@@ -89,9 +89,7 @@ async fn node_and_fleet_index_agree_throughout_the_life_of_an_engine() {
 
     // Batch 1 is lost.
     events.publish_as(2, &[Event::stored(&[1], &tokens(16))]);
-    subscribers
-        .until_both(16, Rebuilding, Some(Incomplete))
-        .await;
+    subscribers.until_both(16, Partial, Some(Incomplete)).await;
 
     events.stop();
     subscribers

@@ -80,7 +80,7 @@ fn incomplete_replay_gives_low_answers_with_a_warning() {
     publisher.play_all().unwrap();
     let checkpoints = checkpoints("dup");
     let last = checkpoints.last().unwrap();
-    ingest_node.wait_applied(last, 0, TrustState::Rebuilding);
+    ingest_node.wait_applied(last, 0, TrustState::Partial);
     ingest_node.assert_never_too_high(last, 0);
     assert_eq!(
         ingest_node.trust(0).generation,

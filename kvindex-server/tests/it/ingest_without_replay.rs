@@ -82,7 +82,7 @@ fn restarted_engine_is_suspect_and_its_old_blocks_are_removed() {
             let state = if first_received == 0 {
                 TrustState::Live
             } else {
-                TrustState::Rebuilding
+                TrustState::Partial
             };
             wait_for(&ingest_node, first_received, state);
             let held = if *prompt == old { (4, 0) } else { (0, 4) };

@@ -193,6 +193,6 @@ async fn unknown_seed_raises_an_alarm_until_it_is_registered_and_the_prefix_is_r
     let found = server.find(prompt(tokens(SYSTEM_TOKENS))).await;
     assert_eq!(
         found.workers[0].trust.as_ref().unwrap().state(),
-        v1::TrustState::Rebuilding
+        v1::TrustState::Partial
     );
 }

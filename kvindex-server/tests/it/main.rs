@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod api_access;
+mod api_defaults;
 mod api_drain;
 mod api_engine;
 mod api_hash_check;

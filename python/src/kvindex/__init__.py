@@ -1,13 +1,19 @@
-"""Client for kvindex: queries which engine has how much of a prompt in its KV cache.
+"""Asks kvindex how much of a prompt each LLM inference engine has in its KV cache.
 
-There are three kinds of calls:
+    from kvindex import Client
 
-- `schedule` chooses the engine for a request, by caches and by the load of all routers. Start here.
-- Routing calls (`match_tokens`, `match_hashes`, `match`, `match_batch`) *fail open*: they end within a deadline (20 ms
-  by default) and return an `Answer`, which is `Unknown` if no node answers in time. A user's request must not fail
-  when the index is down. Like `schedule`, they raise only for a mistake in the call.
-- Admin calls (`register`, `unregister`, `clear`, `drain`, `undrain`, `publish`, `list_workers`, `tokenize`, `explain`,
-  `watch`, `cluster_status`) raise `CallError`, which shows whether a retry may succeed.
+    client = Client("127.0.0.1:9590")  # create one and share it
+    chat = {"model": "llama", "messages": [{"role": "user", "content": "Hello"}]}
+
+    prompt = client.tokenize(chat)  # an engine renders it; may raise CallError
+    answer = client.match(prompt)  # false if no node answers in time
+    for address in ["10.0.0.7:8000", "10.0.0.8:8000"]:
+        worker = answer.worker(address)  # None if it is unknown, or without an answer
+        print(address, worker.matched_tokens if worker else "unknown")
+
+A request must not fail because the index is down, so `match` returns `Unknown` instead of raising. So do its variants,
+such as `match_tokens` for a router that has the token ids. `schedule` lets kvindex choose the engine, and likewise raises
+only for a mistake in the call. `tokenize` and all other calls raise `CallError`.
 
 Use `Client` with threads and `AsyncClient` with asyncio.
 """
@@ -17,10 +23,10 @@ from ._aio import AsyncClient
 from ._answer import Answer, CallError, Known, Unknown
 from ._client import Client
 from ._engine_list import EngineList
-from ._question import prompt_of_hashes, prompt_of_tokens, question
+from ._enums import enum_name, enum_names
+from ._requests import hash_prompt, match_request, token_prompt
 from ._schedule import Reservation
 from ._settings import Settings
-from ._words import word, words
 
 __all__ = [
     "Answer",
@@ -32,10 +38,10 @@ __all__ = [
     "Reservation",
     "Settings",
     "Unknown",
-    "prompt_of_hashes",
-    "prompt_of_tokens",
-    "question",
+    "enum_name",
+    "enum_names",
+    "hash_prompt",
+    "match_request",
+    "token_prompt",
     "v1",
-    "word",
-    "words",
 ]

@@ -6,12 +6,12 @@ import asyncio
 import time
 from concurrent import futures
 from types import TracebackType
-from typing import Any, AsyncIterator, Iterable, Optional, Sequence, Union
+from typing import Any, AsyncIterator, Iterable, Mapping, Optional, Sequence, Union
 
 import grpc
 import grpc.aio
 
-from . import _calls
+from . import _calls, v1
 from ._answer import (
     Answer,
     CallError,
@@ -19,46 +19,33 @@ from ._answer import (
     Unknown,
     call_error,
     closed,
-    of_result,
+    from_result,
     unknown,
 )
-from ._deadlines import Deadlines
-from ._question import (
+from ._base import BaseClient
+from ._enums import enum_constant, enum_name
+from ._requests import (
+    Api,
     Body,
+    Consistency,
+    PromptLike,
+    Query,
     Tokens,
-    best_and_lengths,
-    prompt_of_hashes,
-    prompt_of_tokens,
-    tokenize_request,
+    as_prompt,
+    body_text,
+    hash_prompt,
+    match_request,
+    name_list,
+    register_request,
+    token_prompt,
 )
-from ._reports import RouteReports
-from ._retries import Retries
-from ._schedule import Candidates, Reservation, ScheduleCall, Scheduling, announce
-from ._settings import Settings, Token
-from ._words import word
-from .v1 import cluster_pb2, ingest_pb2, query_pb2
+from ._schedule import Candidates, Reservation, ScheduleCall
 
 
-class AsyncClient(RouteReports):
+class AsyncClient(BaseClient):
     """A client of one node or of several nodes of a cluster. Create one per event loop and share it there."""
 
-    def __init__(
-        self,
-        servers: Union[str, Sequence[str], Settings] = "127.0.0.1:9590",
-        **more: Any,
-    ) -> None:
-        """`AsyncClient("10.0.0.1:9590")`, with the fields of `Settings` as keywords; or `AsyncClient(Settings(...))`."""
-        super().__init__()
-        self.settings = (
-            servers
-            if isinstance(servers, Settings)
-            else Settings(servers=servers, **more)
-        )
-        self._token = Token(self.settings)
-        self._closed = False
-        self._retries = Retries()
-        self._deadlines = Deadlines()
-        self._scheduling = Scheduling(self.settings, self._token)
+    def _open_channel(self) -> None:
         target = self.settings.target()
         options = self.settings.options()
         credentials = self.settings.credentials()
@@ -67,13 +54,234 @@ class AsyncClient(RouteReports):
         else:
             self._channel = grpc.aio.secure_channel(target, credentials, options)
 
+    async def match(
+        self,
+        prompt: Query,
+        *,
+        candidates: Iterable[str] = (),
+        role: Optional[str] = None,
+        pd_group: Optional[str] = None,
+        labels: Optional[Mapping[str, str]] = None,
+        tier: Optional[str] = None,
+        top_k: Optional[int] = None,
+        consistency: Optional[Consistency] = None,
+        lengths: Optional[bool] = None,
+        min_matched_blocks: int = 0,
+        group_rollup: bool = False,
+        pool: bool = False,
+        total_tokens: int = 0,
+        skip_hits: bool = False,
+    ) -> Answer:
+        """Returns how much of a prompt each worker has cached. Look a worker up with `answer.worker(address)`.
+
+        The answer is `Unknown`, which is false, if no node answers in time. Only a mistake in the call raises.
+
+        Args:
+            prompt: The result of `tokenize`, `token_prompt` or `hash_prompt`; or, without options, of `match_request`.
+            candidates: Only these workers, by id or registered address. Empty means all.
+            role: Only workers with this role: `prefill`, `decode` or `aggregate`.
+            pd_group: Only workers in this P/D group.
+            labels: Only workers that have all these labels.
+            tier: Count only blocks on this tier, such as `device`.
+            top_k: Number of detailed matches in `answer.workers`: 16 by default, and all with 0.
+            consistency: `lease` and `linearizable` wait for all acknowledged changes. The default is `local`.
+            lengths: With False, the answer has only the detailed matches.
+            min_matched_blocks: Leave out workers with a shorter match.
+            group_rollup: Also return the best prefill and decode worker of each P/D group.
+            pool: Also look the prompt up in the model's pool; see `answer.pool`.
+            total_tokens: Estimated length of the request, if `prompt` is only its prefix.
+            skip_hits: Leave the query out of `kvindex hits`, because no request follows it.
+        """
+        request = match_request(
+            prompt,
+            candidates=candidates,
+            role=role,
+            pd_group=pd_group,
+            labels=labels,
+            tier=tier,
+            top_k=top_k,
+            consistency=consistency,
+            lengths=lengths,
+            min_matched_blocks=min_matched_blocks,
+            group_rollup=group_rollup,
+            pool=pool,
+            total_tokens=total_tokens,
+            skip_hits=skip_hits,
+        )
+        request.will_report |= self._will_report
+        timeout = self._match_timeout([request])
+        try:
+            return Known(await self._call(_calls.MATCH, request, timeout))
+        except Exception as error:
+            return unknown(error)
+
+    async def match_tokens(
+        self,
+        model: str,
+        tokens: Tokens,
+        *,
+        tenant: str = "",
+        lora: Optional[str] = None,
+        cache_salt: Optional[str] = None,
+        block_size: int = 0,
+        items: Iterable[v1.PromptItem] = (),
+        candidates: Iterable[str] = (),
+        top_k: Optional[int] = None,
+    ) -> Answer:
+        """Short for `match(token_prompt(model, tokens))`, if you have the token ids already.
+
+        Also pass the request's `lora`, `cache_salt` and multimodal `items`, or the match is that of another prompt.
+        """
+        prompt = token_prompt(
+            model,
+            tokens,
+            tenant=tenant,
+            lora=lora,
+            cache_salt=cache_salt,
+            block_size=block_size,
+            items=items,
+        )
+        return await self.match(prompt, candidates=candidates, top_k=top_k)
+
+    async def match_hashes(
+        self,
+        model: str,
+        block_size: int,
+        *,
+        sequence: Iterable[int] = (),
+        engine: Iterable[int] = (),
+        tenant: str = "",
+        lora: Optional[str] = None,
+        candidates: Iterable[str] = (),
+        top_k: Optional[int] = None,
+    ) -> Answer:
+        """Short for `match(hash_prompt(model, block_size, ...))`, with `sequence` hashes or the `engine`'s."""
+        prompt = hash_prompt(
+            model,
+            block_size,
+            sequence=sequence,
+            engine=engine,
+            tenant=tenant,
+            lora=lora,
+        )
+        return await self.match(prompt, candidates=candidates, top_k=top_k)
+
+    async def match_batch(self, queries: Sequence[Query]) -> list[Answer]:
+        """Matches many prompts in one call, and returns their answers in order. For options, use `match_request`."""
+        batch = self._batch_request(queries)
+        timeout = self._match_timeout(batch.requests)
+        try:
+            response = await self._call(_calls.MATCH_BATCH, batch, timeout)
+        except Exception as error:
+            return [unknown(error)] * len(queries)
+        if len(response.results) != len(queries):
+            message = f"{len(response.results)} answers to {len(queries)} queries"
+            return [Unknown("internal", message)] * len(queries)
+        return [from_result(result) for result in response.results]
+
+    async def tokenize(
+        self,
+        body: Body,
+        *,
+        model: str = "",
+        tenant: str = "",
+        api: Optional[Api] = None,
+        with_text: bool = False,
+    ) -> v1.TokenizeResponse:
+        """Has an engine tokenize a request, such as a chat. Pass the whole result to `match`, `schedule` or `explain`:
+        besides the token ids, it has the request's adapter, cache salt and images.
+
+        Args:
+            body: The JSON body of the request, parsed or as text.
+            model: Replaces the body's model.
+            tenant: The workers' tenant, if it is not the default one.
+            api: The body's API. Needed only for `messages` without `system`, which looks like a chat.
+            with_text: Also return the rendered prompt as text.
+
+        Raises:
+            CallError: No node or engine has answered within `admin_timeout`, or the request is invalid.
+        """
+        request = v1.TokenizeRequest(
+            request=body_text(body),
+            model=model,
+            tenant=tenant,
+            api=enum_constant("REQUEST_API", api),
+            with_text=with_text,
+        )
+        response: v1.TokenizeResponse = await self._admin(_calls.TOKENIZE, request)
+        return response
+
     async def schedule(
-        self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any
+        self,
+        prompt: PromptLike,
+        candidates: Candidates = (),
+        *,
+        conversation: str = "",
+        streamed: bool = False,
+        sequences: int = 0,
+        max_output_tokens: int = 0,
+        total_tokens: int = 0,
+        unmatched: str = "",
+        priority: int = 0,
+        flow: str = "",
+        request_priority: int = 0,
+        request_priority_crosses_flows: bool = False,
+        outranked: bool = False,
+        sheddable: bool = False,
+        admission: bool = False,
+        queue_timeout_ms: int = 30_000,
+        at_deadline: Optional[v1.DeadlineAction] = None,
+        age_ms: int = 0,
+        accepts_pulls: bool = False,
+        always_split: bool = False,
+        adapter_on_demand: bool = False,
+        fallbacks: int = 0,
+        scope: int = 0,
+        previous: Optional[v1.PreviousTurn] = None,
+        policy: Optional[v1.SchedulePolicy] = None,
     ) -> Reservation:
-        """Chooses and reserves an engine. Waits while the request is in the queue, and raises only for a mistake in
-        the call. `more`: fields of
-        `ScheduleRequest`, such as `conversation`, `streamed`, `priority`, `flow`, `sheddable` and `sequences`."""
-        with ScheduleCall(self._scheduling, prompt, candidates, more) as call:
+        """Chooses and reserves an engine. Waits while the request is in the queue.
+
+        The reservation is false if no node answers in time. Only a mistake in the call raises. Each option is the
+        field of that name in the API reference's `ScheduleRequest`. These are the usual ones:
+
+        Args:
+            prompt: The result of `tokenize`, `token_prompt` or `hash_prompt`.
+            candidates: The engines to choose from. Empty means the model's workers.
+            conversation: Equal for all turns of a conversation, such as a session id.
+            streamed: Whether you will call `first_token`.
+            priority: Waiting requests with a higher priority go first.
+            flow: The unit of fairness, such as a user.
+            sheddable: Refuse the request if it would wait long; see `Reservation.retry_after`.
+            accepts_pulls: Whether you will send `Reservation.kv_transfer_params` to the engine.
+        """
+        request = v1.ScheduleRequest(
+            prompt=as_prompt(prompt),
+            conversation=conversation,
+            streamed=streamed,
+            sequences=sequences,
+            max_output_tokens=max_output_tokens,
+            total_tokens=total_tokens,
+            unmatched=unmatched,
+            priority=priority,
+            flow=flow,
+            request_priority=request_priority,
+            request_priority_crosses_flows=request_priority_crosses_flows,
+            outranked=outranked,
+            sheddable=sheddable,
+            admission=admission,
+            queue_timeout_ms=queue_timeout_ms,
+            at_deadline=at_deadline,
+            age_ms=age_ms,
+            accepts_pulls=accepts_pulls,
+            always_split=always_split,
+            adapter_on_demand=adapter_on_demand,
+            fallbacks=fallbacks,
+            scope=scope,
+            previous=previous,
+            policy=policy,
+        )
+        with ScheduleCall(self._scheduling, request, candidates) as call:
             while not call.is_done:
                 request = call.prepare()
                 call.receive(await self._call(_calls.SCHEDULE, request, call.timeout))
@@ -82,98 +290,64 @@ class AsyncClient(RouteReports):
                     call.end_wait()
         return call.reservation
 
-    def announce(
-        self, model: str, worker_id: str, prompt_tokens: int, **more: Any
-    ) -> Reservation:
-        """Reports to the scheduler a request whose engine the caller has chosen. Does not wait. `more`: `dp_rank`,
-        and fields of the message `Reservation`. For a pair, give its `plan`, which replaces `worker_id`."""
-        return announce(
-            self._scheduling.reporter,
-            model=model,
-            worker_id=worker_id,
-            prompt_tokens=prompt_tokens,
-            **more,
-        )
-
-    async def match_tokens(self, model: str, tokens: Tokens, **more: Any) -> Answer:
-        """Returns the length of the cached prefix of these tokens: in `workers` for the best 16, and in `lengths` for
-        all workers. `more`: see `prompt_of_tokens`."""
-        request = best_and_lengths(prompt_of_tokens(model, tokens, **more))
-        return await self.match(request)
-
-    async def match_hashes(self, model: str, block_size: int, **more: Any) -> Answer:
-        """Like `match_tokens`, with block hashes: `sequence=` or `engine=`, see `prompt_of_hashes`."""
-        request = best_and_lengths(prompt_of_hashes(model, block_size, **more))
-        return await self.match(request)
-
-    async def match(self, request: query_pb2.MatchRequest) -> Answer:
-        """Like `match_tokens`, with all options of a query; see `question`."""
-        announced = self._announce(request)
-        timeout = self.settings.routing_timeout
-        try:
-            return Known(await self._call(_calls.MATCH, announced, timeout))
-        except Exception as error:
-            return unknown(error)
-
-    async def match_batch(
-        self, requests: Sequence[query_pb2.MatchRequest]
-    ) -> list[Answer]:
-        """Sends many queries in one call. Returns one answer for each, in the same order."""
-        batch = query_pb2.MatchBatchRequest(requests=map(self._announce, requests))
-        try:
-            response = await self._call(
-                _calls.MATCH_BATCH, batch, self.settings.routing_timeout
-            )
-        except Exception as error:
-            return [unknown(error)] * len(requests)
-        if len(response.results) != len(requests):
-            message = f"{len(response.results)} answers to {len(requests)} questions"
-            return [Unknown("internal", message)] * len(requests)
-        return [of_result(result) for result in response.results]
-
-    async def tokenize(self, body: Body, **more: Any) -> query_pb2.TokenizeResponse:
-        """Returns the token ids of a request, such as a chat, as a `prompt` for `schedule`, `question` or `explain`.
-
-        The node waits for an engine, so this is an admin call and may raise `CallError`. `more`: fields of
-        `TokenizeRequest`, such as `tenant`."""
-        request = tokenize_request(body, more)
-        response: query_pb2.TokenizeResponse = await self._admin(
-            _calls.TOKENIZE, request
-        )
-        return response
-
     async def explain(
-        self, prompt: query_pb2.Prompt, **more: Any
-    ) -> query_pb2.ExplainResponse:
-        """Returns where each worker's match ends, and why. `more`: fields of `ExplainRequest`."""
-        request = query_pb2.ExplainRequest(prompt=prompt, **more)
-        response: query_pb2.ExplainResponse = await self._admin(_calls.EXPLAIN, request)
+        self,
+        prompt: PromptLike,
+        *,
+        candidates: Iterable[str] = (),
+        role: Optional[str] = None,
+        pd_group: Optional[str] = None,
+        labels: Optional[Mapping[str, str]] = None,
+        tier: Optional[str] = None,
+        top_k: Optional[int] = None,
+        consistency: Optional[Consistency] = None,
+    ) -> v1.ExplainResponse:
+        """Returns where each worker's match ends, and why. The options are those of `match`, but `top_k` defaults to
+        all workers."""
+        request = v1.ExplainRequest(
+            prompt=as_prompt(prompt),
+            candidates=name_list("candidates", candidates),
+            role=role,
+            pd_group=pd_group,
+            labels=dict(labels or {}),
+            tier=tier,
+            top_k=top_k,
+            consistency=enum_constant("CONSISTENCY", consistency),
+        )
+        response: v1.ExplainResponse = await self._admin(_calls.EXPLAIN, request)
         return response
 
-    async def hits(self, **more: Any) -> query_pb2.HitsResponse:
-        """Explains the hit rate of each model. `more`: fields of `HitsRequest`."""
-        response: query_pb2.HitsResponse = await self._admin(
-            _calls.HITS, query_pb2.HitsRequest(**more)
-        )
+    async def hits(
+        self,
+        *,
+        model: Optional[str] = None,
+        tenant: Optional[str] = None,
+        minutes: int = 10,
+    ) -> v1.HitsResponse:
+        """Explains the hit rate of each model in the last `minutes`."""
+        request = v1.HitsRequest(model=model, tenant=tenant, minutes=minutes)
+        response: v1.HitsResponse = await self._admin(_calls.HITS, request)
         return response
 
     async def list_workers(
         self, *, model: Optional[str] = None, tenant: Optional[str] = None
-    ) -> list[query_pb2.Worker]:
+    ) -> list[v1.Worker]:
         """Returns the registered workers with their event streams."""
-        request = query_pb2.ListWorkersRequest(model=model, tenant=tenant)
+        request = v1.ListWorkersRequest(model=model, tenant=tenant)
         return list((await self._admin(_calls.LIST_WORKERS, request)).workers)
 
-    async def register(self, worker: ingest_pb2.RegisterRequest) -> str:
-        """Registers a worker. Returns `created`, `unchanged` or `replaced`."""
-        return word(await self._admin(_calls.REGISTER, worker), "outcome")
+    async def register(self, worker: Union[str, v1.RegisterRequest]) -> str:
+        """Registers the engine at `host:port`, which the node asks for its model and ports, or a whole definition.
+        Returns `created`, `unchanged` or `replaced`."""
+        request = register_request(worker)
+        return enum_name(await self._admin(_calls.REGISTER, request), "outcome")
 
     async def unregister(self, worker_id: str) -> bool:
         """Removes a worker and all its blocks. Returns False if it was not registered."""
         return bool(
             (
                 await self._admin(
-                    _calls.UNREGISTER, ingest_pb2.UnregisterRequest(worker_id=worker_id)
+                    _calls.UNREGISTER, v1.UnregisterRequest(worker_id=worker_id)
                 )
             ).removed
         )
@@ -182,34 +356,32 @@ class AsyncClient(RouteReports):
         """Removes all blocks of a worker whose engine dropped its cache without an event. Returns their number."""
         return int(
             (
-                await self._admin(
-                    _calls.CLEAR, ingest_pb2.ClearRequest(worker_id=worker_id)
-                )
+                await self._admin(_calls.CLEAR, v1.ClearRequest(worker_id=worker_id))
             ).blocks
         )
 
     async def drain(self, worker_id: str) -> bool:
         """Drains a worker, so that routers send it no new requests. Returns False if it was drained already."""
-        request = ingest_pb2.DrainRequest(worker_id=worker_id)
+        request = v1.DrainRequest(worker_id=worker_id)
         return bool((await self._admin(_calls.DRAIN, request)).changed)
 
     async def undrain(self, worker_id: str) -> bool:
         """Lets routers use a drained worker again. Returns False if it was not drained."""
-        request = ingest_pb2.DrainRequest(worker_id=worker_id, undrain=True)
+        request = v1.DrainRequest(worker_id=worker_id, undrain=True)
         return bool((await self._admin(_calls.DRAIN, request)).changed)
 
-    async def publish(
-        self, batch: ingest_pb2.PublishRequest
-    ) -> ingest_pb2.PublishResponse:
+    async def publish(self, batch: v1.PublishRequest) -> v1.PublishResponse:
         """Publishes one event batch of an engine that has no ZeroMQ publisher. Idempotent."""
-        response: ingest_pb2.PublishResponse = await self._admin(_calls.PUBLISH, batch)
+        response: v1.PublishResponse = await self._admin(_calls.PUBLISH, batch)
         return response
 
     async def watch(
         self, worker_ids: Iterable[str] = (), model: Optional[str] = None
-    ) -> AsyncIterator[query_pb2.WatchResponse]:
+    ) -> AsyncIterator[v1.WatchResponse]:
         """Yields changes until the node stops. Changes before the next watch starts are missed."""
-        request = query_pb2.WatchRequest(worker_ids=worker_ids, model=model)
+        request = v1.WatchRequest(
+            worker_ids=name_list("worker_ids", worker_ids), model=model
+        )
         call = _calls.WATCH
         if self._closed:
             raise closed()
@@ -229,10 +401,10 @@ class AsyncClient(RouteReports):
 
     async def cluster_status(
         self, *, digests: bool = False
-    ) -> cluster_pb2.ClusterStatusResponse:
+    ) -> v1.ClusterStatusResponse:
         """Returns the nodes and shards of the cluster, as seen by one node."""
-        request = cluster_pb2.ClusterStatusRequest(digests=digests)
-        response: cluster_pb2.ClusterStatusResponse = await self._admin(
+        request = v1.ClusterStatusRequest(digests=digests)
+        response: v1.ClusterStatusResponse = await self._admin(
             _calls.CLUSTER_STATUS, request
         )
         return response
@@ -258,7 +430,7 @@ class AsyncClient(RouteReports):
         unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
         if self._closed:
             raise closed()
-        with self._deadlines.of_call(timeout) as until:
+        with self._deadlines.for_call(timeout) as until:
             attempt = 1
             self._retries.earn()
             while True:

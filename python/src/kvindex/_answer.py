@@ -11,8 +11,8 @@ from typing import Any, Mapping, Optional, Sequence, Union
 
 import grpc
 
-from ._words import word
-from .v1 import query_pb2
+from . import v1
+from ._enums import enum_name
 
 _log = logging.getLogger("kvindex")
 
@@ -20,21 +20,24 @@ _log = logging.getLogger("kvindex")
 _WARNING_INTERVAL_S = 60.0
 _last_warnings: dict[str, float] = {}
 
+#: Where an answer has a match: its rank, its message, and its position in the lists of a `MatchLength`.
+_Location = tuple[int, Union[v1.WorkerMatch, v1.MatchLength], int]
+
 
 @dataclass(frozen=True)
 class Known:
     """The index answered."""
 
-    response: query_pb2.MatchResponse
+    response: v1.MatchResponse
 
     @property
-    def workers(self) -> Sequence[query_pb2.WorkerMatch]:
-        """The best workers, best first."""
+    def workers(self) -> Sequence[v1.WorkerMatch]:
+        """The best matches in detail, 16 by default. Ties go to the lowest ids, so do not choose from these alone."""
         return self.response.workers
 
     @cached_property
-    def lengths(self) -> Mapping[tuple[str, int], query_pb2.MatchLength]:
-        """The match of every worker in short form, by worker id and rank. Empty unless the query asked for lengths."""
+    def lengths(self) -> Mapping[tuple[str, int], v1.MatchLength]:
+        """The match of every worker in short form, by worker id and rank."""
         entries = self.response.lengths
         return {
             stream: entry
@@ -42,32 +45,83 @@ class Known:
             for stream in zip(entry.worker_ids, entry.dp_ranks)
         }
 
-    def match_of(self, worker_id: str, dp_rank: int = 0) -> query_pb2.WorkerMatch:
-        """Returns a worker's row for `routed` and `served`. Outside `workers`, it has only the length of the match."""
+    def worker(
+        self, name: str, dp_rank: Optional[int] = None
+    ) -> Optional[v1.WorkerMatch]:
+        """Returns the match of the worker with this address (`host:port`, as registered) or else this id.
+
+        A worker that has none of the prompt matches 0 tokens. `None` means that the index does not know the worker for
+        this model, or that a filter excludes it.
+
+        If several data-parallel ranks or workers share the name, the result is their longest match, and holds only for
+        its `dp_rank`. Pass a `dp_rank` to get another. Only the matches in `workers` have doubts, labels and all tiers.
+        """
+        address = name.rpartition("://")[2].rstrip("/")
+        # Addresses come first: a worker's id is often the address of only its first rank.
+        for key in ("address", address), ("id", name):
+            for rank, source, position in self._by_name.get(key, ()):
+                if dp_rank in (None, rank):
+                    return self._row(source, position)
+        return None
+
+    @cached_property
+    def _by_name(self) -> Mapping[tuple[str, str], list[_Location]]:
+        """The matches of each address and id, longest first. A detailed match precedes its short form."""
+        found: dict[tuple[str, str], list[_Location]] = {}
+
+        def add(worker_id: str, address: str, location: _Location) -> None:
+            found.setdefault(("id", worker_id), []).append(location)
+            if address:
+                found.setdefault(("address", address), []).append(location)
+
         for row in self.workers:
-            if (row.worker_id, row.dp_rank) == (worker_id, dp_rank):
-                return row
-        length = self.lengths.get((worker_id, dp_rank), query_pb2.MatchLength())
-        return query_pb2.WorkerMatch(
-            worker_id=worker_id,
-            dp_rank=dp_rank,
-            matched_tokens=length.matched_tokens,
-            sample_id=length.sample_id,
+            add(row.worker_id, row.address, (row.dp_rank, row, 0))
+        for entry in self.response.lengths:
+            streams = zip(entry.worker_ids, entry.addresses, entry.dp_ranks)
+            for position, (worker_id, address, rank) in enumerate(streams):
+                add(worker_id, address, (rank, entry, position))
+        return found
+
+    def _row(
+        self, source: Union[v1.WorkerMatch, v1.MatchLength], position: int
+    ) -> v1.WorkerMatch:
+        if isinstance(source, v1.WorkerMatch):
+            return source
+        block_size = max(source.block_size, 1)
+        device_blocks = source.device_tokens // block_size
+        device = v1.TierMatch(
+            tier="device",
+            blocks=device_blocks,
+            prefix_blocks=device_blocks,
+            prefix_tokens=source.device_tokens,
+        )
+        return v1.WorkerMatch(
+            worker_id=source.worker_ids[position],
+            address=source.addresses[position] or None,
+            dp_rank=source.dp_ranks[position],
+            block_size=source.block_size,
+            matched_blocks=source.matched_tokens // block_size,
+            matched_tokens=source.matched_tokens,
+            uncached_tokens=max(self.response.prompt_tokens - source.matched_tokens, 0),
+            tiers=[device],
+            trust=v1.Trust(state=source.state, generation=source.generations[position]),
+            drained=source.drained,
+            sample_id=source.sample_id,
         )
 
     @property
-    def no_match(self) -> Optional[query_pb2.NoMatch]:
+    def no_match(self) -> Optional[v1.NoMatch]:
         """Why the query cannot match, such as an unknown model. None for hits and for ordinary misses."""
         return self.response.no_match if self.response.HasField("no_match") else None
 
     @property
-    def pool(self) -> Optional[query_pb2.PoolMatch]:
+    def pool(self) -> Optional[v1.PoolMatch]:
         """The prefix in the model's pool. None unless the query has `pool=True` and the model has a pool."""
         return self.response.pool if self.response.HasField("pool") else None
 
     def __post_init__(self) -> None:
         # Short prompts and new adapters are part of normal traffic.
-        if self.no_match and word(self.no_match, "reason") not in (
+        if self.no_match and enum_name(self.no_match, "reason") not in (
             "short_prompt",
             "unknown_adapter",
         ):
@@ -87,18 +141,20 @@ class Unknown:
     reason: str
 
     @property
-    def workers(self) -> Sequence[query_pb2.WorkerMatch]:
+    def workers(self) -> Sequence[v1.WorkerMatch]:
         """Always empty."""
         return ()
 
     @property
-    def lengths(self) -> Mapping[tuple[str, int], query_pb2.MatchLength]:
+    def lengths(self) -> Mapping[tuple[str, int], v1.MatchLength]:
         """Always empty."""
         return {}
 
-    def match_of(self, worker_id: str, dp_rank: int = 0) -> query_pb2.WorkerMatch:
-        """Returns a row without a match."""
-        return query_pb2.WorkerMatch(worker_id=worker_id, dp_rank=dp_rank)
+    def worker(
+        self, name: str, dp_rank: Optional[int] = None
+    ) -> Optional[v1.WorkerMatch]:
+        """Always None."""
+        return None
 
     @property
     def no_match(self) -> None:
@@ -147,7 +203,15 @@ def closed() -> CallError:
 def call_error(error: Exception) -> CallError:
     """Converts an exception to the error of an admin call."""
     code, message = _parts(error)
-    return CallError(_word(code), message, retryable=code in _RETRYABLE)
+    return CallError(
+        _word(code), message, retryable=code in _RETRYABLE or _is_overload(error)
+    )
+
+
+def _is_overload(error: Exception) -> bool:
+    """Overload and an oversized request have the same code, but only overload comes with a time to retry."""
+    metadata: Any = getattr(error, "trailing_metadata", tuple)() or ()
+    return any(key == "retry-after" for key, _ in metadata)
 
 
 def unknown(error: Exception) -> Unknown:
@@ -159,7 +223,7 @@ def unknown(error: Exception) -> Unknown:
     return Unknown(failed.code, failed.message)
 
 
-def of_result(result: query_pb2.MatchResult) -> Answer:
+def from_result(result: v1.MatchResult) -> Answer:
     """Converts one result of a batch."""
     if result.HasField("response"):
         return Known(result.response)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Callable
 
-from .v1 import cluster_pb2, ingest_pb2, query_pb2, schedule_pb2
+from . import v1
 
 _QUERY = "/kvindex.v1.QueryService/"
 _SCHEDULE = "/kvindex.v1.ScheduleService/"
@@ -26,87 +26,87 @@ class Call:
 
 MATCH = Call(
     _QUERY + "Match",
-    query_pb2.MatchRequest.SerializeToString,
-    query_pb2.MatchResponse.FromString,
+    v1.MatchRequest.SerializeToString,
+    v1.MatchResponse.FromString,
 )
 MATCH_BATCH = Call(
     _QUERY + "MatchBatch",
-    query_pb2.MatchBatchRequest.SerializeToString,
-    query_pb2.MatchBatchResponse.FromString,
+    v1.MatchBatchRequest.SerializeToString,
+    v1.MatchBatchResponse.FromString,
 )
 EXPLAIN = Call(
     _QUERY + "Explain",
-    query_pb2.ExplainRequest.SerializeToString,
-    query_pb2.ExplainResponse.FromString,
+    v1.ExplainRequest.SerializeToString,
+    v1.ExplainResponse.FromString,
 )
 TOKENIZE = Call(
     _QUERY + "Tokenize",
-    query_pb2.TokenizeRequest.SerializeToString,
-    query_pb2.TokenizeResponse.FromString,
+    v1.TokenizeRequest.SerializeToString,
+    v1.TokenizeResponse.FromString,
 )
 LIST_WORKERS = Call(
     _QUERY + "ListWorkers",
-    query_pb2.ListWorkersRequest.SerializeToString,
-    query_pb2.ListWorkersResponse.FromString,
+    v1.ListWorkersRequest.SerializeToString,
+    v1.ListWorkersResponse.FromString,
 )
 HITS = Call(
     _QUERY + "Hits",
-    query_pb2.HitsRequest.SerializeToString,
-    query_pb2.HitsResponse.FromString,
+    v1.HitsRequest.SerializeToString,
+    v1.HitsResponse.FromString,
 )
 WATCH = Call(
     _QUERY + "Watch",
-    query_pb2.WatchRequest.SerializeToString,
-    query_pb2.WatchResponse.FromString,
+    v1.WatchRequest.SerializeToString,
+    v1.WatchResponse.FromString,
 )
 REGISTER = Call(
     _INGEST + "Register",
-    ingest_pb2.RegisterRequest.SerializeToString,
-    ingest_pb2.RegisterResponse.FromString,
+    v1.RegisterRequest.SerializeToString,
+    v1.RegisterResponse.FromString,
 )
 UNREGISTER = Call(
     _INGEST + "Unregister",
-    ingest_pb2.UnregisterRequest.SerializeToString,
-    ingest_pb2.UnregisterResponse.FromString,
+    v1.UnregisterRequest.SerializeToString,
+    v1.UnregisterResponse.FromString,
     # A retry of a call that took effect would return false.
     repeatable=False,
 )
 DRAIN = Call(
     _INGEST + "Drain",
-    ingest_pb2.DrainRequest.SerializeToString,
-    ingest_pb2.DrainResponse.FromString,
+    v1.DrainRequest.SerializeToString,
+    v1.DrainResponse.FromString,
     # A retry of a call that took effect would return false.
     repeatable=False,
 )
 CLEAR = Call(
     _INGEST + "Clear",
-    ingest_pb2.ClearRequest.SerializeToString,
-    ingest_pb2.ClearResponse.FromString,
+    v1.ClearRequest.SerializeToString,
+    v1.ClearResponse.FromString,
     # A retry would also remove blocks that were stored in the meantime.
     repeatable=False,
 )
 PUBLISH = Call(
     _INGEST + "Publish",
-    ingest_pb2.PublishRequest.SerializeToString,
-    ingest_pb2.PublishResponse.FromString,
+    v1.PublishRequest.SerializeToString,
+    v1.PublishResponse.FromString,
 )
 CLUSTER_STATUS = Call(
     _CLUSTER + "ClusterStatus",
-    cluster_pb2.ClusterStatusRequest.SerializeToString,
-    cluster_pb2.ClusterStatusResponse.FromString,
+    v1.ClusterStatusRequest.SerializeToString,
+    v1.ClusterStatusResponse.FromString,
 )
 SCHEDULE = Call(
     _SCHEDULE + "Schedule",
-    schedule_pb2.ScheduleRequest.SerializeToString,
-    schedule_pb2.ScheduleResponse.FromString,
+    v1.ScheduleRequest.SerializeToString,
+    v1.ScheduleResponse.FromString,
 )
 REPORT = Call(
     _SCHEDULE + "Report",
-    schedule_pb2.ReportRequest.SerializeToString,
-    schedule_pb2.ReportResponse.FromString,
+    v1.ReportRequest.SerializeToString,
+    v1.ReportResponse.FromString,
 )
 POLL_DECISIONS = Call(
     _SCHEDULE + "PollDecisions",
-    schedule_pb2.PollDecisionsRequest.SerializeToString,
-    schedule_pb2.PollDecisionsResponse.FromString,
+    v1.PollDecisionsRequest.SerializeToString,
+    v1.PollDecisionsResponse.FromString,
 )

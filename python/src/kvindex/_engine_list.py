@@ -6,17 +6,17 @@ import copy
 from dataclasses import dataclass
 from typing import Iterable, Union
 
-from .v1 import schedule_pb2
+from . import v1
 
 #: Worker ids, addresses, URLs, or sets of them with a rank or a role.
-Names = Iterable[Union[str, schedule_pb2.CandidateSet]]
+Names = Iterable[Union[str, v1.CandidateSet]]
 
 
 @dataclass
 class _Content:
     """What a list shares with the lists that `without` derives from it."""
 
-    sets: list[schedule_pb2.CandidateSet]
+    sets: list[v1.CandidateSet]
     positions: dict[str, list[int]]
     #: The nodes' name for `sets`; empty until a node has reported it.
     candidates_id: str = ""
@@ -44,27 +44,27 @@ class EngineList:
             rest._excluded |= frozenset(self._content.positions.get(name, ()))
         return rest
 
-    def _refer(self, request: schedule_pb2.ScheduleRequest) -> None:
+    def _refer(self, request: v1.ScheduleRequest) -> None:
         """Puts the list into a request: by its id if that is known, and otherwise by its names."""
         request.excluded.extend(sorted(self._excluded))
         request.candidates_id = self._content.candidates_id
         if not request.candidates_id:
             self._spell_out(request)
 
-    def _spell_out(self, request: schedule_pb2.ScheduleRequest) -> None:
+    def _spell_out(self, request: v1.ScheduleRequest) -> None:
         request.candidates_id = ""
         request.candidates.extend(self._content.sets)
         request.keep_candidates = bool(self._content.sets)
 
-    def _learn_id(self, response: schedule_pb2.ScheduleResponse) -> None:
+    def _learn_id(self, response: v1.ScheduleResponse) -> None:
         if response.candidates_id:
             self._content.candidates_id = response.candidates_id
 
 
-def candidate_sets(names: Names) -> list[schedule_pb2.CandidateSet]:
+def candidate_sets(names: Names) -> list[v1.CandidateSet]:
     if isinstance(names, str):
         raise TypeError("candidates must be a list of names, not one text")
     given = list(names)
     plain = [entry for entry in given if isinstance(entry, str)]
     sets = [entry for entry in given if not isinstance(entry, str)]
-    return [*sets, schedule_pb2.CandidateSet(names=plain)] if plain else sets
+    return [*sets, v1.CandidateSet(names=plain)] if plain else sets

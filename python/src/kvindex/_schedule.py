@@ -10,25 +10,18 @@ from typing import Any, Optional, Union
 
 import grpc
 
-from . import _calls
+from . import _calls, v1
 from ._answer import CallError, Unknown, call_error, unknown, warn
+from ._deadlines import MAX_TIMEOUT_S, prefill_timeout, token_count
 from ._engine_list import EngineList, Names, candidate_sets
 from ._settings import Settings, Token
 from ._waiting import ListName, WaitLists
-from .v1 import query_pb2, schedule_pb2
 
 #: The engines that a request may go to; empty means the model's workers.
 Candidates = Union[Names, EngineList]
 
-#: A node that has not answered within this time counts as frozen.
-_TIMEOUT_S = 0.5
-_DEFAULT_QUEUE_TIMEOUT_MS = 30_000
 #: The largest age and queue timeout in the protocol.
 _MAX_MS = 2**32 - 1
-#: A `Schedule` call may take this share of the time that an engine needs for the whole prompt.
-_PREFILL_SHARE = 0.25
-#: Applies until a node has reported the model's speed. It is that of a small model, so it gives short timeouts.
-_ASSUMED_PREFILL_TOKENS_PER_S = 20_000
 #: Number of nodes that a batch of reports is offered to.
 _ATTEMPTS = 2
 #: Answers to a batch of reports that another node would give too.
@@ -46,16 +39,16 @@ class Reporter:
     def __init__(self, settings: Settings, token: Token) -> None:
         self._settings = settings
         self._token = token
-        self._open: dict[int, schedule_pb2.RequestReport] = {}
-        self._changed: dict[int, schedule_pb2.RequestReport] = {}
+        self._open: dict[int, v1.RequestReport] = {}
+        self._changed: dict[int, v1.RequestReport] = {}
         #: The reports that have no reservation.
-        self._others: list[schedule_pb2.RequestReport] = []
+        self._others: list[v1.RequestReport] = []
         self._condition = threading.Condition()
         self._started = self._closed = False
 
     def report(
         self,
-        progress: schedule_pb2.RequestReport,
+        progress: v1.RequestReport,
         *,
         is_open: bool,
         is_news: bool = True,
@@ -79,10 +72,8 @@ class Reporter:
                     target=self._run, name="kvindex-reports", daemon=True
                 ).start()
 
-    def cancel(self, record: schedule_pb2.RoutedRequest) -> None:
-        progress = schedule_pb2.RequestReport(
-            request=record, state="REQUEST_STATE_CANCELLED"
-        )
+    def cancel(self, record: v1.RoutedRequest) -> None:
+        progress = v1.RequestReport(request=record, state="REQUEST_STATE_CANCELLED")
         self.report(progress, is_open=False)
 
     def close(self) -> None:
@@ -115,13 +106,13 @@ class Reporter:
                         break
                 time.sleep(_PAUSE_S)
 
-    def _send(self, send: Any, reports: list[schedule_pb2.RequestReport]) -> bool:
+    def _send(self, send: Any, reports: list[v1.RequestReport]) -> bool:
         """Returns whether a node has answered. A node that refuses one batch may accept the next."""
         # The channel takes another node for each attempt.
         for _ in range(_ATTEMPTS):
-            batch = schedule_pb2.ReportRequest(reports=reports)
+            batch = v1.ReportRequest(reports=reports)
             try:
-                send(batch, timeout=_TIMEOUT_S, metadata=self._token.metadata())
+                send(batch, timeout=MAX_TIMEOUT_S, metadata=self._token.metadata())
                 return True
             except grpc.RpcError as error:
                 failure = call_error(error)
@@ -133,9 +124,9 @@ class Reporter:
         return False
 
 
-def _repeatable(report: schedule_pb2.RequestReport) -> schedule_pb2.RequestReport:
+def _repeatable(report: v1.RequestReport) -> v1.RequestReport:
     """Returns the part of a report that may reach two nodes. Each node would count the rest."""
-    part = schedule_pb2.RequestReport()
+    part = v1.RequestReport()
     part.CopyFrom(report)
     part.ClearField("result")
     part.request.ClearField("unmatched")
@@ -166,7 +157,7 @@ class Reservation:
 
     def __init__(self, reporter: Reporter) -> None:
         #: The plan and the reason; empty if no node has chosen.
-        self.choice = schedule_pb2.ScheduleResponse()
+        self.choice = v1.ScheduleResponse()
         #: Why no node has chosen.
         self.unknown: Optional[Unknown] = None
         #: Set if the node has refused the request: the seconds after which a new attempt may succeed.
@@ -174,30 +165,30 @@ class Reservation:
         self._reporter = reporter
         self._output_tokens = 0
         #: The last report, which the reporter repeats while the request is open.
-        self._progress = schedule_pb2.RequestReport()
+        self._progress = v1.RequestReport()
         self._began = time.monotonic()
-        self._record: Optional[schedule_pb2.RoutedRequest] = None
+        self._record: Optional[v1.RoutedRequest] = None
         self._ttft_ms: Optional[float] = None
         self._cached_tokens: Optional[int] = None
         self._prompt_tokens: Optional[int] = None
 
     @property
-    def plan(self) -> Sequence[schedule_pb2.PlanStep]:
+    def plan(self) -> Sequence[v1.PlanStep]:
         """One `serve` step, or a `prefill` and a `decode` step. A `pull` step may come first."""
         return self.choice.plan
 
     @property
-    def engine(self) -> schedule_pb2.ScheduledEngine:
+    def engine(self) -> v1.ScheduledEngine:
         """The engine that computes the prompt. Without prefill and decode engines, it also responds."""
         for step in self.plan:
-            if step.kind != schedule_pb2.STEP_KIND_PULL:
+            if step.kind != v1.STEP_KIND_PULL:
                 return step.engine
-        return schedule_pb2.ScheduledEngine()
+        return v1.ScheduledEngine()
 
     @property
-    def responder(self) -> schedule_pb2.ScheduledEngine:
+    def responder(self) -> v1.ScheduledEngine:
         """The engine that generates the response."""
-        return self.plan[-1].engine if self else schedule_pb2.ScheduledEngine()
+        return self.plan[-1].engine if self else v1.ScheduledEngine()
 
     def kv_transfer_params(self) -> Optional[dict[str, Any]]:
         """Returns the field `kv_transfer_params` that makes `engine` do the plan's pull; `None` without a pull.
@@ -300,7 +291,7 @@ class Reservation:
         if record is not None:
             self._record = record if is_open else None
             name = f"REQUEST_STATE_{state.upper()}"
-            self._progress = schedule_pb2.RequestReport(
+            self._progress = v1.RequestReport(
                 request=record,
                 state=name,
                 ttft_ms=ttft_ms,
@@ -318,15 +309,10 @@ def _new_lease() -> dict[str, Any]:
     return {"request_id": secrets.randbits(64) or 1, "lease_ms": _LEASE_MS}
 
 
-def announce(
-    reporter: Reporter, worker_id: str, dp_rank: int = 0, **fields: Any
-) -> Reservation:
-    serve = schedule_pb2.ReservedStep(
-        kind=schedule_pb2.STEP_KIND_SERVE, worker_id=worker_id, dp_rank=dp_rank
-    )
-    fields.setdefault("plan", [serve])
+def announce(reporter: Reporter, record: v1.RoutedRequest) -> Reservation:
+    record.MergeFrom(v1.RoutedRequest(**_new_lease()))
     reservation = Reservation(reporter)
-    reservation._record = schedule_pb2.RoutedRequest(**_new_lease(), **fields)
+    reservation._record = record
     reservation._report("sent", is_open=True)
     return reservation
 
@@ -340,21 +326,13 @@ class Scheduling:
         self._routing_timeout = settings.routing_timeout
         self._prefill_tokens_per_s: dict[tuple[str, str], int] = {}
 
-    def timeout(self, request: schedule_pb2.ScheduleRequest) -> float:
+    def timeout(self, request: v1.ScheduleRequest) -> float:
         """Returns the timeout of a call. It grows with the prefill time that a good choice can save."""
         prompt = request.prompt
-        tokens = max(
-            request.total_tokens,
-            len(prompt.token_ids) + len(prompt.token_ids_le) // 4,
-            len(prompt.sequence_hashes) * prompt.block_size,
-        )
-        speed = self._prefill_tokens_per_s.get(
-            (prompt.tenant, prompt.model), _ASSUMED_PREFILL_TOKENS_PER_S
-        )
-        worth_waiting = min(_PREFILL_SHARE * tokens / speed, _TIMEOUT_S)
-        return max(worth_waiting, self._routing_timeout)
+        speed = self._prefill_tokens_per_s.get((prompt.tenant, prompt.model), 0)
+        return max(prefill_timeout(token_count(request), speed), self._routing_timeout)
 
-    def learn_speed(self, prompt: query_pb2.Prompt, tokens_per_s: int) -> None:
+    def learn_speed(self, prompt: v1.Prompt, tokens_per_s: int) -> None:
         if tokens_per_s:
             self._prefill_tokens_per_s[prompt.tenant, prompt.model] = tokens_per_s
 
@@ -373,9 +351,8 @@ class ScheduleCall:
     def __init__(
         self,
         scheduling: Scheduling,
-        prompt: query_pb2.Prompt,
+        request: v1.ScheduleRequest,
         candidates: Candidates,
-        more: dict[str, Any],
     ) -> None:
         """Raises `TypeError` or `ValueError` for an argument that cannot be sent."""
         self.reservation = Reservation(scheduling.reporter)
@@ -385,12 +362,9 @@ class ScheduleCall:
         self._lease = _new_lease()
         self._engines: Optional[EngineList] = None
         self._is_repeated = False
-        more.setdefault("queue_timeout_ms", _DEFAULT_QUEUE_TIMEOUT_MS)
-        self._request = schedule_pb2.ScheduleRequest(
-            prompt=prompt,
-            client_id=self._scheduling.wait_lists.client_id,
-            **self._lease,
-            **more,
+        self._request = request
+        request.MergeFrom(
+            v1.ScheduleRequest(client_id=scheduling.wait_lists.client_id, **self._lease)
         )
         if isinstance(candidates, EngineList):
             self._engines = candidates
@@ -399,11 +373,11 @@ class ScheduleCall:
             self._request.candidates.extend(candidate_sets(candidates))
         self._first_age_ms = self._request.age_ms
         self.timeout = self._scheduling.timeout(self._request)
-        self.reservation._record = schedule_pb2.RoutedRequest(
-            model=prompt.model, tenant=prompt.tenant, **self._lease
+        self.reservation._record = v1.RoutedRequest(
+            model=request.prompt.model, tenant=request.prompt.tenant, **self._lease
         )
 
-    def prepare(self) -> schedule_pb2.ScheduleRequest:
+    def prepare(self) -> v1.ScheduleRequest:
         """Returns the message of the next `Schedule` call."""
         if self._is_repeated and self.time_left() <= 0:
             raise _too_late()
@@ -411,7 +385,7 @@ class ScheduleCall:
         self.decision = self._scheduling.wait_lists.expect(self._request.request_id)
         return self._request
 
-    def receive(self, response: schedule_pb2.ScheduleResponse) -> None:
+    def receive(self, response: v1.ScheduleResponse) -> None:
         prompt = self._request.prompt
         self._scheduling.learn_speed(prompt, response.prefill_tokens_per_s)
         if self._engines is not None:
@@ -439,13 +413,13 @@ class ScheduleCall:
     def time_left(self) -> float:
         """Returns the seconds until the decision is overdue."""
         request = self._request
-        is_refused = request.at_deadline == schedule_pb2.DEADLINE_ACTION_REFUSE
+        is_refused = request.at_deadline == v1.DEADLINE_ACTION_REFUSE
         # A held request is not sent at its deadline.
         may_be_held = request.admission and not is_refused
         timeout_ms = _MAX_MS if may_be_held else request.queue_timeout_ms
         longest_wait_ms = max(timeout_ms - self._first_age_ms, 0)
         left_ms = longest_wait_ms - self.reservation._elapsed_ms()
-        return min(left_ms / 1000 + _TIMEOUT_S + self.timeout, threading.TIMEOUT_MAX)
+        return min(left_ms / 1000 + MAX_TIMEOUT_S + self.timeout, threading.TIMEOUT_MAX)
 
     def end_wait(self) -> None:
         self.waits = False
@@ -456,7 +430,7 @@ class ScheduleCall:
             self.receive(response)
         else:
             # All requests of the lost list are submitted again at once, so the node may need longer for each.
-            self.timeout = max(self.timeout, _TIMEOUT_S)
+            self.timeout = max(self.timeout, MAX_TIMEOUT_S)
             age_ms = self._first_age_ms + int(self.reservation._elapsed_ms())
             self._request.age_ms = min(age_ms, _MAX_MS)
 

@@ -30,9 +30,9 @@ class Settings:
     #: One address (`host`, `host:9590` or `http://host:9590`), or several as a list or with commas. A single host name
     #: stands for all its addresses, and follows their changes. The names in a list are looked up once. `https://` needs `ca`.
     servers: Union[str, Sequence[str]] = "127.0.0.1:9590"
-    #: Timeout of routing calls in seconds. A later answer costs more latency than it saves. A new client's
-    #: calls get one more second, in which it connects.
-    routing_timeout: float = 0.020
+    #: Shortest timeout of `match` and `schedule` in seconds; a long prompt gets up to 0.5. It includes the time for which
+    #: other work holds the caller's event loop. A new client's calls get one more second, in which it connects.
+    routing_timeout: float = 0.25
     #: Timeout of admin calls in seconds.
     admin_timeout: float = 5.0
     #: Access token, sent with every call.
@@ -47,6 +47,10 @@ class Settings:
     server_name: Optional[str] = None
     #: Maximum size of a response in bytes. Responses list every worker.
     max_answer_bytes: int = 64 << 20
+
+    def __post_init__(self) -> None:
+        if self.token is not None and self.token_file is not None:
+            raise ValueError("give either token or token_file, not both")
 
     def target(self) -> str:
         """Returns the gRPC target."""

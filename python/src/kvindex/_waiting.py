@@ -15,10 +15,9 @@ from typing import Any, Callable, NamedTuple, Optional
 
 import grpc
 
-from . import _calls
+from . import _calls, v1
 from ._answer import CallError, closed
 from ._settings import Settings, Token
-from .v1 import schedule_pb2
 
 #: A node answers a poll after this time at the latest.
 _POLL_S = 0.25
@@ -48,7 +47,7 @@ class WaitLists:
         self,
         settings: Settings,
         token: Token,
-        cancel: Callable[[schedule_pb2.RoutedRequest], None],
+        cancel: Callable[[v1.RoutedRequest], None],
     ) -> None:
         self.client_id = secrets.randbits(64) or 1
         self._settings = settings
@@ -57,17 +56,15 @@ class WaitLists:
         #: If the cancellation of one of these is lost, the polls keep its request alive.
         self._abandoned: deque[int] = deque(maxlen=_MAX_ABANDONED)
         self._lock = threading.Lock()
-        self._futures: dict[int, Future[Optional[schedule_pb2.ScheduleResponse]]] = {}
+        self._futures: dict[int, Future[Optional[v1.ScheduleResponse]]] = {}
         #: The ids of the requests on each list. A list is here as long as its thread runs.
         self._lists: dict[ListName, set[int]] = {}
         self._channel: Optional[grpc.Channel] = None
         self._closed = False
 
-    def expect(
-        self, request_id: int
-    ) -> Future[Optional[schedule_pb2.ScheduleResponse]]:
+    def expect(self, request_id: int) -> Future[Optional[v1.ScheduleResponse]]:
         """Call this before `Schedule`, because a running poll may bring the decision before that call returns."""
-        future: Future[Optional[schedule_pb2.ScheduleResponse]] = Future()
+        future: Future[Optional[v1.ScheduleResponse]] = Future()
         # From now on, only this class can end it.
         future.set_running_or_notify_cancel()
         with self._lock:
@@ -92,9 +89,7 @@ class WaitLists:
                 ).start()
             self._lists.setdefault(name, set()).add(request_id)
 
-    def leave(
-        self, request_id: int
-    ) -> Optional[Future[Optional[schedule_pb2.ScheduleResponse]]]:
+    def leave(self, request_id: int) -> Optional[Future[Optional[v1.ScheduleResponse]]]:
         """Forgets a request. Returns its future, unless the request has left before."""
         with self._lock:
             for members in self._lists.values():
@@ -117,9 +112,7 @@ class WaitLists:
             self._channel.close()
 
     def _poll(self, channel: grpc.Channel, name: ListName) -> None:
-        request = schedule_pb2.PollDecisionsRequest(
-            client_id=self.client_id, **name._asdict()
-        )
+        request = v1.PollDecisionsRequest(client_id=self.client_id, **name._asdict())
         while not self._end_if_empty(name):
             response = self._next_response(channel, request)
             for decision in response.decisions:
@@ -147,9 +140,9 @@ class WaitLists:
             except (grpc.RpcError, ValueError):  # ValueError: the channel is closed
                 time.sleep(_RETRY_PAUSE_S)
         # If the fault lasts, the next `Schedule` call reports it.
-        return schedule_pb2.PollDecisionsResponse(lost=True)
+        return v1.PollDecisionsResponse(lost=True)
 
-    def _deliver(self, decision: schedule_pb2.WaitDecision) -> None:
+    def _deliver(self, decision: v1.WaitDecision) -> None:
         future = self.leave(decision.request_id)
         if future is None:
             with self._lock:

@@ -79,6 +79,7 @@ class Node:
         query = {
             "prompt": {"model": model, "token_ids": tokens, **prompt},
             "skip_hits": skip_hits,
+            "top_k": 0,
         }
         return self.call("/v1/match", query)["workers"]
 

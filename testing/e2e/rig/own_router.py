@@ -10,14 +10,14 @@ EXAMPLE = ROOT / "python/examples/router.py"
 # Runs the unchanged example, and prints each report that ends a request.
 LAUNCHER = """
 import json, runpy, sys
-from kvindex import _schedule, word
+from kvindex import _schedule, enum_name
 
 report = _schedule.Reporter.report
 
 def print_and_report(self, progress, **options):
     if not options["is_open"] and progress.request.plan:
         end = {
-            "state": word(progress, "state"),
+            "state": enum_name(progress, "state"),
             "has_first_token": progress.HasField("ttft_ms"),
             "cached_tokens": progress.cached_tokens,
         }

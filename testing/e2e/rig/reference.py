@@ -1,5 +1,6 @@
 """Generates the pages of docs/reference from the binary and its sources."""
 
+import json
 import re
 
 from rig import KVINDEX, ROOT, processes, web
@@ -91,6 +92,41 @@ def body_of(message):
     )
 
 
+# The reference begins with the POST calls at these paths, which have examples.
+MAIN_CALLS = [
+    "/v1/match",
+    "/v1/tokenize",
+    "/v1/explain",
+    "/v1/workers",
+    "/v1/publish",
+    "/v1/schedule",
+]
+API_INTRODUCTION = """\
+A router needs one call, `Match`, and `Tokenize` if it has no token ids. To try the examples, start a node and \
+[push some events](../how-to/push-events.md). Their responses are shortened.
+
+A node serves this reference as `/openapi.json`. gRPC has the same calls and fields on the same port: {links}. The JSON \
+here differs from protobuf's own, which tools such as grpcurl use: field names are in snake case, enum values are words \
+such as `live`, and [hashes are hexadecimal strings](#hex64)."""
+
+
+def example(call):
+    """Returns the example of a call's request, and that of its response."""
+    messages = call["requestBody"], call["responses"]["200"]
+    return [message["content"]["application/json"]["example"] for message in messages]
+
+
+def field_per_line(message):
+    lines = (f'  "{name}": {json.dumps(value)}' for name, value in message.items())
+    return "{\n" + ",\n".join(lines) + "\n}"
+
+
+def describe_example(path, call):
+    request, response = map(field_per_line, example(call))
+    yield f"```sh\ncurl -s 127.0.0.1:9590{path} -d '{request}'\n```"
+    yield f"```json\n{response}\n```"
+
+
 def describe_call(path, method, call):
     yield f"### `{method.upper()} {path}`"
     yield prose(f"{call.get('summary', '')} {call.get('description', '')}")
@@ -112,14 +148,17 @@ def api():
     links = ", ".join(
         f"[{file.name}](../../{file.relative_to(ROOT)})" for file in files
     )
-    parts = [
-        f"A node serves this as `/openapi.json`. gRPC has the same messages on the same port: {links}."
-    ]
-    parts = [*parts, "## Calls"]
+    parts = [API_INTRODUCTION.format(links=links), "## Main calls"]
+    for path in MAIN_CALLS:
+        call = document["paths"][path]["post"]
+        parts += describe_call(path, "post", call)
+        parts += describe_example(path, call)
+    parts.append("## Other calls")
     errors = set()
     for path, calls in sorted(document["paths"].items()):
         for method, call in sorted(calls.items()):
-            parts += describe_call(path, method, call)
+            if method != "post" or path not in MAIN_CALLS:
+                parts += describe_call(path, method, call)
             errors |= {
                 (code, it["description"], body_of(it))
                 for code, it in call["responses"].items()

@@ -311,6 +311,7 @@ SYSTEMD = Tool("systemd", debian=("systemd", "libsystemd-shared"))
 # The oldest and the newest libraries that the Python client supports.
 OLDEST_GRPC = Tool("oldest-grpc", wheels=("grpcio==1.62.3", "protobuf==4.25.8"))
 NEWEST_GRPC = Tool("newest-grpc", wheels=("grpcio==1.86.1", "protobuf==7.37.1"))
+NUMPY = Tool("numpy", wheels=("numpy==2.3.5",))
 MYPY = Tool(
     "mypy",
     wheels=("mypy==2.5.0", "types-protobuf==7.37.0.20261223", "grpc-stubs==1.53.0.6"),

@@ -1,7 +1,8 @@
 //! Simulated clients: read from any node at any read level and write registers through any node.
 //! The outcome of a failed write is unknown.
 
-use kvindex_core::replication::{ReadLevel, ShardId};
+use kvindex_core::internal::replication::ReadLevel;
+use kvindex_core::replication::ShardId;
 use kvindex_server::cluster::{ClusterError, WorkerError};
 use kvindex_server::node::{IfDifferent, WorkerOrigin};
 use std::sync::Arc;

@@ -52,7 +52,7 @@ fn trusted_but_behind(world: &World, running: &Running) -> Vec<StreamAt> {
             let engine = engines.find(|engine| engine.plan.stream == stream);
             let sent = engine.and_then(|engine| engine.last_sent_to(running.process.node));
             let trust = listed.trust;
-            let is_trusted = matches!(trust.state, TrustState::Live | TrustState::Rebuilding);
+            let is_trusted = matches!(trust.state, TrustState::Live | TrustState::Partial);
             if is_trusted && trust.applied < sent {
                 lagging.push((stream, trust.generation, trust.applied));
             }

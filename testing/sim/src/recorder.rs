@@ -3,10 +3,11 @@
 
 use bytes::Bytes;
 use kvindex_core::StreamId;
-use kvindex_core::internal::replication::encode;
-use kvindex_core::replication::{
-    Entry, LogPosition, MachineError, Piece, ShardId, StateMachine, StreamRange, Version,
+use kvindex_core::internal::replication::{
+    Entry, LogPosition, MachineError, Piece, StateMachine, encode,
 };
+use kvindex_core::internal::{StreamRange, Version};
+use kvindex_core::replication::ShardId;
 use kvindex_server::cluster::{self, NodeStateMachine};
 use kvindex_server::node::Node;
 use parking_lot::Mutex;

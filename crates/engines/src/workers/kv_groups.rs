@@ -11,7 +11,7 @@ use super::{FieldError, WrittenChoice};
 /// Maximum number of groups of one worker. The most complex hybrid models have about a dozen.
 const MAX_GROUPS: usize = 64;
 
-/// One group as written; see `KvCacheGroup` in `query.proto`.
+/// One group as written; see `KvCacheGroup` in `workers.proto`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[allow(missing_docs)] // documented once, in the protocol file

@@ -60,7 +60,7 @@ fn workers_branch_off_where_their_match_ends() {
     of_deep.doubts = vec![v1::Doubt::HiddenIdentity.into()];
     let mut behind = worker("b", 1, vec![tier("device", 1, 1)], "never stored");
     behind.matched.as_mut().unwrap().trust = Some(v1::Trust {
-        state: TrustState::Rebuilding.into(),
+        state: TrustState::Partial.into(),
         reason: "batches 3 to 9 are asked for again".into(),
         ..v1::Trust::default()
     });
@@ -80,7 +80,7 @@ in the bars: D device, H host, . not cached
      │  why: removed from host by batch 9, 90 s ago
      │  doubts: hidden_identity
      │
-  16 ├─ b rank 0, rebuilding
+  16 ├─ b rank 0, partial
      │  [DDDDDDDDDD......................................................]  16 %
      │  16 tokens, 1 of 6 blocks of 16 tokens; device 1
      │  why: never stored

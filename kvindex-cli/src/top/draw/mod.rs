@@ -498,7 +498,7 @@ struct WorkerColumns {
 fn worker_row(row: &WorkerRow, layout: &WorkerColumns) -> Row<'static> {
     let style = match row.trust {
         TrustState::Live if row.reason.is_empty() => Style::new().fg(Color::Green),
-        TrustState::Live | TrustState::Pending | TrustState::Rebuilding => {
+        TrustState::Live | TrustState::Pending | TrustState::Partial => {
             Style::new().fg(Color::Yellow)
         }
         TrustState::Suspect => BAD,

@@ -50,8 +50,8 @@ pub struct StreamStamp {
     pub applied_at_ms: u64,
     /// How reliable the stream's blocks are.
     pub coverage: Coverage,
-    /// XXH3-64 of the last applied batch as the engine sent it; `None` if it was not computed, and
-    /// after a gap.
+    /// The [digest](crate::command::StreamEvents::payload_digest) of the last applied batch; `None`
+    /// if it was not computed, and after a gap.
     pub payload_digest: Option<u64>,
 }
 

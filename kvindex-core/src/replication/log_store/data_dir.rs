@@ -170,6 +170,7 @@ impl DataDir {
     }
 
     /// Flushes the whole file system of the directory.
+    #[cfg_attr(not(feature = "sled"), allow(dead_code))]
     pub(super) fn flush_file_system(&self) -> io::Result<()> {
         kvindex_os::flush_file_system(&self.engine)
     }

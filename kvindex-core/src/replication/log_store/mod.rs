@@ -11,29 +11,37 @@ mod committer;
 mod data_dir;
 mod disk_watch;
 mod error;
+#[cfg(feature = "sled")]
 mod keys;
 mod memory;
 mod raft_storage;
 mod record;
 mod segments;
 mod shard_log;
+#[cfg(feature = "sled")]
 mod sled;
+#[cfg(feature = "sled")]
 mod sled_flush;
 mod tail;
 
 #[cfg(test)]
 mod committer_test;
 #[cfg(test)]
+#[cfg(feature = "sled")]
 mod data_dir_test;
 #[cfg(test)]
+#[cfg(feature = "sled")]
 mod disk_watch_test;
 #[cfg(test)]
 mod record_test;
 #[cfg(test)]
+#[cfg(feature = "sled")]
 mod shard_log_test;
 #[cfg(test)]
+#[cfg(feature = "sled")]
 mod suite_test;
 
+#[cfg(feature = "sled")]
 pub use self::sled::SledBackend;
 pub use backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
 pub use committer::{LogStore, WriteMode};

@@ -7,7 +7,7 @@ use kvindex_core::command::{Batch, Change, EvictedBlocks, GapPolicy, StoredChain
 use kvindex_core::engine::{ClearPolicy, GroupKind, GroupSpec, HiddenIdentity};
 use kvindex_core::hash::{HashScheme, ItemForm, LocalBlockHash};
 use kvindex_core::ids::{Generation, Group, Registration};
-use kvindex_core::replication::ShardCommand;
+use kvindex_core::internal::replication::ShardCommand;
 use kvindex_core::worker::{CopyPolicy, PodRef};
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineBlockHash, EngineKind, StreamId, Tier, WorkerId, WorkerSpec,

@@ -4,8 +4,8 @@
 mod arbitrary;
 
 use kvindex_core::command::Change;
-use kvindex_core::internal::replication::{self, EntryEncoder};
-use kvindex_core::replication::{CodecError, ShardCommand, Version};
+use kvindex_core::internal::Version;
+use kvindex_core::internal::replication::{self, CodecError, EntryEncoder, ShardCommand};
 use kvindex_core::{Command, KvIndex};
 use proptest::prelude::*;
 

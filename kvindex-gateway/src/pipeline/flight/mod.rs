@@ -11,6 +11,7 @@ mod stage;
 mod transfers;
 
 use axum::http::StatusCode;
+use kvindex_client::internal::into_attempt;
 use kvindex_client::{Reservation, v1};
 use kvindex_engines::{Api, ResponseEvent, ResponseReader, ResponseUsage};
 use kvindex_resilience::{AttemptWork, Blame, Outcome};
@@ -293,7 +294,7 @@ impl InFlight {
         {
             *shared = unannounced
                 .take()
-                .map(|record| self.pipeline.client.announce(record).into_attempt());
+                .map(|record| into_attempt(self.pipeline.client.announce(record)));
         }
         let conversations = &self.pipeline.conversations;
         conversations.record_prompt(

@@ -23,7 +23,7 @@ struct State {
 
 impl TokenQueries {
     /// Records the first block of a known prefix that the index lacks for the chosen engine, while
-    /// the index is rebuilding that engine's state.
+    /// that engine's trust state is `partial`.
     pub(in crate::pipeline) fn record_missing(&self, block: u64) {
         self.0.lock().missing_block = Some(block);
     }

@@ -142,6 +142,7 @@ pub(crate) fn explain_response(
                     matched: worker.matched,
                     trust: explained.trust,
                     drained: explained.drained,
+                    rank_address: explained.rank_address,
                 },
                 tokens,
                 pool,
@@ -332,7 +333,9 @@ fn worker_match(
         prefix_tokens: tier.prefix_blocks as u64 * u64::from(*block_size),
         tier: tier.tier.name().to_owned(),
     };
+    let described = description(&found.matched.worker);
     v1::WorkerMatch {
+        address: found.rank_address.clone().or(described.address),
         dp_rank: dp_rank.0,
         block_size: *block_size,
         matched_blocks: *matched_blocks as u64,
@@ -341,7 +344,6 @@ fn worker_match(
         tiers: tiers.iter().map(tier).collect(),
         trust: Some(trust(&found.trust)),
         drained: found.drained,
-        ambiguous: !doubts.is_empty(),
         doubts: doubts
             .iter()
             .map(|doubt| match_doubt(doubt).into())
@@ -349,7 +351,7 @@ fn worker_match(
         with_pool_tokens: pool
             .and_then(|pool| pool.reachable_tokens(&found.matched))
             .map(|tokens| tokens as u64),
-        ..description(&found.matched.worker)
+        ..described
     }
 }
 
@@ -380,6 +382,10 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
         doubts,
         ..
     } = &found.matched;
+    if let Some(address) = &found.rank_address {
+        // The last value of a field counts, so this replaces the description's address.
+        worker.text(2, address);
+    }
     worker.number(8, dp_rank.0.into());
     worker.number(9, (*block_size).into());
     worker.number(10, *matched_blocks as u64);
@@ -407,7 +413,6 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
         fields.number(4, lag_ms(trust));
         fields.text(5, trust.reason_text());
     });
-    worker.number(15, (!doubts.is_empty()).into()); // ambiguous
     doubts
         .iter()
         .for_each(|doubt| worker.number(17, match_doubt(doubt) as u64));
@@ -752,6 +757,7 @@ mod tests {
             matched,
             trust,
             drained: blocks == 1,
+            rank_address: (blocks == 2).then(|| "10.0.0.1:8002".to_owned()),
         }
     }
 

@@ -15,6 +15,9 @@ use kvindex_proto::v1;
 use crate::api::error::ApiError;
 use crate::node::{PushedBatch, PushedContent};
 
+/// The largest integer that JavaScript and jq read exactly. Answers repeat a batch's numbers.
+const MAX_JSON_INTEGER: u64 = (1 << 53) - 1;
+
 /// Validates and converts a publish request.
 pub(crate) fn publication(request: v1::PublishRequest) -> Result<PushedBatch, ApiError> {
     let worker = WorkerId::new(request.worker_id)
@@ -28,6 +31,12 @@ pub(crate) fn publication(request: v1::PublishRequest) -> Result<PushedBatch, Ap
             "generation",
             "must start at 1 and count up at every restart",
         ));
+    }
+    for (field, number) in [("generation", request.generation), ("seq", request.seq)] {
+        if number > MAX_JSON_INTEGER {
+            let message = format!("is {number}, the limit is {MAX_JSON_INTEGER}; use a counter");
+            return Err(ApiError::invalid(field, message));
+        }
     }
     let content = match (request.payload.is_empty(), request.events.is_empty()) {
         (false, false) => {

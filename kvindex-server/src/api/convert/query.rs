@@ -22,6 +22,10 @@ pub(crate) const MAX_ITEMS: usize = 4096;
 /// prompt's length. Items do not normally overlap, so the ratio is usually at most 1.
 const MAX_ITEM_COVERAGE: u64 = 4;
 
+/// Number of detailed matches in the answer to a `Match` without `top_k`. Each costs several times
+/// as much as its short form.
+const DEFAULT_TOP_K: u32 = 16;
+
 /// A validated query.
 #[derive(Debug)]
 pub(crate) struct ValidatedQuery<'a> {
@@ -73,10 +77,10 @@ impl<'a> ValidatedQuery<'a> {
         validated.role = checked_name("role", request.role.as_deref())?;
         validated.pd_group = checked_name("pd_group", request.pd_group.as_deref())?;
         validated.tier = checked_name("tier", request.tier.as_deref())?;
-        validated.top_k = count(request.top_k);
+        validated.top_k = count(request.top_k.or(Some(DEFAULT_TOP_K)));
         validated.min_blocks = request.min_matched_blocks as usize;
         validated.group_rollup = request.group_rollup;
-        validated.lengths = request.lengths;
+        validated.lengths = request.lengths.unwrap_or(true);
         Ok(validated)
     }
 

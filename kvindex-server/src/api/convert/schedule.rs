@@ -25,8 +25,6 @@ const MAX_FALLBACKS: u32 = 16;
 const MAX_SEQUENCES: u32 = 16_384;
 const DEFAULT_LEASE_MS: u32 = 60_000;
 const MAX_LEASE_MS: u32 = 600_000;
-/// The largest integer that JavaScript can safely read from JSON.
-const MAX_EXACT: u64 = (1 << 53) - 1;
 
 /// A `Schedule` request that is validated except for its prompt.
 pub(crate) struct ValidatedSchedule<'a> {
@@ -156,7 +154,7 @@ impl<'a> ValidatedSchedule<'a> {
         }
         check_candidates(message, limits)?;
         let id = RequestId(if message.request_id == 0 {
-            fastrand::u64(1..=MAX_EXACT)
+            fastrand::u64(1..)
         } else {
             message.request_id
         });
@@ -213,7 +211,7 @@ impl<'a> ValidatedSchedule<'a> {
     fn terms(&self, tokens: u32) -> RequestTerms {
         let message = self.message;
         let conversation = (!message.conversation.is_empty())
-            .then(|| xxh3_64_with_seed(message.conversation.as_bytes(), message.scope) & MAX_EXACT);
+            .then(|| xxh3_64_with_seed(message.conversation.as_bytes(), message.scope));
         let previous = message.previous.as_ref().and_then(|previous| {
             Some(PreviousPlacement {
                 engine: engine_name(&previous.worker_id, previous.dp_rank)?,

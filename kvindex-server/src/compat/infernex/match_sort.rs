@@ -45,7 +45,9 @@ async fn scores(context: &RequestContext, request: Request) -> Result<Vec<PodSco
         request: query.engine_request,
         ..v1::TokenizeRequest::default()
     };
-    let tokenized = api.tokenize(&context.caller, &tokenize).await;
+    let tokenized = api
+        .tokenize(&context.caller, &tokenize, context.arrived)
+        .await;
     let tokenized = tokenized.map_err(|error| {
         let mut refusal = Refusal::from(error);
         refusal.message = format!("cannot tokenize body.messages: {}", refusal.message);

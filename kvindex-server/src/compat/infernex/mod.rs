@@ -286,10 +286,9 @@ async fn match_pods(
         };
         let tier = Tier::Device.name().into();
         let request = v1::MatchRequest {
-            prompt: Some(prompt),
             tier: Some(tier),
             pool: levels == Levels::DeviceAndPool,
-            ..Default::default()
+            ..v1::MatchRequest::from(prompt).with_all_details()
         };
         async move { api.find(caller, &request, *arrived).await }
     };

@@ -12,8 +12,6 @@ use crate::schedule::messages::ClientKey;
 /// Number of decisions in one response. Bounds its size, and the time for which a poll holds the
 /// lock.
 const DECISIONS_PER_POLL: usize = 256;
-/// Largest wait list id. JavaScript cannot read larger JSON integers exactly.
-const MAX_LIST_ID: u64 = (1 << 53) - 1;
 
 /// A request's entry in a wait list. Stored in the request's record.
 #[derive(Debug, Clone, Copy)]
@@ -53,7 +51,7 @@ pub(super) struct WaitList {
 impl WaitList {
     pub(super) fn new() -> Self {
         Self {
-            id: fastrand::u64(1..=MAX_LIST_ID),
+            id: fastrand::u64(1..),
             expiry: Expiry::default(),
             waiting: BTreeSet::new(),
             decided: BTreeMap::new(),

@@ -24,7 +24,7 @@ const CHANGES: [Call; 10] = [
     Call::new("POST", "/v1/publish"),
     Call::new("POST", "/v1/cluster/remove_node"),
     Call::new("POST", "/v1/cluster/set_voter"),
-    Call::new("POST", "/v1/cluster/hand_over"),
+    Call::new("POST", "/v1/cluster/transfer_leadership"),
     Call::new("POST", "/register"),
     Call::new("POST", "/unregister"),
 ];

@@ -297,9 +297,9 @@ async fn grpc(channel: Channel, token: &str, name: &str, request: Value) -> Answ
                 .set_voter(read::<v1::SetVoterRequest>(request))
                 .await,
         ),
-        "hand_over" => reply(
+        "transfer_leadership" => reply(
             cluster
-                .hand_over(read::<v1::HandOverRequest>(request))
+                .transfer_leadership(read::<v1::TransferLeadershipRequest>(request))
                 .await,
         ),
         other => panic!("unknown call {other}"),
@@ -359,7 +359,7 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
         ("cluster_status", json!({})),
         ("remove_node", json!({"node_id": 9})),
         ("set_voter", json!({"node_id": 9, "voter": true})),
-        ("hand_over", json!({"shard": 0, "node_id": 9})),
+        ("transfer_leadership", json!({"shard": 0, "node_id": 9})),
     ]
 }
 

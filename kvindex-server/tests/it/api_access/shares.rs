@@ -287,7 +287,8 @@ async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
     };
     let channel = node.channel().await;
     let mut calls = JoinSet::new();
-    for token in ["a", "a2"].repeat(32) {
+    // More calls than the tenant may have running and waiting.
+    for token in ["a", "a2"].repeat(90) {
         let mut client = query(channel.clone(), token);
         calls.spawn(async move { client.tokenize(text()).await.unwrap_err().code() });
     }

@@ -121,7 +121,12 @@ async fn reader_reports_only_routes() {
 async fn cluster_calls_and_metrics_need_rights_over_all_tenants() {
     let node = Guarded::start(&tokens()).await;
     for way in WAYS {
-        for call in ["cluster_status", "remove_node", "set_voter", "hand_over"] {
+        for call in [
+            "cluster_status",
+            "remove_node",
+            "set_voter",
+            "transfer_leadership",
+        ] {
             let request = every_call()
                 .into_iter()
                 .find(|(name, _)| *name == call)

@@ -119,7 +119,7 @@ class SetVoterRequest(_message.Message):
     voter: bool
     def __init__(self, node_id: _Optional[int] = ..., voter: bool = ...) -> None: ...
 
-class HandOverRequest(_message.Message):
+class TransferLeadershipRequest(_message.Message):
     __slots__ = ("shard", "node_id")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -135,6 +135,6 @@ class SetVoterResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
-class HandOverResponse(_message.Message):
+class TransferLeadershipResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -1,4 +1,5 @@
-from kvindex.v1 import query_pb2 as _query_pb2
+from kvindex.v1 import match_pb2 as _match_pb2
+from kvindex.v1 import workers_pb2 as _workers_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -72,35 +73,35 @@ class RegisterRequest(_message.Message):
     worker_id: str
     model: str
     tenant: str
-    engine: _query_pb2.EngineKind
+    engine: _workers_pb2.EngineKind
     engine_version: str
     address: str
-    pod: _query_pb2.Pod
+    pod: _match_pb2.Pod
     service: str
     role: str
     pd_group: str
     labels: _containers.ScalarMap[str, str]
-    copies: _query_pb2.CopyPolicy
-    gap_policy: _query_pb2.GapPolicy
+    copies: _workers_pb2.CopyPolicy
+    gap_policy: _workers_pb2.GapPolicy
     streams: _containers.RepeatedCompositeFieldContainer[StreamSource]
     endpoint: str
     replay_endpoint: str
     topic: str
     data_parallel_size: int
     replace: bool
-    hash_profile: _query_pb2.HashProfile
-    groups: _containers.RepeatedCompositeFieldContainer[_query_pb2.KvCacheGroup]
-    cleared: _query_pb2.ClearPolicy
-    hidden_identity: _query_pb2.HiddenIdentity
+    hash_profile: _workers_pb2.HashProfile
+    groups: _containers.RepeatedCompositeFieldContainer[_workers_pb2.KvCacheGroup]
+    cleared: _workers_pb2.ClearPolicy
+    hidden_identity: _workers_pb2.HiddenIdentity
     offload_chunk: int
-    connector: _query_pb2.KvConnector
+    connector: _workers_pb2.KvConnector
     bootstrap_port: int
     peer_host: str
     peer_port: int
     weights: str
     shared_store: str
     by_tenant: bool
-    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[_query_pb2.EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[_query_pb2.Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[_query_pb2.CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[_query_pb2.GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., data_parallel_size: _Optional[int] = ..., replace: bool = ..., hash_profile: _Optional[_Union[_query_pb2.HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[_query_pb2.KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[_query_pb2.ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[_query_pb2.HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., connector: _Optional[_Union[_query_pb2.KvConnector, str]] = ..., bootstrap_port: _Optional[int] = ..., peer_host: _Optional[str] = ..., peer_port: _Optional[int] = ..., weights: _Optional[str] = ..., shared_store: _Optional[str] = ..., by_tenant: bool = ...) -> None: ...
+    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[_workers_pb2.EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[_match_pb2.Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[_workers_pb2.CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[_workers_pb2.GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., data_parallel_size: _Optional[int] = ..., replace: bool = ..., hash_profile: _Optional[_Union[_workers_pb2.HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[_workers_pb2.KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[_workers_pb2.ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[_workers_pb2.HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., connector: _Optional[_Union[_workers_pb2.KvConnector, str]] = ..., bootstrap_port: _Optional[int] = ..., peer_host: _Optional[str] = ..., peer_port: _Optional[int] = ..., weights: _Optional[str] = ..., shared_store: _Optional[str] = ..., by_tenant: bool = ...) -> None: ...
 
 class StreamSource(_message.Message):
     __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic")
@@ -123,8 +124,8 @@ class RegisterResponse(_message.Message):
     outcome: RegisterOutcome
     worker_id: str
     without_events: bool
-    problems: _containers.RepeatedCompositeFieldContainer[_query_pb2.EngineProblem]
-    def __init__(self, outcome: _Optional[_Union[RegisterOutcome, str]] = ..., worker_id: _Optional[str] = ..., without_events: bool = ..., problems: _Optional[_Iterable[_Union[_query_pb2.EngineProblem, _Mapping]]] = ...) -> None: ...
+    problems: _containers.RepeatedCompositeFieldContainer[_workers_pb2.EngineProblem]
+    def __init__(self, outcome: _Optional[_Union[RegisterOutcome, str]] = ..., worker_id: _Optional[str] = ..., without_events: bool = ..., problems: _Optional[_Iterable[_Union[_workers_pb2.EngineProblem, _Mapping]]] = ...) -> None: ...
 
 class UnregisterRequest(_message.Message):
     __slots__ = ("worker_id",)

@@ -1,4 +1,5 @@
-from kvindex.v1 import query_pb2 as _query_pb2
+from kvindex.v1 import hits_pb2 as _hits_pb2
+from kvindex.v1 import match_pb2 as _match_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -135,7 +136,7 @@ class ScheduleRequest(_message.Message):
     ACCEPTS_PULLS_FIELD_NUMBER: _ClassVar[int]
     OUTRANKED_FIELD_NUMBER: _ClassVar[int]
     ADMISSION_FIELD_NUMBER: _ClassVar[int]
-    prompt: _query_pb2.Prompt
+    prompt: _match_pb2.Prompt
     candidates: _containers.RepeatedCompositeFieldContainer[CandidateSet]
     total_tokens: int
     conversation: str
@@ -166,7 +167,7 @@ class ScheduleRequest(_message.Message):
     accepts_pulls: bool
     outranked: bool
     admission: bool
-    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., at_deadline: _Optional[_Union[DeadlineAction, str]] = ..., age_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ..., accepts_pulls: bool = ..., outranked: bool = ..., admission: bool = ...) -> None: ...
+    def __init__(self, prompt: _Optional[_Union[_match_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., at_deadline: _Optional[_Union[DeadlineAction, str]] = ..., age_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ..., accepts_pulls: bool = ..., outranked: bool = ..., admission: bool = ...) -> None: ...
 
 class CandidateSet(_message.Message):
     __slots__ = ("names", "dp_rank", "role", "pd_group")
@@ -214,13 +215,13 @@ class ScheduleResponse(_message.Message):
     waited_ms: int
     blind: BlindReason
     reservation: RoutedRequest
-    freshness: _query_pb2.Freshness
+    freshness: _match_pb2.Freshness
     retry_after_ms: int
     candidates_id: str
     unknown_candidates: bool
     wait_list_id: int
     prefill_tokens_per_s: int
-    def __init__(self, plan: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., best_match_tokens: _Optional[int] = ..., waited_ms: _Optional[int] = ..., blind: _Optional[_Union[BlindReason, str]] = ..., reservation: _Optional[_Union[RoutedRequest, _Mapping]] = ..., freshness: _Optional[_Union[_query_pb2.Freshness, _Mapping]] = ..., retry_after_ms: _Optional[int] = ..., candidates_id: _Optional[str] = ..., unknown_candidates: bool = ..., wait_list_id: _Optional[int] = ..., prefill_tokens_per_s: _Optional[int] = ...) -> None: ...
+    def __init__(self, plan: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., best_match_tokens: _Optional[int] = ..., waited_ms: _Optional[int] = ..., blind: _Optional[_Union[BlindReason, str]] = ..., reservation: _Optional[_Union[RoutedRequest, _Mapping]] = ..., freshness: _Optional[_Union[_match_pb2.Freshness, _Mapping]] = ..., retry_after_ms: _Optional[int] = ..., candidates_id: _Optional[str] = ..., unknown_candidates: bool = ..., wait_list_id: _Optional[int] = ..., prefill_tokens_per_s: _Optional[int] = ...) -> None: ...
 
 class PlanStep(_message.Message):
     __slots__ = ("kind", "engine", "pull")
@@ -291,8 +292,8 @@ class ScheduledEngine(_message.Message):
     backlog_tokens: int
     device_tokens: int
     block_size: int
-    state: _query_pb2.TrustState
-    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[_query_pb2.TrustState, str]] = ...) -> None: ...
+    state: _match_pb2.TrustState
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[_match_pb2.TrustState, str]] = ...) -> None: ...
 
 class RoutedRequest(_message.Message):
     __slots__ = ("request_id", "model", "tenant", "plan", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched", "sequences", "unverified")
@@ -360,9 +361,9 @@ class RequestReport(_message.Message):
     output_tokens: int
     prompt_tokens: int
     result: RequestResult
-    loss: _query_pb2.LostPrefix
+    loss: _hits_pb2.LostPrefix
     rejected_by: str
-    def __init__(self, request: _Optional[_Union[RoutedRequest, _Mapping]] = ..., state: _Optional[_Union[RequestState, str]] = ..., ttft_ms: _Optional[float] = ..., token_ms: _Optional[float] = ..., cached_tokens: _Optional[int] = ..., output_tokens: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., result: _Optional[_Union[RequestResult, str]] = ..., loss: _Optional[_Union[_query_pb2.LostPrefix, _Mapping]] = ..., rejected_by: _Optional[str] = ...) -> None: ...
+    def __init__(self, request: _Optional[_Union[RoutedRequest, _Mapping]] = ..., state: _Optional[_Union[RequestState, str]] = ..., ttft_ms: _Optional[float] = ..., token_ms: _Optional[float] = ..., cached_tokens: _Optional[int] = ..., output_tokens: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., result: _Optional[_Union[RequestResult, str]] = ..., loss: _Optional[_Union[_hits_pb2.LostPrefix, _Mapping]] = ..., rejected_by: _Optional[str] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
     __slots__ = ()

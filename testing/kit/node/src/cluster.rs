@@ -258,18 +258,18 @@ impl TestCluster {
     }
 
     /// Asks the node in slot `through` to make the node in slot `target` the leader of a shard.
-    pub async fn hand_over(&self, through: usize, shard: usize, target: usize) {
-        let request = v1::HandOverRequest {
+    pub async fn transfer_leadership(&self, through: usize, shard: usize, target: usize) {
+        let request = v1::TransferLeadershipRequest {
             shard: shard as u32,
             node_id: self.id(target),
         };
         let mut client = self.cluster_client(through);
-        until_available(async || client.hand_over(request).await)
+        until_available(async || client.transfer_leadership(request).await)
             .await
             .unwrap();
     }
 
-    /// Calls [`Self::hand_over`] and waits until the target leads. Asks again in each new term,
+    /// Calls [`Self::transfer_leadership`] and waits until the target leads. Asks again in each new term,
     /// because an election can undo a transfer before the test sees it.
     pub async fn move_leader(&self, through: usize, shard: usize, target: usize) {
         let mut asked_in_term = None;
@@ -279,7 +279,7 @@ impl TestCluster {
             {
                 let term = self.shards(leader)[shard].term;
                 if asked_in_term.replace(term) != Some(term) {
-                    self.hand_over(through, shard, target).await;
+                    self.transfer_leadership(through, shard, target).await;
                 }
             }
             wait::equal(self.leader(shard), Some(target))

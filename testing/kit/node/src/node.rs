@@ -228,10 +228,7 @@ impl TestNode {
 
     /// Queries a prompt over gRPC.
     pub async fn find(&mut self, prompt: v1::Prompt) -> v1::MatchResponse {
-        let request = v1::MatchRequest {
-            prompt: Some(prompt),
-            ..v1::MatchRequest::default()
-        };
+        let request = v1::MatchRequest::from(prompt).with_all_details();
         self.query.r#match(request).await.unwrap().into_inner()
     }
 }

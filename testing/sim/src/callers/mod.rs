@@ -45,7 +45,7 @@ impl Router {
         let machine = rng.pick(&nodes).copied().unwrap_or(1);
         let connection = Connection::new(world, machine);
         let servers = nodes.iter().map(|node| address(*node).public);
-        let config = ClientConfig::from_servers(servers).routing_timeout(ROUTING_TIMEOUT);
+        let config = ClientConfig::from_servers(servers).with_routing_timeout(ROUTING_TIMEOUT);
         let transport: Arc<dyn Transport> = Arc::clone(&connection) as _;
         let client = connect_through(config, &transport, Some(rng.next()));
         Self {

@@ -2,8 +2,9 @@
 //! notice it, and become equal again. The change drains a worker, because no invariant of the index
 //! depends on that.
 
-use kvindex_core::internal::replication::worker_shard;
-use kvindex_core::replication::{Entry, LogPosition, ShardCommand, StateMachine};
+use kvindex_core::internal::replication::{
+    Entry, LogPosition, ShardCommand, StateMachine, worker_shard,
+};
 use kvindex_server::cluster::HostCommand;
 use kvindex_server::node::WorkerChange;
 

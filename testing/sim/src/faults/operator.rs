@@ -4,7 +4,8 @@
 //! The invariant is that no such sequence loses a shard's quorum. A lost quorum shows as a step
 //! that never ends, or as a shard without a leader afterwards.
 
-use kvindex_core::replication::{NodeId, ReadLevel};
+use kvindex_core::internal::replication::ReadLevel;
+use kvindex_core::replication::NodeId;
 use kvindex_server::cluster::{
     Cluster, Directory, DirectoryAnswer, DirectoryChange, MemberCommand, MemberError, NotReady,
 };

@@ -7,7 +7,7 @@ pub(super) async fn inject(mut fault: ActiveFault) {
         for running in fault.world.members() {
             if let Some(replica) = running.replica().filter(|_| fault.rng.percent(70)) {
                 // Fails if the node stops meanwhile, which is fine.
-                let _ = replica.snapshot(shard).await;
+                let _ = replica.internal().snapshot(shard).await;
             }
         }
     }

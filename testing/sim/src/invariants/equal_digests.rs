@@ -1,8 +1,8 @@
 //! Replicas that have applied a shard up to the same entry hold the same data of it, whether from
 //! the log or from a snapshot.
 
-use kvindex_core::internal::replication::worker_shard;
-use kvindex_core::replication::{LogPosition, ShardId};
+use kvindex_core::internal::replication::{LogPosition, worker_shard};
+use kvindex_core::replication::ShardId;
 use kvindex_server::node::RegisteredWorker;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;

@@ -2,8 +2,8 @@
 //! register operations.
 
 use kvindex_core::ids::Generation;
-use kvindex_core::internal::replication::worker_shard;
-use kvindex_core::replication::{LogPosition, ReadLevel, ShardCommand, ShardId};
+use kvindex_core::internal::replication::{LogPosition, ReadLevel, ShardCommand, worker_shard};
+use kvindex_core::replication::ShardId;
 use kvindex_core::{BatchSeq, Command, KvIndex, StreamId};
 use kvindex_server::cluster::{HostCommand, NodeStateMachine};
 use kvindex_server::node::RegisteredWorker;

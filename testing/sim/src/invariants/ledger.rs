@@ -3,8 +3,10 @@
 
 use kvindex_core::command::{Batch, Change, StreamEvents};
 use kvindex_core::ids::{Generation, Registration};
-use kvindex_core::internal::replication::{Versions, encode, worker_shard};
-use kvindex_core::replication::{LogPosition, ShardCommand, ShardId};
+use kvindex_core::internal::replication::{
+    LogPosition, ShardCommand, Versions, encode, worker_shard,
+};
+use kvindex_core::replication::ShardId;
 use kvindex_core::{BatchSeq, Command, EngineBlockHash, StreamHasher, StreamId, Tier, WorkerId};
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_server::cluster::HostCommand;

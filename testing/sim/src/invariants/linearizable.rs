@@ -4,7 +4,8 @@
 //! Log positions and batch numbers only grow, so this check is complete and takes linear time.
 //! Registers can take any value and are checked by a search in `registers`.
 
-use kvindex_core::replication::{ReadLevel, ShardId};
+use kvindex_core::internal::replication::ReadLevel;
+use kvindex_core::replication::ShardId;
 use kvindex_core::{Command, StreamId, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -21,7 +21,8 @@ mod requests;
 mod watermark;
 
 use kvindex_core::StreamId;
-use kvindex_core::replication::{LogPosition, NodeId, ShardId};
+use kvindex_core::internal::replication::LogPosition;
+use kvindex_core::replication::{NodeId, ShardId};
 use parking_lot::Mutex;
 use std::fmt::Debug;
 use std::sync::Arc;

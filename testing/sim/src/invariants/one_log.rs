@@ -1,7 +1,7 @@
 //! All nodes apply the same entries at the same positions, in order, and applied entries never
 //! change.
 
-use kvindex_core::replication::LogPosition;
+use kvindex_core::internal::replication::LogPosition;
 
 use super::{Applied, CheckResult, Invariant, Ledger, ShardReplica};
 

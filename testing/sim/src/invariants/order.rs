@@ -1,7 +1,7 @@
 //! Batches of a worker are applied in order, each once. A batch is only skipped after a gap was
 //! declared.
 
-use kvindex_core::replication::ShardCommand;
+use kvindex_core::internal::replication::ShardCommand;
 use kvindex_core::{Command, StreamId};
 
 use super::ledger::Effect;

@@ -1,6 +1,7 @@
 //! Within one run of a process, the applied position of a shard or stream never decreases.
 
-use kvindex_core::replication::{LogPosition, ShardId};
+use kvindex_core::internal::replication::LogPosition;
+use kvindex_core::replication::ShardId;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{Command, StreamId};
 use std::collections::BTreeMap;

@@ -226,7 +226,7 @@ impl TurnAttempt {
     fn record_answer(&mut self, queried: u64, best_match: u64, chosen: &v1::ScheduledEngine) {
         let has_events = matches!(
             chosen.state(),
-            v1::TrustState::Live | v1::TrustState::Rebuilding
+            v1::TrustState::Live | v1::TrustState::Partial
         );
         let previous = self.turn.previous.as_ref();
         let was_indexed = previous.is_some_and(|previous| previous.sent.is_indexed);

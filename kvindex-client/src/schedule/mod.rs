@@ -1,6 +1,10 @@
 //! Scheduling: the index chooses the engine, and the caller reports the request's progress and
 //! outcome.
 
+pub(crate) mod engine_list;
+pub(crate) mod options;
+mod pull;
+
 use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use std::sync::Arc;
@@ -12,16 +16,15 @@ use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
 use crate::balancer::CallChannel;
-use crate::calls::{CallLimits, QuerySize, RetryRule};
+use crate::calls::RetryRule;
 use crate::client::Client;
-use crate::engine_list::{EngineSelection, send_schedule};
 use crate::error::CallError;
-use crate::prefill_speeds::MAX_SCHEDULE_TIMEOUT;
-use crate::prompt::{PromptHashes, PromptTokens};
-use crate::pull;
+use crate::limits::{CallLimits, MAX_TIMEOUT, QuerySize};
 use crate::reports::{LEASE_MS, OpenReport, SendTime};
 use crate::routing::age_of_freshness;
-use crate::waiting::{WaitEnd, poll_timeout};
+use crate::schedule_state::waiting::{WaitEnd, poll_timeout};
+use engine_list::{EngineSelection, send_schedule};
+use options::ScheduleOptions;
 
 /// The protocol's default for `queue_timeout_ms`.
 const DEFAULT_QUEUE_TIMEOUT_MS: u32 = 30_000;
@@ -32,13 +35,6 @@ const MAX_LOSSES: u32 = 3;
 const STABLE_WAIT: Duration = Duration::from_secs(10);
 /// The interval at which the `new_engines` callback is called while a request waits.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest time that a node may stall before its timeouts count as failures. Calls for short
-/// prompts time out during such a stall, but the node is still useful: calls for long prompts have
-/// longer timeouts and succeed.
-const TOLERATED_PAUSE: Duration = Duration::from_millis(250);
-
-/// A callback that returns a waiting request's new engines, if they changed.
-type EngineUpdates<'a> = &'a mut (dyn FnMut() -> Option<EngineSelection> + Send);
 
 /// Why [`Client::schedule`] returned no engine.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -55,24 +51,6 @@ pub enum ScheduleError {
     /// No node returned a decision. Choose an engine yourself, and [announce](Client::announce) it.
     #[error(transparent)]
     Call(#[from] CallError),
-}
-
-impl From<&PromptTokens> for v1::ScheduleRequest {
-    fn from(prompt: &PromptTokens) -> Self {
-        Self {
-            prompt: Some(prompt.message().clone()),
-            ..Self::default()
-        }
-    }
-}
-
-impl From<&PromptHashes> for v1::ScheduleRequest {
-    fn from(prompt: &PromptHashes) -> Self {
-        Self {
-            prompt: Some(prompt.message().clone()),
-            ..Self::default()
-        }
-    }
 }
 
 /// A request in flight. It counts as load of its engine until this value is dropped. No method
@@ -125,7 +103,7 @@ pub struct Reservation {
     ending: v1::RequestState,
     /// Whether the final report includes a result, so that `Traffic` counts the reservation as a
     /// request.
-    has_result: bool,
+    pub(crate) has_result: bool,
 }
 
 impl Client {
@@ -174,79 +152,32 @@ impl Client {
         &self,
         request: impl Into<v1::ScheduleRequest>,
     ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
-        self.schedule_with_headers(request.into(), HeaderMap::new())
+        self.schedule_with(request, ScheduleOptions::default())
             .await
     }
 
-    /// Like [`schedule`](Self::schedule), with further headers on the call, such as a trace's
-    /// `traceparent`.
-    ///
-    /// # Errors
-    /// The same as for `schedule`.
-    pub async fn schedule_with_headers(
-        &self,
-        request: v1::ScheduleRequest,
-        headers: HeaderMap,
-    ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
-        self.reserve(request, None, headers, &mut || None).await
-    }
-
-    /// Like [`schedule_with_headers`](Self::schedule_with_headers), with `engines` in place of the
-    /// request's candidates.
-    ///
-    /// The engines' names are sent once, so later calls do not grow with the list.
+    /// Like [`schedule`](Self::schedule), with a list of engines or further headers.
     ///
     /// ```no_run
-    /// # use kvindex_client::{Client, EngineList, ListedEngine, PromptTokens, http};
+    /// # use kvindex_client::{Client, EngineList, ListedEngine, PromptTokens, ScheduleOptions};
     /// # async fn example(client: Client) -> Result<(), kvindex_client::ScheduleError> {
     /// let engines = ["10.0.0.1:8000", "10.0.0.2:8000"].map(ListedEngine::new);
     /// let list = EngineList::new(engines).expect("the list has engines");
     /// let prompt = PromptTokens::new("llama", &[101, 102, 103]);
-    /// let (choice, reservation) = client.schedule_among((&prompt).into(), &list.all(), http::HeaderMap::new()).await?;
+    /// let options = ScheduleOptions::default().with_engines(list.all());
+    /// let (choice, reservation) = client.schedule_with(&prompt, options).await?;
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
     /// The same as for `schedule`.
-    pub async fn schedule_among(
+    pub async fn schedule_with(
         &self,
-        request: v1::ScheduleRequest,
-        engines: &EngineSelection,
-        headers: HeaderMap,
+        request: impl Into<v1::ScheduleRequest>,
+        options: ScheduleOptions<'_>,
     ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
-        self.schedule_with_updates(request, engines.clone(), headers, || None)
-            .await
-    }
-
-    /// Like [`schedule_among`](Self::schedule_among), for a request that may wait while engines
-    /// join.
-    ///
-    /// The client calls `new_engines` once a second while the request waits. A returned selection
-    /// replaces the request's engines, and the request keeps its queue position and its deadline.
-    /// That costs one more call with the prompt, so return `None` unless the engines have changed.
-    /// The plan may still name an earlier engine, if the node has decided in the meantime.
-    ///
-    /// # Errors
-    /// The same as for `schedule`.
-    pub async fn schedule_with_updates(
-        &self,
-        request: v1::ScheduleRequest,
-        engines: EngineSelection,
-        headers: HeaderMap,
-        mut new_engines: impl FnMut() -> Option<EngineSelection> + Send,
-    ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
-        self.reserve(request, Some(engines), headers, &mut new_engines)
-            .await
-    }
-
-    async fn reserve(
-        &self,
-        request: v1::ScheduleRequest,
-        engines: Option<EngineSelection>,
-        headers: HeaderMap,
-        new_engines: EngineUpdates<'_>,
-    ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
+        let request = request.into();
         let (model, tenant) = request
             .prompt
             .as_ref()
@@ -263,15 +194,13 @@ impl Client {
         let request_id = reservation.record.request_id;
         let request = v1::ScheduleRequest {
             request_id,
-            client_id: self.parts.wait_lists.client_id,
+            client_id: self.parts.scheduling.wait_lists.client_id,
             lease_ms: LEASE_MS,
             ..request
         };
         // After an error, dropping the reservation cancels whatever a node still reserves for the
         // request.
-        let response = self
-            .decision(request, engines, &headers, new_engines)
-            .await?;
+        let response = self.decision(request, options).await?;
         if let Some(retry_after_ms) = response.retry_after_ms {
             let retry_after = Duration::from_millis(retry_after_ms.into());
             return Err(ScheduleError::Shed { retry_after });
@@ -290,17 +219,20 @@ impl Client {
     async fn decision(
         &self,
         mut request: v1::ScheduleRequest,
-        mut engines: Option<EngineSelection>,
-        headers: &HeaderMap,
-        new_engines: EngineUpdates<'_>,
+        options: ScheduleOptions<'_>,
     ) -> Result<v1::ScheduleResponse, CallError> {
-        let parts = &*self.parts;
+        let ScheduleOptions {
+            mut engines,
+            ref headers,
+            mut new_engines,
+        } = options;
+        let scheduling = &self.parts.scheduling;
         let routing_timeout = self.config.routing_timeout;
         let arrived = Instant::now();
-        let mut expected = parts
+        let mut expected = scheduling
             .wait_lists
             .expect_decision(request.request_id, arrived);
-        let timeout = parts.prefill_speeds.timeout(&request, routing_timeout);
+        let timeout = scheduling.prefill_speeds.timeout(&request);
         let response = self
             .submit(&request, engines.as_ref(), headers, timeout)
             .await?;
@@ -342,12 +274,11 @@ impl Client {
                     request.queue_timeout_ms = Some(0);
                 }
                 // The semaphore is never closed.
-                let _permit = parts.wait_lists.resubmissions.acquire().await;
+                let _permit = scheduling.wait_lists.resubmissions.acquire().await;
                 let age = first_age + arrived.elapsed();
                 request.age_ms = age.as_millis().try_into().unwrap_or(u32::MAX);
-                let timeout = MAX_SCHEDULE_TIMEOUT.max(routing_timeout);
                 match self
-                    .submit(&request, engines.as_ref(), headers, timeout)
+                    .submit(&request, engines.as_ref(), headers, MAX_TIMEOUT)
                     .await
                 {
                     Ok(response) if is_decided(&response) => return Ok(response),
@@ -365,8 +296,7 @@ impl Client {
         decided.unwrap_or(Err(CallError::TimedOut { after: time_limit }))
     }
 
-    /// Calls `Schedule`. While all nodes are known to be down, the call only tests whether one has
-    /// recovered, so it uses the short routing timeout instead of `timeout`.
+    /// Calls `Schedule` once.
     async fn submit(
         &self,
         request: &v1::ScheduleRequest,
@@ -374,15 +304,9 @@ impl Client {
         headers: &HeaderMap,
         timeout: Duration,
     ) -> Result<v1::ScheduleResponse, CallError> {
-        let balancer = self.balancer();
         let limits = CallLimits {
             size: QuerySize::from_prompts(&request.prompt),
-            timeout: if balancer.are_all_down() {
-                self.config.routing_timeout
-            } else {
-                timeout
-            },
-            tolerated_pause: TOLERATED_PAUSE,
+            timeout,
         };
         let make_request = || {
             let metadata = MetadataMap::from_headers(headers.clone());
@@ -390,8 +314,11 @@ impl Client {
         };
         let call = |channel| send_schedule(self.schedule_service(channel), make_request, engines);
         let age = |response: &v1::ScheduleResponse| age_of_freshness(response.freshness.as_ref());
-        let response = self.routing_call_within(limits, call, age).await?;
-        self.parts.prefill_speeds.record(request, &response);
+        let response = self.routing_call(limits, call, age).await?;
+        self.parts
+            .scheduling
+            .prefill_speeds
+            .record(request, &response);
         Ok(response)
     }
 
@@ -472,7 +399,7 @@ impl Reservation {
         Self {
             client: client.clone(),
             record: v1::RoutedRequest {
-                request_id: client.parts.ids.next(),
+                request_id: client.parts.scheduling.ids.next(),
                 lease_ms: LEASE_MS,
                 ..record
             },
@@ -531,26 +458,10 @@ impl Reservation {
     #[must_use]
     pub fn kv_transfer_params(&self) -> Option<String> {
         let source = self.pull.as_ref()?;
-        Some(pull::transfer_params(source, self.client.parts.ids.next()))
-    }
-
-    /// Declares that this reservation is one attempt at a request, whose result you
-    /// [report](Client::report) yourself.
-    ///
-    /// Otherwise [`Client::traffic`] counts the reservation as a request, and its failure as an
-    /// error even if a retry succeeds.
-    ///
-    /// ```no_run
-    /// # use kvindex_client::{Client, PromptTokens, ScheduleError};
-    /// # async fn example(client: Client, prompt: PromptTokens) -> Result<(), ScheduleError> {
-    /// let (choice, reservation) = client.schedule(&prompt).await?;
-    /// let reservation = reservation.into_attempt();
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn into_attempt(mut self) -> Self {
-        self.has_result = false;
-        self
+        Some(pull::transfer_params(
+            source,
+            self.client.parts.scheduling.ids.next(),
+        ))
     }
 
     /// Counts the time to first token from this moment, not from the call.
@@ -616,7 +527,7 @@ impl Reservation {
     }
 
     /// Sets the `prompt_tokens` from the response's usage. They replace an estimate in
-    /// [`Client::hits`], and count in [`Client::traffic`].
+    /// `kvindex hits`, and count in the status page.
     ///
     /// ```no_run
     /// # fn example(mut reservation: kvindex_client::Reservation) {
@@ -668,7 +579,7 @@ impl Reservation {
         self.publish(SendTime::Now);
     }
 
-    /// Ends the request, with its response's `cached_tokens` for [`Client::hits`] and its number of
+    /// Ends the request, with its response's `cached_tokens` for `kvindex hits` and its number of
     /// generated tokens. The scheduler also uses `cached_tokens` to check whether a pull worked.
     ///
     /// ```no_run

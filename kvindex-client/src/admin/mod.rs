@@ -1,46 +1,15 @@
-//! Admin calls. Unlike routing calls, they return errors.
+//! The calls of the feature `admin`: diagnosis, workers and their events, watches and the cluster.
+
+pub(crate) mod cluster;
+pub(crate) mod watch;
 
 use kvindex_proto::v1;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
-use tonic::Streaming;
+use kvindex_proto::v1::traffic_service_client::TrafficServiceClient;
 
-use crate::calls::RetryRule;
+use crate::calls::{RetryRule, query_client};
 use crate::client::Client;
 use crate::error::CallError;
-
-/// A stream of index changes from one node. Created by [`Client::watch`].
-#[derive(Debug)]
-#[must_use = "dropping it ends the watch"]
-pub struct Watcher {
-    events: Streaming<v1::WatchResponse>,
-}
-
-impl Watcher {
-    /// Returns the next change, or `None` when the node ends the stream, for example because it
-    /// shuts down.
-    ///
-    /// It waits while there are no changes, and makes no further call to the node.
-    ///
-    /// ```no_run
-    /// # use kvindex_client::{CallError, Watcher};
-    /// # async fn example(mut watcher: Watcher) -> Result<(), CallError> {
-    /// while let Some(change) = watcher.next().await? {
-    ///     println!("{}: {}", change.worker_id, change.kind());
-    /// }
-    /// println!("the node has ended the watch");
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// If the connection is lost.
-    pub async fn next(&mut self) -> Result<Option<v1::WatchResponse>, CallError> {
-        self.events
-            .message()
-            .await
-            .map_err(|status| CallError::from_status(&status))
-    }
-}
 
 impl Client {
     /// Returns where each worker's match ends, and why.
@@ -49,12 +18,11 @@ impl Client {
     /// model's other namespaces. Use it to diagnose a miss, not for each request.
     ///
     /// ```no_run
-    /// use kvindex_client::{CallError, Client, PromptTokens, v1::ExplainRequest};
+    /// use kvindex_client::{CallError, Client, PromptTokens};
     ///
     /// # async fn why(client: Client) -> Result<(), CallError> {
     /// let prompt = PromptTokens::new("llama", &[1, 2, 3]);
-    /// let request = ExplainRequest { prompt: Some(prompt.message().clone()), ..ExplainRequest::default() };
-    /// for worker in client.explain(request).await?.workers {
+    /// for worker in client.explain(&prompt).await?.workers {
     ///     println!("{}", worker.detail);
     /// }
     /// # Ok(())
@@ -65,85 +33,13 @@ impl Client {
     /// If no node is reachable, the node does not answer in time, or it rejects the prompt.
     pub async fn explain(
         &self,
-        request: v1::ExplainRequest,
+        request: impl Into<v1::ExplainRequest>,
     ) -> Result<v1::ExplainResponse, CallError> {
+        let request = request.into();
         let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
-            async move {
-                crate::calls::query_client(channel, max_bytes)
-                    .explain(request)
-                    .await
-            }
-        };
-        self.admin(RetryRule::Always, call).await
-    }
-
-    /// Tokenizes a request or a text on one of the model's engines, and returns a prompt for use in
-    /// queries.
-    ///
-    /// It takes one round trip to a node, which waits for the engine. A node runs at most eight
-    /// such calls of one account at once, and refuses the others. So a router must be able to
-    /// schedule a request without its token ids, and a router with heavy traffic should call the
-    /// engines directly to tokenize.
-    ///
-    /// ```no_run
-    /// # use kvindex_client::{Client, v1};
-    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// let body = r#"{"model": "llama", "messages": [{"role": "user", "content": "Hello"}]}"#;
-    /// let request = v1::TokenizeRequest { request: body.into(), ..Default::default() };
-    /// let prompt = client.tokenize(request).await?.prompt;
-    /// let (choice, reservation) = client.schedule(v1::ScheduleRequest { prompt, ..Default::default() }).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// If no node is reachable, the model is unknown, or its engines do not render the request.
-    pub async fn tokenize(
-        &self,
-        request: v1::TokenizeRequest,
-    ) -> Result<v1::TokenizeResponse, CallError> {
-        let max_bytes = self.config.max_answer_bytes;
-        let call = |channel| {
-            let request = request.clone();
-            async move {
-                crate::calls::query_client(channel, max_bytes)
-                    .tokenize(request)
-                    .await
-            }
-        };
-        self.admin(RetryRule::Always, call).await
-    }
-
-    /// Returns the registered workers with their event streams.
-    ///
-    /// The response grows with the number of streams, so do not call it for each request.
-    ///
-    /// ```no_run
-    /// # use kvindex_client::{Client, v1};
-    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
-    /// for worker in client.list_workers(v1::ListWorkersRequest::default()).await?.workers {
-    ///     println!("{}", worker.worker_id);
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// If no node is reachable or the node does not answer in time.
-    pub async fn list_workers(
-        &self,
-        request: v1::ListWorkersRequest,
-    ) -> Result<v1::ListWorkersResponse, CallError> {
-        let max_bytes = self.config.max_answer_bytes;
-        let call = |channel| {
-            let request = request.clone();
-            async move {
-                crate::calls::query_client(channel, max_bytes)
-                    .list_workers(request)
-                    .await
-            }
+            async move { query_client(channel, max_bytes).explain(request).await }
         };
         self.admin(RetryRule::Always, call).await
     }
@@ -159,11 +55,58 @@ impl Client {
         let max_bytes = self.config.max_answer_bytes;
         let call = |channel| {
             let request = request.clone();
-            async move {
-                crate::calls::query_client(channel, max_bytes)
-                    .hot_prefixes(request)
-                    .await
-            }
+            async move { query_client(channel, max_bytes).hot_prefixes(request).await }
+        };
+        self.admin(RetryRule::Always, call).await
+    }
+
+    /// Explains the hit rate of each model, for the queries of all nodes.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, v1};
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// let last_hour = v1::HitsRequest { minutes: 60, ..Default::default() };
+    /// for model in client.hits(last_hour).await?.models {
+    ///     println!("{}: {}", model.model, model.summary);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// If no node is reachable, the node does not answer in time, or `minutes` is too large.
+    pub async fn hits(&self, request: v1::HitsRequest) -> Result<v1::HitsResponse, CallError> {
+        let max_bytes = self.config.max_answer_bytes;
+        let call = |channel| {
+            let request = request.clone();
+            async move { query_client(channel, max_bytes).hits(request).await }
+        };
+        self.admin(RetryRule::Always, call).await
+    }
+
+    /// Returns each model's statistics for the last few minutes: hit rate, time to first token,
+    /// errors and waiting requests.
+    ///
+    /// ```no_run
+    /// # async fn example(client: kvindex_client::Client) -> Result<(), kvindex_client::CallError> {
+    /// let total = client.traffic(Default::default()).await?.total.unwrap_or_default();
+    /// println!("hit rate: {:?}", total.summary.unwrap_or_default().hit_rate);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// If no node is reachable, the node does not answer in time, or `minutes` is too large.
+    pub async fn traffic(
+        &self,
+        request: v1::TrafficRequest,
+    ) -> Result<v1::TrafficResponse, CallError> {
+        let max_bytes = self.config.max_answer_bytes;
+        let call = |channel| {
+            let mut service =
+                TrafficServiceClient::new(channel).max_decoding_message_size(max_bytes);
+            let request = request.clone();
+            async move { service.traffic(request).await }
         };
         self.admin(RetryRule::Always, call).await
     }
@@ -331,29 +274,5 @@ impl Client {
             async move { IngestServiceClient::new(channel).publish(request).await }
         };
         self.admin(RetryRule::Always, call).await
-    }
-
-    /// Watches the changes of one node, starting when this call returns. The stream ends with the
-    /// node; [`Client::follow`] continues at another one.
-    ///
-    /// Opening takes one round trip. The node then sends one message for each change that the
-    /// request selects.
-    ///
-    /// ```no_run
-    /// # use kvindex_client::{Client, v1};
-    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
-    /// let mut watcher = client.watch(v1::WatchRequest::default()).await?;
-    /// while let Some(change) = watcher.next().await? {
-    ///     println!("{}: {}", change.worker_id, change.kind());
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// If no node is reachable, the node does not answer in time, or it has too many watchers.
-    pub async fn watch(&self, request: v1::WatchRequest) -> Result<Watcher, CallError> {
-        let (events, _) = self.open_watch(&request).await?;
-        Ok(Watcher { events })
     }
 }

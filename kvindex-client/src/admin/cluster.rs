@@ -45,23 +45,7 @@ impl Client {
         .await
     }
 
-    /// Like [`Client::cluster_status`], but the answering node also checks which other nodes are
-    /// down. Takes a second if any is down.
-    ///
-    /// # Errors
-    /// As for [`Client::cluster_status`].
-    pub async fn probe_cluster(
-        &self,
-        digests: Digests,
-    ) -> Result<v1::ClusterStatusResponse, CallError> {
-        self.status(v1::ClusterStatusRequest {
-            digests: digests == Digests::Compute,
-            probe: true,
-        })
-        .await
-    }
-
-    async fn status(
+    pub(crate) async fn status(
         &self,
         request: v1::ClusterStatusRequest,
     ) -> Result<v1::ClusterStatusResponse, CallError> {
@@ -159,7 +143,7 @@ impl Client {
     /// use kvindex_client::{CallError, Client};
     ///
     /// # async fn relieve(client: Client) -> Result<(), CallError> {
-    /// client.hand_over(0, 2).await?;
+    /// client.transfer_leadership(0, 2).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -167,10 +151,13 @@ impl Client {
     /// # Errors
     /// If no node is reachable, the contacted node does not answer in time, the shard has no
     /// leader, or node `node_id` is not a voter of the shard.
-    pub async fn hand_over(&self, shard: u32, node_id: u64) -> Result<(), CallError> {
-        let request = v1::HandOverRequest { shard, node_id };
-        let call =
-            |channel| async move { ClusterServiceClient::new(channel).hand_over(request).await };
+    pub async fn transfer_leadership(&self, shard: u32, node_id: u64) -> Result<(), CallError> {
+        let request = v1::TransferLeadershipRequest { shard, node_id };
+        let call = |channel| async move {
+            ClusterServiceClient::new(channel)
+                .transfer_leadership(request)
+                .await
+        };
         self.admin(RetryRule::Always, call).await.map(|_| ())
     }
 }

@@ -67,7 +67,7 @@ impl<'a> ListedEngine<'a> {
 /// let addresses = ["10.0.0.1:8000", "10.0.0.2:8000"];
 /// let engines = addresses.map(ListedEngine::new);
 /// let list = EngineList::new(engines).expect("the list has engines");
-/// let only_second = list.without([0]); // For `Client::schedule_among`.
+/// let only_second = list.without([0]); // For `ScheduleOptions::with_engines`.
 /// ```
 #[derive(Debug, Clone)]
 pub struct EngineList(Arc<SharedList>);

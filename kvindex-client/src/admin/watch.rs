@@ -1,9 +1,12 @@
-//! A watch that continues at another node when one ends, fails or stalls, and reports that changes
-//! may have been missed.
+//! Watches of one node, and a watch that continues at another node when one ends, fails or stalls.
 
+use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use kvindex_proto::v1;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, Streaming};
@@ -23,9 +26,84 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// connection.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A stream of index changes from any available node. Created by [`Client::follow`].
+/// A stream of index changes from one node. Created by [`Client::watch`].
 #[derive(Debug)]
+#[must_use = "dropping it ends the watch"]
+pub struct Watcher {
+    events: Streaming<v1::WatchResponse>,
+}
+
+impl Watcher {
+    /// Returns the next change, or `None` when the node ends the stream, for example because it
+    /// shuts down.
+    ///
+    /// It waits while there are no changes, and makes no further call to the node.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{CallError, Watcher};
+    /// # async fn example(mut watcher: Watcher) -> Result<(), CallError> {
+    /// while let Some(change) = watcher.next().await? {
+    ///     println!("{}: {}", change.worker_id, change.kind());
+    /// }
+    /// println!("the node has ended the watch");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// If the connection is lost.
+    pub async fn next(&mut self) -> Result<Option<v1::WatchResponse>, CallError> {
+        self.events
+            .message()
+            .await
+            .map_err(|status| CallError::from_status(&status))
+    }
+}
+
+impl Stream for Watcher {
+    type Item = Result<v1::WatchResponse, CallError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.events
+            .poll_next_unpin(cx)
+            .map_err(|status| CallError::from_status(&status))
+    }
+}
+
+/// A stream of index changes from any available node. Created by [`Client::follow`]. It never ends,
+/// so stop reading it after an error.
 pub struct ReconnectingWatcher {
+    items: BoxStream<'static, Result<Followed, CallError>>,
+}
+
+impl ReconnectingWatcher {
+    /// Returns the next change, or a [`Followed::Resync`]. Waits while there are no changes or no
+    /// node is available. Cancel safe: dropping the future loses no change.
+    ///
+    /// # Errors
+    /// If a node rejects the watch for a reason that a retry would not change.
+    pub async fn next(&mut self) -> Result<Followed, CallError> {
+        self.items.next().await.expect("the stream never ends")
+    }
+}
+
+impl Stream for ReconnectingWatcher {
+    type Item = Result<Followed, CallError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.items.poll_next_unpin(cx)
+    }
+}
+
+impl fmt::Debug for ReconnectingWatcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReconnectingWatcher")
+            .finish_non_exhaustive()
+    }
+}
+
+/// The state of a [`ReconnectingWatcher`] between two items.
+struct WatchState {
     client: Client,
     request: v1::WatchRequest,
     open: Option<OpenWatch>,
@@ -79,13 +157,8 @@ pub enum ResyncReason {
     },
 }
 
-impl ReconnectingWatcher {
-    /// Returns the next change, or a [`Followed::Resync`]. Waits while there are no changes or no
-    /// node is available. Cancel safe: dropping the future loses no change.
-    ///
-    /// # Errors
-    /// If a node rejects the watch for a reason that a retry would not change.
-    pub async fn next(&mut self) -> Result<Followed, CallError> {
+impl WatchState {
+    async fn next(&mut self) -> Result<Followed, CallError> {
         loop {
             let Some(OpenWatch {
                 events,
@@ -176,6 +249,30 @@ fn is_transient(error: &CallError) -> bool {
 }
 
 impl Client {
+    /// Watches the changes of one node, starting when this call returns. The stream ends with the
+    /// node; [`Client::follow`] continues at another one.
+    ///
+    /// Opening takes one round trip. The node then sends one message for each change that the
+    /// request selects.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, v1};
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// let mut watcher = client.watch(v1::WatchRequest::default()).await?;
+    /// while let Some(change) = watcher.next().await? {
+    ///     println!("{}: {}", change.worker_id, change.kind());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// If no node is reachable, the node does not answer in time, or it has too many watchers.
+    pub async fn watch(&self, request: v1::WatchRequest) -> Result<Watcher, CallError> {
+        let (events, _) = self.open_watch(&request).await?;
+        Ok(Watcher { events })
+    }
+
     /// Watches changes, and continues at another node when a watch ends. Use this to maintain a
     /// copy of the index's state. The first item is a [`Followed::Resync`], so that the same code
     /// can build the initial copy and rebuild it later.
@@ -210,17 +307,23 @@ impl Client {
     pub fn follow(&self, request: v1::WatchRequest) -> ReconnectingWatcher {
         let client = self.clone();
         let reason = ResyncReason::Started;
-        ReconnectingWatcher {
+        let state = WatchState {
             client,
             request,
             open: None,
             reason,
             not_before: Instant::now(),
             pause: INITIAL_PAUSE,
+        };
+        let items = stream::unfold(state, |mut state| async {
+            Some((state.next().await, state))
+        });
+        ReconnectingWatcher {
+            items: items.boxed(),
         }
     }
 
-    pub(crate) async fn open_watch(
+    async fn open_watch(
         &self,
         request: &v1::WatchRequest,
     ) -> Result<(Streaming<v1::WatchResponse>, Arc<Endpoint>), CallError> {
