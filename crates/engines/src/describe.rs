@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::answers::{is_missing_route, is_name, is_transient_failure};
 use crate::client::{EngineAddress, EngineCall, EngineError};
@@ -81,6 +81,20 @@ impl EngineDescription {
         self.kind
             .unwrap_or_default()
             .check_version(self.version.as_deref())
+    }
+
+    /// Takes the values of `/metrics` from an earlier description, if this one's scrape has failed.
+    pub fn keep_metrics(&mut self, earlier: &Self) {
+        if self.transfer.gap != Some(ReportGap::Metrics) {
+            return;
+        }
+        self.has_metrics = earlier.has_metrics;
+        self.block_size = earlier.block_size;
+        self.cache_tokens = earlier.cache_tokens;
+        self.caches_prefixes = earlier.caches_prefixes;
+        if self.ranks.is_none() {
+            self.ranks.clone_from(&earlier.ranks);
+        }
     }
 
     /// Returns the publishers that listen on the host of `engine`. This excludes publishers on the
@@ -280,19 +294,15 @@ impl EngineReader {
     /// # Errors
     /// If the engine does not list a model, fails on a route that it serves, or takes more than
     /// [`DESCRIBE_TIMEOUT`]. A transient failure therefore never looks like a change of settings.
-    /// The exceptions are `/metrics` and the check for rendering support: if they fail, the
-    /// description is returned without their values.
+    /// The exceptions are `/metrics` and the check for rendering support: if they fail or are slow,
+    /// the description is returned without their values.
     pub async fn describe(&self, engine: AskedEngine) -> Result<EngineDescription, DescribeError> {
         let questions = Questions(self.calls_to(engine));
-        on_reader_thread(async move {
-            let answer = timeout(DESCRIBE_TIMEOUT, questions.all()).await;
-            answer.unwrap_or(Err(DescribeError::Timeout))
-        })
-        .await
+        on_reader_thread(async move { questions.all(DESCRIBE_TIMEOUT).await }).await
     }
 }
 
-/// Sends the requests that collect an engine's description. Applies no timeout.
+/// Sends the requests that collect an engine's description.
 struct Questions(MeteredCalls);
 
 impl Questions {
@@ -323,7 +333,27 @@ impl Questions {
         }
     }
 
-    async fn all(&self) -> Result<EngineDescription, DescribeError> {
+    /// Makes all calls within `time_limit`. The optional ones get at most half of it.
+    async fn all(&self, time_limit: Duration) -> Result<EngineDescription, DescribeError> {
+        let deadline = Instant::now() + time_limit;
+        let required = timeout_at(deadline, self.ask_required()).await;
+        let mut description = required.map_err(|_| DescribeError::Timeout)??;
+        if description.kind != Some(EngineKind::Sglang) {
+            let deadline = deadline.min(Instant::now() + time_limit / 2);
+            self.ask_optional(&mut description, deadline).await;
+        }
+        if let Some(sources @ [_, ..]) = description.events.as_deref() {
+            description.ranks = Some(sources.iter().map(|source| source.rank).collect());
+        }
+        description.version.take_if(|version| !is_name(version));
+        description
+            .block_size
+            .take_if(|size| !(1..=MAX_BLOCK_SIZE).contains(size));
+        description.complete_identity();
+        Ok(description)
+    }
+
+    async fn ask_required(&self) -> Result<EngineDescription, DescribeError> {
         let models = self.models().await?;
         let mut description = EngineDescription {
             kind: models.owner.filter(|owner| *owner != EngineKind::Other),
@@ -340,14 +370,6 @@ impl Questions {
             let engine = &self.0.engine;
             event_sources::use_engine_host(sources, &engine.address, &engine.owner).await?;
         }
-        if let Some(sources @ [_, ..]) = description.events.as_deref() {
-            description.ranks = Some(sources.iter().map(|source| source.rank).collect());
-        }
-        description.version.take_if(|version| !is_name(version));
-        description
-            .block_size
-            .take_if(|size| !(1..=MAX_BLOCK_SIZE).contains(size));
-        description.complete_identity();
         Ok(description)
     }
 
@@ -370,18 +392,26 @@ impl Questions {
         if has_vllm_version || description.events.is_some() {
             description.kind = Some(EngineKind::Vllm);
         }
+        Ok(())
+    }
+
+    /// Adds vLLM's metrics and its support for rendering, as far as they arrive before `deadline`.
+    async fn ask_optional(&self, description: &mut EngineDescription, deadline: Instant) {
         if description.kind.is_some() {
-            description.renders_messages = self.renders_messages().await;
+            // A slow check leaves half of the time to the metrics.
+            let time_limit = deadline.duration_since(Instant::now()) / 2;
+            let renders = timeout(time_limit, self.renders_messages()).await;
+            description.renders_messages = renders.ok().flatten();
         }
-        match self.0.wanted_metrics().await {
-            Ok((StatusCode::OK, lines)) => description.read_metrics(&lines),
-            Ok((status, _)) if EngineMetrics::are_off(status) => {
+        let scrape = timeout_at(deadline, self.0.wanted_metrics()).await;
+        match scrape.ok().and_then(Result::ok) {
+            Some((StatusCode::OK, lines)) => description.read_metrics(&lines),
+            Some((status, _)) if EngineMetrics::are_off(status) => {
                 description.has_metrics = Some(false);
             }
-            Ok((status, _)) if !is_transient_failure(status) => {}
+            Some((status, _)) if !is_transient_failure(status) => {}
             _ => description.transfer.gap = Some(ReportGap::Metrics),
         }
-        Ok(())
     }
 
     /// Checks for the Messages render route by posting an empty request, which a working route

@@ -27,9 +27,9 @@ async fn described(routes: Value) -> Result<EngineDescription, DescribeError> {
         owner: kvindex_net::NameOwner::Process,
         meter: std::sync::Arc::default(),
     };
-    // Without the time limit, which a busy machine could exceed.
+    // A busy machine could exceed the usual time limit.
     Questions(EngineReader::default().calls_to(engine))
-        .all()
+        .all(kvindex_testkit::wait::TIMEOUT)
         .await
 }
 
@@ -244,5 +244,19 @@ fn longest_sequence_is_read_only_from_a_positive_number() {
         let body = json!({"data": [{"id": "m", "max_model_len": value}, {"id": "adapter"}]});
         let list = ModelList::parse(body.to_string().as_bytes()).unwrap();
         assert_eq!(list.served(&[]).longest_sequence, expected, "{value}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_failed_scrape_keeps_the_earlier_metrics() {
+    let earlier = EngineDescription {
+        ranks: Some(vec![0, 1]),
+        ..EngineDescription::default()
+    };
+    for (status, is_kept) in [(503, true), (404, false)] {
+        let routes = json!({"/v1/models": models("vllm"), "/metrics": status});
+        let mut description = described(routes).await.unwrap();
+        description.keep_metrics(&earlier);
+        assert_eq!(description.ranks == earlier.ranks, is_kept, "{status}");
     }
 }

@@ -327,7 +327,7 @@ impl WorkerPoll<'_> {
         self.described_at = Some(asked_at);
         self.is_unsettled = true;
         let asked = engines.asked(worker, &self.address, turn);
-        let reported = match engines.describe(worker, asked, TRANSFER_TIME).await {
+        let mut reported = match engines.describe(worker, asked, TRANSFER_TIME).await {
             Ok(reported) => reported,
             Err(error) => {
                 self.report.is_described = false;
@@ -335,6 +335,9 @@ impl WorkerPoll<'_> {
                 return;
             }
         };
+        if let Some(earlier) = &self.report.description {
+            reported.keep_metrics(earlier);
+        }
         self.report.description = Some(Arc::new(reported.clone()));
         self.report.is_described = true;
         let concerns_worker = reported.transfer.concerns(worker);

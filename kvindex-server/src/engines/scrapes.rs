@@ -17,7 +17,7 @@ use kvindex_engines::{EngineAddress, EngineMetrics, MetricsError, ScrapedLoad};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Engines;
 use super::frozen::{FreezeWatch, SignsOfWork};
@@ -35,6 +35,8 @@ pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_READ_INTERVAL: Duration = Duration::from_secs(8);
 /// Time limit for a scrape.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time limit for the call that tells an engine with slow metrics from a frozen one.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval for fetching another node's scrapes. A scrape can be this much older by the time it
 /// reaches a gateway.
 const FETCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -280,7 +282,13 @@ impl MetricsReader {
             }
             Ok((status, _)) => ScrapeOutcome::Refused(status.as_u16()),
             Err(MetricsError::Call(_)) => ScrapeOutcome::NoResponse,
-            Err(error @ MetricsError::Timeout(_)) => ScrapeOutcome::TimedOut(error.to_string()),
+            Err(error @ MetricsError::Timeout(_)) => {
+                let asked = self.engines.asked(&worker, &address, turn);
+                match timeout(LIVENESS_TIMEOUT, self.engines.reader.list_models(asked)).await {
+                    Ok(Ok(_)) => ScrapeOutcome::OverLimit(error.to_string()),
+                    _ => ScrapeOutcome::TimedOut(error.to_string()),
+                }
+            }
             Err(error) => ScrapeOutcome::OverLimit(error.to_string()),
         }
     }

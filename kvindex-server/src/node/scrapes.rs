@@ -43,9 +43,10 @@ pub(crate) enum ScrapeOutcome {
     NoResponse,
     /// The engine responded with this error status.
     Refused(u16),
-    /// The response was too large. Contains the error message.
+    /// The engine responds, but its metrics are too large or too slow. Contains the error message.
     OverLimit(String),
-    /// The scrape timed out, so the engine may be frozen. Contains the error message.
+    /// The scrape timed out, and the engine does not list its models either, so it may be frozen.
+    /// Contains the error message.
     TimedOut(String),
 }
 

@@ -105,7 +105,7 @@ async fn metrics_that_the_node_cannot_read_exclude_no_engine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn engine_whose_metrics_have_stopped_is_chosen_only_by_name() {
+async fn frozen_engine_is_chosen_only_by_name() {
     let mut node = TestNode::start().await;
     let frozen = start_engine(&mut node, "a", AWAKE).await;
     let _other = start_engine(&mut node, "b", AWAKE).await;
@@ -117,6 +117,7 @@ async fn engine_whose_metrics_have_stopped_is_chosen_only_by_name() {
         .await;
     };
     wait_until_readable(true).await;
+    frozen.hang("/v1/models");
     frozen.hang("/metrics");
     wait_until_readable(false).await;
     for _ in 0..10 {
@@ -209,4 +210,21 @@ async fn one_node_reads_for_all_and_its_successor_goes_on() {
     }
     wait_for_one_scrape(&cluster, &engine).await;
     cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_with_slow_optional_routes_is_registered_and_not_unreachable() {
+    let node = TestNode::start().await;
+    let engine = ScriptedEngine::start();
+    engine.hang("/metrics");
+    engine.hang("/v1/messages/render");
+    let worker = json!({"address": engine.address().to_string()});
+    let (status, response) = node.post("/v1/workers", &worker).await;
+    assert_eq!(status, 200, "{response}");
+    wait::until("only the metrics are reported as slow", async || {
+        let workers = node.request("GET", "/v1/workers").send().await.text();
+        let traffic = node.request("GET", "/v1/traffic").send().await.text();
+        workers.contains("does not read the engine's load") && !traffic.contains("unreachable")
+    })
+    .await;
 }
