@@ -14,8 +14,8 @@ use crate::{CommandSink, Ingest, IngestConfig, IngestError, Resume, StreamStatus
 pub use crate::counters::{Counter, Gauge, IngestCounters};
 pub use crate::limits::{DESCRIPTORS_PER_SOCKET, MAX_PEERS_OF_BOUND_SOCKET};
 pub use crate::link::{
-    EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, Payload,
-    ReplayMessage,
+    EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, Misdirection,
+    Payload, ReplayMessage,
 };
 pub use crate::prefix_recovery::{HashSettings, PrefixRecovery, Sample, SampledChains};
 pub use crate::profile_check::HashCheck;

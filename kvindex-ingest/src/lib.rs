@@ -63,7 +63,7 @@
 //!
 //! | state | the match | for example, because |
 //! |---|---|---|
-//! | [`Live`](TrustState::Live) | is right | the engine is connected, and all its events are applied |
+//! | [`Live`](TrustState::Live) | is right | the engine is connected, and its events are applied within a second |
 //! | [`Partial`](TrustState::Partial) | may be too short | events are being applied or are lost, or the memory cap evicted blocks |
 //! | [`Suspect`](TrustState::Suspect) | may be too long or too short | the engine was killed |
 //! | [`Pending`](TrustState::Pending) | is empty | the engine has published nothing yet |

@@ -99,6 +99,18 @@ pub enum LinkEvent {
     /// A connection failed, with the reason. Reported again only if the reason changes, or after a
     /// stable connection.
     Failed(String),
+    /// The link has closed its connection, because the engine's host name leads to another address.
+    Misdirected(Misdirection),
+}
+
+/// What is known about a publisher to which the engine's host name does not lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Misdirection {
+    /// The name led there earlier in this connection. The new address may belong to the same
+    /// engine, so the next connection is verified like any other.
+    NameMoved,
+    /// The name never led there in this connection, so the batches were another engine's.
+    WrongPublisher,
 }
 
 /// A published message. The topic is not kept.

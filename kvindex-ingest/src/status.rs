@@ -230,6 +230,12 @@ impl SharedStatus {
         );
     }
 
+    /// Marks a stream that was caught up as catching up, because batches were missed or the engine
+    /// has restarted; [`SharedStatus::publish`] resets this.
+    pub(super) fn mark_catching_up(&self) {
+        self.phase.fetch_min(1, Ordering::Release);
+    }
+
     /// Marks the stream as unverified, because another engine may be connected;
     /// [`SharedStatus::publish`] resets this.
     pub(super) fn mark_unverified(&self) {

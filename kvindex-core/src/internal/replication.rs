@@ -14,6 +14,7 @@ pub use crate::replication::deps::{ReplicaDeps, ReplicaParts};
 pub use crate::replication::entry::{CodecError, Entry, EntryEncoder, decode, encode};
 pub use crate::replication::envelope::{
     Envelope, ReceivedRequest, Refusal, ReplyError, ShardSender, decode_response, encode_response,
+    is_refusal,
 };
 pub use crate::replication::lags::ShardLags;
 pub use crate::replication::machine::{LogPosition, MachineError, Piece, StateMachine};

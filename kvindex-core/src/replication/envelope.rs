@@ -112,7 +112,8 @@ pub enum Refusal {
     },
     /// Addressed to a node that joined later than this one.
     #[error(
-        "this is {ours}, but the request is for {wanted}: two nodes share an address; give each its own cluster.advertise"
+        "this is {ours}, but the request is for {wanted}: its name leads here, or two nodes share an address; \
+         if this lasts, give each its own cluster.advertise"
     )]
     OtherNode {
         /// Id of this node.
@@ -294,6 +295,12 @@ pub fn encode_response(body: &impl Serialize) -> Bytes {
     let mut bytes = new_message();
     bytes.put_u8(ANSWERED);
     write(bytes, body)
+}
+
+/// Returns true if a response is a [`Refusal`].
+#[must_use]
+pub fn is_refusal(response: &[u8]) -> bool {
+    response.starts_with(&[VERSION, REFUSED])
 }
 
 /// Returns the body of a response.

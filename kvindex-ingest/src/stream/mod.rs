@@ -186,6 +186,9 @@ impl StreamTask {
         let commands = self.batcher.take();
         if !commands.is_empty() {
             self.status.mark_behind(self.now_ms);
+            if self.buffer.progress().phase != SyncPhase::CaughtUp {
+                self.status.mark_catching_up();
+            }
             let sink = Arc::clone(&self.sink);
             let stream = self.source.stream.clone();
             let began = tokio::time::Instant::now();

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Inbox, MAX_TICK_MS, StreamTask};
 use crate::limits::MESSAGES_PER_ROUND;
-use crate::link::{EarlierMessages, Interest, LinkEvent, LiveMessage, Payload};
+use crate::link::{EarlierMessages, Interest, LinkEvent, LiveMessage, Misdirection, Payload};
 use crate::sequencer::Arrival;
 use crate::warnings::Warning;
 
@@ -88,6 +88,7 @@ impl StreamTask {
             LinkEvent::Joined(publishers) => (*publishers, true),
             LinkEvent::Left(publishers) => (*publishers, false),
             LinkEvent::Failed(reason) => return self.connection_failed(reason),
+            LinkEvent::Misdirected(kind) => return self.misdirected(*kind),
         };
         self.status.mark_unverified();
         self.status.set_publishers(publishers, self.now_ms);
@@ -111,6 +112,17 @@ impl StreamTask {
         } else {
             self.buffer.on_disconnect(newer);
         }
+    }
+
+    fn misdirected(&mut self, kind: Misdirection) {
+        let stream = &self.source.stream;
+        let endpoint = &self.source.endpoint;
+        let drops_blocks = kind == Misdirection::WrongPublisher;
+        tracing::warn!(%stream, endpoint, drops_blocks, "the engine's name leads to another address; reconnecting");
+        if drops_blocks {
+            self.buffer.replaced();
+        }
+        self.link_changed(&LinkEvent::Left(0), 0);
     }
 
     fn connection_failed(&self, reason: &str) {

@@ -199,14 +199,23 @@ impl StreamTask {
                     digest,
                     batch,
                 } => {
+                    if self.replayed_seq == Some(seq) {
+                        self.status.mark_catching_up();
+                    }
                     self.add_batch(generation, seq, digest, &batch);
                 }
-                Action::NewGeneration(generation) => self.new_generation(generation),
+                Action::NewGeneration(generation) => {
+                    self.status.mark_catching_up();
+                    self.new_generation(generation);
+                }
                 Action::Gap {
                     generation,
                     first,
                     last,
-                } => self.gap(generation, first..=last),
+                } => {
+                    self.status.mark_catching_up();
+                    self.gap(generation, first..=last);
+                }
                 Action::Duplicate => self.shared.counters.duplicates.add(1),
                 Action::RequestReplay { from } => {
                     requested = true;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::*;
-use crate::link::{EarlierMessages, Interest, LinkEvent, LiveMessage, ReplayMessage};
+use crate::link::{EarlierMessages, Interest, LinkEvent, LiveMessage, Misdirection, ReplayMessage};
 use crate::{Ingest, IngestConfig, IngestError, Rejected, StreamStatus};
 
 /// `[0, []]`: a batch without events.
@@ -595,4 +595,40 @@ async fn batches_that_came_during_a_halt_may_be_as_old_as_the_halt() {
     let status = rig.status();
     assert!(!status.halted, "{status:?}");
     assert!(status.behind >= Some(5 * SECOND), "{status:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_next_batch_leaves_a_stream_caught_up_during_its_proposal() {
+    for (case, seq, phase) in [
+        ("next batch", 2, SyncPhase::CaughtUp),
+        ("gap", 5, SyncPhase::CatchingUp),
+    ] {
+        for replay in [None, Some("replay")] {
+            let rig = Rig::with_replay(replay, 0, SECOND);
+            rig.publish();
+            rig.publish();
+            sleep(3 * SECOND).await;
+            rig.engine.0.lock().published = seq;
+            rig.publish();
+            sleep(SECOND / 2).await;
+            assert_eq!(rig.status().phase, phase, "{case}, {replay:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_wrong_publisher_costs_the_blocks_at_once() {
+    for (kind, generation) in [
+        (Misdirection::NameMoved, 0),
+        (Misdirection::WrongPublisher, 1),
+    ] {
+        let rig = Rig::with_replay(None, 0, Duration::ZERO);
+        rig.publish();
+        sleep(SECOND).await;
+        rig.engine.0.lock().events = vec![LinkEvent::Misdirected(kind)];
+        sleep(2 * SECOND).await;
+        assert!(!rig.status().connected);
+        let position = rig.sink.position(&rig.stream).unwrap();
+        assert_eq!(position.generation.0, generation, "{kind:?}");
+    }
 }

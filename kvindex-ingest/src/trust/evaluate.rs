@@ -25,7 +25,7 @@
 //! | node: a pushed batch was refused because an earlier one is missing | `Suspect`, until the stream goes on |
 //! | a batch has waited for more than [`MAX_DELAY`] | `Suspect` |
 //! | node: a batch has waited as long in the log, or on another node | `Suspect` |
-//! | *behind*: the phase is `CatchingUp` or was so for the match, or a received batch is not applied | `Partial`, until it is applied |
+//! | *behind*: the phase is `CatchingUp` or was so for the match, or a batch has waited for more than a second | `Partial`, until it is applied |
 //! | *incomplete*: coverage is `Incomplete` | `Partial`, until the engine restarts or clears its cache |
 //! | otherwise | `Live` |
 //!
@@ -47,6 +47,10 @@ use crate::warnings::{Warning, Warnings};
 /// Maximum time that a batch may wait before its stream becomes suspect. A leader change takes less
 /// time.
 pub const MAX_DELAY: Duration = Duration::from_secs(3);
+
+/// Maximum time that a batch may wait while its stream is live. A busy, healthy stream nearly
+/// always has a batch in flight.
+const MAX_LIVE_DELAY: Duration = Duration::from_secs(1);
 
 /// How a stream's events reach the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -173,10 +177,10 @@ fn state_and_reason(
     (TrustState::Live, live_warning(status))
 }
 
-/// Returns true if batches exist that are not applied yet: received and queued, or being replayed.
+/// Returns true if batches are being replayed, or a received batch is overdue.
 #[inline]
 fn is_behind(status: &StreamStatus) -> bool {
-    status.phase == SyncPhase::CatchingUp || status.behind.is_some()
+    status.phase == SyncPhase::CatchingUp || status.behind.is_some_and(|lag| lag > MAX_LIVE_DELAY)
 }
 
 /// Returns true if the match was computed while the stream was still catching up. The status is
@@ -198,7 +202,7 @@ fn pending_reason(status: &StreamStatus, node: NodeConditions) -> TrustReason {
         TrustReason::NotConnected
     } else if status.warnings.has(Warning::Framing) {
         TrustReason::NoReadableMessage
-    } else if is_behind(status) {
+    } else if status.phase == SyncPhase::CatchingUp || status.behind.is_some() {
         TrustReason::FetchingFirstBatches
     } else {
         TrustReason::NothingAnnounced

@@ -47,7 +47,7 @@ fn worst_condition_determines_the_state() {
     ] {
         let trust = trust(&stamp(applied, coverage), |status| {
             status.connected = connected;
-            status.behind = behind.then_some(Duration::ZERO);
+            status.behind = Some(Duration::from_millis(if behind { 1001 } else { 1000 }));
         });
         let case = format!("{applied:?} {coverage:?} {connected} {behind}");
         assert_eq!(trust.state, state, "{case}");

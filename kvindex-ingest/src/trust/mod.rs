@@ -24,8 +24,9 @@ pub use reason::TrustReason;
 /// There will be no further states. New causes become variants of [`TrustReason`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum TrustState {
-    /// The engine is connected, and every batch since its start is applied. A match is exact unless
-    /// it has a *doubt*, which means that the events themselves were ambiguous.
+    /// The engine is connected, and every batch since its start is applied, or was received less
+    /// than a second ago. A match is exact as of the last applied batch, unless it has a *doubt*,
+    /// which means that the events themselves were ambiguous.
     Live,
     /// A match may be too long or too short, for example because the engine is disconnected.
     Suspect,

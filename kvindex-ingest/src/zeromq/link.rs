@@ -15,6 +15,7 @@ use kvindex_net::{Endpoint, NameOwner};
 use zmq::SocketEvent;
 
 use super::connection::{LinkFailure, ReconnectTracker};
+use super::name_check::until_name_leads_elsewhere;
 use super::peers::{MonitorEvent, PublisherTracker};
 use super::readiness::AsyncSocket;
 use super::replay;
@@ -23,7 +24,9 @@ use super::sequence_frame;
 use super::watchdog::{MeteredContext, MeteredSocket};
 use crate::error::catch_panic;
 use crate::limits::{MAX_FRAME_BYTES, QUEUED_MESSAGES};
-use crate::link::{EarlierMessages, EngineLink, Interest, LinkEvent, LiveMessage, ReplayMessage};
+use crate::link::{
+    EarlierMessages, EngineLink, Interest, LinkEvent, LiveMessage, Misdirection, ReplayMessage,
+};
 use crate::subscription::Subscription;
 
 /// Shortest pause between attempts to connect, in milliseconds.
@@ -55,6 +58,8 @@ pub(super) struct ZeroMqLink {
     /// Resolved address of the engine, if its host is a name.
     resolved: Option<ResolvedEndpoint>,
     lookup: Option<MaybeDone<BoxFuture<'static, Option<SocketAddr>>>>,
+    /// Runs while a publisher is connected, if the engine's host is a name.
+    name_check: Option<MaybeDone<BoxFuture<'static, Misdirection>>>,
     replay_endpoint: Option<String>,
     replay: Option<ReplayStage>,
     owner: NameOwner,
@@ -110,6 +115,7 @@ impl ZeroMqLink {
             target: None,
             resolved: endpoint.dns_address().map(ResolvedEndpoint::new),
             lookup: None,
+            name_check: None,
             replay_endpoint: source.replay_endpoint.clone(),
             replay: None,
             owner: NameOwner::Tenant(source.tenant.clone()),
@@ -150,11 +156,38 @@ impl ZeroMqLink {
 
     /// Connects to `target`, and disconnects from the previous target.
     fn connect(&mut self, target: &str) -> zmq::Result<()> {
-        if let Some(before) = self.target.replace(target.to_owned()) {
-            // libzmq may already have dropped the connection.
-            let _ = self.subscription.get().lock().disconnect(&before);
-        }
+        self.disconnect();
+        self.target = Some(target.to_owned());
         self.subscription.get().lock().connect(target)
+    }
+
+    fn disconnect(&mut self) {
+        self.name_check = None;
+        if let Some(target) = self.target.take() {
+            // libzmq may already have dropped the connection.
+            let _ = self.subscription.get().lock().disconnect(&target);
+        }
+    }
+
+    fn new_name_check(&self) -> Option<BoxFuture<'static, Misdirection>> {
+        let (name, address) = self.resolved.as_ref()?.name_and_address()?;
+        Some(until_name_leads_elsewhere(name, self.owner.clone(), address.ip()).boxed())
+    }
+
+    /// Closes the connection if the engine's name leads elsewhere. The next lookup connects again.
+    fn disconnect_if_misdirected(&mut self) -> Option<LinkEvent> {
+        let check = self.name_check.as_mut()?;
+        // A busy stream does not call `poll_ready`, so the check advances here too.
+        (&mut *check).now_or_never()?;
+        let misdirection = Pin::new(check).take_output()?;
+        self.resolved.as_mut()?.forget_address();
+        self.disconnect();
+        // libzmq discards the queued messages, except one that it has prefetched. It does not
+        // report this disconnect to the monitor.
+        while let Ok(Some(_)) = self.subscription.get().receive() {}
+        self.peers = PublisherTracker::default();
+        self.connection = ReconnectTracker::default();
+        Some(LinkEvent::Misdirected(misdirection))
     }
 
     /// Reconnects if libzmq gave up or the handshake timed out. Returns the failure unless it was
@@ -206,8 +239,14 @@ impl ZeroMqLink {
         self.peers.on_event(change);
         let publishers = self.peers.publishers();
         match publishers.cmp(&before) {
-            std::cmp::Ordering::Greater => Some(LinkEvent::Joined(publishers)),
-            std::cmp::Ordering::Less => Some(LinkEvent::Left(publishers)),
+            std::cmp::Ordering::Greater => {
+                self.name_check = self.new_name_check().map(maybe_done);
+                Some(LinkEvent::Joined(publishers))
+            }
+            std::cmp::Ordering::Less => {
+                self.name_check = None;
+                Some(LinkEvent::Left(publishers))
+            }
             std::cmp::Ordering::Equal => {
                 failure.map(|failure| LinkEvent::Failed(failure.to_string()))
             }
@@ -251,6 +290,10 @@ impl EngineLink for ZeroMqLink {
             .lookup
             .as_mut()
             .is_some_and(|lookup| lookup.poll_unpin(context).is_ready())
+            || self
+                .name_check
+                .as_mut()
+                .is_some_and(|check| check.poll_unpin(context).is_ready())
             || self.subscription.has_message(context)
             || self.subscription.has_events(context)
             || replay.is_some_and(|replay| replay.is_ready(context));
@@ -263,9 +306,11 @@ impl EngineLink for ZeroMqLink {
 
     fn take_events(&mut self, now_ms: u64) -> io::Result<Vec<LinkEvent>> {
         let events = self.subscription.get().take_events()?.into_iter();
-        Ok(events
+        let mut changes: Vec<_> = events
             .filter_map(|(event, value)| self.on_event(event, value, now_ms))
-            .collect())
+            .collect();
+        changes.extend(self.disconnect_if_misdirected());
+        Ok(changes)
     }
 
     fn keep_connected(
@@ -459,6 +504,51 @@ mod tests {
             }
         };
         wait::within_timeout("the replay is requested", requested).await;
+    }
+
+    #[cfg(target_os = "linux")] // needs a second loopback address
+    #[tokio::test]
+    async fn link_leaves_a_publisher_to_which_its_name_does_not_lead() {
+        let right = publisher();
+        let other_endpoint = right.endpoint.replace("127.0.0.1", "127.0.0.2");
+        let wrong = zmq::Context::new().socket(zmq::PUB).unwrap();
+        wrong.set_linger(0).unwrap();
+        wrong.bind(&other_endpoint).unwrap();
+
+        let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();
+        let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
+        let source = Subscription::new(&worker, right.endpoint.replace("127.0.0.1", "localhost"));
+        let context = zeromq.contexts.lock().acquire().unwrap();
+        let endpoint = Endpoint::parse(&source.endpoint).unwrap();
+        let socket =
+            AsyncSocket::new(open_subscriber(&context, &source, &endpoint).unwrap()).unwrap();
+        let mut link = ZeroMqLink::open(context, socket, &source, &endpoint).unwrap();
+        let outdated = other_endpoint.trim_start_matches("tcp://").parse().ok();
+        link.lookup = Some(MaybeDone::Done(outdated));
+        link.keep_connected(0, EarlierMessages::AllRead).unwrap();
+
+        let misdirected = LinkEvent::Misdirected(Misdirection::WrongPublisher);
+        wait::until("the link disconnects", async || {
+            wrong.send("unread", 0).unwrap();
+            // Polling makes libzmq prefetch a message.
+            std::future::poll_fn(|context| link.poll_ready(context, Interest::Live)).now_or_never();
+            link.take_events(0).unwrap().contains(&misdirected)
+        })
+        .await;
+        assert!(matches!(link.next_message(), Ok(LiveMessage::WouldBlock)));
+
+        let began = Instant::now();
+        wait::until("the link connects again", async || {
+            let now_ms = began.elapsed().as_secs() * 1000;
+            std::future::poll_fn(|context| link.poll_ready(context, Interest::Live)).now_or_never();
+            link.keep_connected(now_ms, EarlierMessages::AllRead)
+                .unwrap();
+            link.take_events(now_ms)
+                .unwrap()
+                .contains(&LinkEvent::Joined(1))
+        })
+        .await;
+        assert_eq!(link.target, Some(right.endpoint));
     }
 
     /// Regression test for a bug found by the soak test: after many engines had come and gone, a

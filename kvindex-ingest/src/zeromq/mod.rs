@@ -3,6 +3,7 @@
 mod connection;
 mod contexts;
 mod link;
+mod name_check;
 mod peers;
 mod readiness;
 mod replay;

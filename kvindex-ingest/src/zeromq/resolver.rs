@@ -98,6 +98,16 @@ impl ResolvedEndpoint {
         Some(address)
     }
 
+    /// Returns the host name, and the address that ZeroMQ connects to.
+    pub(super) fn name_and_address(&self) -> Option<(String, SocketAddr)> {
+        Some((self.host.host.lookup_name(), self.address?))
+    }
+
+    /// Forgets an address to which the name no longer leads.
+    pub(super) fn forget_address(&mut self) {
+        self.address = None;
+    }
+
     /// Returns the resolved address with the port of `other` if both have the same host name. Used
     /// for the replay socket.
     pub(super) fn same_host_address(&self, other: &HostPort) -> Option<SocketAddr> {

@@ -45,7 +45,8 @@ pub enum NotReady {
     /// The node has not applied everything that was committed before it started.
     #[error(
         "the node is catching up in {shard}; if this does not end, check that a majority of the voters runs and \
-         reaches this node"
+         reaches this node at its stored address, which `kvindex cluster status` shows. Where IP addresses change, \
+         use names in `cluster.advertise`"
     )]
     CatchingUp {
         /// The first shard in which the node is behind.

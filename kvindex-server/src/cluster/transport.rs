@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use kvindex_core::internal::replication::is_refusal;
 use kvindex_core::replication::{Transport, TransportError};
 use kvindex_net::{CallOutcome, NetMetrics, PathHealth, PeerTls};
 use kvindex_proto::internal::peer::v1::PeerRequest;
@@ -16,6 +17,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::link::{self, LinkSettings, MAX_BODY};
+
+/// Minimum age of a connection that is replaced after a refusal. A peer may refuse every call.
+const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
 /// Calls other nodes over gRPC.
 #[derive(Debug)]
@@ -31,8 +35,14 @@ pub struct GrpcTransport {
 
 #[derive(Debug)]
 struct PeerChannel {
-    client: PeerClient<Channel>,
+    connection: Mutex<PeerConnection>,
     path: PathHealth,
+}
+
+#[derive(Debug)]
+struct PeerConnection {
+    client: PeerClient<Channel>,
+    opened_at: Instant,
 }
 
 impl Default for GrpcTransport {
@@ -87,10 +97,9 @@ impl GrpcTransport {
         let mut links = self.links.lock();
         let (link, used) = links.entry(address.to_owned()).or_insert_with(|| {
             self.metrics.add_path(address);
-            let client = link::open(address, self.settings, self.tls.clone());
             (
                 Arc::new(PeerChannel {
-                    client,
+                    connection: Mutex::new(self.open(address)),
                     path: PathHealth::default(),
                 }),
                 self.origin,
@@ -98,6 +107,22 @@ impl GrpcTransport {
         });
         *used = Instant::now();
         Arc::clone(link)
+    }
+
+    fn open(&self, address: &str) -> PeerConnection {
+        PeerConnection {
+            client: link::open(address, self.settings, self.tls.clone()),
+            opened_at: Instant::now(),
+        }
+    }
+
+    /// Replaces a connection whose peer has refused a call. The peer may be another node, to which
+    /// an outdated DNS answer led, and a new connection resolves the name again.
+    fn reconnect(&self, link: &PeerChannel, address: &str) {
+        let mut connection = link.connection.lock();
+        if connection.opened_at.elapsed() >= MIN_CONNECTION_AGE {
+            *connection = self.open(address);
+        }
     }
 
     async fn exchange_with(
@@ -117,9 +142,9 @@ impl GrpcTransport {
             )));
         }
         let link = self.link_to(address);
+        let mut client = link.connection.lock().client.clone();
         let started = Instant::now();
-        let answer =
-            tokio::time::timeout(timeout, link.client.clone().call(PeerRequest { body })).await;
+        let answer = tokio::time::timeout(timeout, client.call(PeerRequest { body })).await;
         // A connection error is attached as the status's `source`; an error returned by the other
         // node has none.
         let outcome = match answer
@@ -143,9 +168,12 @@ impl GrpcTransport {
             address: address.to_owned(),
             after: timeout,
         })?;
-        answer
-            .map(|reply| reply.into_inner().body)
-            .map_err(|status| unreachable(describe_status(&status)))
+        let reply = answer.map_err(|status| unreachable(describe_status(&status)))?;
+        let body = reply.into_inner().body;
+        if is_refusal(&body) {
+            self.reconnect(&link, address);
+        }
+        Ok(body)
     }
 
     fn now_ms(&self) -> u64 {

@@ -3,11 +3,12 @@
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
+use kvindex_core::internal::replication::Refusal;
 use kvindex_core::replication::{Transport, TransportError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
@@ -337,6 +338,33 @@ async fn shutdown_cancels_calls_that_never_end() {
     server.served.await.unwrap();
     wait::until("no call keeps the handler", async || {
         wait::equal(Arc::strong_count(&server.script), 1)
+    })
+    .await;
+    server.runtime.shutdown_background();
+}
+
+#[tokio::test]
+async fn link_to_a_peer_that_refuses_calls_connects_again() {
+    let server = Server::start().await;
+    let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = relay.local_addr().unwrap().to_string();
+    let target = server.address.clone();
+    let second_connection = tokio::spawn(async move {
+        for _ in 0..2 {
+            let (mut client, _) = relay.accept().await.unwrap();
+            let mut peer = TcpStream::connect(&target).await.unwrap();
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut client, &mut peer).await },
+            );
+        }
+    });
+    let transport = GrpcTransport::default();
+    wait::until("the link connects again", async || {
+        // The server echoes the request.
+        let _ = transport
+            .call(&address, Refusal::NotJoined.to_response(), SOON)
+            .await;
+        second_connection.is_finished()
     })
     .await;
     server.runtime.shutdown_background();

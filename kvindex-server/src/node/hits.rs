@@ -279,7 +279,8 @@ impl NodeHits<'_> {
                 .find(|found| found.dp_rank == dp_rank)?;
             let health = self.node.health_lookup()(StreamRef::from(&found));
             let state = health.trust(&found.stream).state;
-            (state != TrustState::Partial).then_some(StoredPrefix {
+            let has_batch_in_flight = health.source.status().behind.is_some();
+            (state != TrustState::Partial && !has_batch_in_flight).then_some(StoredPrefix {
                 // Exclude matches in a KV store that engines share, because other engines may have
                 // stored those blocks.
                 tokens: found.local_tokens(),
