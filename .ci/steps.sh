@@ -19,7 +19,7 @@ rust=(build generated demo benchmarks tests other_tests)
 engines=(e2e-engines e2e-late_join e2e-readme e2e-fleets e2e-stores)
 # These files need a second build or many engines, which does not fit into a run on two slow cores. They run if they are
 # named, if .ci/check selects them, and in .ci/nightly.
-long=(e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade)
+long=(e2e-fronts e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade)
 e2e=()
 for file in testing/e2e/test_*.py; do
     name="e2e-$(basename "${file#*test_}" .py)"
@@ -41,7 +41,7 @@ build_programs() {
 }
 
 # Runs pytest on the programs of this build. A file that hangs fails after 40 minutes, and pytest prints where it was.
-# On two slow cores with a new tool cache, test_engines.py takes 26 minutes.
+# On two slow cores with a new tool cache, test_engines.py takes up to 26 minutes.
 pytest() {
     build_programs
     KVINDEX_BIN=target/debug/kvindex timeout --foreground --verbose --kill-after=1m 40m testing/e2e/run "$@"
@@ -55,7 +55,10 @@ generate_protocol() {
 }
 
 run_e2e_file() {
-    pytest "test_$1.py" -m "not generated"
+    case "$1" in
+    fronts) pytest test_engines.py -m fronts ;;
+    *) pytest "test_$1.py" -m "not generated and not fronts" ;;
+    esac
 }
 
 step_format() {

@@ -9,6 +9,7 @@ from pathlib import Path
 from rig import KVINDEX, gateway, processes, tools, web
 from rig.engines import BLOCK_SIZE, MODEL
 from rig.node import Node
+from rig.own_router import EXAMPLES, MatchRouter
 from rig.processes import ports, until
 
 SMG = tools.Tool("smg", wheels=("smg==1.13.0",))
@@ -53,6 +54,21 @@ class Kvindex(Router):
         for router in routers:
             router.wait("indexed_endpoints", len(engines))
         return [router.address for router in routers]
+
+
+@dataclass(frozen=True)
+class MatchExample(Router):
+    """One node, and the Python example that chooses engines by their prefix matches."""
+
+    def install(self):
+        code = b"".join(path.read_bytes() for path in sorted(EXAMPLES.glob("*.py")))
+        return Kvindex().install() + hashlib.sha256(code).hexdigest()
+
+    def start(self, engines, fleet):
+        node = Node()
+        for engine in engines:
+            engine.register(node)
+        return [MatchRouter([node], engines).address]
 
 
 @dataclass(frozen=True)
@@ -173,4 +189,8 @@ PEERS = {
     "vllm-router, defaults": SglangFork(VLLM_ROUTER, "--policy cache_aware", "/health"),
     "round robin": Kvindex("--policy round_robin"),
 }
-ROUTERS = PEERS | {"kvindex": Kvindex(), "kvindex, 3 replicas": Kvindex(replicas=3)}
+ROUTERS = PEERS | {
+    "kvindex": Kvindex(),
+    "kvindex, 3 replicas": Kvindex(replicas=3),
+    "Match example": MatchExample(),
+}

@@ -157,7 +157,7 @@ subjects:
     namespace: ai-inference
 
 ---
-# For routers and other clients.
+# For clients that use one connection, such as curl and the callers of dialects.
 apiVersion: v1
 kind: Service
 metadata:
@@ -204,6 +204,27 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
+---
+# Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvindex-nodes
+  namespace: ai-inference
+  labels:
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+spec:
+  clusterIP: None
+  ipFamilyPolicy: PreferDualStack
+  selector:
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+  ports:
+    - name: http
+      port: 9590
+      targetPort: http
 ---
 apiVersion: apps/v1
 kind: StatefulSet

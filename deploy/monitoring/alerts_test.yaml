@@ -611,7 +611,7 @@ tests:
               severity: 'critical'
               shard: '3'
             exp_annotations:
-              description: 'Changes for its workers cannot be committed, and local answers become outdated.'
+              description: 'Changes for its workers cannot be committed, and local answers become outdated. After 30 s, dialects answer without matches.'
               runbook_url: 'docs/runbook.md#kvindexshardwithoutleader'
               summary: 'Shard 3 has no leader'
   - name: one of two nodes receives no entries
@@ -631,7 +631,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The node is disconnected from its peers or overloaded.'
+              description: 'The node is disconnected from its peers or overloaded. After 30 s, its dialects answer without matches.'
               runbook_url: 'docs/runbook.md#kvindexanswersold'
               summary: 'Local answers of 10.0.0.1:9590 are 1.8M ms out of date'
   - name: one node differs in one shard

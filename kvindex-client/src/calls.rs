@@ -203,10 +203,7 @@ impl Client {
         let left = deadline.saturating_duration_since(Instant::now());
         let ended = match error::with_timeout(left, call(endpoint.call_channel(Some(left)))).await {
             Ok(answer) => {
-                let is_stale = self
-                    .config
-                    .max_age
-                    .is_some_and(|max_age| age(&answer).is_none_or(|age| age > max_age));
+                let is_stale = self.is_stale(age(&answer));
                 let verdict = if is_stale {
                     CallVerdict::stale()
                 } else {
@@ -239,6 +236,11 @@ impl Client {
         (endpoint, ended)
     }
 
+    /// Returns true if an answer is too old, or of unknown age.
+    fn is_stale(&self, age: Option<Duration>) -> bool {
+        age.is_none_or(|age| age > self.config.max_age)
+    }
+
     fn hedge_at(&self, began: Instant, deadline: Instant) -> Instant {
         match self.config.hedge {
             Hedge::Adaptive => began + self.balancer().hedge_delay(self.config.routing_timeout / 2),
@@ -260,6 +262,37 @@ impl Client {
         self.admin_at(retry, CallForm::Unary, call)
             .await
             .map(|(answer, _)| answer)
+    }
+
+    /// Makes an admin call that only reads. If the answer is stale, tries the healthy endpoints for
+    /// a fresh one, within the same timeout.
+    pub(crate) async fn admin_read<T, F>(
+        &self,
+        call: impl Fn(CallChannel) -> F,
+        age: impl Fn(&T) -> Option<Duration>,
+    ) -> Result<T, CallError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let deadline = Instant::now() + self.config.admin_timeout;
+        let (first, endpoint) = self
+            .admin_at(RetryRule::Always, CallForm::Unary, &call)
+            .await?;
+        let mut tried = vec![endpoint];
+        let limits = CallLimits {
+            timeout: self.config.admin_timeout,
+            size: QuerySize::Large,
+        };
+        while self.is_stale(age(&first))
+            && Instant::now() < deadline
+            && let Some(other) = self.balancer().pick(EndpointHealth::Good, &tried)
+        {
+            match self.attempt(other, limits, &call, &age, deadline).await {
+                (_, Ok(checked)) if !checked.is_stale => return Ok(checked.answer),
+                (other, _) => tried.push(other),
+            }
+        }
+        Ok(first)
     }
 
     /// Like [`Client::admin`], but also returns the endpoint that answered. For a stream, the

@@ -75,7 +75,7 @@ pub struct ClientConfig {
     pub(crate) progress_timeout: Duration,
     pub(crate) max_answer_bytes: usize,
     pub(crate) hedge: Hedge,
-    pub(crate) max_age: Option<Duration>,
+    pub(crate) max_age: Duration,
     pub(crate) probe_interval: Duration,
     pub(crate) every_address: bool,
     /// Seed of the client's random ids, for simulations.
@@ -105,7 +105,7 @@ impl ClientConfig {
     ///
     /// let config = ClientConfig::from_servers(["http://10.0.0.1:9590", "http://10.0.0.2:9590", "http://10.0.0.3:9590"])
     ///     .with_hedge(Hedge::After(Duration::from_millis(3)))
-    ///     .with_max_age(Duration::from_secs(2));
+    ///     .with_max_age(Duration::from_secs(1));
     /// assert_eq!(config.servers().len(), 3);
     /// ```
     #[must_use]
@@ -117,7 +117,7 @@ impl ClientConfig {
             progress_timeout: DEFAULT_PROGRESS_TIMEOUT,
             max_answer_bytes: MAX_ANSWER_BYTES,
             hedge: Hedge::default(),
-            max_age: None,
+            max_age: Duration::from_secs(2),
             probe_interval: DEFAULT_PROBE_INTERVAL,
             every_address: false,
             id_seed: None,
@@ -172,10 +172,11 @@ impl ClientConfig {
 
     /// Sets the maximum age of answers, as given by their `freshness`. A node with older answers is
     /// excluded for one second, and the query is retried at another one. If all nodes are behind,
-    /// the stale answer is returned. For a guarantee, set the query's `consistency`.
+    /// the stale answer is returned. For a guarantee, set the query's `consistency`. The default
+    /// is 2 s, so that the client leaves a node that is cut off from its cluster.
     #[must_use]
     pub fn with_max_age(mut self, age: Duration) -> Self {
-        self.max_age = Some(age);
+        self.max_age = age;
         self
     }
 

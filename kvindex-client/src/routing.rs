@@ -160,7 +160,7 @@ impl Client {
             let request = request.clone();
             async move { query_client(channel, max_bytes).list_workers(request).await }
         };
-        self.admin(RetryRule::Always, call).await
+        self.admin_read(call, list_age).await
     }
 }
 
@@ -176,6 +176,15 @@ pub(crate) fn age_of_freshness(freshness: Option<&v1::Freshness>) -> Option<Dura
         None => Some(Duration::ZERO),
         Some(freshness) => freshness.age_ms.map(Duration::from_millis),
     }
+}
+
+fn list_age(response: &v1::ListWorkersResponse) -> Option<Duration> {
+    let mut shards = response
+        .list_version
+        .iter()
+        .flat_map(|version| &version.shards);
+    let oldest_ms = shards.try_fold(0, |oldest, shard| Some(shard.age_ms?.max(oldest)));
+    oldest_ms.map(Duration::from_millis)
 }
 
 fn oldest_age(response: &v1::MatchBatchResponse) -> Option<Duration> {

@@ -10,6 +10,7 @@ import inspect
 import json
 import os
 import re
+import signal
 import socket
 import subprocess
 import tempfile
@@ -60,16 +61,16 @@ class Node:
         self.process = subprocess.Popen(
             command, stdout=self.log, stderr=subprocess.STDOUT
         )
-        self.address = self._address()
+        self.address = self._address(peers=",".join(more).split(","))
 
-    def _address(self) -> str:
+    def _address(self, peers: list[str]) -> str:
         until = time.monotonic() + SOON
         while time.monotonic() < until:
             self.log.seek(0)
             plain = re.sub(r"\x1b\[[0-9;]*m", "", self.log.read())
-            found = re.search(r"127\.0\.0\.1:([1-9]\d*)", plain)
-            if found:
-                return found.group(0)
+            for address in re.findall(r"127\.0\.0\.1:[1-9]\d*", plain):
+                if address not in peers:
+                    return address
             time.sleep(0.05)
         self.log.seek(0)
         raise AssertionError(f"the node does not start: {self.log.read()}")
@@ -196,7 +197,7 @@ class WithANode(unittest.TestCase):
             self.assertEqual(first, {"remote_host": "10.0.0.7", "remote_port": 5711})
 
     def status(self) -> v1.ModelSchedule:
-        with self.client.settings.channel() as channel:
+        with grpc.insecure_channel(self.node.address) as channel:
             call = channel.unary_unary(
                 "/kvindex.v1.ScheduleService/ScheduleStatus",
                 v1.ScheduleStatusRequest.SerializeToString,
@@ -360,11 +361,12 @@ class WithANode(unittest.TestCase):
                 time.sleep(0.05)
 
     def test_end_of_a_request_is_sent_again_after_an_error(self) -> None:
-        settings = mock.MagicMock()
+        channel = mock.patch("kvindex._schedule.Channel")
+        self.addCleanup(channel.stop)
         deadline = time.monotonic() + SOON
-        send = settings.channel().__enter__().unary_unary()
+        send = channel.start()().call
         send.side_effect = [grpc.RpcError(), None]
-        reporter = Reporter(settings, mock.Mock())
+        reporter = Reporter(Settings(), mock.Mock())
         self.addCleanup(reporter.close)
         end = RequestReport(
             request=RoutedRequest(request_id=1),
@@ -375,7 +377,7 @@ class WithANode(unittest.TestCase):
         while send.call_count < 2:
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.01)
-        first, second = (call.args[0].reports[0] for call in send.call_args_list)
+        first, second = (call.args[1].reports[0] for call in send.call_args_list)
         self.assertEqual(first, end)
         # The first node may have counted the result.
         self.assertEqual(second, RequestReport(request=end.request, state=end.state))
@@ -459,7 +461,7 @@ class WithANode(unittest.TestCase):
             self.client.match_tokens("llama", range(64)).lengths.keys(), lengths.keys()
         )
 
-    def test_every_worker_is_found_by_id_and_by_address(self) -> None:
+    def test_every_worker_is_found_by_id_and_by_address(self, peers: list[str]) -> None:
         for number in range(40):
             definition = v1.RegisterRequest(
                 worker_id=f"pod-{number}", model="llama", address=f"127.0.1.{number}:1"
@@ -484,7 +486,7 @@ class WithANode(unittest.TestCase):
                 self.assertEqual(salted.worker(name).matched_tokens, 0)
         self.assertIsNone(answer.worker("127.0.1.40:1"))
 
-    def test_register_takes_an_address(self) -> None:
+    def test_register_takes_an_address(self, peers: list[str]) -> None:
         address = nowhere()
         with self.assertRaisesRegex(CallError, f"failed_precondition.*{address}"):
             self.client.register(address)
@@ -639,6 +641,82 @@ class WithANode(unittest.TestCase):
             other.process.kill()
             other.process.wait()
             self.assertFalse(client.match_tokens("llama", [1]))
+
+
+class WithACluster(unittest.TestCase):
+    def setUp(self) -> None:
+        peers = [nowhere() for _ in range(3)]
+        self.nodes = [
+            Node("--cluster-listen", peer, "--cluster-peers", ",".join(peers))
+            for peer in peers
+        ]
+        for node in self.nodes:
+            self.addCleanup(node.stop)
+        self.client = Client([node.address for node in self.nodes], routing_timeout=1)
+        self.addCleanup(self.client.close)
+        worker = v1.RegisterRequest(worker_id="a", model="llama")
+        self.until(lambda: self.client.register(worker))
+        self.until(lambda: self.client.publish(stored("a", 1)))
+
+    def until(self, condition: Any) -> None:
+        deadline = time.monotonic() + SOON
+        while True:
+            with contextlib.suppress(CallError):
+                if condition():
+                    return
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.05)
+
+    def are_all(self, state: str, client: Client) -> bool:
+        """Returns whether several calls in a row find the worker in this trust state."""
+        workers = (
+            client.match_tokens("llama", range(BLOCK)).worker("a") for _ in range(12)
+        )
+        return all(one and enum_name(one.trust, "state") == state for one in workers)
+
+    def test_client_leaves_bad_nodes_unless_there_are_no_others(self) -> None:
+        survivor, hung, killed = self.nodes
+
+        def uses_all_nodes() -> bool:
+            """The first calls may take the fallback channel, before any node is healthy."""
+            call = _calls.CLUSTER_STATUS
+            send = self.client._channel._fresh.unary_unary(
+                call.path, call.serialize, call.parse
+            )
+            request = v1.ClusterStatusRequest()
+            answers = [
+                send(request, timeout=SOON, wait_for_ready=True) for _ in range(3)
+            ]
+            return len({answer.node_id for answer in answers}) == 3
+
+        self.until(uses_all_nodes)
+        hung.process.send_signal(signal.SIGSTOP)
+        self.until(lambda: self.are_all("live", self.client))
+
+        # The last node loses its quorum.
+        with Client(survivor.address) as watcher:
+            killed.stop()
+            with self.assertRaisesRegex(CallError, "cut off"):
+                list(watcher.watch())
+        self.until(lambda: self.are_all("suspect", self.client))
+
+        async def schedule() -> bool:
+            async with AsyncClient(survivor.address, routing_timeout=SOON) as client:
+                prompt = token_prompt("llama", range(BLOCK))
+                with await client.schedule(prompt, ["a"]) as reservation:
+                    return bool(reservation)
+
+        self.assertTrue(asyncio.run(schedule()))
+        with Client(survivor.address, routing_timeout=SOON) as new:
+            self.assertTrue(self.are_all("suspect", new))
+
+        fresh = Node()
+        self.addCleanup(fresh.stop)
+        with Client([survivor.address, fresh.address]) as both:
+            self.until(
+                lambda: both.register(v1.RegisterRequest(worker_id="a", model="llama"))
+            )
+            self.until(lambda: self.are_all("pending", both))
 
 
 class Words(unittest.TestCase):
@@ -816,7 +894,7 @@ class WithoutANode(unittest.TestCase):
         """The first call fails here: a node that is down must not delay the later ones."""
         prompt = token_prompt("llama", [1])
         channel = mock.Mock()
-        send = channel.unary_unary.return_value
+        send = channel.call
         send.side_effect = grpc.RpcError
 
         async def schedule_twice() -> None:
@@ -832,7 +910,7 @@ class WithoutANode(unittest.TestCase):
                 with mock.patch.object(client, "_channel", channel):
                     for _ in range(2):
                         client.schedule(prompt)
-        is_long = [call.kwargs["timeout"] > SOON for call in send.call_args_list]
+        is_long = [call.args[2] > SOON for call in send.call_args_list]
         self.assertEqual(is_long, [True, False, True, False])
 
     def test_async_client_fails_open(self) -> None:

@@ -21,7 +21,7 @@ from rig.engines import ADAPTER, BLOCK_SIZE, MODEL, RustVllm, Sglang, VisionVllm
 from rig.gateway import PATIENT, Fronts
 from rig.kubefake import Kubefake
 from rig.node import Node
-from rig.own_router import OwnRouter
+from rig.own_router import ScheduleRouter
 from rig.processes import until
 from rig.requests import (
     MATCHED_WORDS,
@@ -491,7 +491,10 @@ def test_a_restarted_engine_has_a_new_generation_without_old_blocks(
 # The way from a request to a match
 
 needs_envoy = pytest.mark.needs(tools.ENVOY)
-both_fronts = pytest.mark.parametrize("front", ["picker", "router"])
+both_fronts = pytest.mark.parametrize(
+    "front",
+    [pytest.param(name, marks=pytest.mark.fronts) for name in ["picker", "router"]],
+)
 
 
 def each_kind(kinds):
@@ -713,7 +716,7 @@ def test_the_example_of_an_sdk_prints_what_its_page_shows(deployment, heading):
 def test_the_example_of_an_own_router_expects_and_reports_cached_tokens(
     engine, deployment, new_request, fields
 ):
-    router = OwnRouter(deployment.node, MODEL, [engine])
+    router = ScheduleRouter(deployment.node, MODEL, [engine])
     path, body = deployment.cache(*new_request("tools"))
     answer = web.call(router.address, path, body | fields)
     (end,) = router.ends(1)

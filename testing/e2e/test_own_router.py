@@ -1,4 +1,4 @@
-"""The example of an own router, with faults of engines, clients and the node. test_engines.py runs it with vLLM."""
+"""The example router on `Schedule`, with faults of engines, clients and the node. test_engines.py runs it with vLLM."""
 
 import http.client
 import json
@@ -8,7 +8,7 @@ import pytest
 from rig import processes, tools, web
 from rig.endpoints import EchoEngine, SimulatedEngine
 from rig.engines import COMPLETIONS
-from rig.own_router import EXAMPLE, OwnRouter
+from rig.own_router import EXAMPLES, ScheduleRouter
 from rig.pages import code_blocks, section
 
 needs_aiohttp = pytest.mark.needs(tools.VLLM)
@@ -22,9 +22,9 @@ def test_the_page_shows_the_whole_example():
     def lines(code):
         return [line for line in code.splitlines() if line]
 
-    tour = section("docs/own-router.md", "A complete router")
+    tour = section("docs/own-router-schedule.md", "A complete router")
     shown = "".join(code_blocks(tour, "python"))
-    assert lines(shown) == lines(EXAMPLE.read_text())
+    assert lines(shown) == lines((EXAMPLES / "schedule_router.py").read_text())
 
 
 def echo_engines(node):
@@ -40,7 +40,7 @@ def echo_engines(node):
 def test_a_failure_is_reported_and_another_engine_serves(node, fault):
     failing, healthy = engines = echo_engines(node)
     failing.fault = fault
-    router = OwnRouter(node, MODEL, engines)
+    router = ScheduleRouter(node, MODEL, engines)
     answer = json.loads(web.call(router.address, COMPLETIONS, REQUEST))
     assert answer["engine"] == healthy.address
     assert router.states(2) == ["failed", "ended"]
@@ -52,7 +52,7 @@ def test_a_failure_is_reported_and_another_engine_serves(node, fault):
 
 @needs_aiohttp
 def test_a_bad_request_and_a_client_that_leaves_blame_no_engine(node):
-    router = OwnRouter(node, MODEL, [SimulatedEngine(node)])
+    router = ScheduleRouter(node, MODEL, [SimulatedEngine(node)])
     assert web.send(router.address, COMPLETIONS, b"[]").status == 400
     assert web.send(router.address, COMPLETIONS, {"model": MODEL}).status == 400
     assert router.states(1) == ["cancelled"]
@@ -65,7 +65,7 @@ def test_a_bad_request_and_a_client_that_leaves_blame_no_engine(node):
 @needs_aiohttp
 def test_an_engine_that_dies_in_a_stream_breaks_the_response(node):
     engine = SimulatedEngine(node)
-    router = OwnRouter(node, MODEL, [engine])
+    router = ScheduleRouter(node, MODEL, [engine])
     with web.send(router.address, COMPLETIONS, LONG_STREAM) as response:
         response.readline()
         processes.kill(engine.process)
@@ -77,7 +77,7 @@ def test_an_engine_that_dies_in_a_stream_breaks_the_response(node):
 @needs_aiohttp
 def test_requests_are_served_while_the_node_is_down(node):
     engines = echo_engines(node)
-    router = OwnRouter(node, MODEL, engines)
+    router = ScheduleRouter(node, MODEL, engines)
     web.call(router.address, COMPLETIONS, REQUEST)
     processes.kill(node.process)
     web.call(router.address, COMPLETIONS, REQUEST)

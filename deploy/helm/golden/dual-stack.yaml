@@ -176,7 +176,7 @@ subjects:
 
 ---
 # Source: kvindex/templates/services.yaml
-# For routers and other clients.
+# For clients that use one connection, such as curl and the callers of dialects.
 apiVersion: v1
 kind: Service
 metadata:
@@ -234,6 +234,33 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
+---
+# Source: kvindex/templates/services.yaml
+# Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvindex-nodes
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+spec:
+  clusterIP: None
+  ipFamilyPolicy: RequireDualStack
+  ipFamilies:
+    - IPv6
+    - IPv4
+  selector:
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+  ports:
+    - name: http
+      port: 9590
+      targetPort: http
 ---
 # Source: kvindex/templates/statefulset.yaml
 apiVersion: apps/v1

@@ -221,7 +221,7 @@ subjects:
 
 ---
 # Source: kvindex/templates/services.yaml
-# For routers and other clients.
+# For clients that use one connection, such as curl and the callers of dialects.
 apiVersion: v1
 kind: Service
 metadata:
@@ -273,6 +273,30 @@ spec:
     - name: peers
       port: 9591
       targetPort: peers
+---
+# Source: kvindex/templates/services.yaml
+# Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvindex-nodes
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+spec:
+  clusterIP: None
+  ipFamilyPolicy: PreferDualStack
+  selector:
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+  ports:
+    - name: http
+      port: 9590
+      targetPort: http
 ---
 # Source: kvindex/templates/services.yaml
 # The Service that InferNex's router uses.
@@ -798,7 +822,7 @@ spec:
             severity: critical
           annotations:
             summary: "Shard {{ $labels.shard }} has no leader"
-            description: "Changes for its workers cannot be committed, and local answers become outdated."
+            description: "Changes for its workers cannot be committed, and local answers become outdated. After 30 s, dialects answer without matches."
             runbook_url: https://runbooks.example/kvindex#kvindexshardwithoutleader
         - alert: KvindexAnswersOld
           expr: 'max by (namespace, job, instance) (kvindex_shard_age_ms) > 10000'
@@ -807,7 +831,7 @@ spec:
             severity: warning
           annotations:
             summary: "Local answers of {{ $labels.instance }} are {{ $value | humanize }} ms out of date"
-            description: "The node is disconnected from its peers or overloaded."
+            description: "The node is disconnected from its peers or overloaded. After 30 s, its dialects answer without matches."
             runbook_url: https://runbooks.example/kvindex#kvindexanswersold
         - alert: KvindexNodesDiverged
           expr: 'max by (namespace, job, shard) (kvindex_shard_diverged) == 1'

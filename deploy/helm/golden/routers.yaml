@@ -271,7 +271,7 @@ spec:
     - {name: http-admin, port: 8081, targetPort: admin}
 ---
 # Source: kvindex/templates/services.yaml
-# For routers and other clients.
+# For clients that use one connection, such as curl and the callers of dialects.
 apiVersion: v1
 kind: Service
 metadata:
@@ -325,7 +325,7 @@ spec:
       targetPort: peers
 ---
 # Source: kvindex/templates/services.yaml
-# Resolves to all ready nodes. Routers and pickers connect to each, and fail over without waiting for Kubernetes.
+# Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
 apiVersion: v1
 kind: Service
 metadata:

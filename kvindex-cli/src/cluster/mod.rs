@@ -151,7 +151,8 @@ fn status(args: &StatusArgs, format: Output) -> anyhow::Result<ExitCode> {
         Output::Json => output::json_line(&response)?,
         Output::Table => output::line(&tables::status(&response))?,
     }
-    Ok(if lacks_quorum(&response) {
+    let has_joined = !response.cluster_id.is_empty();
+    Ok(if !has_joined || lacks_quorum(&response) {
         ExitCode::FAILURE
     } else {
         ExitCode::SUCCESS

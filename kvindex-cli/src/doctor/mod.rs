@@ -6,6 +6,7 @@ mod pulls;
 mod report;
 mod running;
 mod serving;
+mod shared_endpoints;
 mod stores;
 mod tokenizer;
 mod workers;

@@ -3,15 +3,16 @@
 
 use http::Response;
 use kvindex_client::v1::{self, TrustState};
-use kvindex_client::{Client, Digests};
+use kvindex_client::{CallError, Client, Digests};
 use kvindex_net::HttpClient;
 use kvindex_server::preflight::Finding;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
+use tonic::Code;
 
 use super::{
     ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SERVING_CHECK, capacity, has_failed, pulls, serving,
-    stores, tokenizer,
+    shared_endpoints, stores, tokenizer,
 };
 use crate::connect::{self, ServerArgs};
 use crate::failure::{self, Failure};
@@ -44,6 +45,19 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
     let client = connect::client(server)?;
     let listed = match client.list_workers(v1::ListWorkersRequest::default()).await {
         Ok(listed) => Some(listed),
+        // The node has not joined its cluster, or is loading its data. The message says which.
+        Err(CallError::Refused {
+            code: Code::Unavailable,
+            message,
+            ..
+        }) => {
+            findings.push(Finding::failed(
+                "cluster",
+                format!("not ready: {message}"),
+                NOT_READY,
+            ));
+            return Ok(());
+        }
         Err(error) => {
             let error = failure::from_call(&server.server, error);
             let error = server.diagnose(error).await;
@@ -78,6 +92,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             ));
         }
         engines(&listed.workers, findings);
+        findings.extend(shared_endpoints::check(&listed.workers));
         findings.extend(engine_commands(&listed.workers));
         for worker in &listed.workers {
             streams(worker, findings);
@@ -148,7 +163,7 @@ fn pools(listed: &v1::ListWorkersResponse, findings: &mut Vec<Finding>) {
 }
 
 async fn cluster(
-    status: Result<v1::ClusterStatusResponse, kvindex_client::CallError>,
+    status: Result<v1::ClusterStatusResponse, CallError>,
     server: &ServerArgs,
     findings: &mut Vec<Finding>,
 ) {

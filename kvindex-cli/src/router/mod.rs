@@ -31,11 +31,6 @@ use crate::{connect, failure, units};
 pub(crate) use embedded::EmbeddedRouter;
 use serving::RouterServeArgs;
 
-/// Maximum time by which a node's copy of the index may lag behind its cluster. The gateway (router
-/// or picker) uses a node with more lag only if no other node is up to date. A readiness check is
-/// not enough, because a node stays ready while it is cut off from its cluster.
-const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
-
 /// Flags that picker and router share.
 #[derive(Debug, Args)]
 pub(crate) struct GatewayArgs {
@@ -256,9 +251,7 @@ impl GatewayArgs {
 
     /// Adds the time limits of a gateway's calls, and its token file.
     fn for_routing(&self, config: ClientConfig) -> ClientConfig {
-        let config = config
-            .with_max_age(MAX_ANSWER_AGE)
-            .with_routing_timeout(self.match_timeout);
+        let config = config.with_routing_timeout(self.match_timeout);
         match &self.server.token_file {
             // The client reloads the token file when it changes.
             Some(path) => config.with_token_file(path),

@@ -96,7 +96,7 @@ fn status_is_shown_as_table_and_as_json() {
     }
     let status = node.json(&["cluster", "status", "--digests"]);
     assert_eq!(status["nodes"][0]["voter"], true);
-    assert!(status["shards"][1]["digest"].is_number(), "{status}");
+    assert!(status["shards"][1]["digest"].is_string(), "{status}");
     assert!(
         node.ok(&["cluster", "status", "--digests"])
             .contains("digest")
@@ -195,8 +195,11 @@ fn commands_fail_without_a_formed_cluster() {
     let data = folder.file("data");
     let waits = KVINDEX.serve(&["--cluster-listen", "127.0.0.1:0", "--data-dir", &data]);
     wait::until_blocking("the node has searched for peers", || {
-        wait::satisfies(waits.ok(&["cluster", "status"]), |status| {
-            status.contains("not joined a cluster yet: found 1 of 3 nodes")
+        wait::satisfies(waits.run(&["cluster", "status"]), |status| {
+            status.code == 1
+                && status
+                    .out
+                    .contains("not joined a cluster yet: found 1 of 3 nodes")
         })
     });
     let Finished { code, err, .. } = waits.run(&["cluster", "remove", "1", "--yes"]);

@@ -10,6 +10,7 @@ use kvindex_proto::v1::traffic_service_client::TrafficServiceClient;
 use crate::calls::{RetryRule, query_client};
 use crate::client::Client;
 use crate::error::CallError;
+use crate::routing::age_of_freshness;
 
 impl Client {
     /// Returns where each worker's match ends, and why.
@@ -41,7 +42,8 @@ impl Client {
             let request = request.clone();
             async move { query_client(channel, max_bytes).explain(request).await }
         };
-        self.admin(RetryRule::Always, call).await
+        let age = |response: &v1::ExplainResponse| age_of_freshness(response.freshness.as_ref());
+        self.admin_read(call, age).await
     }
 
     /// Returns the prefixes that the node was queried for most often.

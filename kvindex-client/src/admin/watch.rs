@@ -51,7 +51,7 @@ impl Watcher {
     /// ```
     ///
     /// # Errors
-    /// If the connection is lost.
+    /// If the node is cut off from its cluster, or the connection is lost.
     pub async fn next(&mut self) -> Result<Option<v1::WatchResponse>, CallError> {
         self.events
             .message()

@@ -67,7 +67,7 @@ async fn node_that_is_not_ready_is_excluded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stale_node_is_excluded_with_max_age() {
+async fn stale_node_is_excluded_by_default() {
     let mut cluster = cluster_with_worker().await;
     // The remaining node has no quorum: it still answers, with growing age.
     cluster.stop(2).await;
@@ -75,21 +75,20 @@ async fn stale_node_is_excluded_with_max_age() {
     let behind = cluster.node_ref(0);
     let (current, direct) = node::start().await;
     store(&direct, "a", 2).await;
-    let any = Client::connect(config(&[behind, &current])).unwrap();
+    let any = Client::connect(config(&[behind, &current]).with_max_age(Duration::MAX)).unwrap();
     ask_until(&any, "both answered", |stats| {
         stats.endpoints.iter().all(|endpoint| endpoint.answered > 0)
     })
     .await;
-    let age = Duration::from_millis(800);
     // If all nodes are behind, the stale answer is returned, with its age.
-    let only = Client::connect(config(&[behind]).with_max_age(age)).unwrap();
+    let only = Client::connect(config(&[behind])).unwrap();
     wait::until("the answer is stale", async || {
         let answer = only.match_prompt(&prompt()).await.known().unwrap();
         let age_ms = answer.freshness.unwrap().age_ms;
-        wait::satisfies(age_ms, |age_ms| age_ms.is_none_or(|ms| ms > 800))
+        wait::satisfies(age_ms, |age_ms| age_ms.is_none_or(|ms| ms > 2_000))
     })
     .await;
-    let fresh = Client::connect(config(&[behind, &current]).with_max_age(age)).unwrap();
+    let fresh = Client::connect(config(&[behind, &current])).unwrap();
     ask_until(&fresh, "the first node is stale", |stats| {
         stats.endpoints[0].stale > 0
     })
@@ -105,6 +104,18 @@ async fn stale_node_is_excluded_with_max_age() {
         );
     }
     assert_eq!(fresh.stats().endpoints[0].answered, 0);
+
+    // A command makes one call with a new client, which knows nothing about the nodes.
+    let new_client = || Client::connect(config(&[behind, &current])).unwrap();
+    for _ in 0..10 {
+        let explained = new_client().explain(&prompt()).await.unwrap();
+        assert_eq!(explained.freshness.unwrap().age_ms, Some(0));
+        let listed = new_client()
+            .list_workers(v1::ListWorkersRequest::default())
+            .await;
+        let version = listed.unwrap().list_version.unwrap();
+        assert_eq!(version.shards[0].age_ms, Some(0));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -55,6 +55,11 @@ impl CallKind {
         matches!(self, Self::Query | Self::Batch | Self::Schedule)
     }
 
+    /// Returns true if the call's result depends on the index or on the list of workers.
+    pub(super) fn reads_index(self) -> bool {
+        self.is_query() || matches!(self, Self::Watch | Self::Poll | Self::Report)
+    }
+
     pub(super) fn is_change(self) -> bool {
         matches!(self, Self::Publish | Self::Change)
     }
@@ -108,4 +113,5 @@ pub(super) struct Method {
     pub(super) spec: CallSpec,
     /// Whether the answer must be in gRPC format.
     pub(super) is_grpc: bool,
+    pub(super) is_dialect: bool,
 }

@@ -249,6 +249,7 @@ impl Api {
         cost.add_pool_lookup(request.prompt.as_ref());
         self.charge_cost(caller, validated.tenant, cost)?;
         let slot = self.query_slot(caller, 1, cost.work, arrived).await?;
+        let freshness = self.freshness(caller, FreshnessDetail::Summary);
         let explained =
             self.with_memory(caller, cost, || self.node.explain(&validated.query()))??;
         self.reserve_rows(
@@ -273,6 +274,7 @@ impl Api {
             explained,
             pool.as_ref(),
             decode_us,
+            freshness,
         ))
     }
 

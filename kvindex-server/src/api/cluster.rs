@@ -18,6 +18,10 @@ use crate::cluster::{ClusterError, MemberCommand, MemberError};
 /// elected.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Time for which a node that is cut off still reports matches to the callers of dialects. It
+/// outlasts elections and restarts.
+const OUTDATED_AFTER: Duration = Duration::from_secs(30);
+
 /// Name of the cluster resource in access-denied errors.
 const CLUSTER_RESOURCE: &str = "the cluster";
 
@@ -50,6 +54,24 @@ fn millis(age: Duration) -> u64 {
 }
 
 impl Api {
+    /// Fails until the node has joined a cluster and loaded its data. Its empty index would
+    /// otherwise pass for that of a fleet without workers.
+    pub(super) fn check_joined(&self) -> Result<(), ApiError> {
+        if self.cluster.replica().is_some() {
+            return Ok(());
+        }
+        let readiness = self.cluster.readiness();
+        readiness.map_err(|reason| ApiError::new(ApiErrorKind::Unavailable, reason.to_string()))
+    }
+
+    /// Returns true if the index is too old for callers that read no trust state.
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.cluster.replica().is_none_or(|replica| {
+            let mut lags = replica.internal().lags().iter();
+            lags.any(|lag| lag.age.is_none_or(|age| age > OUTDATED_AFTER))
+        })
+    }
+
     /// Waits until this node's answers have the requested consistency.
     pub(super) async fn wait_fresh(&self, consistency: i32) -> Result<(), ApiError> {
         let level = parse_consistency(consistency)?;

@@ -114,6 +114,10 @@ impl Api {
         {
             caller.require(*usual)?;
         }
+        // A dialect answers without matches instead, because its callers may fail on an error.
+        if method.spec.kind.reads_index() && !method.is_dialect {
+            self.check_joined()?;
+        }
         if method.spec.kind.is_query() {
             if method.spec.kind != CallKind::Batch {
                 self.charge(caller, 1)?;

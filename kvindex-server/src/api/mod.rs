@@ -12,6 +12,7 @@ mod endpoint;
 mod error;
 mod grpc;
 mod guard;
+mod health;
 mod hits;
 mod http;
 mod long_calls;

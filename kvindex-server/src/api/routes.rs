@@ -6,7 +6,7 @@
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{self, HeaderMap, Uri};
+use axum::http::{self, HeaderMap, HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
 use futures_util::future::BoxFuture;
@@ -99,6 +99,7 @@ impl Routes {
                 Method {
                     spec: call.spec,
                     is_grpc: true,
+                    is_dialect: false,
                 },
                 call.grpc.as_ref(),
             );
@@ -116,7 +117,12 @@ impl Routes {
             } else if let Some(call) =
                 dialects.find(|call| call.path == path && [verb, GRPC].contains(&call.method))
             {
-                (call.spec, call.method == GRPC)
+                let method = Method {
+                    spec: call.spec,
+                    is_grpc: call.method == GRPC,
+                    is_dialect: true,
+                };
+                return (method, None);
             } else if verb == "GET" && (matches!(path, "/" | "/ui") || path.starts_with("/ui/")) {
                 (CallSpec::new("ui", CallKind::Page), false)
             } else {
@@ -125,19 +131,29 @@ impl Routes {
                     has_grpc_body(request.headers()),
                 )
             };
-        (Method { spec, is_grpc }, None)
+        let method = Method {
+            spec,
+            is_grpc,
+            is_dialect: false,
+        };
+        (method, None)
     }
 
-    async fn route(&self, spec: CallSpec, grpc: Option<&Handler>, request: Request) -> Response {
+    async fn route(&self, method: Method, grpc: Option<&Handler>, request: Request) -> Response {
         if let Some(handle) = grpc {
             return handle(
                 Arc::clone(&self.api),
-                with_message_limits(request, spec, &self.api.limits),
+                with_message_limits(request, method.spec, &self.api.limits),
             )
             .await;
         }
         // Box the HTTP router's future, so that it does not enlarge the future of every call.
-        let Ok(response) = Box::pin(self.http.clone().call(request)).await;
+        let Ok(mut response) = Box::pin(self.http.clone().call(request)).await;
+        if method.is_dialect && self.api.is_outdated() {
+            // A load balancer may lead the caller's next connection to another node.
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
+        }
         response
     }
 }
@@ -148,7 +164,7 @@ impl RequestHandler for Routes {
         let (method, grpc) = self.identify(&request);
         Box::pin(observe(api, method, request, move |request| {
             guard(api, method, request, move |request| {
-                self.route(method.spec, grpc, request)
+                self.route(method, grpc, request)
             })
         }))
     }

@@ -3,6 +3,7 @@
 //! the queued answers count toward their caller's share of the node's memory.
 
 use std::collections::HashSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,9 @@ const CHANGE_BLOCK_BYTES: usize = 32;
 /// Number of changes after which a watcher yields to other tasks. One change can wake a thousand
 /// watchers.
 const CHANGES_PER_TURN: u64 = 4;
+
+/// Interval at which an open stream checks whether the node is cut off from its cluster.
+pub(super) const CUT_OFF_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A queued answer for a client, and the budget that accounts for its memory.
 type Queued<T> = (T, CallBudget);
@@ -148,7 +152,7 @@ impl Api {
         })
     }
 
-    /// Streams changes of the index until the client disconnects or the server stops.
+    /// Streams changes of the index until the client disconnects, or the node stops or is cut off.
     pub(super) fn watch(
         self: &Arc<Self>,
         caller: &Caller,
@@ -160,6 +164,9 @@ impl Api {
         if found > limit {
             return Err(ApiError::over_limit("worker_ids", "workers", found, limit));
         }
+        if self.node.is_cut_off() {
+            return Err(cut_off_error());
+        }
         let filter = WatchFilter::new(request);
         self.take(caller, Resource::RequestBytes, filter.bytes())?;
         let open = self.open_stream(caller)?;
@@ -170,6 +177,7 @@ impl Api {
         let mut stopping = self.stopping.clone();
         tokio::spawn(async move {
             let open = open;
+            let mut cut_off = pin!(until_cut_off(Arc::clone(&client.api)));
             for turn in 1_u64.. {
                 if turn.is_multiple_of(CHANGES_PER_TURN) {
                     tokio::task::yield_now().await;
@@ -177,6 +185,7 @@ impl Api {
                 let next = tokio::select! {
                     biased;
                     lost = client.access_revoked() => Some(Err(lost)),
+                    () = &mut cut_off => Some(Err(cut_off_error())),
                     next = watcher.next() => next.map(Ok),
                     () = changes.closed() => return,
                     () = stopped(&mut stopping) => return,
@@ -257,7 +266,18 @@ impl WatchFilter {
     }
 }
 
-async fn stopped(stopping: &mut watch::Receiver<bool>) {
+async fn until_cut_off(api: Arc<Api>) {
+    while !api.node.is_cut_off() {
+        tokio::time::sleep(CUT_OFF_CHECK_INTERVAL).await;
+    }
+}
+
+fn cut_off_error() -> ApiError {
+    let message = "this node is cut off from its cluster, so it misses changes; watch another node";
+    ApiError::new(ApiErrorKind::Unavailable, message)
+}
+
+pub(super) async fn stopped(stopping: &mut watch::Receiver<bool>) {
     // An error means that the sender was dropped, so the server is stopping too.
     let _ = stopping.wait_for(|stop| *stop).await;
 }

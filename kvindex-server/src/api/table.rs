@@ -12,7 +12,7 @@ use super::call::CallKind::{
 use super::endpoint::{NativeCall, call};
 use super::message_limits as shapes;
 use super::schedule::call_name;
-use super::{grpc, http, openapi};
+use super::{grpc, health, http, openapi};
 
 /// All native calls, in lookup order.
 pub(super) static CALLS: LazyLock<Vec<NativeCall>> = LazyLock::new(|| {
@@ -206,8 +206,11 @@ fn operations() -> Vec<NativeCall> {
         call("readyz", Probe)
             .rpc("/grpc.health.v1.Health/Check")
             .route("GET", "/readyz")
-            .raw_grpc(grpc::health)
+            .raw_grpc(health::check)
             .raw_http(http::readyz, openapi::readyz),
+        call("health_watch", Probe)
+            .rpc("/grpc.health.v1.Health/Watch")
+            .raw_grpc(health::watch),
         call("openapi", Description)
             .route("GET", "/openapi.json")
             .raw_http(openapi::serve, openapi::itself),

@@ -234,9 +234,7 @@ impl DynamoQuery {
             QueryBy::Hashes => query_by_hash(ctx, self.prompt).await?,
             QueryBy::Tokens => ctx.query(self.prompt).await?,
         };
-        // The result includes workers without a match, so an empty list means that the model has no
-        // workers.
-        if found.workers.is_empty() {
+        if found.is_unknown_model {
             return Err(no_indexer(&model, &found.tenant));
         }
         // Omit workers without a match. If no worker has a match, keep them all, so that the

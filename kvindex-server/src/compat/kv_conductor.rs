@@ -165,9 +165,7 @@ impl KvConductorQuery {
         let model = self.prompt.model.clone();
         let block_size = self.prompt.block_size;
         let found = ctx.query(self.prompt).await?;
-        // The result includes workers without a match, so an empty list means that the model has no
-        // workers.
-        if found.workers.is_empty() {
+        if found.is_unknown_model {
             let tenant = &found.tenant;
             return Err(Refusal::not_found(format!(
                 "no indexer for model={model} tenant={tenant}"

@@ -19,6 +19,8 @@ pub(super) struct QueryResult {
     pub(super) tenant: String,
     /// Workers in the answer: all workers of the model, unless a dialect filters them.
     pub(super) workers: Vec<v1::WorkerMatch>,
+    /// Whether the model has no workers. An outdated node cannot know that.
+    pub(super) is_unknown_model: bool,
 }
 
 impl RequestContext {
@@ -27,7 +29,8 @@ impl RequestContext {
     }
 
     /// Runs a native match query. The native API rejects an empty prompt, so a prompt of one token
-    /// is sent instead, and every worker is then reported with a match of zero tokens.
+    /// is sent instead, and every worker is then reported with a match of zero tokens. An outdated
+    /// node reports the same for any prompt.
     pub(super) async fn query(&self, mut prompt: v1::Prompt) -> Result<QueryResult, Refusal> {
         let is_empty = prompt.token_ids.is_empty()
             && prompt.token_ids_le.is_empty()
@@ -42,14 +45,19 @@ impl RequestContext {
             .find(&self.caller, &request, self.arrived)
             .await?
             .workers;
-        if is_empty {
+        let is_outdated = self.api.is_outdated();
+        if is_empty || is_outdated {
             for worker in &mut workers {
                 worker.matched_blocks = 0;
                 worker.matched_tokens = 0;
                 worker.tiers.clear();
             }
         }
-        Ok(QueryResult { tenant, workers })
+        Ok(QueryResult {
+            tenant,
+            is_unknown_model: workers.is_empty() && !is_outdated,
+            workers,
+        })
     }
 }
 

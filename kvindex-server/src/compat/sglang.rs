@@ -100,6 +100,9 @@ impl KvIndexer for SglangIndexer {
             .find(&caller, &query, arrived)
             .await
             .map_err(status)?;
+        if self.api.is_outdated() {
+            return Ok(Response::new(answer(&[], hashes)));
+        }
         Ok(Response::new(answer(&found.workers, hashes)))
     }
 

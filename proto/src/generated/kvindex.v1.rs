@@ -87,7 +87,7 @@ pub struct MatchRequest {
     /// The prompt. Required.
     #[prost(message, optional, tag = "1")]
     pub prompt: ::core::option::Option<Prompt>,
-    /// Only these workers with all their ranks, by worker id or registered address; empty means all.
+    /// Only these workers with all their ranks, by worker id or registered `host:port`; empty means all.
     #[prost(string, repeated, tag = "2")]
     pub candidates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Only workers with this role.
@@ -442,9 +442,10 @@ pub struct TierMatch {
 )]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Trust {
-    /// `live`: every batch of this generation is applied and the engine is connected. `partial`: matches may be too
-    /// short, because blocks were missed, or batches have waited for up to 3 s. That is normal after joining a running
-    /// engine, and can last. `suspect`: matches may be too long or too short. `pending`: no event has been received yet.
+    /// `live`: the engine is connected, and every batch of this generation is applied or was received less than 1 s ago.
+    /// `partial`: matches may be too short, because blocks were missed, or batches have waited for 1 to 3 s. That is
+    /// normal after joining a running engine, and can last. `suspect`: matches may be too long or too short.
+    /// `pending`: no event has been received yet.
     #[prost(enumeration = "TrustState", tag = "6")]
     #[cfg_attr(
         feature = "server",
@@ -817,6 +818,9 @@ pub struct ExplainResponse {
     /// The prefix in the model's pool, if it has one.
     #[prost(message, optional, tag = "5")]
     pub pool: ::core::option::Option<PoolMatch>,
+    /// How current the answer is.
+    #[prost(message, optional, tag = "6")]
+    pub freshness: ::core::option::Option<Freshness>,
 }
 /// Why one worker's match has its length.
 #[cfg_attr(
@@ -5031,6 +5035,7 @@ pub struct PublishRequest {
     #[prost(uint32, tag = "2")]
     pub dp_rank: u32,
     /// Generation of the engine's cache: 1 at first, one higher after each engine restart. Below 2^53, like `seq`.
+    /// Required.
     #[prost(uint64, tag = "3")]
     pub generation: u64,
     /// Sequence number of this batch in its generation, starting at 0, without gaps. If the engine has already cached blocks
@@ -5619,7 +5624,7 @@ pub struct ShardMember {
 #[cfg_attr(feature = "server", serde(deny_unknown_fields))]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeRequest {
-    /// Id of the node to remove.
+    /// Id of the node to remove. Required.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
 }
@@ -5632,7 +5637,7 @@ pub struct RemoveNodeRequest {
 #[cfg_attr(feature = "server", serde(deny_unknown_fields))]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetVoterRequest {
-    /// Id of the node to change.
+    /// Id of the node to change. Required.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
     /// True for a voter, false for a learner.
@@ -5651,7 +5656,7 @@ pub struct TransferLeadershipRequest {
     /// Number of the shard.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// Id of the new leader. The node must be a voter of the shard.
+    /// Id of the new leader. The node must be a voter of the shard. Required.
     #[prost(uint64, tag = "2")]
     pub node_id: u64,
 }

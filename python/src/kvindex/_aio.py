@@ -9,7 +9,6 @@ from types import TracebackType
 from typing import Any, AsyncIterator, Iterable, Mapping, Optional, Sequence, Union
 
 import grpc
-import grpc.aio
 
 from . import _calls, v1
 from ._answer import (
@@ -23,6 +22,7 @@ from ._answer import (
     unknown,
 )
 from ._base import BaseClient
+from ._channels import AsyncChannel
 from ._enums import enum_constant, enum_name
 from ._requests import (
     Api,
@@ -46,13 +46,7 @@ class AsyncClient(BaseClient):
     """A client of one node or of several nodes of a cluster. Create one per event loop and share it there."""
 
     def _open_channel(self) -> None:
-        target = self.settings.target()
-        options = self.settings.options()
-        credentials = self.settings.credentials()
-        if credentials is None:
-            self._channel = grpc.aio.insecure_channel(target, options)
-        else:
-            self._channel = grpc.aio.secure_channel(target, credentials, options)
+        self._channel = AsyncChannel(self.settings, self._token)
 
     async def match(
         self,
@@ -78,7 +72,7 @@ class AsyncClient(BaseClient):
 
         Args:
             prompt: The result of `tokenize`, `token_prompt` or `hash_prompt`; or, without options, of `match_request`.
-            candidates: Only these workers, by id or registered address. Empty means all.
+            candidates: Only these workers, by id or registered `host:port`. Empty means all.
             role: Only workers with this role: `prefill`, `decode` or `aggregate`.
             pd_group: Only workers in this P/D group.
             labels: Only workers that have all these labels.
@@ -378,15 +372,16 @@ class AsyncClient(BaseClient):
     async def watch(
         self, worker_ids: Iterable[str] = (), model: Optional[str] = None
     ) -> AsyncIterator[v1.WatchResponse]:
-        """Yields changes until the node stops. Changes before the next watch starts are missed."""
+        """Yields changes until the node stops. Raises `CallError` if it is cut off from its cluster.
+
+        Changes before the next watch starts are missed.
+        """
         request = v1.WatchRequest(
             worker_ids=name_list("worker_ids", worker_ids), model=model
         )
-        call = _calls.WATCH
         if self._closed:
             raise closed()
-        stream = self._channel.unary_stream(call.path, call.serialize, call.parse)
-        events: Any = stream(request, metadata=self._token.metadata())
+        events = self._channel.stream(_calls.WATCH, request)
         try:
             async for event in events:
                 yield event
@@ -397,7 +392,7 @@ class AsyncClient(BaseClient):
         except grpc.RpcError as error:
             raise call_error(error) from error
         finally:
-            events.cancel()
+            await events.aclose()
 
     async def cluster_status(
         self, *, digests: bool = False
@@ -413,7 +408,7 @@ class AsyncClient(BaseClient):
         """Closes the connections. Running and later calls fail; routing calls return `Unknown`."""
         self._closed = True
         self._scheduling.close()
-        await self._channel.close(None)
+        await self._channel.close()
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -427,7 +422,6 @@ class AsyncClient(BaseClient):
         await self.close()
 
     async def _call(self, call: _calls.Call, request: Any, timeout: float) -> Any:
-        unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
         if self._closed:
             raise closed()
         with self._deadlines.for_call(timeout) as until:
@@ -436,9 +430,7 @@ class AsyncClient(BaseClient):
             while True:
                 left = max(until - time.monotonic(), 0.0)
                 try:
-                    return await unary(
-                        request, timeout=left, metadata=self._token.metadata()
-                    )
+                    return await self._channel.call(call, request, left)
                 except asyncio.CancelledError:
                     # Raised by gRPC because the channel was closed; the caller's task was not cancelled.
                     if self._closed and not _is_cancelled():

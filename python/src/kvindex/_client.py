@@ -21,6 +21,7 @@ from ._answer import (
     unknown,
 )
 from ._base import BaseClient
+from ._channels import Channel
 from ._enums import enum_constant, enum_name
 from ._requests import (
     Api,
@@ -44,7 +45,7 @@ class Client(BaseClient):
     """A client of one node or of several nodes of a cluster. Thread-safe: create one and share it."""
 
     def _open_channel(self) -> None:
-        self._channel = self.settings.channel()
+        self._channel = Channel(self.settings, self._token)
 
     def match(
         self,
@@ -70,7 +71,7 @@ class Client(BaseClient):
 
         Args:
             prompt: The result of `tokenize`, `token_prompt` or `hash_prompt`; or, without options, of `match_request`.
-            candidates: Only these workers, by id or registered address. Empty means all.
+            candidates: Only these workers, by id or registered `host:port`. Empty means all.
             role: Only workers with this role: `prefill`, `decode` or `aggregate`.
             pd_group: Only workers in this P/D group.
             labels: Only workers that have all these labels.
@@ -366,21 +367,19 @@ class Client(BaseClient):
     def watch(
         self, worker_ids: Iterable[str] = (), model: Optional[str] = None
     ) -> Iterator[v1.WatchResponse]:
-        """Yields changes until the node stops. Changes before the next watch starts are missed."""
+        """Yields changes until the node stops. Raises `CallError` if it is cut off from its cluster.
+
+        Changes before the next watch starts are missed.
+        """
         request = v1.WatchRequest(
             worker_ids=name_list("worker_ids", worker_ids), model=model
         )
-        call = _calls.WATCH
         if self._closed:
             raise closed()
-        stream = self._channel.unary_stream(call.path, call.serialize, call.parse)
-        events: Any = stream(request, metadata=self._token.metadata())
         try:
-            yield from events
+            yield from self._channel.stream(_calls.WATCH, request)
         except grpc.RpcError as error:
             raise call_error(error) from error
-        finally:
-            events.cancel()
 
     def cluster_status(self, *, digests: bool = False) -> v1.ClusterStatusResponse:
         """Returns the nodes and shards of the cluster, as seen by one node."""
@@ -406,7 +405,6 @@ class Client(BaseClient):
         self.close()
 
     def _call(self, call: _calls.Call, request: Any, timeout: float) -> Any:
-        unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
         if self._closed:
             raise closed()
         with self._deadlines.for_call(timeout) as until:
@@ -415,7 +413,7 @@ class Client(BaseClient):
             while True:
                 left = max(until - time.monotonic(), 0.0)
                 try:
-                    return unary(request, timeout=left, metadata=self._token.metadata())
+                    return self._channel.call(call, request, left)
                 except grpc.RpcError as error:
                     if not call.repeatable or not self._retries.may_retry(
                         error, attempt, until

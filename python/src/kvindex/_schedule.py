@@ -6,12 +6,14 @@ import secrets
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Any, Optional, Union
 
 import grpc
 
 from . import _calls, v1
 from ._answer import CallError, Unknown, call_error, unknown, warn
+from ._channels import Channel
 from ._deadlines import MAX_TIMEOUT_S, prefill_timeout, token_count
 from ._engine_list import EngineList, Names, candidate_sets
 from ._settings import Settings, Token
@@ -82,11 +84,9 @@ class Reporter:
             self._condition.notify()
 
     def _run(self) -> None:
-        call = _calls.REPORT
         renew_at = time.monotonic() + _RENEW_S
         is_last = False
-        with self._settings.channel() as channel:
-            send = channel.unary_unary(call.path, call.serialize, call.parse)
+        with closing(Channel(self._settings, self._token)) as channel:
             while not is_last:
                 with self._condition:
                     self._condition.wait_for(
@@ -102,17 +102,17 @@ class Reporter:
                     is_last = self._closed
                 for start in range(0, len(due), _BATCH):
                     # If no node answers, the next renewal or the end of the lease does the work.
-                    if not self._send(send, due[start : start + _BATCH]):
+                    if not self._send(channel, due[start : start + _BATCH]):
                         break
                 time.sleep(_PAUSE_S)
 
-    def _send(self, send: Any, reports: list[v1.RequestReport]) -> bool:
+    def _send(self, channel: Channel, reports: list[v1.RequestReport]) -> bool:
         """Returns whether a node has answered. A node that refuses one batch may accept the next."""
         # The channel takes another node for each attempt.
         for _ in range(_ATTEMPTS):
             batch = v1.ReportRequest(reports=reports)
             try:
-                send(batch, timeout=MAX_TIMEOUT_S, metadata=self._token.metadata())
+                channel.call(_calls.REPORT, batch, MAX_TIMEOUT_S)
                 return True
             except grpc.RpcError as error:
                 failure = call_error(error)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import ipaddress
-import json
 import logging
 import os
 import re
@@ -18,9 +17,6 @@ import grpc
 
 #: Interval at which the token file is read, in seconds.
 _REREAD_S = 5.0
-
-#: Load balancing by the gRPC channel: round robin over the connected nodes.
-_SERVICE_CONFIG: dict[str, Any] = {"loadBalancingConfig": [{"round_robin": {}}]}
 
 
 @dataclass(frozen=True)
@@ -89,12 +85,17 @@ class Settings:
     def options(self) -> list[tuple[str, Any]]:
         """Returns the options of the gRPC channel."""
         options: list[tuple[str, Any]] = [
-            ("grpc.service_config", json.dumps(_SERVICE_CONFIG)),
             ("grpc.enable_retries", 1),
             ("grpc.max_receive_message_length", self.max_answer_bytes),
             # Detect nodes that vanished without closing the connection.
             ("grpc.keepalive_time_ms", 10_000),
             ("grpc.keepalive_timeout_ms", 5_000),
+            # Newer releases of gRPC use this timeout instead.
+            ("grpc.http2.ping_timeout_ms", 5_000),
+            # Keep pinging while only a watch is open.
+            ("grpc.http2.max_pings_without_data", 0),
+            # Despite its name, the timeout for connecting. Calls wait for it while no other node is healthy.
+            ("grpc.min_reconnect_backoff_ms", 3_000),
             # By default gRPC disconnects after 30 idle minutes, and the next call would have to connect again.
             ("grpc.client_idle_timeout_ms", 2**31 - 1),
             # Reconnect soon after a node recovers.
@@ -110,13 +111,6 @@ class Settings:
         if self.server_name is not None:
             options.append(("grpc.ssl_target_name_override", self.server_name))
         return options
-
-    def channel(self) -> grpc.Channel:
-        """Returns a new synchronous channel to the nodes."""
-        credentials = self.credentials()
-        if credentials is None:
-            return grpc.insecure_channel(self.target(), self.options())
-        return grpc.secure_channel(self.target(), credentials, self.options())
 
     def credentials(self) -> Optional[grpc.ChannelCredentials]:
         """Returns the TLS credentials, or None without TLS."""

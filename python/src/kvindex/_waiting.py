@@ -17,6 +17,7 @@ import grpc
 
 from . import _calls, v1
 from ._answer import CallError, closed
+from ._channels import Channel
 from ._settings import Settings, Token
 
 #: A node answers a poll after this time at the latest.
@@ -59,7 +60,7 @@ class WaitLists:
         self._futures: dict[int, Future[Optional[v1.ScheduleResponse]]] = {}
         #: The ids of the requests on each list. A list is here as long as its thread runs.
         self._lists: dict[ListName, set[int]] = {}
-        self._channel: Optional[grpc.Channel] = None
+        self._channel: Optional[Channel] = None
         self._closed = False
 
     def expect(self, request_id: int) -> Future[Optional[v1.ScheduleResponse]]:
@@ -79,7 +80,7 @@ class WaitLists:
             if request_id not in self._futures:
                 return
             if self._channel is None:
-                self._channel = self._settings.channel()
+                self._channel = Channel(self._settings, self._token)
             if name not in self._lists:
                 threading.Thread(
                     target=self._poll,
@@ -111,7 +112,7 @@ class WaitLists:
         if self._channel is not None:
             self._channel.close()
 
-    def _poll(self, channel: grpc.Channel, name: ListName) -> None:
+    def _poll(self, channel: Channel, name: ListName) -> None:
         request = v1.PollDecisionsRequest(client_id=self.client_id, **name._asdict())
         while not self._end_if_empty(name):
             response = self._next_response(channel, request)
@@ -129,14 +130,12 @@ class WaitLists:
             del self._lists[name]
             return True
 
-    def _next_response(self, channel: grpc.Channel, request: Any) -> Any:
-        call = _calls.POLL_DECISIONS
+    def _next_response(self, channel: Channel, request: Any) -> Any:
         timeout = _POLL_S + max(_MIN_POLL_MARGIN_S, self._settings.routing_timeout)
         give_up_at = time.monotonic() + _GIVE_UP_S
         while not self._closed and time.monotonic() < give_up_at:
             try:
-                send = channel.unary_unary(call.path, call.serialize, call.parse)
-                return send(request, timeout=timeout, metadata=self._token.metadata())
+                return channel.call(_calls.POLL_DECISIONS, request, timeout)
             except (grpc.RpcError, ValueError):  # ValueError: the channel is closed
                 time.sleep(_RETRY_PAUSE_S)
         # If the fault lasts, the next `Schedule` call reports it.

@@ -1,4 +1,4 @@
-"""The example python/examples/router.py. It runs in vLLM's environment, which has aiohttp and grpcio."""
+"""The example routers in python/examples. They run in vLLM's environment, which has aiohttp and grpcio."""
 
 import json
 import re
@@ -6,7 +6,7 @@ import re
 from rig import ROOT, processes, tools, web
 from rig.processes import ports, until
 
-EXAMPLE = ROOT / "python/examples/router.py"
+EXAMPLES = ROOT / "python/examples"
 # Runs the unchanged example, and prints each report that ends a request.
 LAUNCHER = """
 import json, runpy, sys
@@ -30,24 +30,35 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
-class OwnRouter:
+class ExampleRouter:
     """Needs `tools.VLLM`. Returns when the router listens."""
 
-    def __init__(self, node, model, engines):
+    def __init__(self, arguments, nodes, engines):
         port = next(ports)
         self.address = f"127.0.0.1:{port}"
         self.process = processes.start(
             f"own-router-{port}",
-            *(tools.VLLM / "bin/python", "-B", "-c", LAUNCHER, EXAMPLE, model),
+            *(tools.VLLM / "bin/python", "-B", *arguments),
             *(engine.address for engine in engines),
-            *("--node", node.address, "--port", port, "--timeout", 60),
-            env={"PYTHONPATH": ROOT / "python/src"},
+            *("--nodes", ",".join(node.address for node in nodes), "--port", port),
+            env={"PYTHONPATH": f"{ROOT / 'python/src'}:{EXAMPLES}"},
         )
         until(
             "the router listens",
             lambda: web.send(self.address, "/").status == 404,
             process=self.process,
         )
+
+
+class MatchRouter(ExampleRouter):
+    def __init__(self, nodes, engines, *flags):
+        super().__init__([EXAMPLES / "match_router.py", *flags], nodes, engines)
+
+
+class ScheduleRouter(ExampleRouter):
+    def __init__(self, node, model, engines):
+        example = [EXAMPLES / "schedule_router.py", "--timeout", 60, model]
+        super().__init__(["-c", LAUNCHER, *example], [node], engines)
 
     def ends(self, number):
         """Waits until so many attempts have ended, and returns their reports."""

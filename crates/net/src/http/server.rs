@@ -2,7 +2,7 @@
 //! first request, and the time that clients take to read a response.
 
 use axum::body::Body;
-use axum::http::{Extensions, Request, Response};
+use axum::http::{Extensions, Request, Response, header};
 use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::server::TlsStream;
 
@@ -73,7 +73,8 @@ impl ConnectionInfo {
 
 /// Handler for the requests that a listener receives.
 pub trait RequestHandler: Send + Sync + 'static {
-    /// Answers one request.
+    /// Answers one request. The response header `Connection: close` closes the connection
+    /// gracefully, also on HTTP/2.
     fn handle(&self, request: Request<Body>) -> BoxFuture<'_, Response<Body>>;
 }
 
@@ -310,6 +311,8 @@ impl ClientConnection {
         let service_has_request = Arc::clone(&has_request);
         let activity = Arc::clone(&self.activity);
         let service_stalls = Arc::clone(&stalls);
+        let closing = Arc::new(Notify::new());
+        let service_closing = Arc::clone(&closing);
         let service = service_fn(move |mut request: Request<Incoming>| {
             service_has_request.store(true, Ordering::Relaxed);
             request.extensions_mut().insert(Arc::clone(&activity));
@@ -317,11 +320,19 @@ impl ClientConnection {
             request.extensions_mut().insert(info);
             let handler = Arc::clone(&handler);
             let stalls = Arc::clone(&service_stalls);
+            let closing = Arc::clone(&service_closing);
             async move {
                 let is_head = request.method() == axum::http::Method::HEAD;
                 let request =
                     request.map(|body| Body::new(WatchedRequest::new(body, Arc::clone(&call))));
                 let mut response = handler.handle(request).await;
+                // HTTP/2 forbids the header, and has GOAWAY for its purpose.
+                if http2
+                    && let Some(value) = response.headers_mut().remove(header::CONNECTION)
+                    && value == "close"
+                {
+                    closing.notify_one();
+                }
                 if is_head && http2 {
                     // hyper drops the body of a HEAD response only on HTTP/1.
                     *response.body_mut() = Body::empty();
@@ -347,6 +358,10 @@ impl ClientConnection {
             tokio::select! {
                 ended = poll_fn(|cx| flusher.poll(connection.as_mut(), || executor.has_tasks(), cx)) => break ended,
                 () = stopped(&mut stopping), if !draining => {
+                    draining = true;
+                    connection.as_mut().graceful_shutdown();
+                }
+                () = closing.notified(), if !draining => {
                     draining = true;
                     connection.as_mut().graceful_shutdown();
                 }

@@ -108,6 +108,10 @@ fn open_with(limit: usize, scheme: Scheme, timeouts: Timeouts) -> Served {
     let router = axum::Router::new()
         .route("/endless", get(endless).post(upload))
         .route("/", get(|| async { "ok" }))
+        .route(
+            "/close",
+            get(|| async { ([("connection", "close")], "last") }),
+        )
         .route("/slow", get(slow))
         .route("/known", get(known))
         .route("/large", get(|| async { vec![7u8; LARGE] }));
@@ -515,4 +519,25 @@ async fn shutdown_finishes_open_calls_and_accepts_no_new_ones() {
         .await
         .unwrap();
     assert!(TcpStream::connect(server.address).await.is_err());
+}
+
+#[tokio::test]
+async fn response_can_close_its_http2_connection_without_failing_other_calls() {
+    let mut served = open(8, Scheme::Http);
+    let stream = TcpStream::connect(served.address).await.unwrap();
+    let executor = hyper_util::rt::TokioExecutor::new();
+    let handshake = hyper::client::conn::http2::handshake(executor, TokioIo::new(stream));
+    let (mut client, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let request = |path| {
+        Request::get(format!("http://x{path}"))
+            .body(Body::empty())
+            .unwrap()
+    };
+    let slow = client.send_request(request("/slow"));
+    served.slow_call_began.changed().await.unwrap();
+    let last = client.send_request(request("/close"));
+    assert_eq!(last.await.unwrap().status(), 200);
+    assert_eq!(slow.await.unwrap().status(), 200);
+    served.wait_until_no_connection_is_counted().await;
 }

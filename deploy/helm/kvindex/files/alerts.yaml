@@ -307,7 +307,7 @@ groups:
           severity: critical
         annotations:
           summary: "Shard {{ $labels.shard }} has no leader"
-          description: "Changes for its workers cannot be committed, and local answers become outdated."
+          description: "Changes for its workers cannot be committed, and local answers become outdated. After 30 s, dialects answer without matches."
           runbook_url: docs/runbook.md#kvindexshardwithoutleader
       - alert: KvindexAnswersOld
         expr: 'max by (namespace, job, instance) (kvindex_shard_age_ms) > 10000'
@@ -316,7 +316,7 @@ groups:
           severity: warning
         annotations:
           summary: "Local answers of {{ $labels.instance }} are {{ $value | humanize }} ms out of date"
-          description: "The node is disconnected from its peers or overloaded."
+          description: "The node is disconnected from its peers or overloaded. After 30 s, its dialects answer without matches."
           runbook_url: docs/runbook.md#kvindexanswersold
       - alert: KvindexNodesDiverged
         expr: 'max by (namespace, job, shard) (kvindex_shard_diverged) == 1'

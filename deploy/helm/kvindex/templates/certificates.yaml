@@ -1,6 +1,7 @@
 {{- if .Values.tls.certManager.enabled }}
 {{- $root := . }}
 {{- $public := include "kvindex.serviceName" . }}
+{{- $nodes := printf "%s-nodes.%s.svc" (include "kvindex.fullname" .) .Release.Namespace }}
 {{- $hosts := list $public (printf "%s.%s" $public .Release.Namespace) (printf "%s.%s.svc" $public .Release.Namespace) }}
 {{- if .Values.service.alias.enabled }}
   {{- $alias := .Values.service.alias.name }}
@@ -8,7 +9,7 @@
 {{- end }}
 {{- $peers := include "kvindex.peersHost" . }}
 # Clients also connect to single nodes by their names.
-{{ include "kvindex.certificate" (dict "root" . "suffix" "-public-tls" "hosts" (append $hosts (printf "*.%s" $peers)) "usages" (list "server auth")) }}
+{{ include "kvindex.certificate" (dict "root" . "suffix" "-public-tls" "hosts" (concat $hosts (list $nodes (printf "*.%s" $peers))) "usages" (list "server auth")) }}
 {{- if .Values.cluster.enabled }}
 ---
 # Peers connect to addresses and check the first name, which all certificates contain.

@@ -1,5 +1,5 @@
 {{- if not (include "kvindex.isNodeInside" .) -}}
-# For routers and other clients.
+# For clients that use one connection, such as curl and the callers of dialects.
 apiVersion: v1
 kind: Service
 metadata:
@@ -48,9 +48,8 @@ spec:
       port: {{ .Values.metrics.port }}
       targetPort: metrics
     {{- end }}
-{{- if or .Values.router.enabled .Values.picker.enabled }}
 ---
-# Resolves to all ready nodes. Routers and pickers connect to each, and fail over without waiting for Kubernetes.
+# Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -64,7 +63,6 @@ spec:
     - name: http
       port: 9590
       targetPort: http
-{{- end }}
 {{- if .Values.service.alias.enabled }}
 ---
 # The Service that InferNex's router uses.

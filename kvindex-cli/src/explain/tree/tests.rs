@@ -42,6 +42,7 @@ fn worker(id: &str, blocks: u64, tiers: Vec<v1::TierMatch>, detail: &str) -> v1:
 fn answer(workers: Vec<v1::WorkerExplanation>) -> v1::ExplainResponse {
     v1::ExplainResponse {
         pool: None,
+        freshness: None,
         workers,
         prompt_tokens: 100,
         timing: None,

@@ -117,6 +117,7 @@ pub(crate) fn explain_response(
     explained: ExplainResult,
     pool: Option<&PoolAnswer>,
     decode_us: u64,
+    freshness: v1::Freshness,
 ) -> v1::ExplainResponse {
     let timing = v1::Timing {
         decode_us,
@@ -154,6 +155,7 @@ pub(crate) fn explain_response(
         prompt_tokens: tokens as u64,
         timing: Some(timing),
         pool: pool.map(pool_match),
+        freshness: Some(freshness),
         no_match: explained.no_match.as_ref().map(no_match),
     }
 }

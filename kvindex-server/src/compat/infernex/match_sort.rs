@@ -45,6 +45,10 @@ async fn scores(context: &RequestContext, request: Request) -> Result<Vec<PodSco
         request: query.engine_request,
         ..v1::TokenizeRequest::default()
     };
+    if api.is_outdated() {
+        let no_hit = |address| PodScore::from([(address, 0.0)]);
+        return Ok(query.addresses.into_iter().map(no_hit).collect());
+    }
     let tokenized = api
         .tokenize(&context.caller, &tokenize, context.arrived)
         .await;

@@ -166,7 +166,7 @@ async fn scores(context: &RequestContext, request: Request) -> Result<Vec<Server
         block_size,
     } = read_query_body(api, request, MAX_BYTES, |body| parse(body, api.limits())).await?;
     let blocks = prompt.token_ids.len() as u64 / block_size;
-    let matches = if blocks > 0 {
+    let matches = if blocks > 0 && !api.is_outdated() {
         let prompt = v1::Prompt {
             model,
             tenant,

@@ -1,0 +1,85 @@
+//! Chooses an engine by prefix match and load. The guide "Route by prefix match" explains each rule.
+//!
+//! `cargo run -p kvindex-client --example choose_engine -- NODE REQUEST_BODY HOST:PORT...`
+
+use kvindex_client::v1::TrustState;
+use kvindex_client::{Answer, Client, ClientConfig};
+
+/// The cost of a request whose prompt is fully cached, in tokens.
+const BASE_TOKENS: u64 = 100;
+
+/// What the router itself knows about an engine.
+#[derive(Default)]
+struct Engine {
+    address: String,
+    /// Requests that were sent to the engine and have not ended.
+    in_flight: u64,
+    /// As of the last answer that listed the engine.
+    drained: bool,
+    /// Set for a few seconds after a failure.
+    is_failing: bool,
+}
+
+/// The previous request of a conversation.
+struct Turn {
+    address: String,
+    tokens: u64,
+}
+
+/// Returns the engine for a prompt of `tokens` tokens; `None` only if there are no engines.
+fn choose<'a>(
+    engines: &'a mut [Engine],
+    answer: &Answer,
+    tokens: u64,
+    last_turn: Option<&Turn>,
+) -> Option<&'a mut Engine> {
+    let ranked = engines.iter_mut().map(|engine| {
+        let mut cached = 0;
+        let mut is_live = false;
+        if let Some(worker) = answer.worker(&engine.address) {
+            engine.drained = worker.drained;
+            cached = worker.matched_tokens;
+            is_live = worker.trust_state() == TrustState::Live;
+            if worker.trust_state() == TrustState::Suspect {
+                cached /= 2;
+            }
+        }
+        // The index may have missed the last turn, but its engine probably still has it.
+        if let Some(turn) = last_turn.filter(|turn| !is_live && turn.address == engine.address) {
+            cached = cached.max(turn.tokens);
+        }
+        let cost = (tokens.saturating_sub(cached) + BASE_TOKENS) * (engine.in_flight + 1);
+        // Jitter spreads requests over engines whose costs are nearly equal.
+        let cost = cost * fastrand::u64(100..=125);
+        (cost, engine)
+    });
+    let best = ranked.min_by_key(|(cost, engine)| (engine.drained, engine.is_failing, *cost));
+    best.map(|(_, engine)| engine)
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    const USAGE: &str = "usage: choose_engine NODE REQUEST_BODY HOST:PORT...";
+    let mut arguments = std::env::args().skip(1);
+    let node = arguments.next().ok_or(USAGE)?;
+    let body = arguments.next().ok_or(USAGE)?;
+    let engine = |address| Engine {
+        address,
+        ..Engine::default()
+    };
+    let mut engines: Vec<_> = arguments.map(engine).collect();
+    let client = Client::connect(ClientConfig::new(node))?;
+
+    let answer = match client.tokenize(body.as_str()).await {
+        Ok(prompt) => client.match_prompt(prompt).await,
+        Err(error) => Answer::Unknown(error),
+    };
+    let tokens = match &answer {
+        Answer::Known(response) => response.prompt_tokens,
+        Answer::Unknown(_) => body.len() as u64 / 4, // an estimate
+    };
+    // A router passes the conversation's last turn, and counts the request in `in_flight`.
+    let chosen = choose(&mut engines, &answer, tokens, None).ok_or(USAGE)?;
+    println!("{}", chosen.address);
+    Ok(())
+}

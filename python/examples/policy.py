@@ -1,0 +1,62 @@
+"""Chooses an engine by prefix match and load. docs/own-router.md explains each rule."""
+
+import random
+import time
+from dataclasses import dataclass
+
+from kvindex import v1
+
+# The cost of a request whose prompt is fully cached, in tokens.
+BASE_TOKENS = 100
+
+
+@dataclass
+class Engine:
+    """What the router itself knows about an engine."""
+
+    address: str
+    in_flight: int = 0  # requests that were sent and have not ended
+    drained: bool = False  # as of the last answer that listed the engine
+    cooldown_until: float = 0  # set after a failure, by time.monotonic()
+
+
+@dataclass
+class Turn:
+    """The previous request of a conversation."""
+
+    address: str
+    tokens: int
+
+
+def choose(engines, answer, tokens, last_turn=None):
+    """Returns the engine for a prompt of `tokens` tokens.
+
+    `answer` is the result of `match`, or None if the prompt could not be tokenized.
+    """
+
+    def rank(engine):
+        cached = 0
+        is_live = False
+        if answer and (worker := answer.worker(engine.address)):
+            engine.drained = worker.drained
+            cached = worker.matched_tokens
+            is_live = worker.trust.state == v1.TRUST_STATE_LIVE
+            # The engine may have evicted these blocks, or restarted.
+            if worker.trust.state == v1.TRUST_STATE_SUSPECT:
+                cached //= 2
+
+        # The index may have missed the last turn, but its engine probably has it.
+        if not is_live and last_turn and last_turn.address == engine.address:
+            cached = max(cached, last_turn.tokens)
+
+        # A prefill delays this request and all others at the engine.
+        uncached = max(tokens - cached, 0)
+        cost = (uncached + BASE_TOKENS) * (engine.in_flight + 1)
+        # Jitter spreads requests over engines whose costs are nearly equal.
+        cost *= random.uniform(1, 1.25)
+
+        # Drained and failing engines are the last resort.
+        is_failing = time.monotonic() < engine.cooldown_until
+        return engine.drained, is_failing, cost
+
+    return min(engines, key=rank)
