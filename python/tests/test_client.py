@@ -461,7 +461,7 @@ class WithANode(unittest.TestCase):
             self.client.match_tokens("llama", range(64)).lengths.keys(), lengths.keys()
         )
 
-    def test_every_worker_is_found_by_id_and_by_address(self, peers: list[str]) -> None:
+    def test_every_worker_is_found_by_id_and_by_address(self) -> None:
         for number in range(40):
             definition = v1.RegisterRequest(
                 worker_id=f"pod-{number}", model="llama", address=f"127.0.1.{number}:1"
@@ -486,7 +486,7 @@ class WithANode(unittest.TestCase):
                 self.assertEqual(salted.worker(name).matched_tokens, 0)
         self.assertIsNone(answer.worker("127.0.1.40:1"))
 
-    def test_register_takes_an_address(self, peers: list[str]) -> None:
+    def test_register_takes_an_address(self) -> None:
         address = nowhere()
         with self.assertRaisesRegex(CallError, f"failed_precondition.*{address}"):
             self.client.register(address)
