@@ -310,6 +310,11 @@ async fn workers_with_one_system_prompt_share_one_length() {
             .eq([(0, 1); 100])
     );
     assert!(prost::Message::encoded_len(&short) * 3 < prost::Message::encoded_len(&all));
+    // The addresses are equally long in both forms.
+    for length in &mut short.lengths {
+        length.addresses.clear();
+    }
+    assert!(prost::Message::encoded_len(&short) * 5 < prost::Message::encoded_len(&all));
 }
 
 #[tokio::test(flavor = "multi_thread")]
