@@ -1,9 +1,10 @@
 //! `Tokenize`: what reaches the engine, and the prompt that comes back. Real engines are in
 //! testing/e2e.
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use kvindex_proto::v1;
 use kvindex_testkit::engine::{OTHER_PATHS, Request, ScriptedEngine, StatusCode};
+use kvindex_testkit::test_clock::without_timeouts;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::worker;
 use kvindex_testkit_node::{TestNode, config};
@@ -339,7 +340,11 @@ async fn a_render_service_replaces_the_engines_of_its_model() {
 
 #[tokio::test]
 async fn burst_of_100_chats_is_answered_and_blocks_no_query() {
-    kvindex_testkit::test_clock::ignore_stalls();
+    // The engine reader's thread charges the read budget on the real clock. A test clock that fell
+    // behind it would see the difference as debt, so start far ahead.
+    tokio::time::pause();
+    tokio::time::advance(std::time::Duration::from_secs(3600)).await;
+    tokio::time::resume();
     let chat = json!({"model": "llama", "messages": []});
     for (path, body) in [
         ("/v1/tokenize", json!({"request": chat})),
@@ -363,12 +368,12 @@ async fn burst_of_100_chats_is_answered_and_blocks_no_query() {
         let burst = join_all((0..100).map(|_| server.post(path, &body)));
         let query_meanwhile = async {
             // The scrape is an open call too.
-            server.wait_for_metric("kvindex_api_in_flight", 101).await;
+            while server.metrics().await.get("kvindex_api_in_flight") != Some(101.0) {}
             let query = json!({"prompt": {"model": "llama", "token_ids": [1]}});
             assert_eq!(server.post("/v1/match", &query).await.0, 200);
             release.send_replace(true);
         };
-        let (answers, ()) = tokio::join!(burst, query_meanwhile);
+        let (answers, ()) = without_timeouts(join(burst, query_meanwhile)).await;
         for (status, answer) in answers {
             assert_eq!(status, 200, "{path}: {answer}");
         }

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::wait::TIMEOUT;
+
 const TICK: Duration = Duration::from_millis(2);
 /// Maximum time that one stall adds to the clock.
 const MAX_STEP: Duration = Duration::from_millis(25);
@@ -45,4 +47,22 @@ pub fn skip_idle_time() {
             tokio::time::advance(STEP).await;
         }
     });
+}
+
+/// Runs a future while tokio's clock stands still, so that no timeout fires, however slow the
+/// machine is. The future must not sleep. Needs a current-thread runtime whose clock is not paused.
+///
+/// # Panics
+/// Panics if the future takes longer than [`TIMEOUT`] of real time.
+pub async fn without_timeouts<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::pause();
+    let (_running, ended) = std::sync::mpsc::sync_channel::<()>(0);
+    // While a blocking task runs, the paused clock does not jump to the next timer.
+    let watchdog = tokio::task::spawn_blocking(move || ended.recv_timeout(TIMEOUT));
+    let output = tokio::select! {
+        output = future => output,
+        _ = watchdog => panic!("the future has not ended after {TIMEOUT:?}"),
+    };
+    tokio::time::resume();
+    output
 }
