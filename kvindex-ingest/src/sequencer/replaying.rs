@@ -50,6 +50,11 @@ impl<B> Sequencer<B> {
         }
         replay.answered = true;
         let replay = *replay;
+        if self.connection.may_have_ended() {
+            // A restarted engine can answer a replay before the event socket has reconnected, so
+            // the held-back batches may be its predecessor's. If not, the replay returns them.
+            self.held.clear();
+        }
         self.has_received = true;
         self.new_generation_if_needed(out);
         self.newest = self.newest.max(Some(arrival.seq));

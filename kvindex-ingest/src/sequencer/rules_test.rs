@@ -721,3 +721,29 @@ fn missing_batches_after_a_reconnect_are_a_gap_only_if_the_engine_had_no_time_to
             .check(live(1, 9), expected);
     }
 }
+
+/// Run 1 ends before its batch 0 was applied, so no digest shows that run 2 answers the replay.
+#[test]
+fn batches_of_a_lost_connection_never_continue_a_replay() {
+    for read_before_disconnect in 0..=3 {
+        for replayed_batches in 1..=4 {
+            let mut inputs = vec![Input::Connected, Input::ReplayEnd];
+            inputs.extend((1..=3).map(|seq| live(1, seq)));
+            inputs.insert(2 + read_before_disconnect, Input::Disconnected);
+            inputs.extend((0..replayed_batches).map(|seq| replayed(2, seq)));
+            inputs.push(Input::ReplayEnd);
+
+            let mut sequencer = Sequencer::new(WithReplay.config(), None);
+            let mut actions = Vec::new();
+            for input in inputs {
+                sequencer.step(input, 0, &mut actions);
+            }
+            actions.retain(|action| !matches!(action, Action::RequestReplay { .. }));
+            let seen: Vec<_> = actions.iter().map(show).collect();
+            let expected: Vec<_> = (0..replayed_batches)
+                .map(|seq| format!("a2.{seq}"))
+                .collect();
+            assert_eq!(seen, expected, "{read_before_disconnect}");
+        }
+    }
+}
