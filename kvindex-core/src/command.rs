@@ -433,7 +433,7 @@ pub struct StoredChain {
     /// True if the engine has not announced the chain, and `kvindex-ingest` inferred it from the
     /// store event that follows. Such a chain shows only that the engine holds at least one copy of
     /// each block, so it never adds a further copy. The index applies it only to a stream that has
-    /// missed events.
+    /// missed events. Without `local_hashes`, its blocks match only queries by engine hashes.
     pub is_recovered: bool,
 }
 

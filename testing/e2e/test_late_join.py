@@ -10,11 +10,13 @@ from itertools import count
 
 import pytest
 
-from rig import processes, tools, web
+from rig import ROOT, processes, tools, web
 from rig.embedder import Embedder
-from rig.engines import ADAPTER, BLOCK_SIZE, Sglang, Vllm
+from rig.engines import ADAPTER, BLOCK_SIZE, MODEL, Sglang, Vllm
 from rig.gateway import EXPLAIN, PATIENT, Router
+from rig.kubefake import Kubefake
 from rig.node import Node, start_cluster
+from rig.pool import sglang_hashes
 from rig.processes import until
 from rig.requests import chat, completion, message, text
 from rig.truth import LossyRelay, Observer, add_to_truth_table, cached_tokens
@@ -222,6 +224,105 @@ def test_four_clients_at_once_are_matched_exactly(engine, node, record_property)
     add_to_truth_table(record_property, engine, "four clients", rows)
     assert all(predicted == cached for predicted, cached in rows)
     assert len({cached for _, cached in rows}) > 1, "some prompts were evicted"
+
+
+def assert_conversations_match(engine, system, match, catch_up, record):
+    """Checks that `match` finds 95 % of the cached tokens of some conversations, and never too many."""
+    turns = []
+    for _ in range(6):
+        prompt = system
+        for _ in range(3):
+            prompt = prompt + tokens(420)
+            turns.append((match(prompt), serve(engine, prompt)))
+            catch_up()
+    assert all(matched <= cached for matched, cached in turns)
+    matched, cached = map(sum, zip(*turns, strict=True))
+    record(f"matched {matched} of {cached} cached tokens")
+    assert matched >= 0.95 * cached > 0
+
+
+def ask_as_sglangs_router(node, prompt):
+    """Returns the matched tokens."""
+    hashes = [
+        str(int.from_bytes(digest[:8], signed=True)) for digest in sglang_hashes(prompt)
+    ]
+    protocol = "-import-path", ROOT / "proto/dialects", "-proto", "sglang.proto"
+    call = node.address, "kv_indexer.v1.KVIndexer/MatchExternalKvPrefix"
+    request = json.dumps({"hashes": hashes})
+    done = processes.run(
+        tools.SHELL / "bin/grpcurl", "-plaintext", *protocol, "-d", request, *call
+    )
+    return json.loads(done.stdout).get("bestPrefixBlocks", 0) * BLOCK_SIZE
+
+
+@pytest.mark.needs(tools.SHELL)
+@pytest.mark.parametrize("engine", [SGLANG], indirect=True)
+def test_the_call_of_sglangs_router_recovers_the_system_prompt(engine, record):
+    system = tokens(128)
+    serve(engine, system + tokens(20))
+    dialect = (
+        "--compat-dialects",
+        "sglang",
+        "--compat-model",
+        MODEL,
+        "--compat-block-size",
+        BLOCK_SIZE,
+    )
+    nodes = start_cluster(*dialect)
+    join_late(engine, nodes[0])
+    observer = Observer(engine, nodes[1])
+    observer.catch_up()
+    match = functools.partial(ask_as_sglangs_router, nodes[1])
+    assert match(system) == 0
+
+    assert_conversations_match(engine, system, match, observer.catch_up, record)
+    assert nodes[1].metric("ingest_unplaced_streams") == 0
+    assert observer.match(system)["matched_tokens"] == 0
+    until(
+        "queries by tokens recover it too",
+        lambda: (
+            observer.check(*completion(system + tokens(20))).predicted == len(system)
+        ),
+    )
+
+
+@pytest.mark.needs(tools.VLLM, tools.MODEL_FILES)
+def test_a_discovered_pod_is_recovered_with_its_hash_seed(record):
+    """These are the settings of KServe's sample. The pod shows only the seed."""
+    algorithm = "--prefix-caching-hash-algo", "sha256_cbor"
+    engine = Vllm(
+        *algorithm, env={"PYTHONHASHSEED": "42"}, events=REPLAY_BUFFER
+    ).wait_until_ready()
+    system = tokens(128)
+    serve(engine, system + tokens(20))
+    overflow_replay_buffer(engine)
+
+    flags = [str(flag) for flag in engine.flags if flag not in algorithm]
+    container = {
+        "name": "vllm",
+        "command": ["vllm", "serve", MODEL, *flags],
+        "env": [{"name": "PYTHONHASHSEED", "value": "42"}],
+    }
+    pod = {
+        "kind": "Pod",
+        "metadata": {"name": "vllm-0", "labels": {"app": "vllm"}},
+        "spec": {"containers": [container]},
+        "status": {"podIP": engine.host},
+    }
+    discovery = '[discovery]\nsource = "kubernetes"\npod_selector = "app=vllm"'
+    node = Node(config=discovery, env={"KUBECONFIG": Kubefake([pod]).kubeconfig})
+    (worker,) = until("the pod is a worker", node.workers)
+    engine.worker_id = worker["worker_id"]
+    observer = Observer(engine, node)
+    until(
+        "the system prompt is recovered",
+        lambda: observer.check(*completion(system + tokens(20))).predicted,
+    )
+
+    def match(prompt):
+        return observer.match(prompt)["matched_tokens"]
+
+    assert_conversations_match(engine, system, match, observer.catch_up, record)
 
 
 class LongChats:

@@ -11,7 +11,9 @@ use crate::client::EngineAddress;
 use crate::describe::EngineDescription;
 use crate::event_sources::{EventSocket, EventSource};
 use crate::transfer_report::TransferReport;
-use crate::workers::{EngineField, FieldError, RankRouting, RawStream, WorkerDefinition, sources};
+use crate::workers::{
+    EngineField, FieldError, RankRouting, RawStream, TransferSettings, WorkerDefinition, sources,
+};
 
 /// The reason why an engine's description does not let kvindex subscribe to the KV events of all
 /// its ranks.
@@ -137,11 +139,19 @@ impl WorkerDefinition {
     fn take_transfer_report(&mut self, report: &TransferReport) {
         // Keep the previous KV transfer settings if the engine's report is incomplete, so that one
         // failed call does not remove the KV connector of a prefill/decode pair.
-        if report.gap.is_some() && self.transfer.reported.is_some() {
+        let is_first = if report.concerns(self) {
+            !self.transfer.has_report()
+        } else {
+            self.transfer.reported.is_none()
+        };
+        if report.gap.is_some() && !is_first {
             return;
         }
-        let is_relevant = report.concerns(self);
-        self.transfer.reported = is_relevant.then(|| Box::new(report.settings.clone()));
+        self.transfer.reported = if report.concerns(self) {
+            Some(Box::new(report.settings.clone()))
+        } else {
+            TransferSettings::for_hashing(&report.settings.identity)
+        };
     }
 }
 

@@ -61,15 +61,18 @@ pub enum ReportGap {
 }
 
 impl TransferReport {
-    /// Returns true if the report should be stored in this worker's definition. It is omitted for
-    /// an engine that transfers no KV, so that it adds nothing to the replicated log.
+    /// Returns true if the whole report should be stored in this worker's definition. For an engine
+    /// that transfers no KV, only the hash settings are stored.
     #[must_use]
     pub fn concerns(&self, worker: &WorkerDefinition) -> bool {
         let facts = &worker.transfer;
         self.shows_connector
             || worker.is_part_of_pair()
             || facts.stated.is_some()
-            || facts.from_pod.is_some()
+            || facts
+                .from_pod
+                .as_deref()
+                .is_some_and(TransferSettings::is_about_transfers)
     }
 
     pub(crate) fn read_metrics(&mut self, page: &str) {

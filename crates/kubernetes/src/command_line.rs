@@ -65,6 +65,8 @@ pub(crate) struct EngineFlags {
     /// mode. `None` for SGLang, which always reports them, or if the engine may receive flags that
     /// the command line does not show.
     pub(crate) transfer: Option<Box<TransferSettings>>,
+    /// The algorithm and the seed of vLLM's block hashes, as far as the pod sets them.
+    pub(crate) hash_settings: KvIdentity,
     /// Settings that could not be read, one sentence each.
     pub(crate) notes: Vec<String>,
 }
@@ -151,6 +153,11 @@ impl EngineFlags {
         } else {
             Some(Box::new(line.vllm_transfer(&mut variables)))
         };
+        let hash_settings = if is_sglang {
+            KvIdentity::default()
+        } else {
+            line.vllm_hash_settings(&mut variables)
+        };
         let default_port = if is_sglang { SGLANG_PORT } else { VLLM_PORT };
         let launch = line.launch();
         Some(Self {
@@ -175,6 +182,7 @@ impl EngineFlags {
             ranks,
             stage: line.stage(),
             transfer,
+            hash_settings,
             notes,
         })
     }
@@ -357,6 +365,19 @@ impl FlagList {
         self.0.windows(2).filter(is_wanted).collect()
     }
 
+    fn vllm_hash_settings(&self, variables: &mut Variables) -> KvIdentity {
+        let mut settings = KvIdentity::default();
+        if let Some(algorithm) = self.value(&["--prefix-caching-hash-algo"])
+            && !algorithm.contains(UNKNOWN)
+        {
+            settings.set(KvProperty::HashAlgorithm, &shown(algorithm));
+        }
+        if let Some(seed) = variables.get("PYTHONHASHSEED") {
+            settings.set(KvProperty::HashSeed, &shown(&seed));
+        }
+        settings
+    }
+
     fn vllm_transfer(&self, variables: &mut Variables) -> TransferSettings {
         let mut settings = TransferSettings::default();
         for (property, flags) in WEIGHT_FLAGS {
@@ -373,9 +394,6 @@ impl FlagList {
                 break;
             }
             settings.identity.set(property, &value);
-        }
-        if let Some(seed) = variables.get("PYTHONHASHSEED") {
-            settings.identity.set(KvProperty::HashSeed, &shown(&seed));
         }
         let config = match self.flag_value_pairs(&[TRANSFER_FLAG]).as_slice() {
             // `--kv-offloading-size` makes vLLM choose a connector itself.

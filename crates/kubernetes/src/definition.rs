@@ -208,7 +208,8 @@ pub(super) fn define_engine<'a>(
             "the pod is being deleted: it gets no new requests, and stays a worker while its engine runs".into(),
         );
     }
-    definition.transfer.from_pod = transfer::from_command_line(&described, &definition);
+    definition.transfer.from_pod =
+        transfer::from_command_line(&described, &definition, &mut report.notes);
     let first_stream = definition.streams.first();
     let base = first_stream.and_then(|stream| Endpoint::parse(&stream.endpoint).ok());
     Ok(FoundEngine {

@@ -777,5 +777,39 @@ fn labels_state_the_facts_about_transfers() {
             .concat()
             .contains("is no connector")
     );
-    assert!(only(&found(vec![pod("p", "10.0.0.1")])).transfer.is_empty());
+    assert!(
+        !only(&found(vec![pod("p", "10.0.0.1")]))
+            .transfer
+            .may_transfer()
+    );
+}
+
+#[test]
+fn hash_settings_are_known_with_and_without_transfers() {
+    let connector = r#"--kv-transfer-config '{"kv_connector":"NixlConnector"}'"#;
+    for (variable, label, seed) in [
+        (Some("42"), None, Some("42")),
+        // The variable's value is in a Secret.
+        (None, None, None),
+        (None, Some("7"), Some("7")),
+        (None, Some("seven"), None),
+    ] {
+        for flags in ["", "$HIDDEN_FLAGS", connector] {
+            let mut variables = crate::shell::Variables::default();
+            variables.set("PYTHONHASHSEED", variable.map(Into::into));
+            let script = format!("vllm serve m --prefix-caching-hash-algo xxhash {flags}");
+            let command = vec!["bash".into(), "-c".into(), script];
+            let mut pod = pod("p", "10.0.0.1");
+            pod.containers[0].flags =
+                crate::command_line::EngineFlags::parse(command, variables, None);
+            pod.labels
+                .extend(label.map(|seed| ("kvindex.io/hash-seed".into(), seed.into())));
+
+            let evaluation = found(vec![pod]);
+            let worker = only(&evaluation);
+            assert_eq!(worker.hash_algorithm(), Some("xxhash"), "{flags}");
+            assert_eq!(worker.hash_seed(), seed, "{flags}");
+            assert_eq!(worker.transfer.may_transfer(), flags == connector);
+        }
+    }
 }

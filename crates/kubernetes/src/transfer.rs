@@ -1,6 +1,8 @@
 //! Reads an engine's KV transfer settings from its pod's labels and command line.
 
-use kvindex_engines::workers::{RawWorker, TransferSettings, WorkerDefinition, WrittenChoice};
+use kvindex_engines::workers::{
+    KvIdentity, KvProperty, RawWorker, TransferSettings, WorkerDefinition, WrittenChoice,
+};
 
 use super::engine_pod::EnginePod;
 use super::objects::Pod;
@@ -10,14 +12,16 @@ const SHARED_STORE_LABEL: &str = "kvindex.io/shared-store";
 const PEER_PORT_LABEL: &str = "kvindex.io/peer-port";
 const CONNECTOR_LABEL: &str = "kvindex.io/connector";
 const BOOTSTRAP_PORT_LABEL: &str = "kvindex.io/bootstrap-port";
+const HASH_SEED_LABEL: &str = "kvindex.io/hash-seed";
 
 /// The keys of the labels or annotations about transfers.
-pub(crate) const LABELS: [&str; 5] = [
+pub(crate) const LABELS: [&str; 6] = [
     WEIGHTS_LABEL,
     SHARED_STORE_LABEL,
     PEER_PORT_LABEL,
     CONNECTOR_LABEL,
     BOOTSTRAP_PORT_LABEL,
+    HASH_SEED_LABEL,
 ];
 
 /// Returns true if the operator has stated which weights the pod has.
@@ -65,18 +69,40 @@ pub(super) fn state_labels(
     }
 }
 
-/// Returns the transfer settings from the command line of `server`; `None` if its engine takes no
-/// part in transfers.
+/// Returns the transfer settings from the command line of `server`. If its engine takes no part in
+/// transfers, or the command line may hide flags, returns only the hash settings.
 pub(super) fn from_command_line(
     server: &EnginePod<'_>,
     worker: &WorkerDefinition,
+    notes: &mut Vec<String>,
 ) -> Option<Box<TransferSettings>> {
-    let settings = flag_settings(server)?;
-    let has_part = !settings.connectors.is_empty()
-        || !settings.lists_all_connectors
-        || worker.is_part_of_pair()
-        || worker.transfer.stated.is_some();
-    has_part.then(|| Box::new(settings.clone()))
+    let hash_settings = hash_settings(server, notes);
+    let has_part = |settings: &&TransferSettings| {
+        !settings.connectors.is_empty()
+            || !settings.lists_all_connectors
+            || worker.is_part_of_pair()
+            || worker.transfer.stated.is_some()
+    };
+    let Some(mut settings) = flag_settings(server).filter(has_part).cloned() else {
+        return TransferSettings::for_hashing(&hash_settings);
+    };
+    settings.identity.merge(hash_settings);
+    Some(Box::new(settings))
+}
+
+/// Returns a pod's hash settings. A label states a seed that discovery cannot read.
+fn hash_settings(pod: &EnginePod<'_>, notes: &mut Vec<String>) -> KvIdentity {
+    let from_flags = pod.flags().map(|flags| flags.hash_settings.clone());
+    let mut settings = from_flags.unwrap_or_default();
+    match pod.label(HASH_SEED_LABEL) {
+        Some(seed) if seed.parse::<u32>().is_ok() => settings.set(KvProperty::HashSeed, seed),
+        Some(_) => notes.push(format!(
+            "{HASH_SEED_LABEL} is no number from 0 to {}, and is ignored",
+            u32::MAX
+        )),
+        None => {}
+    }
+    settings
 }
 
 fn flag_settings<'a>(pod: &EnginePod<'a>) -> Option<&'a TransferSettings> {

@@ -97,6 +97,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
         for worker in &listed.workers {
             streams(worker, findings);
         }
+        findings.extend(partial_streams(&listed.workers));
         findings.extend(capacity::check(listed));
         findings.extend(capacity::check_shards(listed, shards));
         findings.extend(stores::check(listed));
@@ -348,6 +349,28 @@ fn engine_commands(workers: &[v1::Worker]) -> Vec<Finding> {
     lacking.into_iter().map(finding).collect()
 }
 
+fn lacks_earlier_blocks(trust: &v1::Trust) -> bool {
+    trust.reason == kvindex_ingest::TrustReason::Incomplete.to_string()
+}
+
+/// Returns one note for all streams that lack earlier blocks. That is normal after a late join. A stream whose
+/// prefixes are not recovered has an alarm among its worker's problems, and is not counted.
+fn partial_streams(workers: &[v1::Worker]) -> Option<Finding> {
+    let has_alarm = |worker: &v1::Worker| worker.problems.iter().any(|problem| problem.alarm);
+    let count = workers
+        .iter()
+        .filter(|worker| !has_alarm(worker))
+        .flat_map(|worker| &worker.streams)
+        .filter_map(|stream| stream.trust.as_ref())
+        .filter(|trust| lacks_earlier_blocks(trust))
+        .count();
+    let note = format!(
+        "{count} partial, because of a late join, lost events or the index's memory cap; prefixes of missed events \
+         are recovered from queries"
+    );
+    (count > 0).then(|| Finding::ok("streams", note))
+}
+
 fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
     for stream in &worker.streams {
         let subject = format!("worker {}, rank {}", worker.worker_id, stream.dp_rank);
@@ -372,11 +395,8 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 what,
                 "start the engine with KV events enabled, and let the node connect to it (NetworkPolicy, firewall, a container's port mapping)",
             ),
-            TrustState::Partial => Finding::warning(
-                "streams",
-                what,
-                "usually none: missed prefixes are recovered from queries, and an error here says if they are not. If the state lasts, restarting the engine ends it",
-            ),
+            TrustState::Partial if lacks_earlier_blocks(trust) => continue,
+            TrustState::Partial => Finding::warning("streams", what, "if this lasts, check the engine's event port and version, and the node's CPU"),
             TrustState::Suspect | TrustState::Unspecified => {
                 Finding::warning("streams", what, "check that the engine runs, and unregister it only if it is gone; a running engine still gets requests, but its matches may be inexact")
             }

@@ -41,6 +41,7 @@ fn hash_stream(index: &Index, stream: &Stream) -> u64 {
         other_tiers,
         silent_clear,
         missed_events,
+        cleared_by_operator,
         has_recovered_blocks,
         panics,
         ..
@@ -57,6 +58,7 @@ fn hash_stream(index: &Index, stream: &Stream) -> u64 {
         other_tiers,
         silent_clear,
         missed_events,
+        cleared_by_operator,
         has_recovered_blocks,
         panics,
         groups,
@@ -77,12 +79,11 @@ fn hash_owner(
         group,
         chunk,
         block_size,
-        by_tokens,
         ..
     }: &Owner,
 ) -> u64 {
     let blocks = index.blocks.owner(*number);
-    let shape = (tier, group, chunk, block_size, by_tokens);
+    let shape = (tier, group, chunk, block_size);
     checksum::hash_record(&(shape, blocks.len(), blocks.digest()))
 }
 

@@ -256,7 +256,7 @@ impl Survivor {
             let by_tokens = stream
                 .owners
                 .iter()
-                .any(|owner| owner.by_tokens && held(owner).len() > 0);
+                .any(|owner| owner.tier != Tier::Device && held(owner).has_unconfirmed());
             if is_possible && by_tokens {
                 self.doubts_beyond_device.insert(Doubt::HiddenIdentity);
             }

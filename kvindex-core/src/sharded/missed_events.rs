@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::IndexInternals;
 use crate::command::StoredChain;
-use crate::hash::{HashScheme, SequenceHash};
+use crate::hash::{EngineBlockHash, HashScheme, SequenceHash};
 use crate::ids::{DpRank, StreamId, Tier};
 use crate::index::Index;
 use crate::index::namespaces::NamespaceKey;
@@ -27,6 +27,8 @@ pub struct StreamWithMissedEvents {
     /// The number of tokens that each of the index's block hashes covers, and the hash scheme of
     /// the stream's blocks on the device tier; `None` before the first such block.
     pub hashing: Option<(u32, HashScheme)>,
+    /// A counter that grows with each clear of the device.
+    pub clears: u64,
 }
 
 /// Counts of a tier's blocks, by whether their position in a prompt is known. Blocks without a
@@ -57,7 +59,7 @@ impl IndexInternals<'_> {
     pub fn worker_with_missed_events(self, stream: &StreamId) -> Option<Arc<WorkerSpec>> {
         let index = self.index.shard(&stream.worker).read();
         let stream = index.workers.find_stream(stream)?;
-        stream.missed_events.then(|| Arc::clone(&stream.spec))
+        stream.needs_recovery().then(|| Arc::clone(&stream.spec))
     }
 
     /// Returns the streams of a model that have missed events. O(shards + these streams).
@@ -82,6 +84,7 @@ impl IndexInternals<'_> {
                     worker: Arc::clone(&stream.spec),
                     dp_rank: stream.id.dp_rank,
                     hashing: scheme.map(|scheme| (block_size, scheme)),
+                    clears: stream.clears,
                 });
             }
         }
@@ -114,6 +117,44 @@ impl IndexInternals<'_> {
         let stream = index.workers.find_stream(stream);
         let held = stream.and_then(|stream| held_prefix_blocks(&index, stream, child, prefix));
         held.unwrap_or(0)
+    }
+
+    /// Returns the blocks of `prefix` that a stream lacks in the tier and KV-cache group of
+    /// `child`, the chain that follows `prefix`. Returns none if the last block has a position,
+    /// because the index then knows the real prefix. O(`prefix`).
+    #[must_use]
+    pub fn missing_engine_hashes(
+        self,
+        stream: &StreamId,
+        child: &StoredChain,
+        prefix: &[EngineBlockHash],
+    ) -> Vec<EngineBlockHash> {
+        let index = self.index.shard(&stream.worker).read();
+        let stream = index.workers.find_stream(stream);
+        let Some(owner) = stream.and_then(|stream| stream.find_owner(&child.tier, child.group))
+        else {
+            return prefix.to_vec();
+        };
+        let is_placed =
+            |block: &EngineBlockHash| index.blocks.position(owner.number, *block).is_some();
+        if prefix.last().is_some_and(is_placed) {
+            return Vec::new();
+        }
+        let blocks = prefix.iter().copied();
+        blocks
+            .filter(|block| !index.blocks.holds(owner.number, *block))
+            .collect()
+    }
+
+    /// Returns true if a stream holds blocks that were recovered from queries by engine hashes.
+    #[must_use]
+    pub fn is_recovered_by_engine_hashes(self, stream: &StreamId) -> bool {
+        let index = self.index.shard(&stream.worker).read();
+        let has_such_blocks = |owner: &Owner| {
+            owner.tier == Tier::Device && index.blocks.owner(owner.number).has_unconfirmed()
+        };
+        let stream = index.workers.find_stream(stream);
+        stream.is_some_and(|stream| stream.owners.iter().any(has_such_blocks))
     }
 
     /// Returns the placement of a stream's blocks on each of its tiers, fastest first. O(its

@@ -165,11 +165,23 @@ impl ReplicaPair {
         prompt
     }
 
+    fn is_on_device(&self, worker: usize, block: SequenceHash) -> bool {
+        placed(&self.indexes[0]).any(|held| {
+            held.stream.worker.as_str() == WORKERS[worker].0
+                && held.tier == Tier::Device
+                && held.hash == block
+        })
+    }
+
     /// Announces the blocks of a prompt after those that the worker holds.
     fn store(&mut self, worker: usize, prompt: Vec<LocalBlockHash>) {
         let chain = chain(&prompt);
         let from = self.reachable(&self.entries(), worker, &chain);
-        let tier = self.dice.pick(self.engines.tiers);
+        let mut tier = self.dice.pick(self.engines.tiers);
+        // An engine's device continues only a prefix that it holds itself.
+        if tier == Tier::Device && from > 0 && !self.is_on_device(worker, chain[from - 1]) {
+            tier = Tier::Host;
+        }
         let run = |group, kind, hashes_per_block: usize| {
             StoredChain::new(
                 1,

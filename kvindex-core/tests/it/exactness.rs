@@ -80,6 +80,15 @@ impl OracleWorld {
                 from,
             } => {
                 let worker = WORKERS[worker];
+                // A host's tokens never place a device block. So a worker either has no host tier,
+                // or announces a block on the device only after its parent, as engines do.
+                let has_host_tier = worker != WORKERS[0];
+                let host = host && has_host_tier;
+                let from = if has_host_tier && !host {
+                    from.min(self.oracle.prefix(worker, 1, &path))
+                } else {
+                    from
+                };
                 let event = KvEvent::BlockStored(stored(worker, &path, from));
                 self.event(worker, if host { on_host(event) } else { event });
                 self.oracle

@@ -98,12 +98,14 @@ fn stored_parent_places_waiting_blocks_on_all_tiers() {
         "a",
         vec![on_host(KvEvent::BlockStored(stored("a", b"r", 0)))],
     );
+    assert_eq!(outcome.joined, 0, "the host's tokens place no device block");
+    let outcome = rig.send("a", vec![KvEvent::BlockStored(stored("a", b"r", 0))]);
     assert_eq!(
         outcome.joined, 3,
         "two orphans on the device, and the name on the host"
     );
     let mut expected = on(&Tier::Host, b"rxy", &[0, 1]);
-    expected.extend(on(&Tier::Device, b"rxy", &[1, 2]));
+    expected.extend(on(&Tier::Device, b"rxy", &[0, 1, 2]));
     assert_eq!(held(&rig.index), expected);
     assert_eq!(held(&restored(&rig.index)), expected);
 }

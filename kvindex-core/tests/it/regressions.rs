@@ -117,6 +117,29 @@ fn offloaded_block_placed_by_tokens_alone_adds_doubt() {
 }
 
 #[test]
+fn only_a_position_from_the_device_is_a_parent_for_device_blocks() {
+    let mut rig = offloading();
+    let without_parent = KvEvent::BlockStored(blocks(b"xy", 1).with_parent(None));
+    rig.send("a", vec![on_host(without_parent)]);
+    rig.send(
+        "a",
+        vec![store(b"v", 0), on_host(store(b"v", 0)), evict(b"v")],
+    );
+    rig.index = restored(&rig.index);
+    rig.send("a", vec![store(b"xyz", 2), store(b"vw", 1)]);
+    assert_eq!(by_tokens(&rig.index, b"vw").matched_blocks, 2);
+    assert_eq!(
+        by_tokens(&rig.index, b"yz").matched_blocks,
+        1,
+        "only the host's claim"
+    );
+
+    rig.send("a", vec![store(b"xy", 0)]);
+    assert_eq!(by_tokens(&rig.index, b"xyz").matched_blocks, 3);
+    assert_eq!(by_tokens(&rig.index, b"yz").matched_blocks, 0);
+}
+
+#[test]
 fn offloaded_child_of_a_parent_with_extra_keys_is_unplaced() {
     let mut rig = offloading();
     let ahead = blocks(b"x", 0).with_lookahead(vec![vec![9]]);

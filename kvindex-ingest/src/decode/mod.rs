@@ -28,6 +28,8 @@ mod decode_test;
 #[cfg(test)]
 mod mooncake_test;
 #[cfg(test)]
+mod tensorrt_test;
+#[cfg(test)]
 mod vectors_test;
 
 use kvindex_core::{DpRank, EventBatch};

@@ -184,7 +184,7 @@ async fn hash_samples(
                     .and_then(|engine| engine.subscriptions.first());
                 HashSettings {
                     profile: first_rank.and_then(|subscription| subscription.hash_profile),
-                    adapter_path: None,
+                    ..HashSettings::default()
                 }
             };
             recovery.hash(&capped.index, &sample, settings);

@@ -365,20 +365,20 @@ impl FleetIndex {
         // Create the trust lookup before querying. It holds a lock, so an engine cannot be replaced
         // between reading its match and its trust.
         let trust_of = self.members.ingest.trust_lookup();
-        let matches = self.index().find(query)?.workers;
-        if matches.is_empty() {
+        let matches = self.index().find(query)?;
+        if matches.workers.is_empty() {
             self.check_model(query)?;
         }
         self.members
             .ingest
             .shared
             .recovery
-            .offer(self.index(), query);
+            .offer(self.index(), query, || &matches.lengths);
         let trusted = |matched: WorkerMatch| {
             let trust = trust_of(StreamRef::from(&matched), &matched.stream);
             TrustedMatch { matched, trust }
         };
-        Ok(matches.into_iter().map(trusted).collect())
+        Ok(matches.workers.into_iter().map(trusted).collect())
     }
 
     /// Like [`find`](Self::find), and says for each engine why its match ends where it does: for

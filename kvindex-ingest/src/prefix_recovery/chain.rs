@@ -8,11 +8,11 @@ use kvindex_core::{EngineBlockHash, EngineKind, WorkerSpec};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::sample::Sample;
+use super::sample::TokenSample;
 
 /// Hash algorithms and seeds that are tried for vLLM: its default, and the settings of InferNex's
-/// Helm chart.
-const VLLM_GUESSES: &[(&str, Option<&str>)] = &[("sha256", None), ("sha256_cbor", Some("0"))];
+/// Helm chart. An algorithm or a seed that is known replaces the guessed one.
+const VLLM_GUESSES: [(&str, Option<&str>); 2] = [("sha256", None), ("sha256_cbor", Some("0"))];
 const SGLANG_GUESS: (&str, Option<&str>) = ("sglang", None);
 
 /// An engine's hash settings that are not part of its `WorkerSpec`.
@@ -21,24 +21,49 @@ pub struct HashSettings {
     /// The hash profile (algorithm and seed) registered for the engine. Without one, the usual
     /// profiles of its engine type are tried.
     pub profile: Option<HashProfile>,
+    /// vLLM's `--prefix-caching-hash-algo`, if the engine or its pod shows it.
+    pub algorithm: Option<String>,
+    /// vLLM's `PYTHONHASHSEED`, if its pod shows it.
+    pub seed: Option<String>,
     /// The path from which the engine loaded the sample's adapter. It is a hash input in SGLang,
     /// and in vLLM since 0.31.
     pub adapter_path: Option<String>,
 }
 
-/// The blocks of a sampled prompt, each with the engine's hash and the index's.
+/// The block hashes of a sampled prompt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Chain {
-    pub(super) adapter: Option<String>,
-    /// Tokens per hash.
-    pub(super) block_size: u32,
-    pub(super) scheme: HashScheme,
-    pub(super) hashes: Vec<(EngineBlockHash, LocalBlockHash)>,
+    pub(super) source: ChainSource,
+    pub(super) engine_hashes: Vec<EngineBlockHash>,
+    /// The index's hash of each block; empty if the query had no tokens.
+    pub(super) local_hashes: Vec<LocalBlockHash>,
+}
+
+/// Where a chain's engine hashes come from.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) enum ChainSource {
+    /// A node has computed them from tokens, so each hash proves all hashes before it.
+    Tokens {
+        adapter: Option<String>,
+        /// Tokens per hash.
+        block_size: u32,
+        scheme: HashScheme,
+    },
+    /// A caller has sent them, and may have invented any of them.
+    Caller,
 }
 
 impl Chain {
+    pub(super) fn from_caller(engine_hashes: &[EngineBlockHash], max_blocks: usize) -> Self {
+        Self {
+            source: ChainSource::Caller,
+            engine_hashes: engine_hashes.iter().copied().take(max_blocks).collect(),
+            local_hashes: Vec::new(),
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
-        self.hashes.len()
+        self.engine_hashes.len()
     }
 }
 
@@ -53,8 +78,8 @@ struct EngineHashing {
 
 /// Returns one chain for each distinct hash configuration that the streams may use, with at most
 /// `max_blocks` blocks in total.
-pub(super) fn hash_sample(
-    sample: &Sample,
+pub(super) fn hash_tokens(
+    sample: &TokenSample,
     streams: &[StreamWithMissedEvents],
     settings: impl Fn(&WorkerSpec) -> HashSettings,
     max_blocks: usize,
@@ -79,9 +104,10 @@ pub(super) fn hash_sample(
             continue;
         }
         engines.push(engine);
-        let profiles = settings
-            .profile
-            .map_or_else(|| guess_profiles(worker), |registered| vec![registered]);
+        let profiles = settings.profile.map_or_else(
+            || guess_profiles(worker, &settings),
+            |registered| vec![registered],
+        );
         for profile in profiles {
             let adapter_path = settings.adapter_path.clone();
             let hashing = EngineHashing {
@@ -104,15 +130,18 @@ pub(super) fn hash_sample(
 
 /// Returns the profiles to try for a worker without a registered one. The engine's default profile
 /// is left out if its release uses a random seed.
-fn guess_profiles(worker: &WorkerSpec) -> Vec<HashProfile> {
+fn guess_profiles(worker: &WorkerSpec, known: &HashSettings) -> Vec<HashProfile> {
     let release = worker.version();
     let mut guesses: Vec<(&str, Option<&str>)> = Vec::new();
     if worker.engine == EngineKind::Vllm {
-        guesses.extend(VLLM_GUESSES);
+        for (algorithm, seed) in VLLM_GUESSES {
+            let algorithm = known.algorithm.as_deref().unwrap_or(algorithm);
+            guesses.push((algorithm, known.seed.as_deref().or(seed)));
+        }
     }
     // Also try SGLang's profile if the release is unknown. A worker without a description defaults
     // to vLLM, but may really run SGLang.
-    if worker.engine == EngineKind::Sglang || release.is_none() {
+    if worker.engine == EngineKind::Sglang || release.is_none() && known.algorithm.is_none() {
         guesses.push(SGLANG_GUESS);
     }
     let parse = |(algorithm, seed)| HashProfile::parse(algorithm, seed, None, release).ok();
@@ -123,7 +152,7 @@ impl EngineHashing {
     /// Returns the hashes of the sample's first `max_blocks` blocks. Returns `None` if the sample
     /// has no full block, if its multimodal items overlap, or if the path of its LoRA adapter is
     /// needed and unknown.
-    fn chain(&self, sample: &Sample, max_blocks: usize) -> Option<Chain> {
+    fn chain(&self, sample: &TokenSample, max_blocks: usize) -> Option<Chain> {
         let mut profile = self.profile;
         match &mut profile {
             HashProfile::Vllm(vllm) => vllm.lookahead = self.scheme.lookahead.into(),
@@ -142,18 +171,23 @@ impl EngineHashing {
             self.block_size,
             self.scheme,
         );
-        let hashes: Vec<_> = engine_hashes.into_iter().zip(local_hashes).collect();
-        (!hashes.is_empty()).then(|| Chain {
+        let (engine_hashes, local_hashes) = engine_hashes.into_iter().zip(local_hashes).unzip();
+        let source = ChainSource::Tokens {
             adapter: sample.adapter.clone(),
             block_size: self.block_size,
             scheme: self.scheme,
-            hashes,
-        })
+        };
+        let chain = Chain {
+            source,
+            engine_hashes,
+            local_hashes,
+        };
+        (chain.len() > 0).then_some(chain)
     }
 
     fn engine_hashes(
         &self,
-        sample: &Sample,
+        sample: &TokenSample,
         profile: &HashProfile,
         max_blocks: usize,
     ) -> Option<Vec<EngineBlockHash>> {
@@ -164,7 +198,7 @@ impl EngineHashing {
             length: item.length,
         });
         let items: Vec<_> = items.collect();
-        let lora = sample.adapter().map(|name| MirrorLora {
+        let lora = sample.adapter.as_deref().map(|name| MirrorLora {
             name,
             id: None,
             path: self.adapter_path.as_deref(),

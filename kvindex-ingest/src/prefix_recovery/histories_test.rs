@@ -27,6 +27,13 @@ enum Operation {
     Offload {
         prompt: usize,
     },
+    /// A store's connector announces some blocks of a prompt. Their parent is missing, or any block
+    /// of any prompt.
+    Misreport {
+        prompt: usize,
+        first: prop::sample::Index,
+        parent: Option<(usize, prop::sample::Index)>,
+    },
     Evict(prop::sample::Index),
     Clear,
 }
@@ -55,6 +62,8 @@ fn history() -> impl Strategy<Value = History> {
     let operation = prop_oneof![
         20 => (0..PROMPTS, 0..16usize).prop_map(|(prompt, reused)| Operation::Serve { prompt, reused }),
         6 => (0..PROMPTS).prop_map(|prompt| Operation::Offload { prompt }),
+        8 => (0..PROMPTS, any::<prop::sample::Index>(), prop::option::of((0..PROMPTS, any::<prop::sample::Index>())))
+            .prop_map(|(prompt, first, parent)| Operation::Misreport { prompt, first, parent }),
         20 => any::<prop::sample::Index>().prop_map(Operation::Evict),
         1 => Just(Operation::Clear),
     ];
@@ -83,6 +92,26 @@ fn history() -> impl Strategy<Value = History> {
 struct KnownPrompt {
     request: Request,
     hashes: Vec<EngineBlockHash>,
+}
+
+impl Operation {
+    /// Returns the event of a [`Misreport`](Self::Misreport).
+    fn misreported(&self, prompts: &[KnownPrompt]) -> Option<KvEvent> {
+        let Self::Misreport {
+            prompt,
+            first,
+            parent,
+        } = self
+        else {
+            return None;
+        };
+        let KnownPrompt { request, hashes } = &prompts[*prompt];
+        let parent = parent.map(|(prompt, block)| *block.get(&prompts[prompt].hashes));
+        let stored = request.store(first.index(hashes.len())..hashes.len());
+        Some(KvEvent::BlockStored(
+            stored.with_parent(parent).with_tier(Tier::External),
+        ))
+    }
 }
 
 struct ModelEngine {
@@ -128,6 +157,7 @@ impl ModelEngine {
         let stores = match operation {
             Operation::Serve { prompt, reused } => self.serve(&prompts[*prompt], *reused),
             Operation::Offload { prompt } => self.offload(&prompts[*prompt]),
+            Operation::Misreport { .. } => Vec::new(),
             Operation::Evict(choice) => return self.evict(choice).into_iter().collect(),
             Operation::Clear => {
                 self.copies.retain(|(tier, ..), _| *tier != Tier::Device);
@@ -266,7 +296,7 @@ proptest! {
             }
             for step in steps.iter().filter(|step| step.is_sampled) {
                 if let Operation::Serve { prompt, .. } = step.operation {
-                    late.sample(&prompts[prompt].request);
+                    late.force_sample(&prompts[prompt].request);
                 }
             }
             late.apply(events);
@@ -281,4 +311,70 @@ proptest! {
             }
         }
     }
+
+    #[test]
+    fn wrong_parents_on_another_tier_misplace_no_device_block(history in history(), join in 0..12usize) {
+        let prompts = history.known_prompts();
+        let mut engine = history.engine();
+        let mut plain = Rig::new(vllm("0.36.0"));
+        let mut with_store = Rig::new(vllm("0.36.0"));
+        for (seq, step) in history.steps.iter().enumerate() {
+            let events = engine.run(&step.operation, &prompts);
+            let misreported = step.operation.misreported(&prompts);
+            for (rig, further) in [(&mut plain, None), (&mut with_store, misreported)] {
+                follow(rig, step, seq >= join, &prompts, events.iter().cloned().chain(further));
+            }
+            for prompt in &prompts {
+                // The store's copy of an evicted device block is a further parent, so the match may be longer.
+                let least = plain.matched_on(&prompt.request, Some("device"));
+                let most = least.max(engine.reusable(prompt, usize::MAX));
+                let matched = with_store.matched_on(&prompt.request, Some("device"));
+                prop_assert!((least..=most).contains(&matched), "step {seq}: {matched} is not in {least}..={most}");
+            }
+        }
+    }
+
+    #[test]
+    fn invented_hashes_change_no_match_by_tokens(history in history(), join in 1..12usize) {
+        let prompts = history.known_prompts();
+        let mut engine = history.engine();
+        let mut plain = Rig::sglang();
+        let mut attacked = Rig::sglang();
+        for (seq, step) in history.steps.iter().enumerate() {
+            let events = engine.run(&step.operation, &prompts);
+            if let Operation::Serve { prompt, .. } = step.operation {
+                // The caller claims that all other prompts precede this one.
+                let claimed = prompts.iter().chain([&prompts[prompt]]);
+                attacked.force_hash_sample(claimed.flat_map(|known| known.hashes.clone()).collect());
+            }
+            for rig in [&mut plain, &mut attacked] {
+                follow(rig, step, seq >= join, &prompts, events.iter().cloned());
+            }
+            for KnownPrompt { request, .. } in &prompts {
+                for tier in [None, Some("device")] {
+                    prop_assert_eq!(attacked.matched_on(request, tier), plain.matched_on(request, tier), "step {}", seq);
+                }
+            }
+        }
+    }
+}
+
+/// Applies a step as one batch, unless the index misses it.
+fn follow(
+    rig: &mut Rig,
+    step: &Step,
+    has_joined: bool,
+    prompts: &[KnownPrompt],
+    events: impl Iterator<Item = KvEvent>,
+) {
+    if !has_joined || step.is_lost {
+        rig.next_seq += 1;
+        return;
+    }
+    if let Operation::Serve { prompt, .. } = step.operation
+        && step.is_sampled
+    {
+        rig.force_sample(&prompts[prompt].request);
+    }
+    rig.apply(events.collect::<Vec<_>>());
 }

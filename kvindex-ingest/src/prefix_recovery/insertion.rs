@@ -5,10 +5,13 @@
 use kvindex_core::command::{Batch, Change, Changes, StoredChain};
 use kvindex_core::engine::GroupKind;
 use kvindex_core::limits::MAX_BATCH_BYTES;
-use kvindex_core::{BatchSeq, KvIndex, StreamHasher, StreamId, Tier, WorkerSpec};
+use kvindex_core::{
+    BatchSeq, EngineBlockHash, EngineKind, KvIndex, StreamHasher, StreamId, Tier, WorkerSpec,
+};
 use parking_lot::RwLock;
 
-use super::table::ChainTable;
+use super::chain::ChainSource;
+use super::table::{ChainTable, TableChain};
 
 /// Limit on the bytes that insertions add to a batch. The longest chain takes 1 MiB. Prefixes that
 /// do not fit are recovered at later store events.
@@ -103,7 +106,51 @@ impl Insertion<'_> {
     /// Returns a store event for the part of the prefix of `child` that starts at the first block
     /// the index lacks. Returns `None` if no block is missing, or no sample contains the parent.
     fn missing_prefix(&self, child: &StoredChain) -> Option<StoredChain> {
-        let (sampled, end) = self.table.read().find_parent(child)?;
+        let parent = child.parent?;
+        let find = |source| self.table.read().find(&source, parent);
+        let from_tokens = ChainSource::Tokens {
+            adapter: child.lora.as_deref().map(str::to_owned),
+            block_size: child.block_size,
+            scheme: child.scheme,
+        };
+        if let Some((sampled, end)) = find(from_tokens) {
+            return self.prefix_with_tokens(child, &sampled, end);
+        }
+        if self.worker.engine != EngineKind::Sglang || child.hashes_per_block != 1 {
+            return None;
+        }
+        let (sampled, end) = find(ChainSource::Caller)?;
+        self.prefix_without_tokens(child, &sampled.chain.engine_hashes[..end])
+    }
+
+    fn prefix_without_tokens(
+        &self,
+        child: &StoredChain,
+        prefix: &[EngineBlockHash],
+    ) -> Option<StoredChain> {
+        let missing = self
+            .index
+            .internal()
+            .missing_engine_hashes(self.stream, child, prefix);
+        if missing.is_empty() {
+            return None;
+        }
+        let recovered = child
+            .clone()
+            .with_parent(None)
+            .with_engine_hashes(missing.into())
+            .with_local_hashes(Vec::new().into())
+            .with_is_recovered(true);
+        Some(recovered)
+    }
+
+    /// Returns the missing part of the first `end` hashes of a chain.
+    fn prefix_with_tokens(
+        &self,
+        child: &StoredChain,
+        sampled: &TableChain,
+        end: usize,
+    ) -> Option<StoredChain> {
         let hashes_per_block = child.hashes_per_block as usize;
         if !end.is_multiple_of(hashes_per_block) {
             return None;
@@ -113,7 +160,8 @@ impl Insertion<'_> {
             .index
             .internal()
             .held_prefix_blocks(self.stream, child, prefix);
-        let (held, missing) = sampled.chain.hashes[..end].split_at(held_blocks * hashes_per_block);
+        let (held, missing) =
+            sampled.chain.engine_hashes[..end].split_at(held_blocks * hashes_per_block);
         if missing.is_empty() {
             return None;
         }
@@ -124,9 +172,9 @@ impl Insertion<'_> {
             .step_by(hashes_per_block);
         let recovered = child
             .clone()
-            .with_parent(held.last().map(|(block, _)| *block))
-            .with_engine_hashes(last_of_blocks.map(|(block, _)| *block).collect())
-            .with_local_hashes(missing.iter().map(|(_, local)| *local).collect())
+            .with_parent(held.last().copied())
+            .with_engine_hashes(last_of_blocks.copied().collect())
+            .with_local_hashes(sampled.chain.local_hashes[held.len()..end].to_vec().into())
             .with_is_recovered(true);
         Some(recovered)
     }

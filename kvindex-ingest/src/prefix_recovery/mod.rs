@@ -18,6 +18,10 @@
 //! after the engine has announced one of its hashes. Decision 0085 lists the variants that are not
 //! safe.
 //!
+//! SGLang's router sends engine hashes in place of tokens. Those are sampled as they are, and their
+//! blocks are inserted without tokens. The engine's event then proves only the last of them, so the
+//! index keeps them out of all matches by tokens.
+//!
 //! Samples and chains are not part of the index. Replicas receive the inserted stores through the
 //! log.
 
@@ -32,25 +36,27 @@ mod rig_test;
 mod sample;
 mod table;
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use kvindex_core::command::Changes;
-use kvindex_core::{KvIndex, Prompt, Query, StreamHasher, StreamId, WorkerSpec};
+use kvindex_core::query::Lengths;
+use kvindex_core::{KvIndex, Prompt, Query, StreamHasher, StreamId, Tier, WorkerSpec};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use chain::Chain;
 pub use chain::HashSettings;
-use sample::HashBudget;
 pub use sample::Sample;
+use sample::{HashBudget, MAX_SAMPLE_BLOCKS, MIN_BLOCK_COST, SampledPrompt, TokenSample};
 use table::ChainTable;
 
-/// Capacity of all tenants' chain tables together, in blocks: about 8 MB, or 14 seconds of samples
-/// at the maximum hashing rate.
-const MAX_TABLE_BLOCKS: usize = 1 << 17;
+/// Capacity of all tenants' chain tables together, in blocks: 16 seconds of samples from three nodes
+/// at the maximum hashing rate. They take 37 MB; above 458,752 blocks, the hash map would double.
+const MAX_TABLE_BLOCKS: usize = 450_000;
 /// Maximum number of samples per tenant that wait to be hashed.
 const MAX_WAITING_SAMPLES: usize = 16;
 
@@ -87,8 +93,14 @@ pub struct SampledChains {
 
 impl PrefixRecovery {
     /// Queues a query as a sample if it has tokens, a stream of its model has missed events, and
-    /// the budget allows. O(shards); a sample's tokens are copied.
-    pub fn offer(&self, index: &KvIndex, query: &Query<'_>) {
+    /// the budget allows. `lengths` returns the query's matches, and is called only while the
+    /// budget is short. O(shards); a sample's tokens are copied.
+    pub fn offer<L: Borrow<Lengths>>(
+        &self,
+        index: &KvIndex,
+        query: &Query<'_>,
+        lengths: impl FnOnce() -> L,
+    ) {
         let Prompt::Tokens {
             tokens,
             salt,
@@ -98,23 +110,63 @@ impl PrefixRecovery {
         else {
             return;
         };
-        if tokens.is_empty()
+        let longest_match = || {
+            let lengths = lengths();
+            let on_device = lengths.borrow().up_to(&Tier::Device);
+            on_device.map(|(_, tokens)| tokens).max().unwrap_or(0)
+        };
+        if self.admit(index, query, tokens.len(), longest_match) {
+            let sample = TokenSample::new(query, tokens, salt, items);
+            self.enqueue(query, SampledPrompt::Tokens(sample));
+        }
+    }
+
+    /// Like [`offer`](Self::offer), for a query by SGLang's engine hashes. Nothing proves these
+    /// hashes, so their blocks are recovered only for other queries by engine hashes.
+    pub fn offer_engine_hashes(&self, index: &KvIndex, query: &Query<'_>, matched_tokens: usize) {
+        let Prompt::EngineHashes(hashes) = query.prompt else {
+            return;
+        };
+        let hashes = &hashes[..hashes.len().min(MAX_SAMPLE_BLOCKS)];
+        if self.admit(index, query, hashes.len() * MIN_BLOCK_COST, || {
+            matched_tokens
+        }) {
+            self.enqueue(query, SampledPrompt::EngineHashes(hashes.to_vec()));
+        }
+    }
+
+    /// Decides whether to sample a query of `size` tokens, and charges the budget if so.
+    fn admit(
+        &self,
+        index: &KvIndex,
+        query: &Query<'_>,
+        size: usize,
+        longest_match: impl FnOnce() -> usize,
+    ) -> bool {
+        if size == 0
             || !index
                 .internal()
                 .model_has_missed_events(query.tenant, query.model)
         {
-            return;
+            return false;
         }
         let tenant = self.tenant(query.tenant);
-        if tenant.waiting.lock().len() >= MAX_WAITING_SAMPLES
-            || !tenant
-                .budget
-                .try_charge(sample::advance_cost(tokens.len()), self.shares())
-        {
-            return;
+        if tenant.waiting.lock().len() >= MAX_WAITING_SAMPLES {
+            return false;
         }
-        let sample = Sample::new(query, tokens, salt, items);
-        tenant.waiting.lock().push_back(sample);
+        let is_miss = || 2 * longest_match() <= query.prompt_tokens();
+        tenant
+            .budget
+            .try_charge(sample::advance_cost(size), self.shares(), is_miss)
+    }
+
+    fn enqueue(&self, query: &Query<'_>, prompt: SampledPrompt) {
+        let sample = Sample {
+            tenant: query.tenant.to_owned(),
+            model: query.model.to_owned(),
+            prompt,
+        };
+        self.tenant(query.tenant).waiting.lock().push_back(sample);
         self.sample_queued.notify_one();
     }
 
@@ -151,7 +203,13 @@ impl PrefixRecovery {
         let shares = self.update_shares(index);
         // Leave half of the table to earlier samples, whose requests may still wait at their
         // engines.
-        let chains = chain::hash_sample(sample, &streams, settings, MAX_TABLE_BLOCKS / shares / 2);
+        let max_blocks = MAX_SAMPLE_BLOCKS.min(MAX_TABLE_BLOCKS / shares / 2);
+        let chains = match &sample.prompt {
+            SampledPrompt::Tokens(tokens) => {
+                chain::hash_tokens(tokens, &streams, settings, max_blocks)
+            }
+            SampledPrompt::EngineHashes(hashes) => vec![Chain::from_caller(hashes, max_blocks)],
+        };
         let cost = sample::remaining_cost(sample, streams.len(), &chains);
         self.tenant(&sample.tenant).budget.charge(cost, shares);
         if chains.is_empty() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kvindex_core::engine::{GroupKind, GroupSpec, Release};
 use kvindex_core::ids::Group;
 use kvindex_core::internal::mirror::HashProfile;
-use kvindex_core::{BlockStored, Coverage, Doubt, KvEvent, Tier, WorkerId};
+use kvindex_core::{BlockStored, Command, Coverage, Doubt, KvEvent, Tier, WorkerId};
 
 use super::rig_test::{ADAPTER_PATH, BLOCK, Request, Rig, vllm};
 use super::sample::TOKENS_PER_SECOND;
@@ -117,6 +117,97 @@ fn private_seed_is_recovered_only_if_it_is_registered() {
     assert_eq!(matched_after_serving(&mut rig, &request), 3);
 }
 
+#[test]
+fn known_hash_settings_are_used_and_the_others_are_guessed() {
+    for (algorithm, seed, knows_algorithm, knows_seed) in [
+        ("xxhash_cbor", Some("42"), true, true),
+        ("sha256", Some("123"), false, true),
+        ("sha256_cbor", Some("42"), false, true),
+        ("sha256", Some("0"), true, false),
+        ("sha256_cbor", None, true, false),
+    ] {
+        let mut rig = late_rig();
+        if knows_algorithm {
+            rig.settings.algorithm = Some(algorithm.into());
+        }
+        if knows_seed {
+            rig.settings.seed = seed.map(Into::into);
+        }
+        let profile = HashProfile::parse(algorithm, seed, None, rig.worker.version()).unwrap();
+        let request = Request {
+            profile,
+            ..Request::new("abc")
+        };
+        assert_eq!(
+            matched_after_serving(&mut rig, &request),
+            3,
+            "{algorithm} {seed:?}"
+        );
+    }
+}
+
+#[test]
+fn prefix_is_recovered_after_an_operators_clear() {
+    let mut rig = Rig::new(vllm("0.36.0"));
+    let request = Request::new("abc");
+    rig.apply([request.stored(0..2)]);
+    let clear = Command::Clear {
+        stream: rig.stream(),
+        at_ms: 0,
+    };
+    assert_eq!(rig.index.apply(&clear).dropped, 2);
+    assert_eq!(matched_after_serving(&mut rig, &request), 3);
+
+    rig.apply([KvEvent::AllBlocksCleared]);
+    assert_eq!(
+        rig.index.stream(&rig.stream()).unwrap().coverage,
+        Coverage::Complete
+    );
+    assert!(!rig.sample(&request));
+}
+
+#[test]
+fn engine_hashes_recover_a_prefix_for_their_own_queries_until_tokens_recover_it_for_all() {
+    let mut rig = Rig::sglang().joined_late();
+    let first = Request::new("abc");
+    rig.sample_hashes(&first.hashes());
+    assert_eq!(rig.apply([first.stored(2..3)]), 1);
+    assert_eq!(rig.matched_by_hashes(&first.hashes()), 3);
+    assert_eq!(rig.matched(&first), 0);
+    assert_eq!(rig.apply([Request::new("abx").stored(2..3)]), 0);
+
+    let second = Request::new("aby");
+    rig.sample(&second);
+    rig.sample_hashes(&second.hashes());
+    rig.apply([second.stored(2..3)]);
+    assert_eq!(rig.matched(&first), 3);
+    rig.apply([first.removed(1)]);
+    assert_eq!(rig.matched_by_hashes(&first.hashes()), 1);
+}
+
+#[test]
+fn engine_hashes_recover_nothing_for_vllm() {
+    let mut rig = late_rig();
+    let request = Request::new("abc");
+    rig.sample_hashes(&request.hashes());
+    assert_eq!(rig.apply([request.stored(2..3)]), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn budget_with_a_debt_prefers_misses_and_starves_no_hit() {
+    let mut rig = late_rig();
+    let hit = Request::new("abc");
+    rig.apply([hit.stored(0..2)]);
+    assert!(rig.sample(&hit));
+    assert!(!rig.sample(&hit));
+    let miss = Request::new("abxy");
+    assert!(rig.sample(&miss));
+    while rig.sample(&miss) {}
+    tokio::time::advance(Duration::from_millis(500)).await;
+    assert!(rig.sample(&hit));
+    assert!(!rig.sample(&hit));
+}
+
 /// Serves a request on the vLLM of InferNex's chart, whose events name no group kinds.
 fn infernex_doubts(groups: Vec<GroupSpec>) -> Option<bool> {
     let release = Release::new(0, 18, 0);
@@ -153,7 +244,10 @@ fn chains_of_another_node_are_used() {
     let mut leader = late_rig();
     let follower = PrefixRecovery::default();
     let request = Request::new("abc");
-    follower.offer(&leader.index, &request.query());
+    let query = request.query();
+    follower.offer(&leader.index, &query, || {
+        leader.index.find(&query).unwrap().lengths
+    });
     let sample = follower.try_next_sample().unwrap();
     let chains = follower
         .hash(&leader.index, &sample, |_| leader.settings.clone())
@@ -333,7 +427,7 @@ async fn flood_of_one_tenant_takes_neither_budget_nor_table_from_another() {
     let (flooding, mut quiet) = two_tenants();
     let request = Request::new("abc");
     assert!(quiet.sample(&request));
-    for first_token in 0..8 {
+    for first_token in 0..20 {
         assert!(flooding.sample(&long_request(first_token)));
         tokio::time::advance(Duration::from_secs(4)).await;
     }

@@ -10,11 +10,14 @@ use kvindex_core::hash::ExtraKey;
 use kvindex_core::ids::Generation;
 use kvindex_core::internal::mirror::{HashProfile, MirrorLora, MirrorPrompt};
 use kvindex_core::query::Tokens;
+use kvindex_core::worker::CopyPolicy;
 use kvindex_core::{
-    BatchSeq, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, Filter,
-    IndexLimits, KvEvent, KvIndex, Prompt, Query, StreamId, WorkerId, WorkerMatch, WorkerSpec,
+    BatchSeq, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EngineKind, EventBatch,
+    Filter, IndexLimits, KvEvent, KvIndex, Prompt, Query, StreamId, WorkerId, WorkerMatch,
+    WorkerSpec,
 };
 
+use super::sample::{SampledPrompt, TokenSample};
 use super::{HashSettings, PrefixRecovery};
 
 pub(super) const MODEL: &str = "m";
@@ -120,6 +123,14 @@ impl Rig {
         )
     }
 
+    /// Registers an SGLang that hashes like [`Request::new`].
+    pub(super) fn sglang() -> Self {
+        let worker = vllm("1.0.1").with_engine(EngineKind::Sglang);
+        let mut rig = Self::new(worker.with_copies(CopyPolicy::Count));
+        rig.settings.profile = Some(Request::new("").profile);
+        rig
+    }
+
     pub(super) fn sharing(
         index: Arc<KvIndex>,
         recovery: Arc<PrefixRecovery>,
@@ -176,10 +187,44 @@ impl Rig {
 
     /// Offers a query as the worker's tenant, and hashes it. Returns true if it was sampled.
     pub(super) fn sample(&self, request: &Request) -> bool {
-        self.recovery.offer(
-            &self.index,
-            &request.query().with_tenant(&self.worker.tenant),
-        );
+        let query = request.query().with_tenant(&self.worker.tenant);
+        let lengths = || self.index.find(&query).unwrap().lengths;
+        self.recovery.offer(&self.index, &query, lengths);
+        self.hash_sample()
+    }
+
+    /// Like [`sample`](Self::sample), but regardless of the budget, and so of the clock.
+    pub(super) fn force_sample(&self, request: &Request) {
+        let query = request.query();
+        let sample = TokenSample::new(&query, Tokens::Ids(&request.tokens), request.salt, &[]);
+        self.recovery.enqueue(&query, SampledPrompt::Tokens(sample));
+        assert!(self.hash_sample());
+    }
+
+    /// Like [`sample`](Self::sample), for a query of SGLang's router.
+    pub(super) fn sample_hashes(&self, hashes: &[EngineBlockHash]) -> bool {
+        self.recovery
+            .offer_engine_hashes(&self.index, &self.hash_query(hashes), 0);
+        self.hash_sample()
+    }
+
+    pub(super) fn force_hash_sample(&self, hashes: Vec<EngineBlockHash>) {
+        self.recovery
+            .enqueue(&self.hash_query(&[]), SampledPrompt::EngineHashes(hashes));
+        assert!(self.hash_sample());
+    }
+
+    pub(super) fn matched_by_hashes(&self, hashes: &[EngineBlockHash]) -> usize {
+        self.index.find(&self.hash_query(hashes)).unwrap().workers[0].matched_blocks
+    }
+
+    fn hash_query<'a>(&'a self, hashes: &'a [EngineBlockHash]) -> Query<'a> {
+        Query::new(MODEL, Prompt::EngineHashes(hashes))
+            .with_tenant(&self.worker.tenant)
+            .with_block_size(Some(BLOCK as u32))
+    }
+
+    fn hash_sample(&self) -> bool {
         let Some(sample) = self.recovery.try_next_sample() else {
             return false;
         };

@@ -3,32 +3,48 @@
 
 use std::time::Duration;
 
-use kvindex_core::Query;
 use kvindex_core::query::{PromptItem, Tokens};
+use kvindex_core::{EngineBlockHash, Query};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::chain::Chain;
+use super::chain::{Chain, ChainSource};
 
 /// Tokens that may be hashed each second, for all tenants together. Without SHA instructions, that
 /// takes nearly 3 % of a core.
 pub(super) const TOKENS_PER_SECOND: usize = 150_000;
 /// Burst allowance: unused budget accumulates for this long, so that a burst of queries is sampled.
 const MAX_SAVED: Duration = Duration::from_secs(1);
+/// One part in this many of the budget is not reserved for misses. Otherwise a steady flow of new
+/// prompts would keep an engine from recovering a system prompt that another engine matches.
+const UNRESERVED_DIVISOR: usize = 20;
 /// Minimum cost of a sample, in tokens. Covers waking the hashing task and sending the hashes to
 /// other nodes.
 const MIN_SAMPLE_COST: usize = 2048;
 /// Minimum cost of a block, in tokens, because smaller blocks take about as long to hash. Also
 /// charged for each stream (engine rank) whose hash settings are examined.
-const MIN_BLOCK_COST: usize = 16;
+pub(super) const MIN_BLOCK_COST: usize = 16;
 /// Maximum length of a sample in tokens. Longer prompts are truncated.
 const MAX_SAMPLE_TOKENS: usize = 1 << 18;
+/// Maximum number of blocks in all chains of a sample.
+pub(super) const MAX_SAMPLE_BLOCKS: usize = 1 << 16;
 
 /// A copy of a query's prompt, which waits to be hashed.
 #[derive(Debug)]
 pub struct Sample {
     pub(super) tenant: String,
     pub(super) model: String,
+    pub(super) prompt: SampledPrompt,
+}
+
+#[derive(Debug)]
+pub(super) enum SampledPrompt {
+    Tokens(TokenSample),
+    EngineHashes(Vec<EngineBlockHash>),
+}
+
+#[derive(Debug)]
+pub(super) struct TokenSample {
     pub(super) adapter: Option<String>,
     pub(super) tokens: Vec<u32>,
     pub(super) salt: Option<String>,
@@ -43,7 +59,7 @@ pub(super) struct SampledItem {
     pub(super) length: usize,
 }
 
-impl Sample {
+impl TokenSample {
     pub(super) fn new(
         query: &Query<'_>,
         tokens: Tokens<'_>,
@@ -58,8 +74,6 @@ impl Sample {
             length: item.length.min(end as u64 - item.offset) as usize,
         };
         Self {
-            tenant: query.tenant.to_owned(),
-            model: query.model.to_owned(),
             adapter: query.lora.map(str::to_owned),
             tokens: tokens.slice(0, end).to_vec(),
             // Drop an empty salt, as engines do. Otherwise the index would store the recovered
@@ -68,17 +82,25 @@ impl Sample {
             items: items.map(cut_item).collect(),
         }
     }
+}
 
-    /// Returns the name of the query's LoRA adapter.
+impl Sample {
+    /// Returns the name of the query's LoRA adapter, if it is needed for hashing.
     #[must_use]
     pub fn adapter(&self) -> Option<&str> {
-        self.adapter.as_deref()
+        match &self.prompt {
+            SampledPrompt::Tokens(sample) => sample.adapter.as_deref(),
+            SampledPrompt::EngineHashes(_) => None,
+        }
     }
 
-    /// Returns the number of sampled tokens.
+    /// Returns the sample's size in tokens. An engine hash counts like the smallest block.
     #[must_use]
     pub fn token_count(&self) -> usize {
-        self.tokens.len()
+        match &self.prompt {
+            SampledPrompt::Tokens(sample) => sample.tokens.len(),
+            SampledPrompt::EngineHashes(hashes) => hashes.len() * MIN_BLOCK_COST,
+        }
     }
 }
 
@@ -91,9 +113,14 @@ pub(super) fn advance_cost(prompt_tokens: usize) -> usize {
 /// Returns the cost of hashing a sample for `streams` streams, in tokens, minus the
 /// [advance](advance_cost) already charged.
 pub(super) fn remaining_cost(sample: &Sample, streams: usize, chains: &[Chain]) -> usize {
-    let chain_cost = |chain: &Chain| chain.len() * MIN_BLOCK_COST.max(chain.block_size as usize);
+    let chain_cost = |chain: &Chain| match chain.source {
+        ChainSource::Tokens { block_size, .. } => {
+            chain.len() * MIN_BLOCK_COST.max(block_size as usize)
+        }
+        ChainSource::Caller => chain.len() * MIN_BLOCK_COST,
+    };
     let cost = streams * MIN_BLOCK_COST + chains.iter().map(chain_cost).sum::<usize>();
-    cost.saturating_sub(advance_cost(sample.tokens.len()))
+    cost.saturating_sub(advance_cost(sample.token_count()))
 }
 
 /// One tenant's token bucket, kept as the time at which its charges are paid off. A long prompt may
@@ -101,18 +128,40 @@ pub(super) fn remaining_cost(sample: &Sample, streams: usize, chains: &[Chain]) 
 #[derive(Debug, Default)]
 pub(super) struct HashBudget {
     paid_off_at: Mutex<Option<Instant>>,
+    /// The time from which the unreserved part of the budget is available again.
+    unreserved_at: Mutex<Option<Instant>>,
 }
 
 impl HashBudget {
-    /// Charges `tokens` unless the budget is used up. The tenant has one of `shares` equal shares.
-    pub(super) fn try_charge(&self, tokens: usize, shares: usize) -> bool {
+    /// Charges `tokens` if a query may be sampled now. The tenant has one of `shares` equal shares.
+    /// While the budget has a debt, most of it is reserved for misses, which have the most to
+    /// recover.
+    pub(super) fn try_charge(
+        &self,
+        tokens: usize,
+        shares: usize,
+        is_miss: impl FnOnce() -> bool,
+    ) -> bool {
         let now = Instant::now();
-        let mut paid_off_at = self.paid_off_at.lock();
-        let is_available = paid_off_at.is_none_or(|at| at < now + MAX_SAVED);
-        if is_available {
-            *paid_off_at = Some(after_charge(*paid_off_at, now, tokens * shares));
+        let debt = |paid_off_at: Option<Instant>| {
+            paid_off_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now))
+        };
+        let present_debt = debt(*self.paid_off_at.lock());
+        if present_debt >= MAX_SAVED {
+            return false;
         }
-        is_available
+        let takes_any_query = present_debt.is_zero() || debt(*self.unreserved_at.lock()).is_zero();
+        if takes_any_query {
+            *self.unreserved_at.lock() = Some(after_charge(
+                None,
+                now,
+                tokens * shares * UNRESERVED_DIVISOR,
+            ));
+        } else if !is_miss() {
+            return false;
+        }
+        self.charge(tokens, shares);
+        true
     }
 
     /// Charges `tokens`, even if the budget is used up.

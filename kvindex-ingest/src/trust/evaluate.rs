@@ -26,7 +26,7 @@
 //! | a batch has waited for more than [`MAX_DELAY`] | `Suspect` |
 //! | node: a batch has waited as long in the log, or on another node | `Suspect` |
 //! | *behind*: the phase is `CatchingUp` or was so for the match, or a batch has waited for more than a second | `Partial`, until it is applied |
-//! | *incomplete*: coverage is `Incomplete` | `Partial`, until the engine restarts or clears its cache |
+//! | *incomplete*: coverage is `Incomplete` | `Partial`, usually until the engine restarts |
 //! | otherwise | `Live` |
 //!
 //! These functions are `#[inline]` because a node evaluates every stream of a model for some

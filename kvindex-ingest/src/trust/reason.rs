@@ -120,11 +120,11 @@ impl TrustReason {
             Self::Behind => "some batches are not applied yet",
             Self::Incomplete => {
                 "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing until the \
-                 engine restarts or clears its cache"
+                 engine restarts"
             }
             Self::IncompleteAndHashesDiffer => {
                 "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing until the \
-                 engine restarts or clears its cache; and the engine's hashes do not match its hash_profile: queries \
+                 engine restarts; and the engine's hashes do not match its hash_profile: queries \
                  by hashes computed with it find nothing"
             }
             Self::SeveralRanks => {

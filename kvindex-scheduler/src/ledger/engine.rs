@@ -40,7 +40,7 @@ const MAX_FAULTS: f64 = 8.0;
 
 #[derive(Debug, Default)]
 pub(crate) struct EngineAccount {
-    /// Incremented when the engine restarts or its id is reused.
+    /// Incremented when the engine restarts or clears its cache, or its id is reused.
     pub(super) incarnation: u32,
     pub(crate) cache_tokens: Option<u64>,
     pub(crate) host_tokens: Option<u64>,
@@ -392,18 +392,23 @@ impl EngineAccount {
         }
     }
 
+    /// Forgets the prompts and conversations that were sent to the engine.
+    pub(super) fn clear_cache(&mut self) {
+        self.incarnation = self.incarnation.wrapping_add(1);
+        self.context = 0.0;
+        self.recent_prompts = RecentPrompts::default();
+    }
+
     /// Clears the state that an engine loses when it restarts. Its requests stay until their
     /// callers end them.
     pub(super) fn restart(&mut self, now: Duration) {
-        self.incarnation = self.incarnation.wrapping_add(1);
-        self.context = 0.0;
+        self.clear_cache();
         self.announcements = Announcements::default();
         self.batch_slots = BatchSlots::default();
         self.measured = Measured {
             valid_until: now,
             ..Measured::default()
         };
-        self.recent_prompts = RecentPrompts::default();
         self.adapters.clear();
         self.prefills.discard_sample();
     }

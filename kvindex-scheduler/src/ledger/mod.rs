@@ -190,6 +190,12 @@ impl Ledger {
         }
     }
 
+    pub(crate) fn clear_cache(&mut self, id: EngineId) {
+        if self.exists(id) {
+            self.engine_mut(id).clear_cache();
+        }
+    }
+
     /// Returns true if the id was ever assigned to an engine. `engine` and `engine_mut` panic on
     /// any other id.
     pub(crate) fn exists(&self, id: EngineId) -> bool {

@@ -154,6 +154,12 @@ impl Scheduler {
         self.pulls.restart_engine(now, engine);
     }
 
+    /// Forgets the prompts and conversations that were sent to an engine, because it has cleared
+    /// its cache. Needed only for [unseen caches](Offer::unseen_caches).
+    pub fn record_clear(&mut self, engine: EngineId) {
+        self.ledger.clear_cache(engine);
+    }
+
     /// Records that another scheduler is in charge. Call it before each scrape while that is the
     /// case. That scheduler's requests then count as load, but do not mark their engines as shared
     /// with other clients. Requests never wait for a shared engine, so this lets the queue work

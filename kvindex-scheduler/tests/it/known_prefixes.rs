@@ -111,6 +111,17 @@ fn unseen_cache_has_its_last_documents_as_far_as_they_fit() {
 }
 
 #[test]
+fn cleared_unseen_cache_has_nothing_of_what_was_sent_there() {
+    let offer = cached(&[0]).with_unseen_caches([EngineId(0)].into_iter().collect());
+    let request = || Prompt::new(1, 8000).request().with_conversation(1);
+    let mut rig = Rig::new(1);
+    rig.serve(request(), &offer);
+    rig.pass(60 * SECOND);
+    rig.scheduler.record_clear(EngineId(0));
+    assert_eq!(rig.assign(request(), &offer).plan.first().cached.all, 0);
+}
+
+#[test]
 fn conversation_that_grows_slowly_returns_to_the_prefill_engine_without_events() {
     let offer = in_groups(&[(Role::Prefill, "g", 0), (Role::Decode, "g", 0)])
         .with_unseen_caches([0, 1].map(EngineId).into_iter().collect());

@@ -55,6 +55,24 @@ impl Api {
         Ok(self.answer(caller, request, arrived).await?.message())
     }
 
+    /// Like [`find`](Self::find), and samples the query's engine hashes for prefix recovery. The
+    /// caller can thereby add invented blocks to its tenant's index, so only SGLang's dialect, whose
+    /// router has nothing but hashes, may use this (decision 0085).
+    pub(crate) async fn find_and_sample_hashes(
+        &self,
+        caller: &Caller,
+        request: &v1::MatchRequest,
+        arrived: Arrived,
+    ) -> Result<v1::MatchResponse, ApiError> {
+        let found = self.find(caller, request, arrived).await?;
+        let longest = found.workers.first().map_or(0, |best| best.matched_tokens);
+        let validated =
+            ValidatedQuery::from_match(request, &self.limits, caller)?.with_model_name(&self.node);
+        self.node
+            .offer_engine_hashes(&validated.query(), longest as usize);
+        Ok(found)
+    }
+
     /// Answers one query with an encoded message.
     pub(super) async fn find_encoded(
         &self,

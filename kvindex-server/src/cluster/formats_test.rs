@@ -272,8 +272,13 @@ fn member_requests_version_1() {
         MemberRequest::SampledChains(shaped_like(&json!({
             "tenant": "T",
             "chains": [{
-                "adapter": "A", "block_size": 16, "hashes": [[1, 2]],
-                "scheme": {"salt": true, "items": "WithOffset", "lookahead": 0},
+                "source": {"Tokens": {
+                    "adapter": "A", "block_size": 16,
+                    "scheme": {"salt": true, "items": "WithOffset", "lookahead": 0},
+                }},
+                "engine_hashes": [1], "local_hashes": [2],
+            }, {
+                "source": "Caller", "engine_hashes": [1], "local_hashes": [],
             }],
         }))),
     ];

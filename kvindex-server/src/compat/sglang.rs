@@ -97,7 +97,7 @@ impl KvIndexer for SglangIndexer {
             .map_or(0, |prompt| prompt.engine_block_hashes.len());
         let found = self
             .api
-            .find(&caller, &query, arrived)
+            .find_and_sample_hashes(&caller, &query, arrived)
             .await
             .map_err(status)?;
         if self.api.is_outdated() {

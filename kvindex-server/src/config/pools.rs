@@ -25,6 +25,12 @@ const MAX_TEMPLATE_BYTES: usize = 512;
 const MAX_LAYERS: u16 = 160;
 /// The first release of vLLM whose keys name layers.
 const KEYS_WITH_LAYERS: Release = Release::new(0, 36, 0);
+/// The parts of vllm-ascend's keys before and after the ranks, in releases 0.18, 0.23 and 0.35.
+const ASCEND_KEYS: [(&str, &str); 3] = [
+    ("@pcp0@dcp0", ""),
+    ("@pcp0@dcp0", "@group:0@cache_role:kv@cache_family:default"),
+    ("@dcp:0", "@group:0@cache_role:kv@cache_family:default"),
+];
 /// Default `--metrics_port` of a Mooncake master, the pool's metadata server.
 pub(crate) const MASTER_PORT: u16 = 9003;
 
@@ -99,7 +105,7 @@ impl Default for PoolKeys {
 pub(crate) enum PoolKeyForm {
     /// `MooncakeStoreConnector` of vLLM 0.33 to 0.36.
     Vllm,
-    /// `AscendStoreConnector` of vllm-ascend 0.18.
+    /// `AscendStoreConnector` of vllm-ascend 0.18, 0.23 and 0.35.
     VllmAscend,
     /// HiCache of SGLang 0.5.23.
     Sglang,
@@ -114,24 +120,30 @@ impl PoolKeys {
     /// Returns the alternative sets of key templates (*variants*) that the engines may use for a
     /// block. The last key of each variant distinguishes it from the others.
     ///
-    /// Only vLLM has several variants. Release 0.36 puts the layer range of each pipeline stage
+    /// vllm-ascend has one variant for each of [`ASCEND_KEYS`]. vLLM 0.36 puts the layer range of each pipeline stage
     /// into the key. The node does not know the model's layer count, so there is one variant for
     /// each possible count. Earlier releases use the stage's rank instead.
     pub(crate) fn variants(&self, release: Option<Release>) -> Vec<KeyTemplates> {
         let Some(form) = self.form else {
             return vec![self.templates.clone()];
         };
-        let has_layers = match form {
-            PoolKeyForm::Vllm => release.map(|release| release >= KEYS_WITH_LAYERS),
-            _ => Some(false),
-        };
+        if form == PoolKeyForm::VllmAscend {
+            return ASCEND_KEYS
+                .iter()
+                .map(|parts| self.ascend_keys(*parts))
+                .collect();
+        }
+        if form != PoolKeyForm::Vllm {
+            return vec![self.sglang_keys(form)];
+        }
+        let has_layers = release.map(|release| release >= KEYS_WITH_LAYERS);
         let mut variants = Vec::new();
         if has_layers != Some(true) {
-            variants.push(self.expand(form, |stage| format!("pp_rank:{stage}")));
+            variants.push(self.vllm_keys(|stage| format!("pp_rank:{stage}")));
         }
         if has_layers != Some(false) {
             for layers in u16::from(self.pp)..=MAX_LAYERS.max(self.pp.into()) {
-                variants.push(self.expand(form, |stage| {
+                variants.push(self.vllm_keys(|stage| {
                     let start = first_layer(layers, self.pp, stage);
                     let end = first_layer(layers, self.pp, stage + 1);
                     format!("layers:{start}-{end}")
@@ -141,35 +153,41 @@ impl PoolKeys {
         variants
     }
 
-    /// Returns the keys of all ranks. `stage_name` gives the part of vLLM's key that names a
-    /// pipeline stage.
-    fn expand(&self, form: PoolKeyForm, stage_name: impl Fn(u8) -> String) -> KeyTemplates {
+    /// Returns the tensor-parallel and the pipeline-parallel rank of each writer.
+    fn ranks(&self) -> impl Iterator<Item = (u8, u8)> {
+        (0..self.pp).flat_map(|pp| (0..self.tp).map(move |tp| (tp, pp)))
+    }
+
+    /// Returns vLLM's keys. `stage_name` gives the part that names a pipeline stage.
+    fn vllm_keys(&self, stage_name: impl Fn(u8) -> String) -> KeyTemplates {
         let model = &self.model;
-        let hash = HASH_PLACEHOLDER;
-        let of_rank = |tp: u8, pp: u8| match (form, self.pp) {
-            (PoolKeyForm::Vllm, _) => {
-                let stage = stage_name(pp);
-                vec![format!(
-                    "{model}@tp_rank:{tp}@pcp0@dcp0@{stage}@group:0@{hash}"
-                )]
-            }
-            (PoolKeyForm::VllmAscend, _) => {
-                vec![format!(
-                    "{model}@pcp0@dcp0@head_or_tp_rank:{tp}@pp_rank:{pp}@{hash}"
-                )]
-            }
-            (PoolKeyForm::Sglang, 1) => ["k", "v"]
-                .map(|part| format!("{model}_{hash}_{tp}_{part}"))
-                .into(),
-            (PoolKeyForm::Sglang, _) => ["k", "v"]
-                .map(|part| format!("{model}_{hash}_{tp}_{pp}_{part}"))
-                .into(),
-            (PoolKeyForm::SglangMla, _) if tp > 0 => Vec::new(),
-            (PoolKeyForm::SglangMla, 1) => vec![format!("{model}_{hash}__k")],
-            (PoolKeyForm::SglangMla, _) => vec![format!("{model}_{hash}_{pp}_k")],
+        let key = |(tp, pp)| {
+            let stage = stage_name(pp);
+            format!("{model}@tp_rank:{tp}@pcp0@dcp0@{stage}@group:0@{HASH_PLACEHOLDER}")
         };
-        let ranks = (0..self.pp).flat_map(|pp| (0..self.tp).map(move |tp| (tp, pp)));
-        ranks.flat_map(|(tp, pp)| of_rank(tp, pp)).collect()
+        self.ranks().map(key).collect()
+    }
+
+    fn ascend_keys(&self, (before, after): (&str, &str)) -> KeyTemplates {
+        let model = &self.model;
+        let key = |(tp, pp)| {
+            format!("{model}{before}@head_or_tp_rank:{tp}@pp_rank:{pp}{after}@{HASH_PLACEHOLDER}")
+        };
+        self.ranks().map(key).collect()
+    }
+
+    fn sglang_keys(&self, form: PoolKeyForm) -> KeyTemplates {
+        let block = format!("{}_{HASH_PLACEHOLDER}", self.model);
+        let keys = |(tp, pp): (u8, u8)| match (form, self.pp) {
+            (PoolKeyForm::SglangMla, _) if tp > 0 => Vec::new(),
+            (PoolKeyForm::SglangMla, 1) => vec![format!("{block}__k")],
+            (PoolKeyForm::SglangMla, _) => vec![format!("{block}_{pp}_k")],
+            (_, 1) => ["k", "v"].map(|part| format!("{block}_{tp}_{part}")).into(),
+            _ => ["k", "v"]
+                .map(|part| format!("{block}_{tp}_{pp}_{part}"))
+                .into(),
+        };
+        self.ranks().flat_map(keys).collect()
     }
 
     fn check(&self) -> Result<(), String> {
@@ -183,7 +201,12 @@ impl PoolKeys {
             return Err("must have either form and model, or only templates".into());
         }
         let templates = match self.form {
-            Some(form) => self.expand(form, |_| format!("layers:{MAX_LAYERS}-{MAX_LAYERS}")),
+            // Check the variant with the longest keys.
+            Some(PoolKeyForm::Vllm) => {
+                self.vllm_keys(|_| format!("layers:{MAX_LAYERS}-{MAX_LAYERS}"))
+            }
+            Some(PoolKeyForm::VllmAscend) => self.ascend_keys(ASCEND_KEYS[1]),
+            Some(form) => self.sglang_keys(form),
             None => self.templates.clone(),
         };
         if !(1..=MAX_TEMPLATES).contains(&templates.len()) {
@@ -333,7 +356,7 @@ mod tests {
     use super::{PoolKeyForm, PoolKeys};
     use crate::config::Config;
 
-    /// The keys follow `PoolKey` in vLLM 0.36 and in vllm-ascend 0.18.0, and vLLM's
+    /// The keys follow `PoolKey` in vLLM 0.36 and in vllm-ascend 0.18, 0.23 and 0.35, and vLLM's
     /// `get_default_pp_partition`.
     #[test]
     fn keys_are_those_of_the_connectors() {
@@ -364,7 +387,15 @@ mod tests {
         }
         assert_eq!(
             variants(PoolKeyForm::VllmAscend, 1),
-            [["M@pcp0@dcp0@head_or_tp_rank:0@pp_rank:0@{hash}"]]
+            [
+                ["M@pcp0@dcp0@head_or_tp_rank:0@pp_rank:0@{hash}"],
+                [
+                    "M@pcp0@dcp0@head_or_tp_rank:0@pp_rank:0@group:0@cache_role:kv@cache_family:default@{hash}"
+                ],
+                [
+                    "M@dcp:0@head_or_tp_rank:0@pp_rank:0@group:0@cache_role:kv@cache_family:default@{hash}"
+                ],
+            ]
         );
     }
 

@@ -317,7 +317,8 @@ impl WorkerPoll<'_> {
     /// connected since `time`. A restart changes these settings, so they are fetched again at once.
     /// Engines need them to fetch prefixes from each other, and to form prefill/decode pairs.
     fn may_have_restarted_since(&self, time: Instant) -> bool {
-        !self.worker.transfer.is_empty() && self.poller.node.has_connected_since(&self.worker, time)
+        self.worker.transfer.may_transfer()
+            && self.poller.node.has_connected_since(&self.worker, time)
     }
 
     async fn describe(&mut self, turn: &CallTurn) {

@@ -9,6 +9,7 @@ use kvindex_core::{
     BatchSeq, DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec,
 };
 use kvindex_engines::{PromptCounters, PullCounters};
+use kvindex_ingest::TrustState;
 use kvindex_proto::v1::RequestState;
 use std::ops::Range;
 
@@ -249,8 +250,8 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
 fn a_check_fails_only_if_the_prompt_is_still_missing_later() {
     // The match at the first and at the second check, and the numbers of checks, mismatches and
     // stale streams.
-    let live = |tokens| Some((tokens, true));
-    let suspect = |tokens| Some((tokens, false));
+    let live = |tokens| Some((tokens, TrustState::Live));
+    let suspect = |tokens| Some((tokens, TrustState::Suspect));
     for (first, second, expected) in [
         (live(9), live(0), [1.0, 0.0, 0.0]),
         (live(3), live(9), [1.0, 0.0, 0.0]),
@@ -265,7 +266,11 @@ fn a_check_fails_only_if_the_prompt_is_still_missing_later() {
         hits.report(served(sample), &worker("a"), 1);
         for (found, now_ms) in [(first, 3_000), (first, 4_000), (second, 12_000)] {
             hits.run_checks(now_ms, |_, _| {
-                found.map(|(tokens, is_live)| StoredPrefix { tokens, is_live })
+                found.map(|(tokens, state)| StoredPrefix {
+                    tokens,
+                    device_tokens: tokens,
+                    state,
+                })
             });
         }
         let total = hits.total();
@@ -275,6 +280,37 @@ fn a_check_fails_only_if_the_prompt_is_still_missing_later() {
             total.stale.requests,
         ];
         assert_eq!(counted, expected, "{first:?} {second:?}");
+    }
+}
+
+#[test]
+fn partial_stream_is_checked_if_the_match_covered_the_engines_hit() {
+    for (cached_tokens, mismatches) in [(Some(3), 1.0), (Some(4), 0.0), (None, 0.0)] {
+        let hits = ModelHits::new("t", "m", 0);
+        apply(&hits, "a stores", 20..21, 1);
+        let sample = miss(&hits, 0..10, 1);
+        hits.report(
+            RouteReport {
+                cached_tokens,
+                ..served(sample)
+            },
+            &worker("a"),
+            1,
+        );
+        let stored = StoredPrefix {
+            tokens: 6,
+            device_tokens: 3,
+            state: TrustState::Partial,
+        };
+        for now_ms in [3_000, 12_000] {
+            hits.run_checks(now_ms, |_, _| Some(stored));
+        }
+        let total = hits.total();
+        assert_eq!(
+            [total.checks, total.mismatched.requests],
+            [mismatches; 2],
+            "{cached_tokens:?}"
+        );
     }
 }
 
@@ -394,7 +430,8 @@ fn a_query_of_a_prefix_counts_the_whole_request_and_is_not_checked() {
             hits.run_checks(now_ms, |_, _| {
                 Some(StoredPrefix {
                     tokens: 3,
-                    is_live: true,
+                    device_tokens: 3,
+                    state: TrustState::Live,
                 })
             });
         }
@@ -892,7 +929,8 @@ fn engine_without_events_has_no_bins_of_the_index_and_no_alarm() {
         }
         let empty = StoredPrefix {
             tokens: 0,
-            is_live: false,
+            device_tokens: 0,
+            state: TrustState::Pending,
         };
         for now_ms in [3_000, 12_000] {
             hits.run_checks(now_ms, |_, _| Some(empty));

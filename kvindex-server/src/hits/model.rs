@@ -11,6 +11,7 @@ use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
 use kvindex_core::internal::{HeldPrefix, StreamRef};
 use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
+use kvindex_ingest::TrustState;
 use kvindex_proto::v1::RequestState;
 use kvindex_scheduler::Role;
 use kvindex_scheduler::internal::least_match_of_prefix;
@@ -116,9 +117,10 @@ impl RouteReport {
 pub struct StoredPrefix {
     /// Length of the match.
     pub tokens: usize,
-    /// Whether the stream's trust state is `live`, which means that the index is up to date with
-    /// its events.
-    pub is_live: bool,
+    /// Length of the match on the device alone.
+    pub device_tokens: usize,
+    /// The stream's trust state.
+    pub state: TrustState,
 }
 
 /// The hit statistics of one tenant's model.
@@ -616,6 +618,14 @@ impl ModelHits {
             .with_block_size(Some(block_size))
             .with_filter(Filter::default().with_candidates(&worker));
         let stored = find(&query, route.report.dp_rank)?;
+        // If the device's match covers the engine's hit, the new blocks have a known parent, so even
+        // a `partial` stream must show them.
+        let cached_tokens = route.report.cached_tokens;
+        let has_known_parent =
+            cached_tokens.is_some_and(|cached| cached <= stored.device_tokens as u64);
+        if stored.state == TrustState::Partial && !has_known_parent {
+            return None;
+        }
         let mut result = HitCounts {
             checks: 1.0,
             ..HitCounts::default()
@@ -626,7 +636,8 @@ impl ModelHits {
                 .report
                 .cached_tokens
                 .is_some_and(|cached| cached >= query.prompt_tokens() as u64);
-            let failed = match (stored.is_live, has_events) {
+            let is_current = matches!(stored.state, TrustState::Live | TrustState::Partial);
+            let failed = match (is_current, has_events) {
                 (true, true) => &mut result.mismatched,
                 (true, false) if had_nothing_to_store => return None,
                 _ => &mut result.stale,

@@ -280,11 +280,17 @@ impl NodeHits<'_> {
             let health = self.node.health_lookup()(StreamRef::from(&found));
             let state = health.trust(&found.stream).state;
             let has_batch_in_flight = health.source.status().behind.is_some();
-            (state != TrustState::Partial && !has_batch_in_flight).then_some(StoredPrefix {
+            let on_device = found
+                .tiers
+                .iter()
+                .find(|tier| tier.tier == kvindex_core::Tier::Device);
+            (!has_batch_in_flight).then_some(StoredPrefix {
                 // Exclude matches in a KV store that engines share, because other engines may have
                 // stored those blocks.
                 tokens: found.local_tokens(),
-                is_live: state == TrustState::Live,
+                device_tokens: on_device
+                    .map_or(0, |tier| tier.prefix_blocks * found.block_size as usize),
+                state,
             })
         });
     }

@@ -29,6 +29,8 @@ pub(crate) struct StreamCondition {
     pub(crate) state: TrustState,
     pub(crate) is_connected: bool,
     pub(crate) has_missed_events: bool,
+    /// A counter that grows with each clear of the cache; 0 without missed events.
+    pub(crate) clears: u64,
     pub(crate) generation: Generation,
     /// Tokens per block; 0 if the stream has announced none.
     pub(crate) block_size: u32,
@@ -45,7 +47,8 @@ impl Node {
     ) -> Result<HashedPrompt, QueryError> {
         let index = self.index.load();
         let mut prepared = PreparedQuery::new(&index, query)?;
-        self.prefix_recovery.offer(&index, query);
+        self.prefix_recovery
+            .offer(&index, query, || prepared.find(&index).lengths);
         let best = if query.top_k == Some(0) {
             Vec::new()
         } else {
@@ -99,6 +102,7 @@ impl Node {
                 state: health.trust(&stamp).state,
                 is_connected: health.is_connected(),
                 has_missed_events: false,
+                clears: 0,
                 generation: stamp.generation,
                 block_size,
             }
@@ -114,6 +118,7 @@ impl Node {
             let stream = StreamId::new(missed.worker.id.clone(), missed.dp_rank);
             if let Some(position) = position_of(&stream) {
                 conditions[position].has_missed_events = true;
+                conditions[position].clears = missed.clears;
             }
         }
         conditions

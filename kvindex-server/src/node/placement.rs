@@ -12,11 +12,15 @@ const MIN_BLOCKS: usize = 64;
 
 const MISSED_EVENTS: &str = "the index has missed earlier events, so most blocks on the device have an unknown \
     prefix and match nothing";
-const RECOVER_VLLM: &str = "such prefixes are recovered from queries by token ids, if the engine's hashes can be \
-    computed. Start vLLM with a fixed hash seed (PYTHONHASHSEED), and register seed and algorithm as the worker's \
-    hash_profile. Or restart the engine while kvindex follows it";
-const RECOVER_OTHER: &str = "send queries by token ids, from which such prefixes are recovered, or restart the engine \
-    while kvindex follows it";
+const RECOVERY: &str = "such prefixes are recovered from queries by token ids, which can take some \
+    minutes with long prompts";
+const STATE_SEED_OF_POD: &str = "the engine's hash seed is probably random, or hidden from discovery, \
+    as in a Secret or the image. Give all such pods the label kvindex.io/hash-seed with their \
+    PYTHONHASHSEED, or restart the engine while kvindex follows it";
+const STATE_SEED: &str = "the engine's hash seed (PYTHONHASHSEED) is probably random or unknown. \
+    Register it with `kvindex register --replace --hash-algorithm NAME --hash-seed SEED`, or restart \
+    the engine while kvindex follows it";
+const RESTART: &str = "restart the engine while kvindex follows it";
 const CHECK_DEVICE_EVENTS: &str = "if the index is at its memory cap, raise limits.max_index and restart the engine. \
     Otherwise its events lack token ids or parents";
 const CHECK_TIER_EVENTS: &str = "the connector's events probably lack token ids or parents, as in LMCache's in-process \
@@ -28,6 +32,15 @@ fn is_mostly_unplaced(placement: &TierPlacement) -> bool {
     placement.blocks >= MIN_BLOCKS && 2 * placement.unplaced > placement.blocks
 }
 
+fn recovery_remedy(worker: &WorkerSpec) -> String {
+    let next_step = match (worker.engine, &worker.pod) {
+        (EngineKind::Vllm, Some(_)) => STATE_SEED_OF_POD,
+        (EngineKind::Vllm, None) => STATE_SEED,
+        _ => RESTART,
+    };
+    format!("{RECOVERY}. If this lasts, {next_step}")
+}
+
 impl Node {
     /// Returns a problem for each tier of a stream on which most blocks have no known position. On
     /// the device tier, the problem is an alarm. O(the stream's tiers and groups).
@@ -37,6 +50,10 @@ impl Node {
         stream: &StreamId,
     ) -> Vec<EngineProblem> {
         let index = self.index.load();
+        if index.internal().is_recovered_by_engine_hashes(stream) {
+            // The stream's router queries by engine hashes, which need no positions.
+            return Vec::new();
+        }
         let problem = |placement: TierPlacement| {
             let tier = placement.tier.name();
             let message = format!(
@@ -52,10 +69,8 @@ impl Node {
                 EngineProblem::warning(message, remedy)
             } else if !has_missed_events {
                 EngineProblem::error(message, CHECK_DEVICE_EVENTS)
-            } else if worker.engine == EngineKind::Vllm {
-                EngineProblem::error(MISSED_EVENTS, RECOVER_VLLM)
             } else {
-                EngineProblem::error(MISSED_EVENTS, RECOVER_OTHER)
+                EngineProblem::error(MISSED_EVENTS, recovery_remedy(worker))
             }
         };
         let tiers = index.internal().placement(stream).into_iter();

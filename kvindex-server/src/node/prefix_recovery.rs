@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use kvindex_core::WorkerSpec;
+use kvindex_core::{Query, WorkerSpec};
 use kvindex_ingest::internal::{HashSettings, PrefixRecovery, SampledChains};
 
 use super::{Node, in_place};
@@ -40,21 +40,26 @@ impl Node {
         self.prefix_recovery.add(&self.index.load(), chains);
     }
 
+    /// Offers a query of SGLang's router as a sample.
+    pub(crate) fn offer_engine_hashes(&self, query: &Query<'_>, matched_tokens: usize) {
+        self.prefix_recovery
+            .offer_engine_hashes(&self.index.load(), query, matched_tokens);
+    }
+
     fn hash_settings(&self, worker: &WorkerSpec, adapter: Option<&str>) -> HashSettings {
-        let profile = self.registry.read().get(&worker.id).and_then(|known| {
-            let definition = &known.definition;
-            definition
-                .hash_profile
-                .as_ref()?
-                .resolve(&definition.spec)
-                .ok()
-        });
         let adapter_path = adapter.and_then(|name| {
             let report = self.reports.get(&worker.id)?;
             report.models.as_ref()?.adapter_paths.get(name).cloned()
         });
+        let registry = self.registry.read();
+        let Some(definition) = registry.get(&worker.id).map(|known| &known.definition) else {
+            return HashSettings::default();
+        };
+        let registered = definition.hash_profile.as_ref();
         HashSettings {
-            profile,
+            profile: registered.and_then(|profile| profile.resolve(&definition.spec).ok()),
+            algorithm: definition.hash_algorithm().map(str::to_owned),
+            seed: definition.hash_seed().map(str::to_owned),
             adapter_path,
         }
     }

@@ -180,9 +180,10 @@ impl Node {
         };
         let index = self.index.load();
         let mut prepared = PreparedQuery::new(&index, effective)?;
-        self.prefix_recovery.offer(&index, query);
         let hash_us = hash(&mut prepared);
         let matches = prepared.find(&index);
+        self.prefix_recovery
+            .offer(&index, query, || &matches.lengths);
         let is_miss = matches
             .workers
             .first()

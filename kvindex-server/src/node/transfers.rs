@@ -99,7 +99,7 @@ impl Node {
         let mut owners = BTreeMap::new();
         let mut shared = BTreeSet::new();
         let definitions = registry.all().map(|known| &known.definition);
-        for worker in definitions.filter(|worker| !worker.transfer.is_empty()) {
+        for worker in definitions.filter(|worker| worker.transfer.may_transfer()) {
             let ranks = worker.ranks().into_iter();
             for peer in ranks.filter_map(|rank| worker.peer_address(rank)) {
                 let address = (&worker.spec.tenant, peer.host, peer.port);

@@ -398,7 +398,7 @@ mod tests {
     #[tokio::test]
     async fn lookup_hashes_only_as_far_as_it_gets() {
         let file = "[[pools]]\nid = 'a'\nmodel = 'm'\nmasters = ['http://h']\nblock_size = 16\n\
-                    keys = { form = 'vllm-ascend', model = 'M' }\nhash_profile = { algorithm = 'sha256' }\n";
+                    keys = { templates = ['{hash}'] }\nhash_profile = { algorithm = 'sha256' }\n";
         let config = Config::from_toml(file).unwrap();
         let pool = Pool::new(&config.pools[0], ConnectionBudget::default());
         let master = Master::new(

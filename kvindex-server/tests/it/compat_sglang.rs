@@ -10,7 +10,9 @@ use kvindex_proto::internal::dialects::sglang::{
 };
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
-use kvindex_testkit_node::messages::{BLOCK, tokens, worker};
+use kvindex_testkit::engine::{Batch, Event};
+use kvindex_testkit::wait;
+use kvindex_testkit_node::messages::{BLOCK, batch, tokens, worker};
 use kvindex_testkit_node::{TestNode, config};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -354,4 +356,47 @@ async fn bytes_and_path_match_the_published_specification() {
             .0,
         "0"
     );
+}
+
+/// The engine has cached the blocks 1 and 2, and 3 and 4, before the node's first batch.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_dialects_hashes_recover_a_prefix() {
+    let mut server = TestNode::with(config(enable)).await;
+    let sglang = v1::RegisterRequest {
+        engine: v1::EngineKind::Sglang.into(),
+        address: Some("10.0.0.1:30000".into()),
+        ..worker("a")
+    };
+    server.register_as(sglang).await;
+    let native = v1::Prompt {
+        model: "llama".into(),
+        block_size: BLOCK,
+        engine_block_hashes: vec![3, 4],
+        ..v1::Prompt::default()
+    };
+    let mut seq = 100;
+    wait::until("the dialect matches its prefix", async || {
+        seq += 1;
+        let child = |parent| Event::stored(&[10 * seq + parent], &tokens(BLOCK)).after(parent);
+        let payload = Batch::from_events(&[child(2), child(4)]).encode().into();
+        server
+            .publish(v1::PublishRequest {
+                payload,
+                ..batch("a", 1, seq, Vec::new())
+            })
+            .await;
+        let found = server.find(native.clone()).await;
+        assert!(
+            found
+                .workers
+                .iter()
+                .all(|worker| worker.matched_tokens == 0)
+        );
+        match_prefix(&server, &[1, 2], 0)
+            .await
+            .unwrap()
+            .best_prefix_blocks
+            == 2
+    })
+    .await;
 }

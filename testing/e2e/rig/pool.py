@@ -162,10 +162,15 @@ def ascend_keys(hashes, tp=1):
     ]
 
 
-def sglang_keys(tokens, suffixes=("0_k", "0_v")):
+def sglang_hashes(tokens):
     digest = b""
-    blocks = []
     for page in full_blocks(tokens, 16):
         digest = hashlib.sha256(digest + struct.pack("<16I", *page)).digest()
-        blocks.append([f"org-M_{digest.hex()}_{suffix}" for suffix in suffixes])
-    return blocks
+        yield digest
+
+
+def sglang_keys(tokens, suffixes=("0_k", "0_v")):
+    return [
+        [f"org-M_{digest.hex()}_{suffix}" for suffix in suffixes]
+        for digest in sglang_hashes(tokens)
+    ]

@@ -293,6 +293,18 @@ MOONCAKE = Tool(
 MOTOR = Tool(
     "motor", wheels=("--no-deps", "mindie-motor==3.0.0b2", "pyOpenSSL==26.5.1")
 )
+# Only the Python code of the store connector runs. InferNex's examples use 0.18 and 0.23.
+VLLM_ASCEND = {
+    release: Tool(
+        f"vllm-ascend-{release}",
+        wheels=("--no-deps", "--python-version=3.11", f"vllm-ascend=={version}"),
+    )
+    for release, version in [
+        ("0.18", "0.18.0"),
+        ("0.23", "0.23.0"),
+        ("0.35", "0.35.0rc1"),
+    ]
+}
 # vLLM's transfers between engines. The wheel is made for CUDA, and moves host memory without it.
 NIXL = Tool(
     "nixl",

@@ -88,6 +88,21 @@ impl KvIdentity {
         self.0.insert(property, value);
     }
 
+    /// Returns only the algorithm and the seed of the block hashes.
+    #[must_use]
+    pub fn hash_settings(&self) -> Self {
+        let mut kept = self.clone();
+        kept.0.retain(|property, _| {
+            matches!(property, KvProperty::HashAlgorithm | KvProperty::HashSeed)
+        });
+        kept
+    }
+
+    /// Sets all properties that `other` has.
+    pub fn merge(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
     /// Returns the value of a property, if it is known.
     #[must_use]
     pub fn get(&self, property: KvProperty) -> Option<&str> {

@@ -263,7 +263,7 @@ impl<'a> PairCheck<'a> {
 fn missing_address(worker: &WorkerDefinition, profile: &PairProfile<'_>) -> Option<PairFault> {
     let facts = &worker.transfer;
     match profile.connectors.first()? {
-        Connector::Mooncake if facts.reported.is_some() && facts.engine_ids().is_empty() => {
+        Connector::Mooncake if facts.has_report() && facts.engine_ids().is_empty() => {
             Some(PairFault::NoBootstrap(facts.bootstrap_port()))
         }
         Connector::Offloading => match worker.peer_address(DpRank(0)) {

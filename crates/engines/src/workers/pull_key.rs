@@ -116,7 +116,7 @@ pub(super) fn for_worker(worker: &WorkerDefinition) -> Result<PullKey, NoPulls> 
     if !facts.has_peer_tier() {
         return Err(NoPulls::NoPeerTier);
     }
-    if facts.reported.is_none() {
+    if !facts.has_report() {
         return Err(NoPulls::NotAsked);
     }
     let last_rank = worker.streams.iter().map(|stream| stream.dp_rank).max();

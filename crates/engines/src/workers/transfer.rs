@@ -49,6 +49,24 @@ pub struct TransferSettings {
     pub shared_store: Option<String>,
 }
 
+impl TransferSettings {
+    /// Returns the settings of an engine without transfers, which are only the hash settings of
+    /// `identity`; `None` if it has none.
+    #[must_use]
+    pub fn for_hashing(identity: &KvIdentity) -> Option<Box<Self>> {
+        let settings = Self {
+            identity: identity.hash_settings(),
+            ..Self::default()
+        };
+        (settings != Self::default()).then(|| Box::new(settings))
+    }
+
+    /// Returns false if these are only hash settings.
+    pub(crate) fn is_about_transfers(&self) -> bool {
+        Self::for_hashing(&self.identity).as_deref() != Some(self)
+    }
+}
+
 /// The id of one data-parallel rank at Mooncake's bootstrap server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RankEngineId {
@@ -58,7 +76,8 @@ pub struct RankEngineId {
     pub id: String,
 }
 
-/// The settings of each source. All are `None` for an engine that has no part in transfers.
+/// The settings of each source. For an engine that has no part in transfers, only the hash settings
+/// are kept, which prefix recovery needs too.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferFacts {
     /// The settings that the operator stated, in the fields of a registration or the labels of a
@@ -73,9 +92,22 @@ pub struct TransferFacts {
 
 impl TransferFacts {
     /// Returns true if no source knows anything.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.sources().next().is_none()
+    }
+
+    /// Returns true if a source shows that the engine may take part in transfers.
+    #[must_use]
+    pub fn may_transfer(&self) -> bool {
+        self.sources().any(TransferSettings::is_about_transfers)
+    }
+
+    /// Returns true if the engine has reported more than its hash settings.
+    #[must_use]
+    pub fn has_report(&self) -> bool {
+        self.reported
+            .as_deref()
+            .is_some_and(TransferSettings::is_about_transfers)
     }
 
     /// Returns the sources in order of precedence.
@@ -208,6 +240,19 @@ fn optional_port(field: &str, number: u32) -> Result<Option<u16>, FieldError> {
 }
 
 impl WorkerDefinition {
+    /// Returns vLLM's `--prefix-caching-hash-algo`, if the engine or its pod shows it.
+    #[must_use]
+    pub fn hash_algorithm(&self) -> Option<&str> {
+        self.transfer.property(KvProperty::HashAlgorithm)
+    }
+
+    /// Returns vLLM's `PYTHONHASHSEED`, if its pod shows the value, and not just a reference to it.
+    #[must_use]
+    pub fn hash_seed(&self) -> Option<&str> {
+        let seed = self.transfer.property(KvProperty::HashSeed)?;
+        (!seed.contains('$')).then_some(seed)
+    }
+
     /// Returns the worker's role; an unknown word counts as aggregate.
     #[must_use]
     pub fn role(&self) -> Role {

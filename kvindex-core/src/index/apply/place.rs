@@ -7,6 +7,10 @@
 //! For example, the host tier announces block B with parent A before any tier has announced A. B is
 //! then held, but has no position, so no prompt matches it. When the device announces A with its
 //! tokens, B is placed below A.
+//!
+//! Only the device's events decide where a device block lies. A position that rests on another
+//! tier's tokens or parent, like that of B, is *unconfirmed*: device blocks neither copy it nor
+//! use it as a parent. When the device places B, the host's copy moves there and is confirmed.
 
 use smallvec::SmallVec;
 
@@ -30,7 +34,8 @@ impl Applier<'_> {
     }
 
     /// Returns the positions at which the stream's owners hold a block, starting with `owner`. An
-    /// engine hash identifies the same prefix on all tiers and in all groups.
+    /// engine hash identifies the same prefix on all tiers and in all groups. For an owner on the
+    /// device, unconfirmed positions are left out.
     fn positions(
         &self,
         owner: OwnerNumber,
@@ -45,7 +50,25 @@ impl Applier<'_> {
         [owner]
             .into_iter()
             .chain(others)
-            .filter_map(move |owner_number| self.position(owner_number, block))
+            .filter(move |holder| !self.is_unconfirmed(*holder, block) || !self.is_on_device(owner))
+            .filter_map(move |holder| self.position(holder, block))
+    }
+
+    pub(super) fn is_on_device(&self, owner: OwnerNumber) -> bool {
+        self.stream().owner(owner).tier == Tier::Device
+    }
+
+    fn is_unconfirmed(&self, owner: OwnerNumber, block: EngineBlockHash) -> bool {
+        self.index.blocks.owner(owner).is_unconfirmed(block)
+    }
+
+    /// Returns true if an owner of the stream holds the block at `at`, and that is confirmed.
+    fn is_confirmed_at(&self, block: EngineBlockHash, at: Position) -> bool {
+        let holders = self.stream().owners.iter().map(|owner| owner.number);
+        holders
+            .filter(|holder| !self.is_unconfirmed(*holder, block))
+            .filter_map(|holder| self.position(holder, block))
+            .any(|confirmed| self.index.blocks.tree().is_same_block(confirmed, at))
     }
 
     /// Returns the first position in `namespace` at which an owner of the stream holds the block.
@@ -76,6 +99,9 @@ impl Applier<'_> {
 
     /// Assigns a position to a held, unplaced block.
     pub(super) fn place(&mut self, owner: OwnerNumber, block: EngineBlockHash, at: Position) {
+        if !self.is_on_device(owner) && !self.is_confirmed_at(block, at) {
+            self.index.blocks.mark_unconfirmed(owner, block);
+        }
         if self.index.blocks.place(owner, block, at) {
             self.notify_stored(owner, at.range(1), None);
         }
@@ -113,8 +139,8 @@ impl Applier<'_> {
     pub(super) fn has_waiting(&self, owner: OwnerNumber) -> bool {
         self.stream().owners.iter().any(|other| {
             let held = self.index.blocks.owner(other.number);
-            let by_engine_hash =
-                other.number != owner && (held.hashes.unplaced_count() > 0 || other.by_tokens);
+            let by_engine_hash = other.number != owner
+                && (held.hashes.unplaced_count() > 0 || held.has_unconfirmed());
             by_engine_hash || held.orphans.len() > 0
         })
     }
@@ -139,18 +165,17 @@ impl Applier<'_> {
             return;
         };
         let namespace = self.index.blocks.namespace_at(at);
-        let is_on_device = self.stream().owner(owner).tier == Tier::Device;
+        let is_confirmed = !self.is_unconfirmed(owner, block);
         for owner_number in siblings {
-            if is_on_device && self.stream().owner(owner_number).by_tokens {
+            let is_on_device = self.is_on_device(owner_number);
+            if is_on_device && !is_confirmed {
+                continue;
+            }
+            if !is_on_device && is_confirmed && self.index.blocks.confirm(owner_number, block) {
                 self.correct_position(owner_number, block, at);
             }
-            if self
-                .index
-                .blocks
-                .owner(owner_number)
-                .hashes
-                .is_unplaced(block)
-            {
+            let held = self.index.blocks.owner(owner_number);
+            if held.hashes.is_unplaced(block) && !held.is_unconfirmed(block) {
                 self.place_like_sibling(owner_number, block, at);
                 self.outcome().joined += 1;
             }
@@ -192,7 +217,7 @@ impl Applier<'_> {
         }
     }
 
-    /// Moves a block that was placed by tokens alone to `at`, its position on the device tier.
+    /// Moves a block from its unconfirmed position to `at`, its position on the device.
     fn correct_position(
         &mut self,
         owner_number: OwnerNumber,

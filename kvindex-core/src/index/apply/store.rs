@@ -60,8 +60,8 @@ impl Applier<'_> {
         }
         if stored.is_recovered {
             let stream = self.stream_mut();
-            stream.has_recovered_blocks |= stream.missed_events;
-            return stream.missed_events && !stored.engine_hashes.is_empty();
+            stream.has_recovered_blocks |= stream.needs_recovery();
+            return stream.needs_recovery() && !stored.engine_hashes.is_empty();
         }
         self.stream_mut().groups.learn(stored);
         !stored.engine_hashes.is_empty()
@@ -91,7 +91,7 @@ impl Applier<'_> {
             |block: &EngineBlockHash| owner.is_some_and(|owner| held.holds(owner, *block));
         // After missed events, the index may know only the first blocks of a cache hit, so check
         // only the first block.
-        let known_blocks = if stream.missed_events {
+        let known_blocks = if stream.needs_recovery() {
             &blocks[..1]
         } else {
             blocks
@@ -148,6 +148,8 @@ impl Applier<'_> {
         };
         if let Some(namespace) = namespace {
             self.store_with_tokens(namespace, owner, stored, policy);
+        } else if stored.is_recovered && stored.tier == Tier::Device {
+            self.add_unconfirmed(owner, &stored.engine_hashes);
         } else {
             self.add_copies(owner, &stored.engine_hashes, policy);
             self.place_by_hash(owner, &stored.engine_hashes);
@@ -223,13 +225,6 @@ impl Applier<'_> {
         self.add_copies(owner, &stored.engine_hashes, policy);
         if !on_device {
             self.place_by_hash(owner, &stored.engine_hashes);
-            if stored
-                .engine_hashes
-                .iter()
-                .any(|block| self.index.blocks.owner(owner).hashes.is_unplaced(*block))
-            {
-                self.stream_mut().owner_mut(owner).by_tokens = true;
-            }
         }
         // Look up the parent again: a chain may list its own parent among its blocks, so the parent
         // may just have been placed.
@@ -317,11 +312,27 @@ impl Applier<'_> {
     /// Adds a copy of each block. With [`CopyPolicy::Set`], only a block's first copy counts. New
     /// blocks get no position in the tree yet.
     fn add_copies(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash], policy: CopyPolicy) {
+        let is_on_device = self.is_on_device(owner);
         for &block in blocks {
-            if self.index.blocks.holds(owner, block) {
-                self.count_copy(owner, block, policy);
-            } else {
+            if !self.index.blocks.holds(owner, block) {
                 self.index.blocks.add(owner, block);
+                self.outcome().stored += 1;
+            } else if is_on_device && self.index.blocks.confirm(owner, block) {
+                // The unconfirmed copy may be invented, so this one replaces it.
+                self.count_copy(owner, block, CopyPolicy::Set);
+            } else {
+                self.count_copy(owner, block, policy);
+            }
+        }
+    }
+
+    /// Adds the blocks that the owner lacks, as unconfirmed. They get no position, and so match no
+    /// query by tokens.
+    fn add_unconfirmed(&mut self, owner: OwnerNumber, blocks: &[EngineBlockHash]) {
+        for &block in blocks {
+            if !self.index.blocks.holds(owner, block) {
+                self.index.blocks.add(owner, block);
+                self.index.blocks.mark_unconfirmed(owner, block);
                 self.outcome().stored += 1;
             }
         }

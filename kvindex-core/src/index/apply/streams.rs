@@ -200,6 +200,7 @@ pub(super) fn clear(applier: &mut Applier<'_>, tier: Option<&Tier>) {
     stream.report_mode = ReportModeDetector::default();
     stream.silent_clear |= stream.other_tiers;
     stream.missed_events &= tier.is_some();
+    stream.cleared_by_operator &= tier.is_some_and(|tier| *tier != Tier::Device);
     if tier.is_none() || stream.owners.is_empty() && !stream.other_tiers && !stream.missed_events {
         stream.stamp.coverage = Coverage::Complete;
     } else if stream.owners.is_empty() && stream.stamp.coverage == Coverage::Suspect {
@@ -221,7 +222,9 @@ pub(super) fn clear_unannounced(applier: &mut Applier<'_>, id: &StreamId, at_ms:
         batch,
         at_ms,
     };
-    applier.stream_mut().stamp.coverage = Coverage::Incomplete;
+    let stream = applier.stream_mut();
+    stream.stamp.coverage = Coverage::Incomplete;
+    stream.cleared_by_operator = true;
     drop_blocks(applier, None, RemovalCause::Cleared);
 }
 
@@ -247,7 +250,11 @@ fn drop_blocks(applier: &mut Applier<'_>, tier: Option<&Tier>, cause: RemovalCau
     }
     applier.outcome().dropped += dropped;
     if tier.is_none_or(|tier| *tier == Tier::Device) {
-        applier.stream_mut().has_recovered_blocks = false;
+        let stream = applier.stream_mut();
+        stream.has_recovered_blocks = false;
+        if cause == RemovalCause::Cleared {
+            stream.clears += 1;
+        }
     }
     if tier.is_none() {
         let stream = applier.stream_mut();

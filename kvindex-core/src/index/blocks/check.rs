@@ -1,7 +1,7 @@
 //! Checks the invariants of [`Blocks`] by recomputing all incrementally maintained state.
 //! O(entries).
 
-use super::{Blocks, OwnerBlocks, copies_term, orphan_term, unplaced_term};
+use super::{Blocks, OwnerBlocks, copies_term, orphan_term, unconfirmed_term, unplaced_term};
 use crate::containers::Map;
 use crate::index::checksum::RunningSum;
 use crate::index::namespaces::increment;
@@ -56,6 +56,14 @@ impl Blocks {
                 "{owner_number:?} has an orphan in an inconsistent state"
             )));
         }
+        if !owner
+            .unconfirmed()
+            .all(|block| self.holds(owner_number, block))
+        {
+            return Err(BrokenInvariant(format!(
+                "{owner_number:?} has an unconfirmed block that it does not hold"
+            )));
+        }
         let mut uses = Map::default();
         let of_runs = self
             .tree
@@ -82,6 +90,7 @@ impl Blocks {
         ranges
             .map(|(start, blocks)| self.range_term(start, blocks.iter().copied()))
             .chain(owner.hashes.unplaced().map(unplaced_term))
+            .chain(owner.unconfirmed().map(unconfirmed_term))
             .chain(
                 owner
                     .hashes

@@ -13,6 +13,7 @@ use super::engine_hashes::{
     EngineHashes, HashDomain, HashRemoval, HeldBefore, Holding, OwnerHashes,
 };
 use super::namespaces::{Namespaces, WorkerSerial};
+use crate::containers::chunked_map::ChunkedMap;
 use crate::containers::slab::Slab;
 use crate::hash::{EngineBlockHash, SequenceHash};
 use crate::namespace::Namespace;
@@ -48,8 +49,15 @@ pub(crate) struct Blocks {
 pub(crate) struct OwnerBlocks {
     pub(crate) hashes: OwnerHashes,
     pub(crate) orphans: Orphans,
-    /// Running checksum of the blocks with their positions, the extra copies and the orphans
-    /// (blocks that wait for an unknown parent).
+    /// The held blocks that rest on an unreliable source, which the device's events override:
+    ///
+    /// - On other tiers than the device, blocks that were placed by a connector's tokens and
+    ///   parent. Connectors omit extra keys such as salts, and some announce wrong parents.
+    /// - On the device, blocks that were recovered from a query's engine hashes, which the caller
+    ///   may have invented. They have no position.
+    unconfirmed: ChunkedMap<EngineBlockHash, ()>,
+    /// Running checksum of the blocks with their positions, the extra copies, the orphans and the
+    /// unconfirmed blocks.
     digest: RunningSum,
     uses: NamespaceUses,
 }
@@ -84,6 +92,10 @@ fn copies_term(block: EngineBlockHash, copies: u32) -> u64 {
     checksum::hash_pair(block.0, 2).wrapping_mul(copies.into())
 }
 
+fn unconfirmed_term(block: EngineBlockHash) -> u64 {
+    checksum::hash_pair(block.0, 3)
+}
+
 fn orphan_term(orphan: Orphan, namespaces: &Namespaces) -> u64 {
     checksum::hash_words([
         orphan.parent.0,
@@ -109,8 +121,32 @@ impl OwnerBlocks {
         self.uses.counts.keys().copied()
     }
 
+    pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = EngineBlockHash> {
+        self.unconfirmed.iter().map(|(block, ())| block)
+    }
+
+    pub(crate) fn has_unconfirmed(&self) -> bool {
+        !self.unconfirmed.is_empty()
+    }
+
+    pub(crate) fn is_unconfirmed(&self, block: EngineBlockHash) -> bool {
+        self.has_unconfirmed() && self.unconfirmed.get(block).is_some()
+    }
+
+    /// Removes a block from the unconfirmed ones. Returns true if it was among them.
+    fn remove_unconfirmed(&mut self, block: EngineBlockHash) -> bool {
+        let is_removed = self.has_unconfirmed() && self.unconfirmed.remove(block).is_some();
+        if is_removed {
+            self.digest.subtract(unconfirmed_term(block));
+        }
+        is_removed
+    }
+
     fn heap_bytes(&self) -> usize {
-        self.hashes.heap_bytes() + self.orphans.heap_bytes() + self.uses.heap_bytes()
+        self.hashes.heap_bytes()
+            + self.orphans.heap_bytes()
+            + self.unconfirmed.heap_bytes()
+            + self.uses.heap_bytes()
     }
 }
 
@@ -211,6 +247,7 @@ impl Blocks {
         let owner = OwnerBlocks {
             hashes: OwnerHashes::new(owner_number, domain),
             orphans: Orphans::default(),
+            unconfirmed: ChunkedMap::default(),
             digest: RunningSum::default(),
             uses: NamespaceUses::new(worker),
         };
@@ -243,12 +280,13 @@ impl Blocks {
         let OwnerBlocks {
             hashes,
             orphans,
+            unconfirmed,
             uses,
             ..
         } = &mut *closed.blocks;
         if let Some(change) = cleared {
             self.hashes.on_removed(&self.tree, closed.number, change);
-        } else if orphans.free_some() || hashes.free_some() {
+        } else if orphans.free_some() || unconfirmed.free_some() || hashes.free_some() {
             self.work += CHUNK_WORK;
         } else {
             self.work += uses.remove_some(CHUNK_WORK, &mut self.namespaces);
@@ -332,6 +370,19 @@ impl Blocks {
         self.hashes.insert_unplaced(&mut owner.hashes, block);
         owner.digest.add(unplaced_term(block));
         self.entries += 1;
+    }
+
+    /// Marks a held block as [unconfirmed](OwnerBlocks::unconfirmed).
+    pub(crate) fn mark_unconfirmed(&mut self, owner_number: OwnerNumber, block: EngineBlockHash) {
+        let owner = &mut self.owners[owner_number.0];
+        if owner.unconfirmed.insert(block, ()) {
+            owner.digest.add(unconfirmed_term(block));
+        }
+    }
+
+    /// Confirms a block. Returns true if it was unconfirmed.
+    pub(crate) fn confirm(&mut self, owner_number: OwnerNumber, block: EngineBlockHash) -> bool {
+        self.owners[owner_number.0].remove_unconfirmed(block)
     }
 
     /// Adds copies of a held block.
@@ -457,6 +508,9 @@ impl Blocks {
         self.entries -= len;
         let owner = &mut self.owners[owner_number.0];
         owner.digest.subtract(term);
+        for block in &blocks[..len] {
+            owner.remove_unconfirmed(*block);
+        }
         Removed::Blocks(len)
     }
 

@@ -165,6 +165,9 @@ fn check_owner(
     {
         return Err("an owner has a copy count for a block that it does not hold");
     }
+    if !owner.unconfirmed.iter().all(is_held) {
+        return Err("an owner has an unconfirmed block that it does not hold");
+    }
     owner.hashes.sort_unstable();
     let waits = |(_, block, namespace_number, _): &(_, EngineBlockHash, u32, _)| {
         owner.hashes.binary_search(block).is_ok() && (*namespace_number as usize) < namespace_count

@@ -38,6 +38,7 @@ pub(crate) struct StreamRecord {
     missed: bool,
     has_recovered_blocks: bool,
     panics: u8,
+    cleared_by_operator: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -53,7 +54,9 @@ pub(crate) struct OwnerRecord {
     pub(crate) copies: Vec<(EngineBlockHash, u32)>,
     /// Blocks that wait for their parent: (parent, block, namespace, local hash).
     pub(crate) orphans: Vec<(EngineBlockHash, EngineBlockHash, u32, LocalBlockHash)>,
-    pub(crate) by_tokens: bool,
+    /// Blocks that the device's events have not confirmed.
+    #[serde(with = "crate::columns")]
+    pub(crate) unconfirmed: Vec<EngineBlockHash>,
     pub(crate) block_size: u32,
     pub(crate) has_neighbours: bool,
 }
@@ -76,6 +79,7 @@ impl StreamRecord {
             missed: stream.missed_events,
             has_recovered_blocks: stream.has_recovered_blocks,
             panics: stream.panics,
+            cleared_by_operator: stream.cleared_by_operator,
         }
     }
 
@@ -112,6 +116,7 @@ impl StreamRecord {
         stream.missed_events = self.missed;
         stream.has_recovered_blocks = self.has_recovered_blocks;
         stream.panics = self.panics;
+        stream.cleared_by_operator = self.cleared_by_operator;
         stream.groups = self.groups.clone();
         stream.report_mode = self.reports.clone();
         stream.stamp = StreamStamp {
@@ -135,6 +140,8 @@ impl OwnerRecord {
     ) -> Self {
         let mut hashes: Vec<_> = held.hashes.unplaced().collect();
         hashes.sort_unstable();
+        let mut unconfirmed: Vec<_> = held.unconfirmed().collect();
+        unconfirmed.sort_unstable();
         let mut copies: Vec<_> = held
             .hashes
             .extra_copies()
@@ -156,7 +163,7 @@ impl OwnerRecord {
             hashes,
             copies,
             orphans,
-            by_tokens: owner.by_tokens,
+            unconfirmed,
         }
     }
 
@@ -175,10 +182,12 @@ impl OwnerRecord {
         owner.chunk = self.chunk;
         owner.block_size = self.block_size;
         owner.has_neighbours = self.has_neighbours;
-        owner.by_tokens = self.by_tokens;
         let blocks = &mut index.blocks;
         for block in &self.hashes {
             blocks.add(owner_number, *block);
+        }
+        for block in &self.unconfirmed {
+            blocks.mark_unconfirmed(owner_number, *block);
         }
         for (block, copies) in &self.copies {
             blocks.add_copies(owner_number, *block, copies - 1);

@@ -304,6 +304,8 @@ impl Workers {
             other_tiers: false,
             silent_clear: false,
             missed_events: false,
+            cleared_by_operator: false,
+            clears: 0,
             has_recovered_blocks: false,
             panics: 0,
             is_coupled: false,
@@ -351,7 +353,6 @@ impl Workers {
             chunk: 0,
             block_size: 0,
             has_neighbours: false,
-            by_tokens: false,
         };
         stream.owners.insert(at, owner);
         Some(owner_number)

@@ -122,7 +122,7 @@ impl Model {
             && (word.by_layout & bits != 0) == (rule == MatchRule::Layout)
             && (word.whole_chunks & bits != 0) == (rule == MatchRule::WholeChunks)
             && word.by_layout | word.whole_chunks == with_layout
-            && self.with_missed_events.intersects(stream.number.word()) == stream.missed_events
+            && self.with_missed_events.intersects(stream.number.word()) == stream.needs_recovery()
             && (!rule.has_layout() || self.layouts.is_current(&own_layout()))
     }
 

@@ -29,8 +29,8 @@ pub enum Coverage {
     #[default]
     Complete,
     /// The index dropped blocks, because batches are missing or to stay below its size limit:
-    /// matches may be too short, never too long. This lasts until the engine restarts or clears its
-    /// cache. An eviction by the index causes this state only on a tier that [announces
+    /// matches may be too short, never too long. This lasts until the engine restarts, or announces
+    /// a clear that leaves it no block on any tier. An eviction by the index causes this state only on a tier that [announces
     /// removals](Tier::announces_removals).
     Incomplete,
     /// Batches are missing, and older blocks were kept: results may be too low or too high.
@@ -95,6 +95,12 @@ pub(crate) struct Stream {
     pub(crate) silent_clear: bool,
     /// Whether batches or events were lost or unreadable. Their blocks may be on any tier.
     pub(crate) missed_events: bool,
+    /// Whether an operator has cleared the stream since the engine last announced a clear. The
+    /// engine may have served requests before that command, and will not announce their blocks again.
+    pub(crate) cleared_by_operator: bool,
+    /// Number of times that the device was cleared. Only a hint for schedulers, so it is in no
+    /// snapshot or digest.
+    pub(crate) clears: u64,
     /// Whether [recovered](crate::command::StoredChain::is_recovered) blocks, which are inferred
     /// after missed events, were added to the device tier since it was last empty.
     pub(crate) has_recovered_blocks: bool,
@@ -124,9 +130,6 @@ pub(crate) struct Owner {
     /// Whether the owner ever held two adjacent blocks, which proves that its engine hashes
     /// identify single blocks rather than chunks.
     pub(crate) has_neighbours: bool,
-    /// Whether this non-device owner has placed blocks in the tree by their tokens alone. These
-    /// positions may be wrong, because KV connectors omit extra keys, such as salts, on such tiers.
-    pub(crate) by_tokens: bool,
 }
 
 /// How the tier of an owner groups blocks: a chunk is stored and loaded as a whole.
@@ -261,7 +264,7 @@ impl Stream {
             rule,
             owners,
             block_size,
-            missed_events: self.missed_events,
+            missed_events: self.needs_recovery(),
         }
     }
 
@@ -329,6 +332,11 @@ impl Stream {
         hasher
     }
 
+    /// Returns true if the device may hold blocks whose events the index has missed or discarded.
+    pub(crate) fn needs_recovery(&self) -> bool {
+        self.missed_events || self.cleared_by_operator
+    }
+
     /// Starts a new generation, and discards what was learned from the previous one.
     pub(crate) fn start_generation(&mut self, generation: Generation) {
         self.stamp = StreamStamp {
@@ -338,6 +346,7 @@ impl Stream {
         self.other_tiers = false;
         self.silent_clear = false;
         self.missed_events = false;
+        self.cleared_by_operator = false;
         self.panics = 0;
         self.groups.clear();
         self.report_mode = ReportModeDetector::default();

@@ -36,6 +36,9 @@ type Place = (usize, SequenceHash);
 struct Name {
     copies: u32,
     place: Option<Place>,
+    /// On the device: whether only a query's engine hashes show the block. On other tiers: whether
+    /// its place does not come from the device.
+    is_unconfirmed: bool,
 }
 
 /// A block with an unknown parent, and what is needed to place it later.
@@ -51,8 +54,6 @@ struct Waiting {
 struct Held {
     names: BTreeMap<EngineBlockHash, Name>,
     orphans: BTreeMap<EngineBlockHash, Waiting>,
-    /// Whether any block on this offload tier was placed by its tokens alone.
-    by_tokens: bool,
 }
 
 /// One generation of a stream.
@@ -63,6 +64,7 @@ struct Stream {
     /// Whether any event contained the block size.
     size_known: bool,
     missed_events: bool,
+    cleared_by_operator: bool,
     tiers: BTreeMap<Tier, Held>,
 }
 
@@ -154,6 +156,7 @@ impl Naive {
                     .get_mut(&id.worker)
                     .and_then(|worker| worker.streams.get_mut(&id.dp_rank));
                 if let Some(stream) = stream.filter(|stream| stream.applied.is_some()) {
+                    stream.cleared_by_operator = true;
                     stream.clear(None, &mut outcome);
                 }
             }

@@ -1,6 +1,7 @@
 //! How the naive model applies one event: number of copies and positions of blocks.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use kvindex_core::command::{Change, StoredChain};
 use kvindex_core::hash::LocalBlockHash;
@@ -22,9 +23,7 @@ pub(super) struct Applying<'a> {
 /// A block whose position was determined.
 struct Found {
     name: EngineBlockHash,
-    at: Place,
-    /// Whether the position was determined by an event of device memory.
-    on_device: bool,
+    tier: Tier,
 }
 
 impl Applying<'_> {
@@ -36,6 +35,7 @@ impl Applying<'_> {
             }
             Change::Cleared { tier, .. } => {
                 self.stream.missed_events &= tier.is_some();
+                self.stream.cleared_by_operator &= !matches!(tier, None | Some(Tier::Device));
                 self.stream.clear(tier.as_ref(), self.outcome);
             }
             Change::Unreadable => {}
@@ -44,7 +44,7 @@ impl Applying<'_> {
     }
 
     fn store(&mut self, run: &StoredChain) {
-        if run.is_recovered && !self.stream.missed_events {
+        if run.is_recovered && !self.stream.missed_events && !self.stream.cleared_by_operator {
             return;
         }
         self.stream.size_known |= run.block_size > 0 && !run.is_recovered;
@@ -54,6 +54,9 @@ impl Applying<'_> {
         let tier = &run.tier;
         let engine = run.engine_hashes.as_slice();
         let local = run.local_hashes.as_slice();
+        if run.is_recovered && local.is_empty() && *tier == Tier::Device {
+            return engine.iter().for_each(|name| self.add_unconfirmed(*name));
+        }
         let policy = if run.is_recovered {
             CopyPolicy::Set
         } else {
@@ -70,8 +73,6 @@ impl Applying<'_> {
             // Offload connectors omit extra keys, so a known position of the same engine hash is
             // more reliable than the tokens.
             self.place_by_name(tier, engine);
-            let unplaced = engine.iter().any(|name| self.place(tier, *name).is_none());
-            self.held(tier).by_tokens |= unplaced;
         }
         let Some(parent) = run.parent else {
             return self.chain(space, None, tier, engine, local);
@@ -86,7 +87,8 @@ impl Applying<'_> {
         let counted = policy == CopyPolicy::Count;
         match self.held(tier).names.get_mut(&name) {
             Some(known) => {
-                known.copies += u32::from(counted);
+                let replaces = *tier == Tier::Device && std::mem::take(&mut known.is_unconfirmed);
+                known.copies += u32::from(counted && !replaces);
                 self.outcome.copies += 1;
             }
             None => {
@@ -95,10 +97,22 @@ impl Applying<'_> {
                     Name {
                         copies: 1,
                         place: None,
+                        is_unconfirmed: false,
                     },
                 );
                 self.outcome.stored += 1;
             }
+        }
+    }
+
+    fn add_unconfirmed(&mut self, name: EngineBlockHash) {
+        if let Entry::Vacant(entry) = self.held(&Tier::Device).names.entry(name) {
+            entry.insert(Name {
+                copies: 1,
+                place: None,
+                is_unconfirmed: true,
+            });
+            self.outcome.stored += 1;
         }
     }
 
@@ -159,6 +173,15 @@ impl Applying<'_> {
         self.stream.tiers.get(tier)?.names.get(&name)?.place
     }
 
+    fn confirmed_place(&self, tier: &Tier, name: EngineBlockHash) -> Option<Place> {
+        let known = self.stream.tiers.get(tier)?.names.get(&name)?;
+        if known.is_unconfirmed {
+            None
+        } else {
+            known.place
+        }
+    }
+
     /// Returns the position of an engine hash that satisfies `wanted`: on this tier, otherwise on
     /// the fastest tier that has one.
     fn place_where(
@@ -169,7 +192,10 @@ impl Applying<'_> {
     ) -> Option<Place> {
         let everywhere = [tier].into_iter().chain(self.stream.tiers.keys());
         everywhere
-            .filter_map(|tier| self.place(tier, name))
+            .filter_map(|holder| match tier {
+                Tier::Device => self.confirmed_place(holder, name),
+                _ => self.place(holder, name),
+            })
             .find(wanted)
     }
 
@@ -182,11 +208,15 @@ impl Applying<'_> {
     }
 
     fn put(&mut self, tier: &Tier, name: EngineBlockHash, place: Place) {
+        let mut holders = self.stream.tiers.keys();
+        let is_confirmed = *tier == Tier::Device
+            || holders.any(|holder| self.confirmed_place(holder, name) == Some(place));
         let held = self.held(tier);
         held.orphans.remove(&name);
-        held.names
-            .entry(name)
-            .and_modify(|known| known.place = Some(place));
+        held.names.entry(name).and_modify(|known| {
+            known.place = Some(place);
+            known.is_unconfirmed = !is_confirmed;
+        });
     }
 
     fn place_by_name(&mut self, tier: &Tier, names: &[EngineBlockHash]) {
@@ -225,7 +255,6 @@ impl Applying<'_> {
     ) -> Vec<Found> {
         let mut placed = Vec::new();
         let mut at = 0;
-        let on_device = *tier == Tier::Device;
         while at < engine.len() {
             if let Some((elsewhere, hash)) = self.place(tier, engine[at]) {
                 if elsewhere != space {
@@ -245,12 +274,10 @@ impl Applying<'_> {
                 if self.place(tier, engine[i]).is_none() {
                     self.put(tier, engine[i], (space, hash));
                 }
-                let name = engine[i];
-                placed.extend(self.place(tier, name).map(|at| Found {
-                    name,
-                    at,
-                    on_device,
-                }));
+                placed.push(Found {
+                    name: engine[i],
+                    tier: tier.clone(),
+                });
             }
             // Continue from the actual position of the last block.
             before = self.place(tier, engine[end - 1]).map(|(_, hash)| hash);
@@ -301,27 +328,22 @@ impl Applying<'_> {
     /// Places the blocks on all tiers that waited for the placed ones: the same engine hashes
     /// without position, and orphans below them. The most recently placed block comes first.
     fn place_waiting(&mut self, mut todo: Vec<Found>) {
-        while let Some(Found {
-            name,
-            at,
-            on_device,
-        }) = todo.pop()
-        {
+        while let Some(Found { name, tier: source }) = todo.pop() {
+            let Some(at) = self.place(&source, name) else {
+                continue;
+            };
+            let is_confirmed = self.confirmed_place(&source, name).is_some();
             for tier in self.tiers() {
-                let Held {
-                    names, by_tokens, ..
-                } = self.held(&tier);
-                let known = names.get(&name).copied();
-                let by_tokens = *by_tokens;
-                match known {
-                    Some(Name { place: None, .. }) => {
+                if tier == Tier::Device && !is_confirmed {
+                    continue;
+                }
+                let known = self.held(&tier).names.get(&name);
+                match known.map(|known| (known.place, known.is_unconfirmed)) {
+                    Some((None, false)) => {
                         self.put(&tier, name, at);
                         self.outcome.joined += 1;
                     }
-                    // A position known from device memory replaces one determined by tokens alone.
-                    Some(Name {
-                        place: Some(old), ..
-                    }) if by_tokens && old != at && on_device => self.put(&tier, name, at),
+                    Some((Some(_), true)) if is_confirmed => self.put(&tier, name, at),
                     _ => {}
                 }
                 for (orphan, waiting) in self.take_waiting(&tier, name) {

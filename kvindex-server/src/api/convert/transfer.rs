@@ -12,7 +12,7 @@ pub(super) fn worker_transfer(listed: &ListedWorker) -> Option<v1::WorkerTransfe
     let worker = &listed.definition;
     let facts = &worker.transfer;
     let connectors = worker.connectors();
-    if facts.is_empty() && connectors.is_empty() {
+    if !facts.may_transfer() && connectors.is_empty() {
         return None;
     }
     let mut transfer = v1::WorkerTransfer {

@@ -2,9 +2,10 @@
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::command::GapPolicy;
-use kvindex_core::ids::Generation;
+use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{
-    BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId, WorkerId,
+    BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId,
+    WorkerId,
 };
 use kvindex_engines::workers::RawWorker;
 use kvindex_proto::v1;
@@ -78,6 +79,10 @@ impl EnginesRig {
 
     fn store_prompt_in_batch(&self, number: usize, generation: u64, seq: BatchSeq) {
         let stored = BlockStored::new(vec![EngineBlockHash(1)], PROMPT.to_vec(), 4);
+        self.publish(number, generation, seq, KvEvent::BlockStored(stored));
+    }
+
+    fn publish(&self, number: usize, generation: u64, seq: BatchSeq, event: KvEvent) {
         let batch = PushedBatch {
             stream: StreamId {
                 worker: WorkerId::new(name(number)).unwrap(),
@@ -85,7 +90,7 @@ impl EnginesRig {
             },
             generation: Generation(generation),
             seq,
-            content: PushedContent::Events(EventBatch::new(vec![KvEvent::BlockStored(stored)])),
+            content: PushedContent::Events(EventBatch::new(vec![event])),
         };
         self.engines.node.publish(batch).unwrap();
     }
@@ -232,4 +237,31 @@ async fn scheduler_learns_of_restarts_and_removals_and_other_engines_keep_their_
         [EngineChange::Removed(id(0)), EngineChange::Restarted(id(1))]
     );
     assert_eq!(after.engines(), &before.engines()[1..]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn scheduler_learns_of_the_clear_of_an_unseen_cache_but_not_of_its_gaps() {
+    let rig = EnginesRig::new();
+    rig.store_prompt_in_batch(1, 1, BatchSeq(50));
+    rig.store_prompt_in_batch(2, 1, BatchSeq(50));
+    rig.publish(3, 1, BatchSeq(0), KvEvent::AllBlocksCleared);
+    let before = rig.fleet();
+
+    rig.publish(1, 1, BatchSeq(51), KvEvent::AllBlocksCleared);
+    for (number, first) in [(2, 51), (3, 1)] {
+        let outcome = rig.engines.node.index().apply(&Command::Gap {
+            stream: StreamId::new(WorkerId::new(name(number)).unwrap(), DpRank(0)),
+            generation: Generation(1),
+            first: BatchSeq(first),
+            last: BatchSeq(59),
+            policy: GapPolicy::Purge,
+            at_ms: 0,
+            registration: Registration(0),
+        });
+        assert_eq!(outcome.other_registration, 0);
+        rig.store_prompt_in_batch(number, 1, BatchSeq(60));
+    }
+    tokio::time::advance(Duration::from_secs(1)).await;
+    let cleared = EngineChange::Cleared(before.engines()[1].id);
+    assert_eq!(rig.fleet().changes_since(&before), [cleared]);
 }

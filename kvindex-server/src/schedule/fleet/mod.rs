@@ -75,6 +75,7 @@ struct LoadedAdapters {
 pub(crate) enum EngineChange {
     Removed(EngineId),
     Restarted(EngineId),
+    Cleared(EngineId),
     CacheTokens(EngineId, Option<u64>),
     HostTokens(EngineId, Option<u64>),
 }
@@ -84,6 +85,7 @@ impl EngineChange {
         match self {
             Self::Removed(engine) => scheduler.remove_engine(now, engine),
             Self::Restarted(engine) => scheduler.record_restart(now, engine),
+            Self::Cleared(engine) => scheduler.record_clear(engine),
             Self::CacheTokens(engine, tokens) => scheduler.set_cache_tokens(engine, tokens),
             Self::HostTokens(engine, tokens) => scheduler.set_host_tokens(engine, tokens),
         }
@@ -287,6 +289,9 @@ impl ModelFleet {
                     && stream.generation != self.streams[position].generation;
                 if has_new_cache || before.engines()[earlier].registration != engine.registration {
                     changes.push(EngineChange::Restarted(engine.id));
+                } else if stream.has_missed_events && self.streams[position].clears > stream.clears
+                {
+                    changes.push(EngineChange::Cleared(engine.id));
                 }
                 known_tokens = before.cache_tokens(earlier);
                 known_host_tokens = before.engines()[earlier].host_tokens;

@@ -191,7 +191,9 @@ async fn sample_queries(header: &Header, checkpoint: &Checkpoint, late: &Replaye
             query,
         };
         recorded.with_query(Way::Tokens, View::Device, late.stream(0), |query| {
-            late.recovery.offer(&late.index, query);
+            late.recovery.offer(&late.index, query, || {
+                late.index.find(query).unwrap().lengths
+            });
         });
         let Some(sample) = late.recovery.try_next_sample() else {
             continue;
@@ -199,6 +201,7 @@ async fn sample_queries(header: &Header, checkpoint: &Checkpoint, late: &Replaye
         let settings = HashSettings {
             profile: engine.hash_algo.is_some().then(|| profile(header, engine)),
             adapter_path: query.lora.as_ref().and_then(|lora| lora.path.clone()),
+            ..HashSettings::default()
         };
         late.recovery
             .hash(&late.index, &sample, |_| settings.clone());
