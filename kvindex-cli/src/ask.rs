@@ -63,7 +63,10 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
             estimate,
         })?,
         Output::Table if response.no_match.is_some() => {}
-        Output::Table => output::line(&tables::matches(&response))?,
+        Output::Table => {
+            output::line(&tables::matches(&response))?;
+            args.prompt.note_missing_template(response.workers.first());
+        }
     }
     failure::check_no_match(response.no_match)
 }

@@ -14,6 +14,7 @@ use crate::{
 pub(crate) struct Cli {
     /// Output format
     #[arg(
+        short,
         long,
         global = true,
         value_enum,
@@ -53,16 +54,18 @@ pub(crate) enum Command {
     /// conversations on simulated engines.
     Demo(demo::DemoArgs),
     /// Show how much of a prompt each worker has cached
+    #[command(alias = "query")]
     Match(Box<ask::MatchArgs>),
     /// Show why a prompt misses: where each worker's match ends, and why
     ///
-    /// With --request, also shows the field and the text at which the longest match ends. With
-    /// --previous, compares the request with an earlier one.
+    /// With --request, also shows the field and the text at which the longest match ends. A
+    /// request that was served has stored its own blocks, so explain its miss with --previous,
+    /// which compares it with an earlier request.
     Explain(Box<explain::ExplainArgs>),
     /// Explain the cache hit rate of all traffic, and what would raise it
     ///
     /// Breaks down the queried prompt tokens by cache outcome, across all nodes. Without queries,
-    /// shows how many computed tokens were cached on another worker. The numbers are estimated from
+    /// shows how many computed tokens were cached on another engine. The numbers are estimated from
     /// samples.
     Hits(hits::HitsArgs),
     /// List the most queried prefixes, the workers that hold them, and cache duplication
@@ -87,8 +90,9 @@ pub(crate) enum Command {
     Unregister(workers::OneWorkerArgs),
     /// Remove a worker's blocks after its engine slept or loaded new weights
     ///
-    /// The worker stays registered, and its later events are applied. It is `partial` until its
-    /// engine announces a cleared cache or restarts. The engine itself is not changed.
+    /// The worker stays registered, and its later events are applied. Prefixes that are still cached
+    /// are recovered from queries. The worker is `partial` until its engine announces a cleared
+    /// cache or restarts. The engine itself is not changed.
     Clear(workers::OneWorkerArgs),
     /// Stop routing new requests to a worker
     ///

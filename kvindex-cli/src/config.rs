@@ -184,7 +184,7 @@ fn table(page: &mut String, keys: &[&Key]) {
             .iter()
             .find(|setting| setting.key == key.name())
             .map_or("", |s| s.value.as_str());
-        let default = if default == "\"\"" {
+        let default = if default == "\"\"" || key.is_derived {
             String::new()
         } else {
             format!("`{default}`")

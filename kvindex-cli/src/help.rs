@@ -13,9 +13,9 @@ replicated with Raft. It answers prefix-match queries over gRPC and HTTP, and
 has a cache-aware router on top.
 
 Run the index for your own router, and query it:
-  kvindex serve
-  kvindex register HOST:PORT
-  kvindex match --text TEXT
+  kvindex serve HOST:PORT...
+  kvindex match --request chat.json
+  kvindex explain --request chat.json --previous earlier.json
 Or put the router in front of your engines, for a lower time to first token:
   kvindex router HOST:PORT HOST:PORT...
 Without engines, try `kvindex demo`.";
@@ -61,7 +61,7 @@ const COMMON_ROUTER_FLAGS: [&str; 8] = [
 ];
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 44] = [
+const EXAMPLES: [(&[&str], &str); 43] = [
     (
         &["bench"],
         "kvindex bench 10.0.0.7:8000 10.0.0.8:8000\n  \
@@ -70,7 +70,7 @@ const EXAMPLES: [(&[&str], &str); 44] = [
     ),
     (
         &["serve"],
-        "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml",
+        "kvindex serve 10.0.0.7:8000 10.0.0.8:8000\n  kvindex serve --config kvindex.toml",
     ),
     (
         &["demo"],
@@ -87,8 +87,7 @@ const EXAMPLES: [(&[&str], &str); 44] = [
     (
         &["match"],
         "kvindex match --request chat.json\n  \
-         kvindex match --model llama --tokens-file prompt.json --top 3 --output json\n  \
-         kvindex match --model llama --text-file prompt.txt",
+         kvindex match --model llama --tokens-file prompt.json --top 3 --output json",
     ),
     (
         &["explain"],
@@ -117,11 +116,7 @@ const EXAMPLES: [(&[&str], &str); 44] = [
         "kvindex router 10.0.0.7:8000 10.0.0.8:8000\n  \
          kvindex router --server http://127.0.0.1:9590 --listen 0.0.0.0:8080",
     ),
-    (
-        &["router", "serve"],
-        "kvindex router serve --server http://127.0.0.1:9590 --listen 127.0.0.1:8080",
-    ),
-    (&["router", "engine"], "kvindex router engine --id engine-0"),
+    (&["demo", "engine"], "kvindex demo engine --id engine-0"),
     (&["workers"], "kvindex workers --model llama"),
     (
         &["register"],
@@ -206,8 +201,7 @@ pub(crate) fn command() -> Command {
         sections(&command)
     );
     for name in ["match", "explain"] {
-        let usage =
-            format!("kvindex {name} <--tokens IDS | --text TEXT | --request PATH | …> [OPTIONS]");
+        let usage = format!("kvindex {name} <--request PATH | --tokens IDS | …> [OPTIONS]");
         command = command.mut_subcommand(name, |command| command.override_usage(usage));
     }
     let unused = [
@@ -249,15 +243,13 @@ pub(crate) fn command() -> Command {
             arg.help("Data directory of the stopped node")
         })
     });
-    command = command.mut_subcommand("router", |router| {
-        show_common_flags(router).mut_subcommand("serve", show_common_flags)
-    });
+    command = command.mut_subcommand("router", show_common_flags);
     hide_advanced_flags(command).help_template(template)
 }
 
 /// Puts the router's common flags first, and leaves the others to `--help`.
 fn show_common_flags(command: Command) -> Command {
-    command.disable_help_subcommand(true).mut_args(|arg| {
+    command.mut_args(|arg| {
         let Some(long) = arg.get_long() else {
             return arg;
         };

@@ -103,7 +103,7 @@ fn section(
     minutes: u32,
     width: usize,
 ) -> String {
-    let title = format!("{}, last {minutes} min", model_name(hits));
+    let title = format!("{}, last {minutes} min, at all nodes", model_name(hits));
     let mut parts = vec![format!("{title}\n{}", wrap(&hits.summary, width))];
     let is_of_model =
         |model: &&v1::ModelSchedule| model.tenant == hits.tenant && model.model == hits.model;
@@ -141,7 +141,7 @@ fn details_title(hits: &v1::ModelHits) -> String {
     let subject = if hits.disputed {
         "kvindex's own count, which the engines contradict"
     } else {
-        "Details"
+        "Details, estimated"
     };
     let queries = if hits.samples == 1 {
         "query"
@@ -181,10 +181,20 @@ fn breaks(hits: &v1::ModelHits) -> comfy_table::Table {
     breaks
 }
 
+/// Returns the estimated effect of other cache sizes, relative to the present one.
 fn curve(hits: &v1::ModelHits) -> comfy_table::Table {
-    let mut curve = table(&["cache size", ">hit rate"]);
-    for point in &hits.curve {
-        curve.add_row([format!("× {}", point.cache_size), percent(point.hit_rate)]);
+    let mut curve = table(&["cache size", ">estimated change of the hit rate"]);
+    let is_present = |point: &&v1::CurvePoint| (point.cache_size - 1.0).abs() < f64::EPSILON;
+    let Some(present) = hits.curve.iter().find(is_present) else {
+        return curve;
+    };
+    for point in hits.curve.iter().filter(|point| !is_present(point)) {
+        let change = (100.0 * (point.hit_rate - present.hit_rate)).round() as i64;
+        let unit = if change.abs() == 1 { "point" } else { "points" };
+        curve.add_row([
+            format!("× {}", point.cache_size),
+            format!("{change:+} {unit}"),
+        ]);
     }
     curve
 }

@@ -60,7 +60,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     // `Cli::parse` would print the help without the examples.
     let cli = help::command()
-        .try_get_matches()
+        .try_get_matches_from(tips::with_server_after_command(
+            std::env::args_os().collect(),
+        ))
         .and_then(|matches| Cli::from_arg_matches(&matches))
         .unwrap_or_else(|error| tips::with_tip(error).exit());
     kvindex_os::raise_open_file_limit();
@@ -72,7 +74,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
         Command::Serve(args) => serve::run(&args),
         Command::Bench(args) => bench::run(&args, output),
-        Command::Demo(args) => demo::run(&args, output),
+        Command::Demo(args) => demo::run(args, output),
         Command::Match(args) => ask::run(*args, output),
         Command::Explain(args) => explain::run(&args, output),
         Command::Hits(args) => hits::run(args, output),

@@ -41,10 +41,10 @@ struct PickerServeArgs {
     #[arg(long, value_name = "NAME")]
     inference_pool: Option<String>,
     /// Address for gateways
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9002")]
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9002", value_parser = crate::units::listen_address)]
     listen: SocketAddr,
     /// Address for health checks, metrics and the status page
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9003")]
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9003", value_parser = crate::units::listen_address)]
     admin_listen: SocketAddr,
     /// Serve gateways without TLS
     #[arg(long, conflicts_with = "tls_cert")]

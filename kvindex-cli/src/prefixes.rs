@@ -47,8 +47,6 @@ struct PrefixRow {
     /// Fraction of the tenant's queries, 0 to 1.
     share: f64,
     queries_per_s: f64,
-    /// Number of streams that held the prefix at its last sampled query.
-    held_by: u64,
     /// The streams that currently hold the prefix, or `None` if the node did not keep the prefix's
     /// block hashes.
     holders: Option<Vec<Holder>>,
@@ -106,7 +104,6 @@ async fn list(args: &PrefixesArgs, client: &Client) -> anyhow::Result<PrefixList
             tokens: prefix.tokens,
             share: prefix.share,
             queries_per_s: prefix.per_s,
-            held_by: prefix.held_by,
         });
     }
     Ok(PrefixListing {
@@ -178,13 +175,16 @@ impl PrefixListing {
                 cell(row.holders_text()),
             ]);
         }
-        lines(&rows)
+        format!(
+            "queries to this node, in about the last minute\n{}",
+            lines(&rows)
+        )
     }
 
     fn duplication_text(&self) -> String {
         let cached = self.duplication.cached_tokens;
         if cached == 0 {
-            return "the index has no blocks on the workers' devices".into();
+            return "the index has no blocks on the engines' devices".into();
         }
         let distinct = self.duplication.distinct_tokens;
         let share = percentage(cached.saturating_sub(distinct), cached);
@@ -207,7 +207,7 @@ pub(crate) fn model_text(model: &str, lora: Option<&str>, tenant: &str) -> Strin
 impl PrefixRow {
     fn holders_text(&self) -> String {
         let holders = match self.holders.as_deref() {
-            None => return format!("{} at its last query", self.held_by),
+            None => return kvindex_traffic::NOT_MEASURED.into(),
             Some([]) => return "none any longer".into(),
             Some(holders) => holders,
         };

@@ -29,6 +29,12 @@ const MAX_FILE_BYTES: u64 = MAX_PROMPT_TOKENS as u64 * 12;
     .args(["tokens", "tokens_file", "text", "text_file", "request", "prefix", "sequence_hashes", "engine_hashes"])))]
 #[command(next_help_heading = "Prompt")]
 pub(crate) struct PromptArgs {
+    /// File with the JSON body of a request for an engine; - for standard input
+    ///
+    /// Accepts chat, completions, Responses, Messages and generate requests. An engine renders the
+    /// prompt. Flags override the request's model, adapter, cache salt and images.
+    #[arg(long, value_name = "PATH")]
+    request: Option<String>,
     /// Prompt as token IDs, such as 1,2,3
     #[arg(long, value_name = "IDS")]
     tokens: Option<String>,
@@ -37,18 +43,12 @@ pub(crate) struct PromptArgs {
     /// A JSON array, or IDs separated by commas or white space.
     #[arg(long, value_name = "PATH")]
     tokens_file: Option<String>,
-    /// Prompt as text, without chat template; an engine tokenizes it
+    /// Prompt of a completions request, as text; a chat needs --request, for its template
     #[arg(long)]
     text: Option<String>,
     /// File with the prompt as text; - for standard input
     #[arg(long, value_name = "PATH")]
     text_file: Option<String>,
-    /// File with the JSON body of a request for an engine; - for standard input
-    ///
-    /// Accepts chat, completions, Responses, Messages and generate requests. An engine renders the
-    /// prompt. Flags override the request's model, adapter, cache salt and images.
-    #[arg(long, value_name = "PATH")]
-    request: Option<String>,
     /// Request API; needed only for Messages requests without `system`, which look like chat
     #[arg(long, value_name = "NAME", value_parser = api_parser(),
         conflicts_with_all = ["tokens", "tokens_file", "text", "text_file", "prefix", "sequence_hashes", "engine_hashes"])]
@@ -180,6 +180,22 @@ pub(crate) struct PromptConverter<'a> {
 impl PromptArgs {
     fn tenant(&self) -> &str {
         self.tenant.as_deref().unwrap_or(DEFAULT_TENANT)
+    }
+
+    /// Returns the path of `--request`, unless that is standard input.
+    pub(crate) fn request_file(&self) -> Option<&str> {
+        self.request.as_deref().filter(|path| *path != "-")
+    }
+
+    /// Prints a note if the prompt was given as text, and its best match is empty.
+    pub(crate) fn note_missing_template(&self, best: Option<&v1::WorkerMatch>) {
+        let is_text = self.text.is_some() || self.text_file.is_some();
+        if is_text && best.is_some_and(|best| best.matched_tokens == 0) {
+            eprintln!(
+                "note: text is tokenized without the model's chat template, so it does not match a cached chat; \
+                 pass the whole request with --request"
+            );
+        }
     }
 
     /// Returns the prompt for a query. Prints a warning if it covers only part of the request.

@@ -156,9 +156,9 @@ fn recorder_options(
     let has_ranks = engine.streams.len() > 1;
     let streams = engine.streams.iter().map(|source| RecordedStream {
         name: if has_ranks {
-            format!("{name}/dp{}", source.dp_rank)
+            format!("recorded-{name}/dp{}", source.dp_rank)
         } else {
-            name.clone()
+            format!("recorded-{name}")
         },
         dp_rank: source.dp_rank.0,
         endpoint: source.endpoint.clone(),

@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use crate::failure::{self, Failure};
 use crate::output::{self, Output};
 use crate::units;
+use crate::units::counted;
 
 /// Arguments of `kvindex replay`.
 #[derive(Debug, clap::Args)]
@@ -113,8 +114,8 @@ pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> 
             json!({"event": "registered", "server": server, "model": model, "workers": workers});
         print_event(output, &value, || {
             format!(
-                "registered {} workers of model {model} at {server}",
-                workers.len()
+                "registered {} of model {model} at {server}",
+                counted(workers.len(), "worker")
             )
         })?;
     }

@@ -4,6 +4,7 @@ use comfy_table::{Cell, CellAlignment, Table, presets};
 use kvindex_client::v1::{self, TrustState};
 use std::fmt::Display;
 
+use crate::units::counted;
 use crate::{awaited, hashes, printable};
 
 /// Maximum width of a worker's name in a table of matches.
@@ -42,8 +43,8 @@ pub(crate) fn lines(table: &Table) -> String {
 /// Formats the response to `match`.
 pub(crate) fn matches(response: &v1::MatchResponse) -> String {
     let summary = format!(
-        "prompt of {} tokens{}",
-        response.prompt_tokens,
+        "prompt of {}{}",
+        counted(response.prompt_tokens, "token"),
         timing(response.timing.as_ref())
     ) + &pool_line(response.pool.as_ref());
     if response.workers.is_empty() {
@@ -133,8 +134,8 @@ pub(crate) fn with_pool(worker: &v1::WorkerMatch) -> String {
 /// Formats the response to `explain`.
 pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
     let summary = format!(
-        "prompt of {} tokens{}",
-        response.prompt_tokens,
+        "prompt of {}{}",
+        counted(response.prompt_tokens, "token"),
         timing(response.timing.as_ref())
     ) + &pool_line(response.pool.as_ref());
     let mut rows = table(&[

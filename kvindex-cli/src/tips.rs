@@ -1,6 +1,7 @@
-//! Tips for the flags that users know from other routers.
+//! Accepts what users type out of habit, or gives them a tip.
 
 use clap::error::{ContextKind, ContextValue};
+use std::ffi::OsString;
 
 /// Flags of other routers that kvindex lacks, each with what to do instead.
 const FOREIGN_FLAGS: [(&str, &str); 2] = [
@@ -25,4 +26,26 @@ pub(crate) fn with_tip(mut error: clap::Error) -> clap::Error {
         error.insert(ContextKind::Suggested, tips);
     }
     error
+}
+
+/// Moves a `--server` that precedes the command to the end of the flags. It is no global flag,
+/// because commands that call no node must refuse it.
+pub(crate) fn with_server_after_command(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let mut at = 1;
+    let server = loop {
+        match arguments.get(at).and_then(|argument| argument.to_str()) {
+            Some("--server") if at + 1 < arguments.len() => break at..at + 2,
+            Some(flag) if flag.starts_with("--server=") => break at..at + 1,
+            Some("--output" | "-o") => at += 2,
+            Some(flag) if flag != "--" && flag.starts_with('-') => at += 1,
+            _ => return arguments,
+        }
+    };
+    let moved: Vec<_> = arguments.drain(server).collect();
+    let end = arguments
+        .iter()
+        .position(|argument| argument == "--")
+        .unwrap_or(arguments.len());
+    arguments.splice(end..end, moved);
+    arguments
 }

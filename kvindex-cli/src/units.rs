@@ -2,6 +2,8 @@
 
 use anyhow::anyhow;
 use kvindex_server::config::{parse_duration, parse_size};
+use std::fmt::Display;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 /// Parses a duration from `MIN_MS` to `MAX_MS` milliseconds.
@@ -30,4 +32,20 @@ pub(crate) fn time_limit(text: &str) -> anyhow::Result<Duration> {
 /// Parses a size of at least 1 MiB.
 pub(crate) fn memory(text: &str) -> anyhow::Result<usize> {
     Ok(parse_size(text, 1 << 20..=1 << 44)?)
+}
+
+/// Parses an address to listen on: an IP address or `localhost`, with a port.
+pub(crate) fn listen_address(text: &str) -> anyhow::Result<SocketAddr> {
+    match text.strip_prefix("localhost:") {
+        Some(port) => Ok((Ipv4Addr::LOCALHOST, port.parse::<u16>()?).into()),
+        None => Ok(text.parse()?),
+    }
+}
+
+/// Formats a number with a noun whose plural ends in "s", such as `1 block` or `2 blocks`.
+pub(crate) fn counted(number: impl Display, noun: &str) -> String {
+    match number.to_string().as_str() {
+        "1" => format!("1 {noun}"),
+        number => format!("{number} {noun}s"),
+    }
 }

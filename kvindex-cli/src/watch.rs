@@ -10,6 +10,7 @@ use crate::connect::{ServerArgs, with_client};
 use crate::failure::{self, Failure};
 use crate::output;
 use crate::output::Output;
+use crate::units::counted;
 
 /// Print changes to the index as they happen.
 #[derive(Debug, Args)]
@@ -129,7 +130,7 @@ fn line(event: &v1::WatchResponse) -> String {
     }
     match event.kind() {
         v1::ChangeKind::Stored | v1::ChangeKind::Removed => {
-            line += &format!(": {} blocks on {}", event.count, event.tier);
+            line += &format!(": {} on {}", counted(event.count, "block"), event.tier);
         }
         v1::ChangeKind::Gap => line += &format!(": {} batches lost", event.count),
         _ => {}

@@ -44,6 +44,8 @@ impl CallError {
     /// let away = CallError::Unreachable { reason: "connection refused".into() };
     /// assert!(away.is_retryable());
     /// ```
+    ///
+    /// Overload (`ResourceExhausted`) does not count, because an immediate retry would add to it.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {

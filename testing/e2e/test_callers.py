@@ -26,7 +26,7 @@ def start_engine():
         "replay_endpoint": f"tcp://{engine.host}:{REPLAY_PORT}",
     }
     flags = "--listen", engine.address, "--kv-events-config", json.dumps(sockets)
-    process = processes.start(engine.host, KVINDEX, "router", "engine", *flags)
+    process = processes.start(engine.host, KVINDEX, "demo", "engine", *flags)
     until(
         "the engine is ready",
         lambda: web.call(engine.address, "/v1/models"),

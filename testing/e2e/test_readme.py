@@ -256,11 +256,11 @@ def start_nodes(reader, count=1):
     return nodes
 
 
-def matches(reader, lengths):
+def matches(reader, lengths, worker=ENGINES[0]):
     """Returns the tokens that the first engine has of some prompts."""
     answers = (
         reader.run(
-            f'kvindex match --worker {ENGINES[0]} --tokens "$(seq {first} {last})" --output json'
+            f'kvindex match --worker {worker} --tokens "$(seq {first} {last})" --output json'
         )
         for first, last in lengths
     )
@@ -312,7 +312,7 @@ def test_the_service_and_the_command_line(own_network, folder):
     recording = recorder.log.read_text().split("wrote ")[1].split(":")[0]
     replay = reader.start("replay", f"exec kvindex replay {recording} {flags}")
     until("it has played", lambda: "played" in replay.log.read_text(), process=replay)
-    until("the matches are the same", lambda: matches(reader, prompts) == expected)
+    until("the matches are the same", lambda: matches(reader, prompts, f"recorded-{ENGINES[0]}") == expected)
     processes.kill(node)
 
     # A backup survives the loss of a whole cluster.

@@ -384,7 +384,7 @@ def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(page, flee
     report_served(node, "support-0", unmatched="multimodal", prompt_tokens=400)
     page.wait_for("#notices", "from token 48 on")
     page.wait_for("#hit-models", "unmatched (multimodal): 3")
-    page.wait_for("#hit-models", "cached at the chosen worker")
+    page.wait_for("#hit-models", "cached at the chosen engine")
     assert page.count("#hit-models figure rect.bin-never_seen") > 0
 
 
@@ -540,7 +540,7 @@ def test_pulls_are_shown_with_their_plans_and_a_source_in_cooldown(browser, node
         until("a pull succeeds", lambda: pull(cached_tokens=4080))
         browser.wait_for("#pull-models", "1 done")
         browser.wait_for("#schedule-decisions", "from engine-0 → serve at engine-1")
-        browser.wait_for("#hit-models", "pulled from another worker")
+        browser.wait_for("#hit-models", "pulled from another engine")
 
         until("a pull fails", lambda: pull(cached_tokens=0))
         browser.wait_for("#pull-engines", "in cooldown for")

@@ -147,12 +147,16 @@ impl HostPort {
     /// Returns the socket address. Looks up the number of the interface of a link-local address.
     ///
     /// # Errors
-    /// Returns an error if the host is a name, or this machine does not have the interface.
+    /// Returns an error if the host is a name other than `localhost`, or this machine does not have
+    /// the interface.
     pub fn socket_addr(&self) -> std::io::Result<SocketAddr> {
         match &self.host {
             Host::Ip(ip) => Ok(SocketAddr::new(*ip, self.port)),
             Host::Zoned(ip, zone) => {
                 Ok(SocketAddrV6::new(*ip, self.port, 0, interface_index(zone)?).into())
+            }
+            Host::Name(name) if name.eq_ignore_ascii_case("localhost") => {
+                Ok((std::net::Ipv4Addr::LOCALHOST, self.port).into())
             }
             Host::Name(name) => Err(std::io::Error::other(format!(
                 "is the name {name:?}, not an address of this machine"

@@ -3,6 +3,7 @@
 use kvindex_client::v1;
 
 use crate::tables::{cell, lines, table};
+use crate::units::counted;
 
 /// Formats the response to `cluster status`.
 pub(super) fn status(response: &v1::ClusterStatusResponse) -> String {
@@ -13,9 +14,9 @@ pub(super) fn status(response: &v1::ClusterStatusResponse) -> String {
         return response.waits_for.clone();
     }
     let mut summary = format!(
-        "cluster {}, {} shards, as node {} sees it",
+        "cluster {}, {}, as node {} sees it",
         response.cluster_id,
-        response.shards.len(),
+        counted(response.shards.len(), "shard"),
         response.node_id
     );
     if !response.waits_for.is_empty() {

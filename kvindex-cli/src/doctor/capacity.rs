@@ -5,6 +5,8 @@ use kvindex_client::v1;
 use kvindex_server::config::{MAX_SHARDS, PlannedMemory};
 use kvindex_server::preflight::Finding;
 
+use crate::units::counted;
+
 const CHECK: &str = "index size";
 const MIB: u64 = 1 << 20;
 
@@ -57,8 +59,9 @@ pub(super) fn check_shards(listed: &v1::ListWorkersResponse, shards: usize) -> O
         return None;
     }
     let what = format!(
-        "{streams} event streams and {entries} entries are too many for {shards} shards, because one core applies and \
-         loads a shard; events become visible later, and a restart takes longer"
+        "{streams} event streams and {entries} entries are too many for {shards}, because one core applies and \
+         loads a shard; events become visible later, and a restart takes longer",
+        shards = counted(shards, "shard")
     );
     let next = format!(
         "the number cannot be changed: start new nodes with --cluster-shards {}, and register the engines there",

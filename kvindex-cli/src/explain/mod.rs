@@ -25,7 +25,7 @@ use crate::prompt::{
     self, FilterArgs, PromptArgs, PromptConverter, PromptInput, QueryPrompt, WithEstimate,
 };
 use crate::wrap::wrapped;
-use crate::{failure, output, tables};
+use crate::{failure, output, printable, tables};
 use excerpt::Excerpt;
 use summary::Summary;
 
@@ -128,7 +128,32 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
     if let (Output::Table, Some(block)) = (format, &block) {
         output::line(&format!("\n{}", missing_block_text(block, &response)))?;
     }
+    if format == Output::Table
+        && response.no_match.is_none()
+        && let Some(best) = best_worker(&response)
+    {
+        if best.reason() == v1::EndReason::Complete
+            && let Some(request) = args.prompt.request_file()
+        {
+            output::line(&format!("\n{}", after_serving_note(request)))?;
+        }
+        args.prompt.note_missing_template(best.matched.as_ref());
+    }
     failure::check_no_match(response.no_match)
+}
+
+/// Returns the note for a completely cached request. People debug a miss after it happened,
+/// and by then the request has stored its own blocks.
+fn after_serving_note(request: &str) -> String {
+    let note = "This is the cache as it is now. If the request has already been served, it may have missed, \
+                and stored these blocks itself. If `why` names a removal since the client's previous \
+                request, that is a cause. To see whether the client changed the prompt, run:";
+    let mut lines = wrapped(note, text_width());
+    lines.push(format!(
+        "  kvindex explain --request {} --previous EARLIER.json",
+        printable::name(request)
+    ));
+    lines.join("\n")
 }
 
 /// Returns true if no worker holds the prompt's first block and none is known to have lost it. This

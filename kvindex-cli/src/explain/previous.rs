@@ -172,7 +172,11 @@ impl PromptComparison {
                 "Another model, adapter or cache salt has its own cache, so all {shorter} are lost."
             )
         } else if *lost_tokens == 0 {
-            format!("The first {shorter} are the same, so none is lost.")
+            format!(
+                "The first {shorter} are the same, so none is lost to a change. If the request missed anyway, its \
+                 engine had evicted the prefix, or never had it; `kvindex explain` without --previous shows \
+                 whether an engine had removed one of its blocks."
+            )
         } else {
             format!(
                 "Only the first {common_tokens} are the same, so {lost_tokens} of the {shorter} are lost. Engines reuse \

@@ -8,6 +8,7 @@ use super::bar;
 use crate::paint::{Colour, OutputStyle};
 use crate::printable;
 use crate::tables;
+use crate::units::counted;
 use crate::wrap::wrapped;
 
 /// Maximum lines with worker names per branch. Further workers are only counted.
@@ -15,8 +16,8 @@ const NAME_LINES: usize = 4;
 
 pub(super) fn draw(response: &v1::ExplainResponse, paint: &OutputStyle) -> String {
     let summary = format!(
-        "prompt of {} tokens{}",
-        response.prompt_tokens,
+        "prompt of {}{}",
+        counted(response.prompt_tokens, "token"),
         tables::timing(response.timing.as_ref())
     );
     let tree = Tree {
@@ -271,11 +272,11 @@ fn match_summary(worker: &v1::WorkerExplanation, matched: &v1::WorkerMatch) -> S
         return "block size not known yet".into();
     }
     let mut text = format!(
-        "{} tokens, {} of {} blocks of {} tokens; {}",
-        matched.matched_tokens,
+        "{}, {} of {} of {}; {}",
+        counted(matched.matched_tokens, "token"),
         matched.matched_blocks,
-        worker.prompt_blocks,
-        matched.block_size,
+        counted(worker.prompt_blocks, "block"),
+        counted(matched.block_size, "token"),
         tables::tiers(matched)
     );
     if worker.broke_at.is_some() && worker.held_beyond > 0 {

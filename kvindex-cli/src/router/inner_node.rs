@@ -38,7 +38,7 @@ pub(super) struct InnerNodeArgs {
     worker_urls: Vec<EngineAddress>,
     /// Address for the status page and commands such as `kvindex hits` [default: 127.0.0.1:9590, or
     /// a free port]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = crate::units::listen_address)]
     node_listen: Option<SocketAddr>,
     /// Configuration file for the embedded node, as for `kvindex serve`; it may list more engines
     #[arg(long, value_name = "PATH")]

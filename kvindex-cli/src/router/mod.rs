@@ -1,5 +1,4 @@
-//! `kvindex router`: runs the router, also as `router serve`. `router engine` runs a simulated
-//! engine for it.
+//! `kvindex router`: runs the router.
 
 mod announcer;
 mod embedded;
@@ -9,10 +8,8 @@ mod own_address;
 mod serving;
 
 use anyhow::Context;
-use clap::{Args, Subcommand};
-use kvindex_client::{Client, ClientConfig, v1};
-use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
-use kvindex_demo::testbed;
+use clap::Args;
+use kvindex_client::{Client, ClientConfig};
 use kvindex_engines::{EngineAddress, TransferOptions};
 use kvindex_gateway::{GatewayOptions, Policy, ProbeKey, QueueOptions, Rules, read_authorities};
 use kvindex_net::{
@@ -273,71 +270,15 @@ impl GatewayArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true, arg_required_else_help = true)]
+#[command(arg_required_else_help = true)]
 pub(crate) struct RouterArgs {
-    #[command(subcommand)]
-    command: Option<RouterCommand>,
     #[command(flatten)]
     serve: Box<RouterServeArgs>,
 }
 
-#[derive(Debug, Subcommand)]
-enum RouterCommand {
-    /// Run the router (the default subcommand)
-    Serve(Box<RouterServeArgs>),
-    /// Run a simulated engine and register it in an index
-    Engine(Box<SimulatedEngineArgs>),
-}
-
-#[derive(Debug, Args)]
-struct SimulatedEngineArgs {
-    /// URL of the index to register in
-    #[arg(
-        long,
-        alias = "server",
-        env = "KVINDEX_SERVER",
-        value_name = "ADDR",
-        default_value = "http://127.0.0.1:9590"
-    )]
-    index: String,
-    /// Worker ID; omit it to skip registration, for example in a pod found by discovery
-    #[arg(long)]
-    id: Option<String>,
-    /// Publish at the `endpoint` and `replay_endpoint` of this JSON object, like vLLM; for an
-    /// engine without --id
-    #[arg(long, value_name = "JSON", value_parser = parse_event_endpoints,
-        conflicts_with_all = ["id", "role", "group", "ranks"])]
-    kv_events_config: Option<EventEndpoints>,
-    /// Address of the engine's HTTP API
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0")]
-    listen: std::net::SocketAddr,
-    /// Model name to report
-    #[arg(long, default_value = "simulated")]
-    model: String,
-    /// Role: prefill, decode or aggregate
-    #[arg(long)]
-    role: Option<String>,
-    /// P/D group
-    #[arg(long)]
-    group: Option<String>,
-    /// Cache capacity in blocks of 16 tokens
-    #[arg(long, default_value_t = 4096)]
-    blocks: usize,
-    /// Number of data-parallel ranks
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
-    ranks: u32,
-}
-
-fn parse_event_endpoints(text: &str) -> Result<EventEndpoints, serde_json::Error> {
-    serde_json::from_str(text)
-}
-
 pub(crate) fn run(args: RouterArgs, format: Output) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
-    match args.command.unwrap_or(RouterCommand::Serve(args.serve)) {
-        RouterCommand::Serve(args) => serving::run(*args, format, &runtime)?,
-        RouterCommand::Engine(args) => runtime.block_on(engine(*args))?,
-    }
+    serving::run(*args.serve, format, &runtime)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -362,56 +303,6 @@ impl ShutdownSignals {
             _ = self.terminate.recv() => {}
         }
     }
-}
-
-async fn engine(args: SimulatedEngineArgs) -> anyhow::Result<()> {
-    let mut signals = ShutdownSignals::listen()?;
-    let client = connect::nodes(&args.index).with_admin_timeout(Duration::from_secs(5));
-    let client = Client::connect(client).context("--index")?;
-    let model = args.model;
-    let blocks = args.blocks;
-    let ranks = args.ranks;
-    let events = args.kv_events_config.unwrap_or_default();
-    let options = EngineOptions {
-        listen: args.listen,
-        model,
-        blocks,
-        ranks,
-        events,
-        ..EngineOptions::default()
-    };
-    let engine = Engine::start(options.clone()).await?;
-    let Some(id) = args.id else {
-        println!("engine on http://{}; Ctrl-C to stop", engine.address());
-        signals.next().await;
-        return Ok(());
-    };
-    let worker = v1::RegisterRequest {
-        role: args.role,
-        pd_group: args.group,
-        replace: true,
-        ..testbed::registration(&id, &options, &engine)
-    };
-    client
-        .register(worker)
-        .await
-        .map_err(|error| failure::from_call(&args.index, error))?;
-    let events: Vec<String> = engine
-        .streams()
-        .into_iter()
-        .map(|stream| stream.endpoint)
-        .collect();
-    println!(
-        "{id} on http://{}, events at {}; Ctrl-C to stop",
-        engine.address(),
-        events.join(", ")
-    );
-    signals.next().await;
-    client
-        .unregister(id)
-        .await
-        .context("cannot unregister the engine from the index")?;
-    Ok(())
 }
 
 #[cfg(test)]

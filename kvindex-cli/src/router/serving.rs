@@ -48,7 +48,7 @@ pub(super) struct RouterServeArgs {
     #[arg(long, value_name = "PORT", conflicts_with = "listen")]
     port: Option<u16>,
     /// Address for health checks, metrics and this replica's last picks [default: none]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = crate::units::listen_address)]
     admin_listen: Option<SocketAddr>,
     /// InferNex proxy for P/D groups without a discovered one; it receives the chosen pair in
     /// headers. Without a proxy, the router calls both engines itself

@@ -4,6 +4,8 @@ mod reload;
 
 use anyhow::Context;
 use clap::Args;
+use kvindex_engines::EngineAddress;
+use kvindex_engines::workers::RawWorker;
 use kvindex_server::config::{Config, ConfigError, Flags, LoadedConfig, MemoryLimit};
 use kvindex_server::{App, Listeners};
 use std::path::PathBuf;
@@ -13,7 +15,7 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::logs::Logs;
-use crate::{failure, output};
+use crate::{engine_address, failure, output};
 pub(crate) use reload::Reload;
 
 /// How long to wait for a stopped node's threads to exit.
@@ -22,12 +24,12 @@ const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Run a node: index the KV events of engines and answer queries of routers.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
-    /// Configuration file in TOML; required to define static workers
+    /// Engines to follow, such as 10.0.0.7:8000; they may start later
+    #[arg(value_name = "HOST:PORT", value_parser = engine_address::parse)]
+    engines: Vec<EngineAddress>,
+    /// Configuration file in TOML; it may list more engines
     #[arg(long, value_name = "PATH", env = "KVINDEX_CONFIG")]
     config: Option<PathBuf>,
-    /// Print the configuration with the source of each value, and exit
-    #[arg(long)]
-    print_config: bool,
     #[command(flatten)]
     settings: Flags,
 }
@@ -74,16 +76,19 @@ pub(crate) fn warn_of_unknown_variables(loaded: &LoadedConfig) {
 }
 
 pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
+    let mut flags = args.settings.clone();
+    for engine in &args.engines {
+        flags.add_engine(RawWorker {
+            address: Some(engine_address::for_worker(engine)),
+            ..RawWorker::default()
+        });
+    }
     let source = ConfigSource {
         file: args.config.clone(),
-        flags: args.settings.clone(),
+        flags,
         memory: MemoryLimit::for_current_process(),
     };
     let loaded = source.load_at_start()?;
-    if args.print_config {
-        output::write(loaded.print_config().as_bytes())?;
-        return Ok(ExitCode::SUCCESS);
-    }
     let runtime = runtime(&loaded.config)?;
     let served = runtime.block_on(serve(&source, loaded));
     // Limit the wait, because a thread may hang after a failure or an interrupted start.

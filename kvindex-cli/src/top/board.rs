@@ -50,8 +50,6 @@ pub(super) struct NodeLine {
     pub(super) cpu_percent: Option<f64>,
     pub(super) batches_per_s: Option<f64>,
     pub(super) queries_per_s: Option<f64>,
-    pub(super) p50_ms: Option<f64>,
-    pub(super) p99_ms: Option<f64>,
 }
 
 /// One event stream of a worker, or a worker without streams.
@@ -121,7 +119,7 @@ pub(super) struct HotRow {
     pub(super) queries_per_s: f64,
     /// Fraction of the tenant's queries, 0 to 1.
     pub(super) share: f64,
-    pub(super) held_by: u64,
+    pub(super) held_by: Option<u64>,
 }
 
 /// The load of one engine.
@@ -280,9 +278,6 @@ fn node_line(
             .filter(|shard| shard.leader == cluster.node_id)
             .count();
     }
-    // Use the larger of two query rates. The rate reported with the hot prefixes covers the last
-    // minute, but omits tenants that never had a block in the index. The call rate from the metrics
-    // includes those tenants, but counts a batch of queries as one.
     line.queries_per_s = now.hot.as_ref().map(|hot| hot.queries_per_s);
     let Ok(page) = &now.page else { return line };
     line.version = page.version.clone();
@@ -299,15 +294,6 @@ fn node_line(
     line.cpu_percent = spent
         .filter(|spent| *spent >= 0.0)
         .map(|spent| spent / seconds * 100.0);
-    if let Some(stats) = page.since(earlier) {
-        let calls = stats.calls / seconds;
-        line.queries_per_s = Some(
-            line.queries_per_s
-                .map_or(calls, |counted| counted.max(calls)),
-        );
-        line.p50_ms = stats.p50.map(|seconds| seconds * 1000.0);
-        line.p99_ms = stats.p99.map(|seconds| seconds * 1000.0);
-    }
     line
 }
 

@@ -8,12 +8,12 @@ use super::view::View;
 pub(super) const HELP: [(&str, &str); 9] = [
     ("q, Ctrl-C", "quit"),
     ("s / S", "sort by the next column / reverse the order"),
-    (
-        "/",
-        "filter by id, model, tenant or trust; Enter keeps it, Esc clears it",
-    ),
+    ("/", "filter by id, model, tenant or trust"),
     ("p, space", "pause or resume updates"),
-    ("1 / 2 / 3", "show or hide workers / shards / hot prefixes"),
+    (
+        "1 / 2 / 3",
+        "show or hide event streams / shards / hot prefixes",
+    ),
     (
         "j / k, arrows",
         "next or previous row; its details are shown below",
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn keys_change_what_is_shown() {
-        let mut view = View::new(Column::Worker, String::new());
+        let mut view = View::new(Column::Engine, String::new());
         assert_eq!(press(&mut view, "sSp123"), KeyOutcome::Continue);
         assert_eq!(
             (view.sort, view.reversed, view.paused),
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_filter_takes_every_letter_until_enter() {
-        let mut view = View::new(Column::Worker, String::new());
+        let mut view = View::new(Column::Engine, String::new());
         assert_eq!(press(&mut view, "/qps\u{8}\n"), KeyOutcome::Continue);
         assert_eq!(
             (view.filter.as_str(), view.typing, view.paused),

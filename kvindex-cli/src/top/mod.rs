@@ -41,14 +41,14 @@ pub(crate) struct TopArgs {
     /// sets the width
     #[arg(long)]
     once: bool,
-    /// URL of the node's metrics, which contain its query rate and latency; the token is sent only
+    /// URL of the node's metrics, which contain its index size and CPU time; the token is sent only
     /// to the host of --server [default: /metrics of --server]
     #[arg(long, value_name = "URL")]
     metrics: Option<String>,
-    /// Column to sort the workers by
-    #[arg(long, value_enum, default_value = "worker")]
+    /// Column to sort the event streams by
+    #[arg(long, value_enum, default_value = "engine")]
     sort: view::Column,
-    /// Show only engines and workers whose ID, model, tenant or trust state contains this text
+    /// Show only the engines whose ID, model, tenant or trust state contains this text
     #[arg(
         long,
         value_name = "TEXT",

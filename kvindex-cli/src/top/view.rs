@@ -12,7 +12,7 @@ use super::board::{Dashboard, WorkerRow};
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Column {
     /// By ID
-    Worker,
+    Engine,
     /// By model, then ID
     Model,
     /// Least trusted first
@@ -40,7 +40,7 @@ impl Column {
     fn order(self, one: &WorkerRow, other: &WorkerRow) -> Ordering {
         let rate = |row: &WorkerRow| row.batches_per_s.unwrap_or(-1.0);
         match self {
-            Self::Worker => Ordering::Equal,
+            Self::Engine => Ordering::Equal,
             Self::Model => one.model.cmp(&other.model),
             Self::Trust => trust_rank(other).cmp(&trust_rank(one)),
             Self::Lag => other.lag_ms.cmp(&one.lag_ms),
@@ -138,7 +138,7 @@ mod tests {
             workers,
             ..Dashboard::default()
         };
-        let mut view = View::new(Column::Worker, String::new());
+        let mut view = View::new(Column::Engine, String::new());
         let mut names = |sort, reversed, filter: &str| {
             view.sort = sort;
             view.reversed = reversed;
@@ -148,20 +148,20 @@ mod tests {
                 .map(|row| row.worker_id.as_str())
                 .collect::<String>()
         };
-        assert_eq!(names(Column::Worker, false, ""), "abc");
-        assert_eq!(names(Column::Worker, true, ""), "cba");
+        assert_eq!(names(Column::Engine, false, ""), "abc");
+        assert_eq!(names(Column::Engine, true, ""), "cba");
         assert_eq!(names(Column::Lag, false, ""), "cab");
         assert_eq!(names(Column::Blocks, false, ""), "bca");
         assert_eq!(names(Column::Trust, false, ""), "bac");
-        assert_eq!(names(Column::Worker, false, "SUSP"), "b");
-        assert_eq!(names(Column::Worker, false, "llama"), "abc");
-        assert_eq!(names(Column::Worker, false, "none"), "");
+        assert_eq!(names(Column::Engine, false, "SUSP"), "b");
+        assert_eq!(names(Column::Engine, false, "llama"), "abc");
+        assert_eq!(names(Column::Engine, false, "none"), "");
     }
 
     #[test]
     fn next_cycles_through_all_columns() {
-        let mut seen = vec![Column::Worker];
-        while seen.last().map(|last| last.next()) != Some(Column::Worker) {
+        let mut seen = vec![Column::Engine];
+        while seen.last().map(|last| last.next()) != Some(Column::Engine) {
             seen.extend(seen.last().map(|last| last.next()));
             assert!(seen.len() <= Column::value_variants().len());
         }

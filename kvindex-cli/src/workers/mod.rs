@@ -12,6 +12,7 @@ use crate::hash_args::HashArgs;
 use crate::output::Output;
 use crate::prompt::parse_label;
 use crate::transfer_args::KvTransferArgs;
+use crate::units::counted;
 use crate::{cluster, engine_address, failure, output, printable, tables};
 
 /// List registered workers and their event streams.
@@ -331,8 +332,9 @@ pub(crate) fn clear(args: &OneWorkerArgs, format: Output) -> anyhow::Result<Exit
         Output::Json => output::json_line(&v1::ClearResponse { blocks })?,
         Output::Table => {
             output::line(&format!(
-                "{}: {blocks} blocks removed from the index",
-                args.worker_id
+                "{}: {} removed from the index",
+                args.worker_id,
+                counted(blocks, "block")
             ))?;
         }
     }

@@ -87,3 +87,26 @@ fn event_port_in_place_of_the_api_and_a_misspelt_model_are_named() {
     let Finished { code, err, .. } = node.run(&["hits", "--model", "qwen"]);
     assert!(code == 1 && err.contains("kvindex workers"), "{err}");
 }
+
+#[test]
+fn serve_follows_an_engine_that_answers_later_and_takes_common_spellings() {
+    let engine = ScriptedEngine::without_routes();
+    let address = engine.address().to_string();
+    let node = KVINDEX.start_server(&mut kvindex(&[
+        "serve",
+        &address,
+        "--listen",
+        "localhost:0",
+    ]));
+    wait::until_blocking("the node has asked in vain", || {
+        !engine.requests().is_empty()
+    });
+    engine.answer("/v1/models", Json(json!({"data": [{"id": "late"}]})));
+    wait::until_blocking("the engine is a worker", || {
+        let listed = run(&["-o", "json", "--server", &node.url, "workers"]).out;
+        wait::satisfies(listed, |listed| listed.contains(r#""model":"late""#))
+    });
+    let server = format!("--server={}", node.url);
+    assert_eq!(run(&[&server, "cluster", "status"]).code, 0);
+    assert_eq!(run(&[&server, "serve"]).code, 2);
+}

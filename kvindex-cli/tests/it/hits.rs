@@ -31,7 +31,7 @@ const FAULTS: [(&str, &str, &str); 12] = [
         "within tokens 32 to 47",
     ),
     ("cleared caches", "cleared", "was cleared"),
-    ("no router", "routed_past", "were cached at another worker"),
+    ("no router", "routed_past", "were cached at another engine"),
     ("no events", "no_blocks", "announced a block"),
 ];
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::node::{Folder, KVINDEX, kvindex, nowhere, run, unwrapped};
 
 /// Commands with `--server` that keep running without a node, and retry.
-const SERVERS: [&str; 3] = ["router", "router serve", "picker serve"];
+const SERVERS: [&str; 3] = ["demo engine", "router", "picker serve"];
 
 /// Returns the commands below `path` whose help has the flag `--server`.
 fn commands_with_server(path: &[&str]) -> BTreeSet<String> {
@@ -83,7 +83,7 @@ fn every_command_that_needs_a_node_exits_with_3_and_the_same_hint() {
 #[test]
 fn wrong_server_is_named() {
     let node = KVINDEX.serve(&[]);
-    let mut command = kvindex(&["router", "serve", "--listen", "127.0.0.1:0"]);
+    let mut command = kvindex(&["router", "--listen", "127.0.0.1:0"]);
     let router = KVINDEX.start_server(command.args(["--server", &node.url]));
     let engine = ScriptedEngine::start();
     let engine_with_key = ScriptedEngine::start();

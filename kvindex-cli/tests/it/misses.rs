@@ -157,6 +157,26 @@ async fn an_engine_tokenizes_text_and_chats() {
         (&found["tokens"], &found["cached_tokens"]),
         (&json!(4 * (72 + 50)), &json!(4 * 64))
     );
+    let server = testbed.index_url().unwrap();
+    for command in ["match", "explain"] {
+        let Finished { err, .. } = KVINDEX.run(&[command, "--text", &text, "--server", &server]);
+        assert!(err.contains("chat template"), "{command}: {err}");
+    }
+}
+
+#[test]
+fn a_miss_is_explained_after_its_request_has_stored_the_blocks_again() {
+    let node = KVINDEX.serve(&[]);
+    node.ok(&["register", "a", "--model", "llama"]);
+    for (seq, event) in (0..).zip([stored(3), removed(102), stored(3)]) {
+        push(&node, "a", seq, event);
+    }
+    let explained = node.json(&["explain", "--tokens", &tokens(3)]);
+    let detail = explained["workers"][0]["detail"].to_string();
+    assert!(
+        detail.contains("the block at token 32 was removed from device"),
+        "{detail}"
+    );
 }
 
 #[test]

@@ -97,7 +97,7 @@ fn top_begins_with_queries_if_no_router_reports_requests() {
     }
     assert!(!out.contains("time to first token"), "{out}");
     assert!(
-        out.find("workers: ").unwrap() < out.find("engines").unwrap(),
+        out.find("event streams: ").unwrap() < out.find("mean TTFT").unwrap(),
         "{out}"
     );
 }

@@ -43,6 +43,14 @@ fn recording_stops_at_its_size_limit_and_replays_into_a_node() {
         let out = node.run(&query).out;
         wait::satisfies(out, |out| out.contains("device 2"))
     });
+
+    let listed = node.json(&["workers"]);
+    let id = listed["workers"][0]["worker_id"].as_str().unwrap();
+    assert!(id.starts_with("recorded-"), "{id}");
+    node.ok(&["register", id, "--model", "real", "--replace"]);
+    let refused = KVINDEX.run(&["replay", &case, "--register", &node.url, "--linger", "0"]);
+    assert!(refused.err.contains("is no recording"), "{}", refused.err);
+    assert_eq!(node.json(&["workers"])["workers"][0]["model"], "real");
 }
 
 #[test]

@@ -18,9 +18,9 @@ const ONE_AND_TWO: [EngineSpec; 2] = [EngineSpec::new("one"), EngineSpec::new("t
 
 const END_OF_STREAM: &str = "data: [DONE]\n\n";
 
-/// Starts `kvindex router serve`, and waits until it knows the engines.
+/// Starts `kvindex router`, and waits until it knows the engines.
 async fn start_router(stage: &Testbed, index: &str, drain: &str) -> ServerProcess {
-    let mut command = kvindex(&["router", "serve", "--listen", "127.0.0.1:0"]);
+    let mut command = kvindex(&["router", "--listen", "127.0.0.1:0"]);
     let router = KVINDEX.start_server(command.args(["--index", index, "--drain", drain]));
     wait::until("the router serves", async || {
         let response = chat(&router, stage, 1).try_send().await;
@@ -77,7 +77,7 @@ async fn router_serves_tls_and_reloads_its_certificate() {
     let stage = stage().await;
     let first_ca = Authority::new("first");
     let files = Files::with_certificate(&first_ca.sign(&["127.0.0.1"]), &first_ca);
-    let mut command = kvindex(&["router", "serve", "--listen", "127.0.0.1:0"]);
+    let mut command = kvindex(&["router", "--listen", "127.0.0.1:0"]);
     command.args(["--index", &stage.index_url().unwrap()]);
     command.args(["--tls-cert", &files.text("cert.pem")]);
     command.args(["--tls-key", &files.text("key.pem")]);
@@ -107,12 +107,12 @@ async fn router_serves_tls_and_reloads_its_certificate() {
 fn unusable_certificate_file_is_named_at_start() {
     let files = Files::new();
     files.write("empty.pem", "");
-    for front in ["router", "picker"] {
+    for front in [&["router"][..], &["picker", "serve"]] {
         for path in [files.text("empty.pem"), files.text("missing.pem")] {
             let serving = ["--tls-cert", &path, "--tls-key", &path];
             let verifying = ["--engine-ca", &path];
             for flags in [&serving[..], &verifying[..]] {
-                let finished = KVINDEX.run(&[&[front, "serve"][..], flags].concat());
+                let finished = KVINDEX.run(&[front, flags].concat());
                 let named = format!("{} {path}: ", flags[0]);
                 assert_eq!(finished.code, 2, "{finished:?}");
                 assert!(finished.err.contains(&named), "{finished:?}");
@@ -123,7 +123,7 @@ fn unusable_certificate_file_is_named_at_start() {
 
 #[test]
 fn server_name_of_engines_needs_a_ca() {
-    let finished = KVINDEX.run(&["router", "serve", "--engine-server-name", "engine.example"]);
+    let finished = KVINDEX.run(&["router", "--engine-server-name", "engine.example"]);
     assert_eq!(finished.code, 2, "{finished:?}");
     assert!(finished.err.contains("--engine-ca"), "{finished:?}");
 }

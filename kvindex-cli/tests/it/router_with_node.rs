@@ -250,7 +250,7 @@ fn node_inside_gets_the_key_and_the_file_and_ignores_the_variable() {
         .map(|engine| engine.address().to_string());
     let written = format!("[[workers]]\naddress = \"{}\"\n", addresses[1]);
     std::fs::write(&config, written + "worker_id = \"mine\"\n").unwrap();
-    let mut command = router_command(&["serve", &addresses[0], &addresses[1]]);
+    let mut command = router_command(&[&addresses[0], &addresses[1]]);
     command.args(["--config", &config, "--engine-key-file", &key]);
     let mut router = KVINDEX.start_server(command.env("KVINDEX_SERVER", nowhere()));
     let node = node_url(&mut router);

@@ -30,8 +30,8 @@ fn next_start_has_the_index_after_any_signal() {
 }
 
 #[test]
-fn print_config_shows_each_value_and_its_origin() {
-    let folder = Folder::new("print-config");
+fn config_show_has_each_value_and_its_origin() {
+    let folder = Folder::new("config-show");
     let path = folder.file("kvindex.toml");
     std::fs::write(
         &path,
@@ -39,54 +39,35 @@ fn print_config_shows_each_value_and_its_origin() {
     )
     .unwrap();
     let mut command = kvindex(&[
-        "serve",
-        "--config",
-        &path,
-        "--drain",
-        "4s",
-        "--print-config",
+        "config", "show", "--config", &path, "--drain", "4s", "-o", "json",
     ]);
     let output = command.env("KVINDEX_MAX_WORKERS", "9").output().unwrap();
     assert!(output.status.success());
-    let out = String::from_utf8(output.stdout).unwrap();
-    for (line, origin) in [
-        ("max_connections = 7  # ", "kvindex.toml"),
-        ("drain = \"4s\"  # ", "--drain"),
-        ("max_workers = 9  # ", "KVINDEX_MAX_WORKERS"),
-        ("ui = true  # ", "default"),
+    let shown: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    for (key, value, origin) in [
+        ("limits.max_connections", "7", "kvindex.toml"),
+        ("server.drain", "\"4s\"", "--drain"),
+        ("limits.max_workers", "9", "KVINDEX_MAX_WORKERS"),
+        ("server.ui", "true", "default"),
     ] {
-        let found = out.lines().find(|found| found.starts_with(line));
-        assert!(
-            found.is_some_and(|found| found.contains(origin)),
-            "{line}{origin}: {out}"
-        );
+        assert_eq!(shown[key]["value"].to_string(), value);
+        assert!(shown[key]["origin"].to_string().contains(origin), "{shown}");
     }
 }
 
 #[test]
 fn every_setting_has_a_flag() {
-    let Finished { out: config, .. } = run(&["serve", "--print-config"]);
     let Finished { out: help, .. } = run(&["serve", "--help"]);
     let Finished { out: short, .. } = run(&["serve", "-h"]);
-    let mut section = "";
-    for line in config.lines() {
-        if let Some(name) = line
-            .strip_prefix('[')
-            .and_then(|line| line.strip_suffix(']'))
-        {
-            section = name;
-        } else if let Some((key, _)) = line.split_once(" = ") {
-            let prefix = if ["server", "limits"].contains(&section) {
-                ""
-            } else {
-                section
-            };
-            let flag = format!("{prefix}-{key}").replace('_', "-");
-            assert!(
-                help.contains(&format!("--{} ", flag.trim_start_matches('-'))),
-                "{flag}: {help}"
-            );
-        }
+    for key in kvindex_server::config::Key::all() {
+        let flag = match key.section() {
+            "server" | "limits" => key.key().to_owned(),
+            section => format!("{section}-{}", key.key()),
+        };
+        assert!(
+            help.contains(&format!("--{} ", flag.replace('_', "-"))),
+            "{flag}: {help}"
+        );
     }
     let essential = help.find("--data-dir").unwrap();
     assert!(

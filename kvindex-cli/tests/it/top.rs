@@ -1,6 +1,7 @@
 //! Tests of `kvindex top` with text and JSON output.
 
 use kvindex_testkit::engine::{ScriptedEngine, StatusCode};
+use kvindex_testkit::http::Request;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{Finished, Process, ServerProcess};
 
@@ -19,13 +20,13 @@ fn once_prints_the_workers_and_their_numbers() {
     );
     assert!(first.contains(&node.url), "{out}");
     assert!(
-        out.contains("2 workers, 2 streams, 2 live") && out.contains("4 blocks"),
+        out.contains("2 engines, 2 of 2 event streams live") && out.contains("4 blocks"),
         "{out}"
     );
     let row = |id: &str| {
         let row = out
             .lines()
-            .skip_while(|line| !line.starts_with(" workers: "))
+            .skip_while(|line| !line.starts_with(" event streams: "))
             .find(|line| line.starts_with(&format!("{id} ")))
             .unwrap();
         row.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -50,20 +51,18 @@ fn start_top(node: &ServerProcess, flags: &[&str]) -> Process {
 fn rates_cover_the_time_between_two_samples() {
     let node = filled(&[]);
     let mut top = start_top(&node, &[]);
-    let tokens = crate::round_trip::tokens(1);
+    let query = serde_json::json!({"prompt": {"model": "llama", "token_ids": vec![1; 16]}});
     let asking = wait::until_blocking("an interval has queries", || {
-        node.ok(&["match", "--model", "llama", "--tokens", &tokens]);
+        let response = Request::post(format!("{}/v1/match", node.url))
+            .json(&query)
+            .send_blocking();
+        assert_eq!(response.status, 200);
         wait::satisfies(top.read_json(), |board| {
             board["node"]["queries_per_s"].as_f64() > Some(0.0)
         })
     });
     let line = &asking["node"];
 
-    assert!(line["p50_ms"].as_f64().unwrap() > 0.0, "{asking}");
-    assert!(
-        line["p99_ms"].as_f64().unwrap() >= line["p50_ms"].as_f64().unwrap(),
-        "{asking}"
-    );
     assert!(
         line["bytes"].as_u64().unwrap() > 0 && line["cpu_percent"].as_f64().is_some(),
         "{asking}"
@@ -107,7 +106,7 @@ fn filter_and_sort_order_are_applied() {
     ]);
     let at = |id: &str| {
         out.lines()
-            .skip_while(|line| !line.starts_with(" workers: "))
+            .skip_while(|line| !line.starts_with(" event streams: "))
             .position(|line| line.starts_with(&format!("{id} ")))
             .unwrap()
     };
@@ -116,7 +115,7 @@ fn filter_and_sort_order_are_applied() {
         "{out}"
     );
     let out = node.ok(&["top", "--once", "--interval", "0.2s", "--filter", "nobody"]);
-    assert!(out.contains("0 of 2 streams"), "{out}");
+    assert!(out.contains("streams: 0 of 2"), "{out}");
 }
 
 #[test]
@@ -142,7 +141,7 @@ fn errors_suggest_a_remedy() {
         &elsewhere,
     ]);
     assert!(
-        out.contains("no metrics: ") && out.contains("p50 -") && out.contains("batches 0.0/s"),
+        out.contains("no metrics: ") && out.contains("cpu -") && out.contains("batches 0.0/s"),
         "{out}"
     );
 }

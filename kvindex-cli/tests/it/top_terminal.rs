@@ -147,7 +147,7 @@ impl Drop for Terminal {
 fn top_handles_keys_and_restores_the_terminal() {
     let node = filled(&[]);
     let mut terminal = Terminal::start("top-keys", &node.url);
-    terminal.until_seen("2 workers, 2 streams");
+    terminal.until_seen("2 engines, 2 of 2");
     // The last line of the first screen.
     let text = terminal.until_seen("q quit");
     assert!(terminal.screen().screen().alternate_screen());
@@ -157,7 +157,7 @@ fn top_handles_keys_and_restores_the_terminal() {
     terminal.press("/b");
     terminal.until_seen("filter /b_");
     terminal.press("\r");
-    terminal.until_seen("1 of 2 streams");
+    terminal.until_seen("1 of 2, by");
     terminal.press("p");
     terminal.until_seen("PAUSED");
     terminal.press("?");
@@ -195,7 +195,7 @@ fn terminal_is_restored_after_signals() {
     let node = KVINDEX.serve(&[]);
     for (signal, code) in [("-TERM", "143"), ("-INT", "130"), ("-HUP", "143")] {
         let terminal = Terminal::start("top-signals", &node.url);
-        terminal.until_seen("0 workers");
+        terminal.until_seen("0 engines");
         let process = std::fs::read_to_string(&terminal.process_file).unwrap();
         assert!(
             Command::new("kill")
@@ -217,16 +217,16 @@ fn top_reconnects_after_a_node_restart() {
         node.ok(&["register", worker, "--model", "llama"]);
     }
     let mut terminal = Terminal::start("top-gone", &node.url);
-    terminal.until_seen("2 workers");
+    terminal.until_seen("2 engines");
     node.end("-KILL");
     let text = terminal.until_seen("no response from the node");
     assert!(
-        text.contains("retrying") && text.contains("2 workers"),
+        text.contains("retrying") && text.contains("2 engines"),
         "{text}"
     );
     let again = KVINDEX.serve_at(address);
     terminal.until("the node that came back", |text| {
-        text.contains("0 workers") && !text.contains("no response")
+        text.contains("0 engines") && !text.contains("no response")
     });
     terminal.press("q");
     terminal.ended("0");

@@ -86,14 +86,7 @@ fn trace_runs_from_the_router_to_the_node() {
         .json(&worker)
         .send_blocking();
     assert!(registered.status < 300, "{registered:?}");
-    let mut command = kvindex(&[
-        "router",
-        "serve",
-        "--listen",
-        "127.0.0.1:0",
-        "--match-timeout",
-        "1m",
-    ]);
+    let mut command = kvindex(&["router", "--listen", "127.0.0.1:0", "--match-timeout", "1m"]);
     let router = KVINDEX.start_server(
         command
             .args(["--server", &node.url])

@@ -57,6 +57,9 @@ pub struct WorkerExplanation {
     pub held_beyond: usize,
     /// Why the block at `broke_at` is missing.
     pub reason: Reason,
+    /// If every block is held: the index of the block that the engine lost most recently, and how.
+    /// This explains a miss afterwards, when the request that missed has stored its blocks again.
+    pub earlier_loss: Option<(usize, Reason)>,
 }
 
 /// Why a match ends. `Display` gives a short text for people.
@@ -236,6 +239,7 @@ pub(super) fn explain_matches(
     for (worker, elsewhere) in workers.iter_mut().zip(elsewhere) {
         worker.reason = explainer.reason(worker, &removals, elsewhere);
     }
+    explainer.add_earlier_losses(&mut workers);
     workers
 }
 
@@ -271,6 +275,7 @@ impl Explainer<'_, '_> {
             broke_at,
             held_beyond,
             reason: Reason::NeverStored,
+            earlier_loss: None,
         }
     }
 
@@ -350,6 +355,25 @@ impl Explainer<'_, '_> {
             || self.fallback_reason(stream),
             |what| Reason::OtherNamespace { what },
         )
+    }
+
+    /// Sets `earlier_loss` for the streams that hold the whole prompt. O(journal + blocks).
+    fn add_earlier_losses(&self, workers: &mut [WorkerExplanation]) {
+        let complete = workers.iter().filter(|worker| worker.broke_at.is_none());
+        let Some(blocks) = complete.map(|worker| worker.prompt_blocks).max() else {
+            return;
+        };
+        let losses = latest_losses(self.index, self.hashed, blocks);
+        for worker in workers
+            .iter_mut()
+            .filter(|worker| worker.broke_at.is_none())
+        {
+            if let Some(stream) = self.stream(&worker.matched)
+                && let Some((block, removal)) = losses.get(&stream.serial)
+            {
+                worker.earlier_loss = Some((*block, self.removal_reason(stream, removal)));
+            }
+        }
     }
 
     /// Returns the group that ends the match of a hybrid model; `None` if it is a group that needs
@@ -441,6 +465,33 @@ fn newest_removals(
             found
                 .entry((removal.stream, removal.block))
                 .or_insert(*removal);
+        }
+    }
+    found
+}
+
+/// Returns, by stream, the engine's latest removal among the first `blocks` blocks of the prompt,
+/// with the block's index. Of several blocks in one batch, the first counts.
+fn latest_losses(
+    index: &Index,
+    hashed: &HashedQuery<'_>,
+    blocks: usize,
+) -> HashMap<u32, (usize, Removal)> {
+    let positions: HashMap<SequenceHash, usize> = (0..blocks)
+        .flat_map(|at| hashed.own_blocks(at).map(move |block| (block, at)))
+        .collect();
+    let mut found = HashMap::new();
+    for removal in index.journal.newest_first() {
+        let is_by_engine = matches!(
+            removal.cause(),
+            RemovalCause::Removed | RemovalCause::Cleared | RemovalCause::Restarted
+        );
+        if is_by_engine && let Some(&at) = positions.get(&removal.block) {
+            let (first, latest) = found.entry(removal.stream).or_insert((at, *removal));
+            if (removal.at_ms, removal.batch) == (latest.at_ms, latest.batch) && at < *first {
+                *first = at;
+                *latest = *removal;
+            }
         }
     }
     found

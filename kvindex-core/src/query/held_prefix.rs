@@ -7,7 +7,6 @@ use super::hashed::HashedQuery;
 use super::measure::Measured;
 use super::prompt::BlockHashing;
 use crate::hash::SequenceHash;
-use crate::tree::owner_set::LAST_TIER;
 
 /// The longest prefix of a prompt that a stream holds.
 #[derive(Debug, Clone)]
@@ -23,8 +22,6 @@ pub struct HeldPrefix<'a> {
 #[derive(Debug, Clone, Default)]
 pub(super) struct FoundPrefixes {
     longest: Option<(usize, BlockHashing)>,
-    /// Lengths of matches, each with the number of streams.
-    lengths: Vec<(usize, u32)>,
     /// Lengths at which a run (a chain of blocks that the tree stores together) ends.
     run_ends: Vec<usize>,
 }
@@ -41,8 +38,6 @@ impl FoundPrefixes {
         };
         for length in measured.lengths.iter().filter(|length| length.tokens > 0) {
             let tokens = length.tokens as usize;
-            let streams = (length.tiers.bits & LAST_TIER).count_ones();
-            self.lengths.push((tokens, streams));
             let search = match length.found_by {
                 FoundBy::Search(number) => Some(&measured.searches.all[number as usize]),
                 FoundBy::Layout(_) | FoundBy::Store(_) => {
@@ -97,16 +92,5 @@ impl HeldPrefix<'_> {
         ends.map(move |tokens| tokens / size)
             .take_while(move |end| *end < whole)
             .chain([whole])
-    }
-
-    /// Returns the number of streams that hold at least the first `blocks` blocks.
-    #[must_use]
-    pub fn stream_count(&self, blocks: usize) -> usize {
-        let long_enough = self
-            .found
-            .lengths
-            .iter()
-            .filter(|(tokens, _)| *tokens >= blocks * self.block_size as usize);
-        long_enough.map(|(_, streams)| *streams as usize).sum()
     }
 }

@@ -25,6 +25,34 @@ fn held_blocks_are_complete() {
 }
 
 #[test]
+fn complete_match_has_its_latest_loss() {
+    let mut rig = Rig::new(&["a"]);
+    rig.store("a", "wxyz", 0);
+    assert_eq!(why(&rig, "wxyz").earlier_loss, None);
+    rig.remove("a", "w");
+    rig.store("a", "w", 0);
+    let tail = [&b"wxy"[..], b"wxyz"].map(|path| KvEvent::BlockRemoved(removed("a", path)));
+    rig.send("a", tail.into());
+    assert_eq!(why(&rig, "wxyz").earlier_loss, None);
+
+    rig.store("a", "wxyz", 2);
+    let loss = why(&rig, "wxyz").earlier_loss;
+    assert!(
+        matches!(
+            loss,
+            Some((
+                2,
+                Reason::Removed {
+                    batch: BatchSeq(3),
+                    ..
+                }
+            ))
+        ),
+        "{loss:?}"
+    );
+}
+
+#[test]
 fn removed_block_is_reported_with_the_blocks_after_it() {
     let mut rig = Rig::new(&["a"]);
     rig.store("a", "wxyz", 0);

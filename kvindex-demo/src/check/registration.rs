@@ -1,21 +1,26 @@
 //! Registers recorded engines as workers of a node, one worker for each engine.
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::ingest_service_client::IngestServiceClient;
+use kvindex_client::v1::query_service_client::QueryServiceClient;
 use kvindex_emulator::recording::{
     EngineEndpoints, EngineHeader, EngineKind, EventGroupKind, GroupHeader, Header,
 };
 use tonic::transport::Channel;
 
+/// Marks the workers of a recording, which a later replay may replace.
+const REPLAYED_LABEL: &str = "kvindex.io/replayed";
+
 /// Registers every engine of a recording and returns the worker IDs. Repeating a registration is
-/// not an error.
+/// not an error, but a worker that no replay has registered is never replaced.
 pub async fn register(
     channel: Channel,
     header: &Header,
     endpoints: &[EngineEndpoints],
     model: &str,
 ) -> anyhow::Result<Vec<String>> {
+    check_ids_are_free(channel.clone(), endpoints).await?;
     let mut client = IngestServiceClient::new(channel);
     let mut workers = Vec::with_capacity(endpoints.len());
     for (engine, recorded) in endpoints.iter().zip(&header.engines) {
@@ -27,6 +32,26 @@ pub async fn register(
         workers.push(engine.name.clone());
     }
     Ok(workers)
+}
+
+async fn check_ids_are_free(channel: Channel, endpoints: &[EngineEndpoints]) -> anyhow::Result<()> {
+    let mut client = QueryServiceClient::new(channel).max_decoding_message_size(usize::MAX);
+    let listed = client.list_workers(v1::ListWorkersRequest::default()).await;
+    for worker in listed
+        .context("cannot list the workers")?
+        .into_inner()
+        .workers
+    {
+        let id = worker.worker_id;
+        if endpoints.iter().any(|engine| engine.name == id)
+            && !worker.labels.contains_key(REPLAYED_LABEL)
+        {
+            bail!(
+                "the node already has a worker {id}, which is no recording; replay to another node, or unregister it"
+            );
+        }
+    }
+    Ok(())
 }
 
 fn registration(
@@ -55,6 +80,7 @@ fn registration(
         // Replace existing workers: if the recording is played again, the same workers use other
         // ports.
         replace: true,
+        labels: [(REPLAYED_LABEL.to_owned(), "true".to_owned())].into(),
         ..v1::RegisterRequest::default()
     }
 }

@@ -390,7 +390,9 @@ impl Api {
         let is_listed =
             |tenant: &str| named.is_none_or(|named| named == tenant) && caller.can_access(tenant);
         let tenants = self.node.hits().hot_prefixes(is_listed);
-        let mut response = convert::hot_response(&tenants, request, limit);
+        let mut response = convert::hot_response(&tenants, request, limit, |tenant, prefix| {
+            self.node.hits().count_holders(tenant, prefix)
+        });
         if request.with_duplication {
             let model = request.model.as_deref();
             let counts = self.node.cache_duplication(&|namespace| {

@@ -218,10 +218,16 @@ fn flags_override_environment_which_overrides_the_file() {
             (10, 21 << 20, 32)
         );
         assert_eq!(access.held_bytes, 8 * limits.body_bytes);
-        let printed = loaded.print_config();
+        let line = |setting: &super::Setting| {
+            format!(
+                "{} = {}  # {}\n",
+                setting.key, setting.value, setting.origin
+            )
+        };
+        let printed: String = loaded.settings.iter().map(line).collect();
         for lines in [
-            "[server]\nlisten = \"127.0.0.1:9590\"  # default\n",
-            "max_body = \"21MiB\"  # KVINDEX_MAX_BODY\nmax_workers = 10  # kvindex.toml\n",
+            "server.listen = \"127.0.0.1:9590\"  # default\n",
+            "max_body = \"21MiB\"  # KVINDEX_MAX_BODY\nlimits.max_workers = 10  # kvindex.toml\n",
             "max_connections = 32  # --max-connections\n",
         ] {
             assert!(printed.contains(lines), "{lines} not in\n{printed}");

@@ -46,6 +46,8 @@ pub struct Key {
     pub is_essential: bool,
     /// Whether a running node applies a new value without a restart.
     pub is_live: bool,
+    /// Whether the default depends on the machine, as the help text describes.
+    pub is_derived: bool,
     /// JSON Schema of the key's values.
     pub schema: serde_json::Value,
     default: &'static str,
@@ -76,6 +78,7 @@ impl Key {
             is_live: marks.contains(&"live"),
             schema: form.schema(),
             default,
+            is_derived: marks.contains(&"derived"),
             placeholder: F::PLACEHOLDER,
             flag: flag.replace('_', "-"),
             heading: if is_essential {
@@ -193,7 +196,7 @@ impl Key {
     }
 
     fn argument(&'static self) -> Arg {
-        let default = if self.default.is_empty() {
+        let default = if self.default.is_empty() || self.is_derived {
             String::new()
         } else {
             format!(" [default: {}]", self.default)
@@ -261,7 +264,8 @@ impl<C: FromKeys> Section for C {
 
 /// Defines a struct and its keys. A field is written in one of three ways.
 /// `pub field: Type = "section.key", "default", form;` defines a key: `form` is its `ValueSyntax`,
-/// and may be followed by the marks `essential` and `live`. `pub field: Type;` nests a struct with
+/// and may be followed by the marks `essential`, `live` and `derived`.
+/// `pub field: Type;` nests a struct with
 /// further keys. `pub field: Type => value;` has no key: only programs that embed a node, such as
 /// tests, change it.
 macro_rules! section {

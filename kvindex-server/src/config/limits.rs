@@ -60,7 +60,7 @@ section! {
         /// set, it is half of the memory above 320 MiB: of the machine, or of the control group if
         /// that has less. It is a quarter for a node with cluster.listen but without
         /// server.data_dir.
-        pub index_bytes: usize = "limits.max_index", "0", OrZero(ByteSize(MIN_INDEX_BYTES..=1 << 44)), essential;
+        pub index_bytes: usize = "limits.max_index", "0", OrZero(ByteSize(MIN_INDEX_BYTES..=1 << 44)), essential, derived;
     }
 }
 

@@ -24,7 +24,6 @@ mod tls;
 mod toml_file;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -240,41 +239,6 @@ pub struct LoadedConfig {
     pub unknown_variables: Vec<String>,
     /// Every key with its value and origin, in order.
     pub settings: Vec<Setting>,
-}
-
-impl LoadedConfig {
-    /// Returns every value with its origin, one per line, as a configuration file with comments.
-    #[must_use]
-    pub fn print_config(&self) -> String {
-        let mut text = String::new();
-        let mut current = "";
-        for Setting { key, value, origin } in &self.settings {
-            let (section, key) = key.split_once('.').unwrap_or_default();
-            if section != current {
-                let _ = writeln!(
-                    text,
-                    "{}[{section}]",
-                    if current.is_empty() { "" } else { "\n" }
-                );
-                current = section;
-            }
-            let _ = writeln!(text, "{key} = {value}  # {origin}");
-        }
-        let _ = writeln!(text, "\n# {} static workers", self.config.workers.len());
-        for worker in &self.config.workers {
-            let spec = &worker.spec;
-            let streams = worker.streams.len();
-            let _ = if worker.needs_engine() {
-                writeln!(text, "#   {} (completed by its engine)", spec.id)
-            } else {
-                writeln!(text, "#   {} ({}, {streams} streams)", spec.id, spec.model)
-            };
-        }
-        for pool in &self.config.pools {
-            let _ = writeln!(text, "# pool {} ({})", pool.id, pool.model);
-        }
-        text
-    }
 }
 
 #[cfg(test)]

@@ -100,9 +100,8 @@ pub(crate) fn headline(counts: &HitCounts) -> String {
             );
         }
         return format!(
-            "The hit rate is unknown, because the router does not report which workers it chooses. Some worker had \
-             cached {} of the prompt tokens.",
-            percent(counts.cached_share())
+            "The hit rate is unknown, because the router does not report which engines it chooses. {}",
+            matched_share(counts)
         );
     };
     match rate.source {
@@ -126,6 +125,9 @@ pub fn summary(counts: &HitCounts) -> String {
     let rate = HitRate::from_counts(counts);
     let mut text = headline(counts);
     text.extend(pulled_part(counts));
+    if rate.share.is_some() && counts.hit_rate().is_none() && counts.prompt_tokens() > 0 {
+        text += &format!(" {}", matched_share(counts));
+    }
     if rate.is_disputed {
         text += " kvindex's own count differs, so the forecast and the causes that rest on it are left out.";
     } else if counts.samples > 0.0 && counts.samples < MIN_SAMPLES {
@@ -133,21 +135,11 @@ pub fn summary(counts: &HitCounts) -> String {
     } else if !alarms(counts).is_empty() {
         text += UNRELIABLE;
     } else if let [_, today, doubled, _] = counts.curve()[..] {
-        if let Some((today, doubled)) = today.routed.map(percent).zip(doubled.routed.map(percent)) {
-            if counts.hit_rate().map(percent).as_ref() != Some(&today) {
-                text += &format!(" With full caches it is {today}.");
-            }
-            text += &format!(" Twice the cache memory would give {doubled}.");
-        } else {
-            let today = percent(today.longest_match);
-            let doubled = percent(doubled.longest_match);
-            let gain = if doubled == today {
-                format!("the hit rate is {today}, and twice the cache memory would not raise it")
-            } else {
-                format!("twice the cache memory would give {doubled} instead of {today}")
-            };
-            text += &format!(" If each request goes to its longest match, {gain}.");
-        }
+        let gain = match today.routed.zip(doubled.routed) {
+            Some((today, doubled)) => doubled - today,
+            None => doubled.longest_match - today.longest_match,
+        };
+        text += &doubling_estimate(gain);
     }
     if let Some(share) = recomputed_share(counts) {
         text += &format!(
@@ -179,6 +171,22 @@ pub fn summary(counts: &HitCounts) -> String {
         );
     }
     text
+}
+
+fn matched_share(counts: &HitCounts) -> String {
+    format!(
+        "In the sampled queries, the best match covered {} of the prompt tokens.",
+        percent(counts.cached_share())
+    )
+}
+
+/// Describes the estimated gain of doubling the caches. The curve models full caches under a steady
+/// load, so only its differences can be compared with a measured hit rate.
+fn doubling_estimate(gain: f64) -> String {
+    match (100.0 * gain).round() as i64 {
+        ..=1 => " By an estimate, twice the cache memory would hardly raise the hit rate.".into(),
+        points => format!(" Twice the cache memory would add an estimated {points} points."),
+    }
 }
 
 /// Returns the remedy for the main reason why responses lack `cached_tokens`.
@@ -302,7 +310,7 @@ fn missing_router(counts: &HitCounts) -> Option<HitFinding> {
         cause: ROUTED_PAST,
         is_alarm: false,
         message: format!(
-            "{} of the computed tokens were cached at another worker.",
+            "{} of the computed tokens were cached at another engine.",
             percent(share)
         ),
         remedy: "Send the requests through `kvindex router` or a gateway with `kvindex picker`, or let your own \
@@ -328,7 +336,7 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
         (
             Bin::Elsewhere,
             ROUTED_PAST,
-            "were cached at a worker that the router did not choose",
+            "were cached at an engine that the router did not choose",
             DETOUR_REMEDY,
         ),
         (
@@ -346,13 +354,13 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
         (
             Bin::Unused,
             Bin::Unused.name(),
-            "were cached at the chosen worker, but it computed them again",
+            "were cached at the chosen engine, but it computed them again",
             "Look for long queues, in which a request outlasts its blocks.",
         ),
         (
             Bin::PullFailed,
             Bin::PullFailed.name(),
-            "were to be pulled from another worker, but were computed again",
+            "were to be pulled from another engine, but were computed again",
             FAILED_PULL_REMEDY,
         ),
     ] {
@@ -435,7 +443,7 @@ pub(crate) fn with_uneven_caches(
             " {unused} of {} caches hold less than a quarter of the fullest one.",
             cached_blocks.len()
         );
-        finding.remedy = "Unless those workers are new, spread conversations over all of them, as the call Schedule does.";
+        finding.remedy = "Unless those engines are new, spread conversations over all of them, as the call Schedule does.";
     }
     findings
 }
@@ -641,7 +649,7 @@ fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
     if counts.block_size == 0 && counts.blockless_samples >= MIN_SAMPLES {
         add(
             "no_blocks",
-            "No worker has announced a block: events do not arrive, or all prompts are shorter than one block.".into(),
+            "No engine has announced a block: events do not arrive, or all prompts are shorter than one block.".into(),
             "Check the streams with `kvindex workers`, and the engines' block size.",
         );
     }

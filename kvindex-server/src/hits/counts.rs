@@ -56,13 +56,13 @@ impl Bin {
     #[must_use]
     pub fn description(self) -> &'static str {
         match self {
-            Self::Reused => "reused at the chosen worker",
-            Self::Pulled => "pulled from another worker",
+            Self::Reused => "reused at the chosen engine",
+            Self::Pulled => "pulled from another engine",
             Self::Unused => "cached there, but not used",
-            Self::AtChosen => "cached at the chosen worker (estimate)",
-            Self::PullPlanned => "pulled from another worker (estimate)",
+            Self::AtChosen => "cached at the chosen engine (estimate)",
+            Self::PullPlanned => "pulled from another engine (estimate)",
             Self::PullFailed => "not pulled as planned, and computed",
-            Self::Elsewhere => "cached at another worker",
+            Self::Elsewhere => "cached at another engine",
             Self::Unreported => "cached, but no route reported",
             Self::Evicted => "evicted before",
             Self::Cleared => "cleared, or lost in a restart",

@@ -50,7 +50,6 @@ struct PrefixCounter {
     /// Maximum overcount in `count`: the count inherited from the prefix that previously used this
     /// counter, plus all but one of the queries that this prefix's first sample represented.
     error: f64,
-    held_by: usize,
     /// Hash of the next shorter prefix that has a counter.
     parent: Option<SequenceHash>,
     hashes: Option<Arc<[SequenceHash]>>,
@@ -76,8 +75,6 @@ pub struct HotPrefix {
     pub share: f64,
     /// Number of these queries per second.
     pub per_s: f64,
-    /// Number of streams (engine ranks) that had the whole prefix cached at the last sampled query.
-    pub held_by: usize,
 }
 
 /// Hot prefixes of a tenant.
@@ -206,7 +203,6 @@ impl Sketch {
                 hashes: counter.hashes.clone(),
                 share: (counter.lower_bound() / self.total).min(1.0),
                 per_s: per_s(counter.lower_bound()),
-                held_by: counter.held_by,
             });
         let mut listed: Vec<HotPrefix> = listed.collect();
         listed.sort_by(|a, b| {
@@ -243,7 +239,6 @@ impl Sketch {
             let here = query.held.hashes.get(counter.blocks.wrapping_sub(1));
             if here == Some(&counter.hash) && counter.same_namespace(query) {
                 counter.count += weight;
-                counter.held_by = query.held.stream_count(counter.blocks);
                 known.push((counter.blocks, counter.hash));
             }
         }
@@ -265,7 +260,6 @@ impl Sketch {
             hash,
             count: weight,
             error,
-            held_by: query.held.stream_count(blocks),
             parent: None,
             hashes: None,
         };

@@ -118,11 +118,8 @@ fn shared_prefix_is_listed_with_its_share_and_streams() {
         rig.query(0, &[9; 3 * BLOCK]);
     }
     let listed = rig.list(0);
-    let shapes: Vec<(usize, usize, f64)> = listed
-        .iter()
-        .map(|hot| (hot.blocks, hot.held_by, hot.share))
-        .collect();
-    assert_eq!(shapes, [(8, 3, 5.0 / 8.0), (10, 1, 1.0 / 8.0)]);
+    let shapes: Vec<(usize, f64)> = listed.iter().map(|hot| (hot.blocks, hot.share)).collect();
+    assert_eq!(shapes, [(8, 5.0 / 8.0), (10, 1.0 / 8.0)]);
     assert!((listed[0].per_s - 5.0).abs() < 0.2, "{listed:?}");
 }
 
@@ -141,7 +138,6 @@ fn prefix_with_one_continuation_is_listed_at_full_length() {
         [12],
         "{listed:?}"
     );
-    assert_eq!(listed[0].held_by, 1);
 }
 
 #[test]

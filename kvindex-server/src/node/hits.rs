@@ -1,7 +1,7 @@
 //! Connects the hit statistics to the node's index, workers and metrics.
 
 use kvindex_core::internal::{PreparedQuery, StreamRef};
-use kvindex_core::{Query, WorkerId, WorkerSpec};
+use kvindex_core::{Prompt, Query, WorkerId, WorkerSpec};
 use kvindex_scheduler::Role;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -9,10 +9,10 @@ use prometheus_client::registry::Registry;
 use std::sync::Arc;
 
 use super::metrics::escape_label;
-use super::{Node, RegisteredWorker, TrustState};
+use super::{Node, RegisteredWorker};
 use crate::hits::{
-    EngineCounters, EventSupply, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext,
-    ReportedLoss, RouteReport, StoredPrefix, UnmatchedRequest,
+    EngineCounters, EventSupply, FleetMatches, HotPrefix, HotTenant, ModelHits, ModelTimeline,
+    QueryContext, ReportedLoss, RouteReport, StoredPrefix, UnmatchedRequest,
 };
 
 /// The hit statistics of a node; see [`Node::hits`].
@@ -268,6 +268,22 @@ impl NodeHits<'_> {
             registry.register(name, help, family);
         }
         registry
+    }
+
+    /// Returns how many streams hold a hot prefix now; `None` if its hashes were not kept. Costs one
+    /// query.
+    pub(crate) fn count_holders(self, tenant: &str, prefix: &HotPrefix) -> Option<u64> {
+        let query = Query::new(
+            &prefix.model,
+            Prompt::SequenceHashes(prefix.hashes.as_deref()?),
+        )
+        .with_tenant(tenant)
+        .with_lora(prefix.lora.as_deref())
+        .with_block_size(Some(prefix.block_size))
+        .with_min_blocks(prefix.blocks)
+        .with_top_k(0);
+        let matches = self.node.index.load().find(&query).ok()?;
+        Some(matches.lengths.iter().count() as u64)
     }
 
     fn run_checks(self, hits: &ModelHits) {

@@ -94,7 +94,7 @@ async function loadAll() {
   const clusterPath = "v1/cluster?probe=true";
   const [traffic, listing, hits, hot, schedule, cluster] = await Promise.all([
     load("v1/traffic", "Requests"),
-    load("v1/workers", "Workers"),
+    load("v1/workers", "Engines"),
     load(`v1/hits?minutes=${byId("hit-minutes").value}`, "Cache losses"),
     load("v1/hot?limit=10", "Hot prefixes"),
     load("v1/schedule", "Scheduler"),

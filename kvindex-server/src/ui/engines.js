@@ -17,7 +17,7 @@ const STATUSES = Object.keys(STATUS_CLASSES);
 
 /** Draws these workers. `models` has their traffic. */
 export function drawEngines(workers, models) {
-  const trafficById = new Map(models.flatMap((model) => model.engines).map((traffic) => [traffic.worker_id, traffic]));
+  const trafficById = new Map(models.flatMap(measuredEngines).map((traffic) => [traffic.worker_id, traffic]));
   const engines = workers.map((worker) => engineOf(worker, trafficById.get(worker.worker_id) ?? {}));
   engines.sort((one, other) => STATUSES.indexOf(one.status) - STATUSES.indexOf(other.status));
 
@@ -36,6 +36,12 @@ export function drawEngines(workers, models) {
   setText("engine-summary", summaryOf(engines));
   setText("engine-note", noteOf(engines, found, shown));
   drawProblems(workers);
+}
+
+/** Returns the traffic of a model's engines. Requests are known only if a router reports them. */
+function measuredEngines({ engines }) {
+  if (engines.some((engine) => engine.requests > 0)) return engines;
+  return engines.map((engine) => ({ ...engine, requests: null, errors: null }));
 }
 
 function engineOf(worker, traffic) {

@@ -2,7 +2,7 @@
 
 import { ApiError, callApi } from "./calls.js";
 import { stateLabel } from "./streams.js";
-import { byId, count, el, number, percent, setText, someNames, svg } from "./draw.js";
+import { byId, count, el, number, percent, setText, someNames, svg, withCode } from "./draw.js";
 
 // Maximum workers shown, best matches first.
 const MAX_WORKERS = 500;
@@ -15,6 +15,9 @@ const TIERS = ["device", "host", "disk", "external"];
 const UNUSABLE = "cached, but an earlier block is missing";
 // Formats that are the body of a request, each with its API; the node finds an empty one from the fields.
 const REQUEST_APIS = { request: "", messages: "messages" };
+const PROMPT_FIELDS = ["messages", "prompt", "input", "input_ids", "token_ids"];
+const AFTER_SERVING = "This is the cache as it is now. If the request has already been served, it may have missed, and stored these blocks itself. If a block was removed since the client's previous request, that is a cause. To see whether the client changed the prompt, run `kvindex explain --request REQUEST.json --previous EARLIER.json`.";
+const MISSING_TEMPLATE = "Text is tokenized without the model's chat template, so it does not match a cached chat. Paste the whole request.";
 const PLACEHOLDERS = {
   text: "The prompt of a completions request. One of the model's engines tokenizes it.",
   request: '{"model": "…", "messages": [{"role": "user", "content": "…"}]}, or a request of another API',
@@ -26,10 +29,28 @@ const PLACEHOLDERS = {
 export function initExplain() {
   byId("explain-form").addEventListener("submit", (event) => {
     event.preventDefault();
+    recognizeRequest();
     run(resolveSingleHash);
   });
   byId("explain-format").addEventListener("change", showFormat);
+  byId("explain-prompt").addEventListener("input", recognizeRequest);
   showFormat();
+}
+
+/** Selects the format of a request if one was pasted under another format. */
+function recognizeRequest() {
+  if (byId("explain-format").value in REQUEST_APIS || !isRequest(byId("explain-prompt").value)) return;
+  byId("explain-format").value = "request";
+  showFormat();
+}
+
+function isRequest(text) {
+  try {
+    const body = JSON.parse(text);
+    return PROMPT_FIELDS.some((field) => field in body);
+  } catch {
+    return false;
+  }
 }
 
 function showFormat() {
@@ -72,8 +93,10 @@ async function run(fillForm) {
     await fillForm();
     const { prompt, estimate } = await readPrompt();
     const response = await callApi("v1/explain", JSON.stringify({ prompt, top_k: MAX_WORKERS }));
-    setText("explain-status", `${count(response.workers.length, "stream")}, answered in ${number(response.timing.hash_us + response.timing.search_us)} µs`);
+    setText("explain-status", `${engineCount(response.workers)}, answered in ${number(response.timing.hash_us + response.timing.search_us)} µs`);
     draw(response);
+    const note = noteAbout(response);
+    if (note) byId("explain-result").prepend(el("p.notice", {}, withCode(note)));
     if (estimate) byId("explain-result").prepend(el("p.notice.warn", {}, `This is an estimate: ${estimate}.`));
   } catch (error) {
     byId("explain-status").classList.add("bad");
@@ -82,6 +105,14 @@ async function run(fillForm) {
   } finally {
     button.disabled = false;
   }
+}
+
+/** Returns a note for a result that is easily misread. */
+function noteAbout({ no_match: noMatch, workers: [best] }) {
+  if (noMatch || best === undefined) return "";
+  const format = byId("explain-format").value;
+  if (format in REQUEST_APIS && best.reason === "complete") return AFTER_SERVING;
+  return format === "text" && best.matched.matched_tokens === 0 ? MISSING_TEMPLATE : "";
 }
 
 /** Returns the prompt, and the reason if it stands only for a part of a request. */
@@ -146,6 +177,8 @@ function namesOf(group) {
   return someNames(names, MAX_NAMES);
 }
 
+const engineCount = (workers) => count(new Set(workers.map(({ matched }) => matched.worker_id)).size, "engine");
+
 const tierClass = (tier) => (TIERS.includes(tier) ? `t-${tier}` : "t-other");
 
 function matchOf(group, promptTokens) {
@@ -158,7 +191,7 @@ function matchOf(group, promptTokens) {
   return el("article.match", {},
     el("div.worker", {},
       el("b", {}, namesOf(group)),
-      el("span.muted", {}, group.length > 1 ? count(group.length, "stream") : [matched.address, matched.role].filter(Boolean).join(" · ")),
+      el("span.muted", {}, group.length > 1 ? engineCount(group) : [matched.address, matched.role].filter(Boolean).join(" · ")),
       stateLabel(trust.state),
       el("span.length", {}, lengthOf(worker, promptTokens))),
     bar(worker, promptTokens),

@@ -35,7 +35,7 @@ export function drawFigures({ traffic, series, workers, awaitedWorkers, streams 
   if (showsQueries) items.push(liveStreams(streams));
   updateChildren(byId("figures"), items, figureElement);
   const subject = showsQueries ? "queries" : "requests";
-  const notes = [`${number(series.summary[subject])} in the last ${traffic.minutes} minutes`];
+  const notes = [`${number(series.summary[subject])} in the last ${traffic.minutes} minutes, at all nodes`];
   for (const node of traffic.missing_nodes) notes.push(`node ${node} did not respond, so its ${subject} are missing`);
   setText("figures-title", showsQueries ? "Queries" : "Requests");
   setText("figures-note", notes.join("; "));

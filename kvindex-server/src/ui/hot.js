@@ -1,6 +1,6 @@
 // Shows the cached prefixes that many prompts share.
 
-import { byId, count, el, number, rate, row, setText, shareBar, updateChildren } from "./draw.js";
+import { byId, el, measured, number, rate, row, setText, shareBar, updateChildren } from "./draw.js";
 
 export function drawHotPrefixes(hot, onExplain) {
   const prefixes = hot?.prefixes ?? [];
@@ -17,7 +17,7 @@ function hotCells(prefix) {
     rate: rate(prefix.per_s),
     tokens: `${number(prefix.tokens)} tokens`,
     blocks: ` (${number(prefix.blocks)} × ${prefix.block_size})`,
-    cachedBy: count(prefix.held_by, "stream"),
+    heldBy: measured(prefix.held_by, number),
     model: prefix.model,
     description: [prefix.lora_name && `LoRA ${prefix.lora_name}`, prefix.tenant !== "default" && `tenant ${prefix.tenant}`].filter(Boolean).join(" · "),
     hash: prefix.sequence_hash,
@@ -31,7 +31,7 @@ function hotRow(cells, onExplain) {
     ["share of queries", ".full", shareBar(cells.share)],
     ["per second", ".num.detail", cells.rate],
     ["length", ".num.full", el("span", {}, cells.tokens, el("span.muted", {}, cells.blocks))],
-    ["cached by", ".num.full", cells.cachedBy],
+    ["held by", ".num.full", cells.heldBy],
     ["model", "", el("span", {}, cells.model, cells.description && el("span.sub", {}, cells.description))],
     ["prefix", ".detail", el("span.mono", { title: "sequence hash of the last block" }, cells.hash)],
     ["", ".num", button],

@@ -80,7 +80,7 @@ function streamNotices(streams) {
 function hashNotices(streams) {
   const differing = streams.filter(({ stream }) => stream?.hash_check === "differs");
   if (differing.length === 0) return [];
-  const text = `The block hashes of ${count(differing.length, "stream")} differ from the registered hash profile`;
+  const text = `The block hashes of ${count(differing.length, "event stream")} differ from the registered hash profile`;
   return [{ level: "warn", text, details: namesOf(differing) }];
 }
 

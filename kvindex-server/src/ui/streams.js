@@ -58,11 +58,11 @@ export function drawIndexTiles(streams, hot) {
   const blocks = compact(sum(streams.map(({ stream }) => stream?.blocks ?? 0)));
   const rates = streams.map((stream) => stream.rate).filter((value) => value !== undefined);
   const tiles = [
-    { name: "live streams", value: live, details: others },
+    { name: "live event streams", value: live, details: others },
     { name: "largest lag", value: time(lag), details: lag === 0 ? "no batches waiting" : "age of the oldest batch not yet applied" },
-    { name: "cached blocks", value: blocks, details: "all workers and tiers" },
+    { name: "cached blocks", value: blocks, details: "all engines and tiers" },
     { name: "queries/s", value: rate(hot?.queries_per_s), details: "this node" },
-    { name: "event batches/s", value: rate(rates.length > 0 ? sum(rates) : undefined), details: "all streams" },
+    { name: "event batches/s", value: rate(rates.length > 0 ? sum(rates) : undefined), details: "all engines" },
   ];
   updateChildren(byId("tiles"), tiles.map((tile) => ({ key: tile.name, ...tile })), tileElement);
   setText("index-summary", streams.length === 0 ? "no event streams" : `${live} event streams are live, ${blocks} blocks`);
@@ -123,7 +123,7 @@ function streamCells({ worker, stream, trust, rate: batches }) {
 
 function streamRow(cells) {
   return row(
-    ["worker", "", el("span.id", {}, cells.id), el("span.sub", {}, cells.description)],
+    ["engine", "", el("span.id", {}, cells.id), el("span.sub", {}, cells.description)],
     ["rank", cells.rank === "0" ? ".detail" : "", cells.rank],
     ["state", cells.reason ? ".full" : "", el("div", {}, stateLabel(cells.state), cells.reason && el("span.sub", {}, cells.reason))],
     ["lag", ".num", cells.lag],

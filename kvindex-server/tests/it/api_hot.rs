@@ -150,3 +150,15 @@ async fn invalid_query_parameters_are_rejected_by_name() {
     let (status, text) = server.http("GET", "/v1/hot?limt=1", "").await;
     assert!(status == 400 && text.contains("limt"), "{status} {text}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holders_are_current_without_a_further_query() {
+    let mut server = TestNode::start().await;
+    server.register("a").await;
+    server.push("a", 0, vec![stored(6)]).await;
+    server.find(extended_prompt(6, 0)).await;
+    assert_eq!(prefixes(&hot(&server, "").await), [(6, 1)]);
+    server.register("b").await;
+    server.push("b", 0, vec![stored(6)]).await;
+    assert_eq!(prefixes(&hot(&server, "").await), [(6, 2)]);
+}

@@ -851,7 +851,8 @@ pub struct WorkerExplanation {
         schema(value_type = EndReason, default = "")
     )]
     pub reason: i32,
-    /// The reason as a sentence. Its times are ages, such as "90 s ago".
+    /// The reason as a sentence. Its times are ages, such as "90 s ago". For a complete match, it also names the
+    /// engine's latest removal of one of the prompt's blocks, if the journal has one.
     #[prost(string, tag = "6")]
     pub detail: ::prost::alloc::string::String,
     /// When the block was lost, in milliseconds since the Unix epoch; absent if there is no such time.
@@ -1025,9 +1026,10 @@ pub struct HotPrefix {
     /// Queries per second that start with this prefix.
     #[prost(double, tag = "9")]
     pub per_s: f64,
-    /// Number of streams (worker and data-parallel rank) that had the whole prefix on one tier at its last query.
-    #[prost(uint64, tag = "10")]
-    pub held_by: u64,
+    /// Number of streams (worker and data-parallel rank) that have the whole prefix cached now. Absent if the node has not
+    /// kept the prefix's hashes; see `sequence_hashes`.
+    #[prost(uint64, optional, tag = "10")]
+    pub held_by: ::core::option::Option<u64>,
     /// Sequence hashes of all blocks, for `Explain`. Only if the request names this prefix. A node keeps 32,768 hashes
     /// per tenant, so the list may be empty for rare prefixes.
     #[prost(fixed64, repeated, tag = "11")]

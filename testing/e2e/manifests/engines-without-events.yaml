@@ -15,5 +15,5 @@ spec:
       containers:
         - name: engine
           image: IMAGE
-          args: [router, engine, --model=simulated, --listen=0.0.0.0:8000]
+          args: [demo, engine, --model=simulated, --listen=0.0.0.0:8000]
           readinessProbe: {httpGet: {path: /health, port: 8000}, periodSeconds: 1, timeoutSeconds: 30}

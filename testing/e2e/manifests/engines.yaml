@@ -16,7 +16,7 @@ spec:
           image: IMAGE
           # Discovery reads the model and the ports from this command line.
           args:
-            - router
+            - demo
             - engine
             - --model=simulated
             - --listen=0.0.0.0:8000

@@ -24,13 +24,13 @@ class Endpoint:
 
 
 class SimulatedEngine(Endpoint):
-    """`kvindex router engine`: a real block cache with real events, for the model `simulated`."""
+    """`kvindex demo engine`: a real block cache with real events, for the model `simulated`."""
 
     def __init__(self, node):
         super().__init__()
         flags = ["--id", self.host, "--listen", self.address, "--index", node.address]
         self.process = processes.start(
-            f"engine-{self.host}", KVINDEX, "router", "engine", *flags
+            f"engine-{self.host}", KVINDEX, "demo", "engine", *flags
         )
         processes.until(
             "the engine is registered",

@@ -106,7 +106,7 @@ class Picker(Front):
 
 
 class Router(Front):
-    """`kvindex router serve` for all workers of the node."""
+    """`kvindex router` for all workers of the node."""
 
     kind = "router"
 
@@ -126,7 +126,7 @@ class Router(Front):
         if explains:
             flags.append("--explain-headers")
         self.process = processes.start(
-            f"router-{port}", KVINDEX, "router", "serve", *flags
+            f"router-{port}", KVINDEX, "router", *flags
         )
 
 

@@ -49,7 +49,7 @@ fn sample(at: Instant, streams: &[(&str, u64, Option<u64>)], applied: Option<u64
         shards: vec![shard(applied)],
         ..v1::ClusterStatusResponse::default()
     };
-    let page = "kvindex_api_call_seconds_bucket{le=\"+Inf\",method=\"match\"} 0\nprocess_cpu_seconds_total 1.0\n";
+    let page = "process_cpu_seconds_total 1.0\n";
     let workers = streams.iter().map(worker).collect();
     Sample {
         traffic: Ok(v1::TrafficResponse::default()),
@@ -78,9 +78,7 @@ fn rates_cover_the_time_between_two_samples() {
         ("d", 1, Some(5)),
     ];
     let mut now = sample(start + Duration::from_secs(2), &streams, Some(150));
-    now.page = Ok(MetricsPage::parse(
-        "kvindex_api_call_seconds_bucket{le=\"+Inf\",method=\"match\"} 40\nprocess_cpu_seconds_total 1.5\n",
-    ));
+    now.page = Ok(MetricsPage::parse("process_cpu_seconds_total 1.5\n"));
     let board = Dashboard::new("http://n", &now, Some(&before));
     let rates: Vec<Option<f64>> = board.workers.iter().map(|row| row.batches_per_s).collect();
     // Four new batches; a restarted engine; no new batch; a new worker.
@@ -94,9 +92,9 @@ fn rates_cover_the_time_between_two_samples() {
     );
     assert_eq!(
         (node.batches_per_s, node.queries_per_s, node.cpu_percent),
-        (Some(2.0), Some(20.0), Some(25.0))
+        (Some(2.0), None, Some(25.0))
     );
-    assert_eq!((node.p50_ms, board.notes.len()), (None, 0));
+    assert_eq!(board.notes.len(), 0);
 }
 
 #[test]
@@ -155,7 +153,7 @@ fn hot_prefixes_and_query_rate_come_from_the_node() {
         tokens: 48,
         per_s: 7.5,
         share: 0.25,
-        held_by: 2,
+        held_by: Some(2),
         ..v1::HotPrefix::default()
     };
     now.hot = Some(v1::HotPrefixesResponse {
@@ -168,7 +166,7 @@ fn hot_prefixes_and_query_rate_come_from_the_node() {
     let hot = &board.hot[0];
     assert_eq!(
         (hot.sequence_hash.as_str(), hot.blocks, hot.held_by),
-        ("00000000000000ab", 3, 2)
+        ("00000000000000ab", 3, Some(2))
     );
 }
 

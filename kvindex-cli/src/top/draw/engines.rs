@@ -21,6 +21,8 @@ use crate::top::view::View;
 pub(super) struct EngineRow<'a> {
     model: &'a str,
     engine: &'a EngineTraffic,
+    /// Whether a router reports the model's requests. Otherwise they are not measured.
+    has_reports: bool,
 }
 
 /// A numeric column of the engine table.
@@ -28,44 +30,44 @@ struct EngineColumn {
     name: &'static str,
     /// Whether the column is shown only on a wide terminal.
     is_detail: bool,
-    text: fn(&EngineTraffic) -> String,
+    text: fn(&EngineRow<'_>) -> String,
 }
 
 const COLUMNS: [EngineColumn; 7] = [
     EngineColumn {
         name: "hit rate",
         is_detail: false,
-        text: |engine| share_text(engine.hit_rate),
+        text: |row| share_text(row.engine.hit_rate),
     },
     EngineColumn {
         name: "mean TTFT",
         is_detail: false,
-        text: |engine| time_text(engine.ttft_mean_ms),
+        text: |row| time_text(row.engine.ttft_mean_ms),
     },
     EngineColumn {
         name: "requests",
         is_detail: false,
-        text: |engine| count(engine.requests),
+        text: |row| count_if_measured(row.has_reports.then_some(row.engine.requests)),
     },
     EngineColumn {
         name: "errors",
         is_detail: true,
-        text: |engine| count(engine.errors),
+        text: |row| count_if_measured(row.has_reports.then_some(row.engine.errors)),
     },
     EngineColumn {
         name: "running",
         is_detail: false,
-        text: |engine| count_if_measured(engine.running),
+        text: |row| count_if_measured(row.engine.running),
     },
     EngineColumn {
         name: "waiting",
         is_detail: false,
-        text: |engine| count_if_measured(engine.waiting),
+        text: |row| count_if_measured(row.engine.waiting),
     },
     EngineColumn {
         name: "KV use",
         is_detail: false,
-        text: |engine| share_text(engine.cache_use),
+        text: |row| share_text(row.engine.cache_use),
     },
 ];
 
@@ -80,10 +82,15 @@ pub(super) fn rows<'a>(board: &'a Dashboard, view: &View) -> Vec<EngineRow<'a>> 
     let shown: BTreeSet<_> = workers.iter().map(|row| row.worker_id.as_str()).collect();
     let mut rows = Vec::new();
     for model in board.traffic.iter().flat_map(|traffic| &traffic.models) {
+        let has_reports = model.engines.iter().any(|engine| engine.requests > 0);
         for engine in &model.engines {
             if shown.contains(engine.worker_id.as_str()) {
                 let model = model.model.as_str();
-                rows.push(EngineRow { model, engine });
+                rows.push(EngineRow {
+                    model,
+                    engine,
+                    has_reports,
+                });
             }
         }
     }
@@ -128,11 +135,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, rows: &[EngineRow<'_>]) {
             Cell::from(printable::shortened(&row.engine.worker_id, id_width)),
             Cell::from(Span::styled(status.name(), status_style(status))),
         ];
-        cells.extend(
-            columns
-                .iter()
-                .map(|column| right((column.text)(row.engine))),
-        );
+        cells.extend(columns.iter().map(|column| right((column.text)(row))));
         if is_wide {
             cells.push(Cell::from(printable::name(row.model).into_owned()));
         }

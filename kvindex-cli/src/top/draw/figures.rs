@@ -10,7 +10,7 @@ use ratatui::style::{Color, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::Paragraph;
 
-use super::{BOLD, DIM};
+use super::{BOLD, DIM, whole_words};
 use crate::top::board::NodeLine;
 
 /// Minimum tile width. It fits a ten-minute plot at two time steps per character.
@@ -136,7 +136,10 @@ fn tile(headline: &Headline, color: Color, width: u16, plot_lines: u16) -> Vec<L
         }
         lines.push(Line::from(spans));
     }
-    lines.push(Line::styled(headline.note.clone(), DIM));
+    lines.push(Line::styled(
+        whole_words(&headline.note, width.saturating_sub(1)),
+        DIM,
+    ));
     lines
 }
 

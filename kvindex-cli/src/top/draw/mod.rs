@@ -19,11 +19,14 @@ use super::format::{bytes, count, milliseconds, rate};
 use super::keys;
 use super::view::View;
 use crate::printable;
+use crate::units::counted;
+use crate::wrap::wrapped;
 use figures::TileGrid;
 
 /// Minimum terminal width at which the workers table has a "why" column, which explains each row's
 /// trust state (how reliable the index's view of that cache is).
 const WIDE: u16 = 110;
+const REASON_COLUMN: usize = 8;
 
 /// Maximum number of rows in the scheduler, shard and hot prefix tables.
 const SECTION_ROWS: usize = 16;
@@ -32,7 +35,7 @@ const SECTION_ROWS: usize = 16;
 const MIN_TEXT_WIDTH: u16 = 80;
 
 /// Maximum number of lines for the error and the notes below the title.
-const NOTE_LINES: usize = 4;
+const NOTE_LINES: usize = 6;
 
 /// Height of the index summary, including its title.
 const INDEX_LINES: u16 = 3;
@@ -52,7 +55,8 @@ pub(super) fn screen(
     error: Option<&str>,
 ) {
     let grid = TileGrid::for_area(frame.area());
-    sections(frame, grid, board, view, note_lines(board, error));
+    let notes = note_lines(board, error, frame.area().width);
+    sections(frame, grid, board, view, notes);
     if view.help {
         help(frame);
     }
@@ -75,18 +79,21 @@ fn sections(
     let [title, notes_area, tiles, rest] =
         Layout::vertical(top_lines.into_iter().chain([Constraint::Fill(1)])).areas(body);
     let areas = TableAreas::new(rest, free, board, view);
-    frame.render_widget(Paragraph::new(title_line(board)), title);
+    frame.render_widget(Paragraph::new(title_line(board, title.width)), title);
     frame.render_widget(Paragraph::new(notes), notes_area);
     if let Some(total) = total_series(board) {
         figures::draw(frame, tiles, grid, total, &board.node);
     }
     engines::draw(frame, areas.engines, &engines::rows(board, view));
     if let Some(totals) = &board.pulls {
-        let text: Text<'_> = totals.lines().into_iter().collect();
+        let lines = totals.lines().into_iter();
+        let text: Text<'_> = lines
+            .map(|line| whole_words(&line, areas.pulls.width))
+            .collect();
         let title = " pulls since the scheduler's start ".to_owned();
         frame.render_widget(Paragraph::new(text).block(section(title)), areas.pulls);
     }
-    frame.render_widget(index_summary(&board.node), areas.index);
+    frame.render_widget(index_summary(&board.node, frame.area().width), areas.index);
     if !areas.workers.is_empty() {
         workers_with_details(frame, areas.workers, board, view);
     }
@@ -201,7 +208,7 @@ pub(super) fn as_text(board: &Dashboard, view: &View, width: usize) -> anyhow::R
     view.cursor.select(None);
     let width = u16::try_from(width)?.max(MIN_TEXT_WIDTH);
     let grid = TileGrid::flat(width);
-    let notes = note_lines(board, None);
+    let notes = note_lines(board, None, width);
     let of_tables: u16 = table_lines(board, &view)
         .iter()
         .map(|lines| lines + 1)
@@ -223,27 +230,29 @@ pub(super) fn as_text(board: &Dashboard, view: &View, width: usize) -> anyhow::R
     Ok(text.join("\n").trim_end().to_owned())
 }
 
-fn title_line(board: &Dashboard) -> Line<'static> {
+fn title_line(board: &Dashboard, width: u16) -> Line<'static> {
     let node = &board.node;
     let version = node.version.as_deref().unwrap_or("-");
     let time = match board.traffic.as_ref().map(|traffic| traffic.minutes) {
         None => String::new(),
-        Some(1) => "the last minute".to_owned(),
-        Some(minutes) => format!("the last {minutes} minutes"),
+        Some(1) => "all nodes, the last minute".to_owned(),
+        Some(minutes) => format!("all nodes, the last {minutes} minutes"),
     };
+    let name = format!("kvindex {}", printable::name(version));
+    let server_width = usize::from(width).saturating_sub(name.len() + time.len() + 4);
+    let server = printable::shortened(&node.server, server_width);
     Line::from(vec![
-        Span::styled(format!("kvindex {}", printable::name(version)), BOLD),
-        Span::raw(format!("  {}  {time}", printable::name(&node.server))),
+        Span::styled(name, BOLD),
+        Span::raw(format!("  {server}  {time}")),
     ])
 }
 
-fn index_summary(node: &NodeLine) -> Paragraph<'static> {
-    let title = match (&node.cluster_id, node.node_id) {
-        (Some(cluster), Some(id)) if node.nodes > 1 => format!(
-            " index: node {id} of cluster {}, {} nodes, leads {} shards ",
-            printable::name(cluster),
+fn index_summary(node: &NodeLine, width: u16) -> Paragraph<'static> {
+    let title = match node.node_id {
+        Some(id) if node.nodes > 1 => format!(
+            " index at node {id}: {} nodes, this one leads {} ",
             node.nodes,
-            node.leads
+            counted(node.leads, "shard")
         ),
         _ => " index ".to_owned(),
     };
@@ -255,43 +264,46 @@ fn index_summary(node: &NodeLine) -> Paragraph<'static> {
     let cpu = node
         .cpu_percent
         .map_or_else(|| "-".into(), |percent| format!("{percent:.1} %"));
-    let lines = vec![
-        Line::from(format!(
-            "{} workers, {} streams, {} live   {} blocks   size {size}   cpu {cpu}",
-            node.workers,
-            node.streams,
+    let lines = [
+        format!(
+            "{}, {} of {} live   {}",
+            counted(node.workers, "engine"),
             node.live,
-            count(node.blocks)
-        )),
-        Line::from(format!(
-            "batches {}/s   queries {}/s   time of a query: p50 {}, p99 {}",
+            counted(node.streams, "event stream"),
+            counted(count(node.blocks), "block")
+        ),
+        format!(
+            "this node: {size}   cpu {cpu}   batches {}/s   queries {}/s",
             rate(node.batches_per_s),
-            rate(node.queries_per_s),
-            milliseconds(node.p50_ms),
-            milliseconds(node.p99_ms)
-        )),
+            rate(node.queries_per_s)
+        ),
     ];
-    Paragraph::new(lines).block(section(title))
+    let lines = lines.map(|line| Line::from(whole_words(&line, width)));
+    Paragraph::new(Vec::from(lines)).block(section(title))
 }
 
-fn note_lines(board: &Dashboard, error: Option<&str>) -> Text<'static> {
-    let error = error.or(board.warning.as_deref()).map(|why| {
-        Line::styled(
-            printable::name(why).into_owned(),
-            BAD.add_modifier(Modifier::BOLD),
-        )
+fn note_lines(board: &Dashboard, error: Option<&str>, width: u16) -> Text<'static> {
+    let error = error.or(board.warning.as_deref());
+    let error = error.map(|why| (why, BAD.add_modifier(Modifier::BOLD)));
+    let notes = board.notes.iter().map(|note| (note.as_str(), DIM));
+    let lines = error.into_iter().chain(notes).flat_map(|(text, style)| {
+        let lines = wrapped(&printable::name(text), width.into());
+        lines.into_iter().map(move |line| Line::styled(line, style))
     });
-    let notes = board
-        .notes
-        .iter()
-        .map(|note| Line::styled(printable::name(note).into_owned(), DIM));
-    Text::from(
-        error
-            .into_iter()
-            .chain(notes)
-            .take(NOTE_LINES)
-            .collect::<Vec<_>>(),
-    )
+    lines.take(NOTE_LINES).collect()
+}
+
+/// Returns as many whole words of a text as fit into `width`, and an ellipsis for the others.
+fn whole_words(text: &str, width: u16) -> String {
+    let text = printable::name(text);
+    let width = usize::from(width);
+    if text.chars().count() <= width {
+        return text.into_owned();
+    }
+    let first_line = wrapped(&text, width.saturating_sub(2).max(1))
+        .into_iter()
+        .next();
+    format!("{} …", first_line.unwrap_or_default())
 }
 
 fn right(text: impl Into<String>) -> Cell<'static> {
@@ -329,7 +341,10 @@ fn workers_with_details(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, vi
     let last = rows.len().saturating_sub(1);
     if let Some(row) = view.cursor.selected().and_then(|at| rows.get(at.min(last))) {
         frame.render_widget(
-            Paragraph::new(Line::styled(details_line(row), DIM)),
+            Paragraph::new(Line::styled(
+                whole_words(&details_line(row), details.width),
+                DIM,
+            )),
             details,
         );
     }
@@ -339,7 +354,7 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
     let wide = area.width >= WIDE;
     let rows = view.rows(board);
     let mut names = vec![
-        "worker",
+        "engine",
         "rank",
         "model",
         "trust",
@@ -364,7 +379,7 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
     }
     let order = if view.reversed { ", reversed" } else { "" };
     let mut title = format!(
-        " workers: {} of {} streams, by {}{order} ",
+        " event streams: {} of {}, by {}{order} ",
         rows.len(),
         board.workers.len(),
         view.sort.name()
@@ -380,14 +395,14 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
     let layout = WorkerColumns {
         id_width: usize::from(columns[0].width),
         model_width: usize::from(columns[2].width),
-        has_reason: wide,
+        reason_width: columns.get(REASON_COLUMN).map(|column| column.width),
     };
     let cells = rows
         .iter()
         .map(|row| worker_row(row, &layout))
         .collect::<Vec<_>>();
     let table = Table::new(cells, widths)
-        .header(heading(&names, &["worker", "model", "trust", "why"]))
+        .header(heading(&names, &["engine", "model", "trust", "why"]))
         .block(section(title))
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
     frame.render_stateful_widget(table, area, &mut view.cursor);
@@ -455,7 +470,7 @@ const SCHEDULE_COLUMNS: [ScheduleColumn; 9] = [
 fn schedule_table(frame: &mut Frame<'_>, area: Rect, board: &Dashboard) {
     let mut columns: Vec<_> = SCHEDULE_COLUMNS.iter().collect();
     columns.retain(|column| !column.is_detail || area.width >= WIDE);
-    let mut names = vec!["worker"];
+    let mut names = vec!["engine"];
     let mut widths = vec![Constraint::Fill(1)];
     for column in &columns {
         names.push(column.name);
@@ -463,8 +478,9 @@ fn schedule_table(frame: &mut Frame<'_>, area: Rect, board: &Dashboard) {
     }
     names.push("last request");
     widths.push(Constraint::Length(17));
+    let id_width = Layout::horizontal(&widths).spacing(1).split(area)[0].width;
     let row = |row: &ScheduleRow| {
-        let worker = printable::name(&row.engine.worker_id).into_owned();
+        let worker = printable::shortened(&row.engine.worker_id, id_width.into());
         let reason = printable::name(row.last_reason.as_deref().unwrap_or("-"));
         let mut cells = vec![Cell::from(worker)];
         for column in &columns {
@@ -474,7 +490,7 @@ fn schedule_table(frame: &mut Frame<'_>, area: Rect, board: &Dashboard) {
         Row::new(cells)
     };
     let table = Table::new(board.schedule.iter().take(SECTION_ROWS).map(row), widths)
-        .header(heading(&names, &["worker", "last request"]))
+        .header(heading(&names, &["engine", "last request"]))
         .block(section(schedule_title(board.queues)));
     frame.render_widget(table, area);
 }
@@ -492,7 +508,7 @@ fn schedule_title(queues: QueueTotals) -> String {
 struct WorkerColumns {
     id_width: usize,
     model_width: usize,
-    has_reason: bool,
+    reason_width: Option<u16>,
 }
 
 fn worker_row(row: &WorkerRow, layout: &WorkerColumns) -> Row<'static> {
@@ -517,8 +533,8 @@ fn worker_row(row: &WorkerRow, layout: &WorkerColumns) -> Row<'static> {
         right(count(row.blocks)),
         right(rate(row.batches_per_s)),
     ];
-    if layout.has_reason {
-        cells.push(Cell::from(printable::name(&row.reason).into_owned()));
+    if let Some(width) = layout.reason_width {
+        cells.push(Cell::from(whole_words(&row.reason, width)));
     }
     Row::new(cells)
 }
@@ -567,7 +583,11 @@ fn shard_table(frame: &mut Frame<'_>, area: Rect, shards: &[ShardRow]) {
         Constraint::Length(6),
         Constraint::Length(9),
     ];
-    let rows = shards.iter().map(shard_row).collect::<Vec<_>>();
+    let role_width = Layout::horizontal(widths).spacing(1).split(area)[1].width;
+    let rows = shards
+        .iter()
+        .map(|shard| shard_row(shard, role_width))
+        .collect::<Vec<_>>();
     let led = shards.iter().filter(|shard| shard.leader != 0).count();
     let title = format!(" shards: {}, {led} with a leader ", shards.len());
     let table = Table::new(rows, widths)
@@ -576,7 +596,7 @@ fn shard_table(frame: &mut Frame<'_>, area: Rect, shards: &[ShardRow]) {
     frame.render_widget(table, area);
 }
 
-fn shard_row(shard: &ShardRow) -> Row<'static> {
+fn shard_row(shard: &ShardRow, role_width: u16) -> Row<'static> {
     let or_dash = |number: Option<u64>| number.map_or_else(|| "-".into(), count);
     let role = match shard.stopped.as_str() {
         "" => shard.role.clone(),
@@ -595,7 +615,7 @@ fn shard_row(shard: &ShardRow) -> Row<'static> {
     };
     Row::new(vec![
         right(shard.shard.to_string()),
-        Cell::from(Span::styled(printable::name(&role).into_owned(), style)),
+        Cell::from(Span::styled(whole_words(&role, role_width), style)),
         right(if shard.leader == 0 {
             "-".into()
         } else {
@@ -624,6 +644,7 @@ fn hot_table(frame: &mut Frame<'_>, area: Rect, hot: &[HotRow]) {
         Constraint::Fill(2),
         Constraint::Length(16),
     ];
+    let columns = Layout::horizontal(widths).spacing(1).split(area);
     let row = |prefix: &HotRow| {
         let model = match &prefix.lora_name {
             Some(lora) => format!("{} + {lora}", prefix.model),
@@ -634,13 +655,16 @@ fn hot_table(frame: &mut Frame<'_>, area: Rect, hot: &[HotRow]) {
             right(format!("{:.0} %", prefix.share * 100.0)),
             right(count(prefix.tokens)),
             right(count(prefix.blocks)),
-            right(count(prefix.held_by)),
-            Cell::from(printable::name(&model).into_owned()),
-            Cell::from(printable::name(&prefix.tenant).into_owned()),
+            right(prefix.held_by.map_or_else(|| "-".into(), count)),
+            Cell::from(printable::shortened(&model, columns[5].width.into())),
+            Cell::from(printable::shortened(
+                &prefix.tenant,
+                columns[6].width.into(),
+            )),
             Cell::from(prefix.sequence_hash.clone()),
         ])
     };
-    let title = format!(" hot prefixes: top {} by queries ", hot.len());
+    let title = format!(" hot prefixes: top {} by queries to this node ", hot.len());
     let left = ["model", "tenant", "prefix"];
     let table = Table::new(hot.iter().map(row).collect::<Vec<_>>(), widths)
         .header(heading(&names, &left))

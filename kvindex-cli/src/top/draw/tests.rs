@@ -145,9 +145,9 @@ fn shown(
 fn text_output_shows_all_sections() {
     let mut board = board_with_traffic(2);
     board.node.nodes = 3;
-    let text = as_text(&board, &View::new(Column::Worker, String::new()), 80).unwrap();
+    let text = as_text(&board, &View::new(Column::Engine, String::new()), 80).unwrap();
     let expected = "\
-kvindex 0.1.0  http://127.0.0.1:9590  the last 10 minutes
+kvindex 0.1.0  http://127.0.0.1:9590  all nodes, the last 10 minutes
 hit rate  75 %                          time to first token  120 ms
 ·····························▆ 100 %    ·····························█ 120 ms
 by the engines' counters                median; p95 1.9 s; 790 streams
@@ -159,11 +159,11 @@ engine   state       hit rate mean TTFT requests running waiting KV use
 worker-1 unreachable        -         -        0       -       -      -
 worker-0 up              75 %    130 ms      800       3       2   40 %
 
- index: node 1 of cluster c1, 3 nodes, leads 1 shards ──────────────────────────
-2 workers, 2 streams, 2 live   2001 blocks   size 1.0 MiB   cpu -
-batches -/s   queries -/s   time of a query: p50 -, p99 -
- workers: 2 of 2 streams, by worker ────────────────────────────────────────────
-worker              rank model      trust        lag ms   gen    blocks batches/s
+ index at node 1: 3 nodes, this one leads 1 shard ──────────────────────────────
+2 engines, 2 of 2 event streams live   2001 blocks
+this node: 1.0 MiB   cpu -   batches -/s   queries -/s
+ event streams: 2 of 2, by engine ──────────────────────────────────────────────
+engine              rank model      trust        lag ms   gen    blocks batches/s
 worker-0               0 llama      live              0     1      1000       2.5
 worker-1               0 llama      suspect           0     1      1001       2.5
 
@@ -187,7 +187,7 @@ shard role here              leader   term   applied   behind   age ms voters en
 fn figures_come_first_then_engines_then_the_index_at_every_usual_size() {
     for (width, height) in [(80, 24), (100, 30), (132, 38), (160, 50), (240, 24)] {
         for workers in [2, 200] {
-            let mut view = View::new(Column::Worker, String::new());
+            let mut view = View::new(Column::Engine, String::new());
             let screen =
                 shown(&board_with_traffic(workers), &mut view, None, width, height).join("\n");
             let positions = [
@@ -198,7 +198,7 @@ fn figures_come_first_then_engines_then_the_index_at_every_usual_size() {
                 " engines",
                 " unreachable ",
                 " index ",
-                " workers: ",
+                " event streams: ",
                 "q quit",
             ]
             // The first tile's note has the word `engines` too.
@@ -217,7 +217,7 @@ fn engine_without_events_says_so_in_place_of_a_trust_state() {
     let mut board = board(1);
     board.workers[0].without_events = true;
     board.workers[0].dp_rank = None;
-    let mut view = View::new(Column::Worker, "no events".into());
+    let mut view = View::new(Column::Engine, "no events".into());
     let screen = shown(&board, &mut view, None, 80, 24).join("\n");
     assert!(
         screen.contains(" no events ") && screen.contains("worker-0: no KV events"),
@@ -228,7 +228,7 @@ fn engine_without_events_says_so_in_place_of_a_trust_state() {
 #[test]
 fn single_node_shows_its_shards_only_if_one_is_in_trouble() {
     let mut board = board_with_traffic(1);
-    let view = View::new(Column::Worker, String::new());
+    let view = View::new(Column::Engine, String::new());
     assert!(!as_text(&board, &view, 80).unwrap().contains("shard"));
     board.shards[0].role = "stopped".into();
     assert!(as_text(&board, &view, 80).unwrap().contains("shards: 1"));
@@ -246,10 +246,10 @@ fn hot_prefixes_have_their_own_section() {
         tokens: 48,
         queries_per_s: 7.5,
         share: 0.25,
-        held_by: 2,
+        held_by: Some(2),
     };
     board.hot = vec![hot];
-    let mut view = View::new(Column::Worker, String::new());
+    let mut view = View::new(Column::Engine, String::new());
     let text = as_text(&board, &view, 80).unwrap();
     let row = text
         .lines()
@@ -269,7 +269,7 @@ fn hot_prefixes_have_their_own_section() {
 #[test]
 fn text_shows_all_workers_and_the_screen_those_that_fit() {
     let board = board(200);
-    let mut view = View::new(Column::Worker, String::new());
+    let mut view = View::new(Column::Engine, String::new());
     let text = as_text(&board, &view, 80).unwrap();
     assert_eq!(
         text.lines()
@@ -311,7 +311,7 @@ fn screen_shows_filter_pause_help_and_selected_sections() {
     )
     .join("\n");
     assert!(
-        lines.contains("1 of 3 streams, by trust") && lines.contains("/susp"),
+        lines.contains("1 of 3, by trust") && lines.contains("/susp"),
         "{lines}"
     );
     assert!(
@@ -347,7 +347,7 @@ fn control_characters_are_escaped_at_any_screen_size() {
     model.engines[0].worker_id = board.workers[0].worker_id.clone();
     board.workers[0].reason = "x\u{9b}y".into();
     board.notes = vec!["note\u{7}".into(); 9];
-    let mut view = View::new(Column::Worker, String::new());
+    let mut view = View::new(Column::Engine, String::new());
     for (width, height) in [(1, 1), (3, 2), (10, 5), (40, 12), (300, 100)] {
         view.help = !view.help;
         let lines = shown(&board, &mut view, Some("gone\u{1b}"), width, height);
@@ -368,7 +368,7 @@ fn pulls_are_shown_only_with_peer_tiers() {
     let text_of = |model: v1::ModelSchedule| {
         let mut board = board_with_traffic(2);
         board.pulls = PullTotals::from_models(&[model]);
-        as_text(&board, &View::new(Column::Worker, String::new()), 80).unwrap()
+        as_text(&board, &View::new(Column::Engine, String::new()), 80).unwrap()
     };
     assert!(!text_of(v1::ModelSchedule::default()).contains("pull"));
 
@@ -395,4 +395,52 @@ fn pulls_are_shown_only_with_peer_tiers() {
     let expected =
         "12 done, 1 failed   48000 tokens   about 120 ms each\nsources in cooldown: worker-1";
     assert!(text.contains(expected), "{text}");
+}
+
+#[test]
+fn no_word_is_cut_at_80_columns() {
+    let mut board = board_with_traffic(2);
+    board.node.nodes = 3;
+    board.node.server = "http://kvindex-nodes.ai-inference.svc.cluster.local:9590".into();
+    board.node.bytes = Some(123 << 30);
+    board.node.max_bytes = Some(456 << 30);
+    board.node.cpu_percent = Some(123.4);
+    board.node.batches_per_s = Some(12_345.0);
+    board.node.queries_per_s = Some(12_345.0);
+    let sentence = "incomprehensibly ".repeat(8);
+    board.notes = vec![sentence.clone()];
+    board.workers[0].reason.clone_from(&sentence);
+    board.shards[0].stopped = sentence;
+    let words = |width| -> Vec<String> {
+        let mut view = View::new(Column::Engine, String::new());
+        let screen = shown(&board, &mut view, None, width, 35).join(" ");
+        let is_word = |word: &&str| word.is_ascii();
+        screen
+            .split_whitespace()
+            .filter(is_word)
+            .map(str::to_owned)
+            .collect()
+    };
+    let whole = words(400);
+    let mut cut = words(80);
+    cut.retain(|word| !whole.contains(word));
+    assert_eq!(cut, [""; 0]);
+
+    let mut view = View::new(Column::Engine, String::new());
+    view.help = true;
+    let screen = shown(&board, &mut view, None, 80, 24).join("\n");
+    assert!(
+        keys::HELP.iter().all(|(_, text)| screen.contains(text)),
+        "{screen}"
+    );
+}
+
+#[test]
+fn requests_are_a_dash_if_no_router_reports_them() {
+    let mut board = board_with_traffic(2);
+    board.traffic.as_mut().unwrap().models[0].engines[0].requests = 0;
+    let text = as_text(&board, &View::new(Column::Engine, String::new()), 80).unwrap();
+    let row = text.lines().find(|line| line.contains(" up ")).unwrap();
+    let (_, after_ttft) = row.split_once("130 ms").unwrap();
+    assert!(after_ttft.trim_start().starts_with("- "), "{row}");
 }

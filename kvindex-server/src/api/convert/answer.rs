@@ -129,12 +129,20 @@ pub(crate) fn explain_response(
     let worker = |explained: ExplainedWorker| {
         let worker = explained.explanation;
         let ReasonDetails { at_ms, seq, tier } = reason_details(&worker.reason);
+        let mut detail = reason_text(&worker.reason, now_ms);
+        if let Some((block, loss)) = &worker.earlier_loss {
+            let token = block * worker.matched.block_size as usize;
+            detail += &format!(
+                " now, but the block at token {token} was {}",
+                reason_text(loss, now_ms)
+            );
+        }
         v1::WorkerExplanation {
             prompt_blocks: worker.prompt_blocks as u64,
             broke_at: worker.broke_at.map(|block| block as u64),
             held_beyond: worker.held_beyond as u64,
             reason: end_reason(&worker.reason).into(),
-            detail: reason_text(&worker.reason, now_ms),
+            detail,
             at_ms,
             seq,
             tier,
@@ -211,6 +219,7 @@ pub(crate) fn hot_response(
     tenants: &[HotTenant],
     request: &v1::HotPrefixesRequest,
     limit: usize,
+    count_holders: impl Fn(&str, &HotPrefix) -> Option<u64>,
 ) -> v1::HotPrefixesResponse {
     let queries_per_s = tenants.iter().map(|tenant| tenant.per_s).sum();
     let all = tenants.iter().flat_map(|of| {
@@ -242,7 +251,7 @@ pub(crate) fn hot_response(
         sequence_hash: prefix.hash.0,
         share: prefix.share,
         per_s: prefix.per_s,
-        held_by: prefix.held_by as u64,
+        held_by: count_holders(tenant, prefix),
         sequence_hashes: match (request.sequence_hash, &prefix.hashes) {
             (Some(_), Some(hashes)) => hashes.iter().map(|hash| hash.0).collect(),
             _ => Vec::new(),

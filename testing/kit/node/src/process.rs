@@ -83,7 +83,7 @@ impl Binary {
         ]))
     }
 
-    /// Starts a command that prints its URL in its first line, such as `router serve`.
+    /// Starts a command that prints its URL in its first line, such as `router`.
     pub fn start_server(self, command: &mut Command) -> ServerProcess {
         let mut process = Process::start(command);
         let line = process.read_line();

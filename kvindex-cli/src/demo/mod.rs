@@ -1,6 +1,8 @@
 //! `kvindex demo`: checks a cluster against recorded engines, and compares round robin with
 //! cache-aware routing.
 
+mod engine;
+
 use kvindex_demo::check::{AfterCheck, RecordingCheck};
 use kvindex_demo::comparison::SimulatedComparison;
 use std::net::SocketAddr;
@@ -11,7 +13,10 @@ use crate::output::{self, Output};
 
 /// Arguments of `kvindex demo`.
 #[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub(crate) struct DemoArgs {
+    #[command(subcommand)]
+    command: Option<DemoCommand>,
     /// Recording to play, as a path without suffix, such as `cases/conv-a` [default: a bundled one]
     #[arg(long, value_name = "CASE")]
     recording: Option<PathBuf>,
@@ -20,7 +25,7 @@ pub(crate) struct DemoArgs {
     #[arg(long)]
     stay: bool,
     /// Address of the node [default: a free port on 127.0.0.1]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = crate::units::listen_address)]
     listen: Option<SocketAddr>,
     /// Number of nodes; with more than one, they form a cluster, and one is killed and restarted
     /// during the replay [default: 3, or 1 with --recording, --stay or --listen]
@@ -29,19 +34,32 @@ pub(crate) struct DemoArgs {
     nodes: Option<u16>,
 }
 
+#[derive(Debug, clap::Subcommand)]
+enum DemoCommand {
+    /// Run a simulated engine, and register it at a node
+    Engine(Box<engine::SimulatedEngineArgs>),
+}
+
 /// Suggested next steps, printed at the end of the demo for first-time users.
 const NEXT_COMMANDS: &str = "\
 Next:
-  kvindex demo --stay            keep a node running, and query it yourself
-  kvindex serve                  start a node for your own engines, then:
-  kvindex register HOST:PORT       follow an engine's KV events
-  kvindex match --text TEXT        see how much of a prompt it has cached
-  kvindex bench HOST:PORT...     measure the router's TTFT on your engines";
+  kvindex demo --stay              keep a node running, and query it yourself
+  kvindex serve HOST:PORT...       follow the KV events of your own engines
+  kvindex explain --request FILE   see why a request misses their caches
+  kvindex bench HOST:PORT...       measure the router's TTFT on your engines";
+
+pub(crate) fn run(args: DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
+    let Some(DemoCommand::Engine(engine)) = args.command else {
+        return check_recording(&args, format);
+    };
+    tokio::runtime::Runtime::new()?.block_on(engine::run(*engine))?;
+    Ok(ExitCode::SUCCESS)
+}
 
 /// Replays the recording, and compares the index's matches with those that the engines recorded.
 /// Returns exit code 1 if a match is wrong without being flagged as uncertain, or if the index gets
 /// more matches wrong than the reference implementation of the index does.
-pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
+fn check_recording(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
     let is_plain = args.recording.is_none() && !args.stay && args.listen.is_none();
     let nodes = args.nodes.unwrap_or(if is_plain { 3 } else { 1 });
     let listen = args.listen.unwrap_or(([127, 0, 0, 1], 0).into());
