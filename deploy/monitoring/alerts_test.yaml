@@ -12,17 +12,17 @@ tests:
         values: '1x50'
     alert_rule_test:
       - eval_time: 10m
-        alertname: KvindexNodeDown
+        alertname: KvindexInstanceDown
         exp_alerts:
           - exp_labels:
+              cause: 'not_scraped'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'A cluster of three nodes tolerates the loss of one. After the loss of two, no change can be committed.'
-              runbook_url: 'docs/runbook.md#kvindexnodedown'
-              summary: '10.0.0.1:9590 cannot be scraped'
+              runbook_url: 'docs/runbook.md#kvindexinstancedown'
+              summary: '10.0.0.1:9590 is down or keeps restarting: not_scraped'
   - name: no node can be scraped
     interval: 1m
     input_series:
@@ -39,11 +39,8 @@ tests:
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              description: 'Routers route without the index until a node is back.'
               runbook_url: 'docs/runbook.md#kvindexalldown'
-              summary: 'No node of kvindex-peers can be scraped'
-      - {eval_time: 20m, alertname: KvindexRouterOrPickerDown, exp_alerts: []}
-      - {eval_time: 20m, alertname: KvindexAllRoutersOrPickersDown, exp_alerts: []}
+              summary: 'No instance of kvindex-peers can be scraped'
   - name: 10 % of the calls fail with internal or unavailable; readyz is not counted
     interval: 1m
     input_series:
@@ -77,13 +74,13 @@ tests:
         alertname: KvindexCallsRefused
         exp_alerts:
           - exp_labels:
+              cause: 'limit'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Callers exceed their rate limits, or send more queries than the nodes can answer in time.'
               runbook_url: 'docs/runbook.md#kvindexcallsrefused'
-              summary: '20% of calls are rejected because of a limit'
+              summary: 'Nodes refuse their clients: limit'
   - name: nearly all matches take between 10 and 25 ms
     interval: 1m
     input_series:
@@ -113,18 +110,18 @@ tests:
         values: '0+60x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexConnectionsRefused
+        alertname: KvindexCallsRefused
         exp_alerts:
           - exp_labels:
+              cause: 'connections'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               listener: 'public'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The limit max_connections is reached.'
-              runbook_url: 'docs/runbook.md#kvindexconnectionsrefused'
-              summary: '10.0.0.1:9590 refuses connections on its public port'
+              runbook_url: 'docs/runbook.md#kvindexcallsrefused'
+              summary: 'Nodes refuse their clients: connections'
   - name: one of two streams is suspect
     interval: 1m
     input_series:
@@ -134,17 +131,17 @@ tests:
         values: '1x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexStreamsSuspect
+        alertname: KvindexMatchesUnreliable
         exp_alerts:
           - exp_labels:
+              cause: 'suspect'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Matches for these engines may be too long or too short.'
-              runbook_url: 'docs/runbook.md#kvindexstreamssuspect'
-              summary: '50% of the streams at 10.0.0.1:9590 are suspect'
+              runbook_url: 'docs/runbook.md#kvindexmatchesunreliable'
+              summary: 'Matches may be too long or too short: suspect'
   - name: a stream has missed events, and its prefixes are not recovered
     interval: 1m
     input_series:
@@ -152,16 +149,16 @@ tests:
         values: '3x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexBlocksUnplaced
+        alertname: KvindexPromptsDoNotMatch
         exp_alerts:
           - exp_labels:
+              cause: 'unplaced_blocks'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The index has probably missed events that it cannot recover. Start vLLM with a fixed hash seed, and register it.'
-              runbook_url: 'docs/runbook.md#kvindexblocksunplaced'
-              summary: 'Most device blocks of 3 streams have an unknown prefix, and match nothing'
+              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              summary: 'Queries miss prompts that engines have cached: unplaced_blocks'
   - name: a stream is 10 s behind on one of two nodes
     interval: 1m
     input_series:
@@ -171,18 +168,18 @@ tests:
         values: '0x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexStreamLags
+        alertname: KvindexMatchesUnreliable
         exp_alerts:
           - exp_labels:
+              cause: 'lag'
               dp_rank: '0'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
               worker: 'a'
             exp_annotations:
-              description: 'The engine published batches that are not applied yet.'
-              runbook_url: 'docs/runbook.md#kvindexstreamlags'
-              summary: 'a/0 is 10000 ms behind'
+              runbook_url: 'docs/runbook.md#kvindexmatchesunreliable'
+              summary: 'Matches may be too long or too short: lag'
   - name: worker a is pending on both nodes, worker b only on one
     interval: 1m
     input_series:
@@ -196,52 +193,35 @@ tests:
         values: '0x60'
     alert_rule_test:
       - eval_time: 45m
-        alertname: KvindexEngineWithoutEvents
+        alertname: KvindexEventsMissing
         exp_alerts:
           - exp_labels:
+              cause: 'pending'
               dp_rank: '0'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
               worker: 'a'
             exp_annotations:
-              description: 'The engine is loading, idle since its start, or does not publish KV events.'
-              runbook_url: 'docs/runbook.md#kvindexenginewithoutevents'
-              summary: 'a/0 has published no event for 30 minutes'
+              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              summary: 'The events of some engines do not arrive: pending'
   - name: two gaps within 10 minutes
     interval: 1m
     input_series:
       - series: 'kvindex_ingest_gaps_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '0x20 2x40'
     alert_rule_test:
-      - eval_time: 25m
-        alertname: KvindexGapsUnfilled
+      - eval_time: 27m
+        alertname: KvindexBlocksLost
         exp_alerts:
           - exp_labels:
+              cause: 'gaps'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The affected blocks are removed or marked suspect, depending on gap_policy.'
-              runbook_url: 'docs/runbook.md#kvindexgapsunfilled'
-              summary: '2 gaps in event streams could not be filled'
-  - name: one replay per minute fails
-    interval: 1m
-    input_series:
-      - series: 'kvindex_ingest_replays_failed_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
-        values: '0+1x60'
-    alert_rule_test:
-      - eval_time: 30m
-        alertname: KvindexReplaysFail
-        exp_alerts:
-          - exp_labels:
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              severity: 'warning'
-            exp_annotations:
-              description: 'Lost batches cannot be requested again from the engines.'
-              runbook_url: 'docs/runbook.md#kvindexreplaysfail'
-              summary: '10 replays failed'
+              runbook_url: 'docs/runbook.md#kvindexblockslost'
+              summary: 'The index loses blocks, so matches are too short: gaps'
   - name: one payload per minute cannot be decoded
     interval: 1m
     input_series:
@@ -253,16 +233,16 @@ tests:
         values: '0x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexEventsUnreadable
+        alertname: KvindexBlocksLost
         exp_alerts:
           - exp_labels:
+              cause: 'unreadable'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'These events are skipped, so matches can be too short.'
-              runbook_url: 'docs/runbook.md#kvindexeventsunreadable'
-              summary: 'Events of engines cannot be decoded'
+              runbook_url: 'docs/runbook.md#kvindexblockslost'
+              summary: 'The index loses blocks, so matches are too short: unreadable'
   - name: a second publisher connected
     interval: 1m
     input_series:
@@ -271,17 +251,17 @@ tests:
       - series: 'kvindex_ingest_batches_of_another_rank_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '0x60'
     alert_rule_test:
-      - eval_time: 25m
-        alertname: KvindexUnexpectedPublisher
+      - eval_time: 32m
+        alertname: KvindexMatchesUnreliable
         exp_alerts:
           - exp_labels:
+              cause: 'other_publisher'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Two publishers use one endpoint, or the ports of data-parallel ranks are swapped.'
-              runbook_url: 'docs/runbook.md#kvindexunexpectedpublisher'
-              summary: 'Events of one engine arrive on the stream of another'
+              runbook_url: 'docs/runbook.md#kvindexmatchesunreliable'
+              summary: 'Matches may be too long or too short: other_publisher'
   - name: the hashes of two streams differ
     interval: 1m
     input_series:
@@ -289,16 +269,16 @@ tests:
         values: '2x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexHashesDiffer
+        alertname: KvindexPromptsDoNotMatch
         exp_alerts:
           - exp_labels:
+              cause: 'hashes_differ'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Queries by engine hashes do not find the blocks of these engines.'
-              runbook_url: 'docs/runbook.md#kvindexhashesdiffer'
-              summary: 'The block hashes of 2 streams differ from their registered hash profile'
+              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              summary: 'Queries miss prompts that engines have cached: hashes_differ'
   - name: routers query other prompts than engines store
     interval: 1m
     input_series:
@@ -308,18 +288,18 @@ tests:
         values: '0+10x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexPromptMismatch
+        alertname: KvindexPromptsDoNotMatch
         exp_alerts:
           - exp_labels:
+              cause: 'prompt_mismatch'
               job: 'kvindex-peers'
               model: 'llama'
               namespace: 'ai-inference'
               severity: 'warning'
               tenant: 'default'
             exp_annotations:
-              description: "The router's matches are too short. Its chat template, tokenizer, salt or adapter differs from the engine's."
-              runbook_url: 'docs/runbook.md#kvindexpromptmismatch'
-              summary: 'Router and engines of llama see different prompts in 25% of the requests'
+              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              summary: 'Queries miss prompts that engines have cached: prompt_mismatch'
   - name: many pulls of one model fail, and few of another
     interval: 1m
     input_series:
@@ -336,20 +316,20 @@ tests:
       - series: 'kvindex_schedule_pulls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="qwen",outcome="failed"}'
         values: '0+1x60'
     alert_rule_test:
-      - {eval_time: 2m, alertname: KvindexPullsFail, exp_alerts: []}
+      - {eval_time: 2m, alertname: KvindexRoutingDegraded, exp_alerts: []}
       - eval_time: 30m
-        alertname: KvindexPullsFail
+        alertname: KvindexRoutingDegraded
         exp_alerts:
           - exp_labels:
+              cause: 'pulls'
               job: 'kvindex-peers'
               model: 'llama'
               namespace: 'ai-inference'
               severity: 'warning'
               tenant: 'default'
             exp_annotations:
-              description: "No request fails, but their first tokens come later. The engines may not reach each other's peer tiers."
-              runbook_url: 'docs/runbook.md#kvindexpullsfail'
-              summary: '25% of the pulls between the engines of llama fail or are slow'
+              runbook_url: 'docs/runbook.md#kvindexroutingdegraded'
+              summary: 'Requests succeed, but miss caches that they could use: pulls'
   - name: engines serve prompts without events
     interval: 1m
     input_series:
@@ -359,18 +339,18 @@ tests:
         values: '0+10x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexServedPromptsMissing
+        alertname: KvindexPromptsDoNotMatch
         exp_alerts:
           - exp_labels:
+              cause: 'stale_stream'
               job: 'kvindex-peers'
               model: 'llama'
               namespace: 'ai-inference'
               severity: 'warning'
               tenant: 'default'
             exp_annotations:
-              description: "Engines serve prompts, but their streams deliver no events for them."
-              runbook_url: 'docs/runbook.md#kvindexservedpromptsmissing'
-              summary: 'The index lacks the events of 25% of the requests to llama'
+              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              summary: 'Queries miss prompts that engines have cached: stale_stream'
   - name: the number of workers falls from four to one
     interval: 1m
     input_series:
@@ -378,16 +358,16 @@ tests:
         values: '4x30 1x60'
     alert_rule_test:
       - eval_time: 40m
-        alertname: KvindexWorkerCountDropped
+        alertname: KvindexEnginesMissing
         exp_alerts:
           - exp_labels:
+              cause: 'count_dropped'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The fleet was scaled in, or discovery no longer finds the engines.'
-              runbook_url: 'docs/runbook.md#kvindexworkercountdropped'
-              summary: 'The number of workers fell to 1, less than half of the previous number'
+              runbook_url: 'docs/runbook.md#kvindexenginesmissing'
+              summary: 'The list of workers may lack engines: count_dropped'
   - name: the API server denies access
     interval: 1m
     input_series:
@@ -397,36 +377,17 @@ tests:
         values: '0x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexDiscoveryProblem
+        alertname: KvindexEnginesMissing
         exp_alerts:
           - exp_labels:
+              cause: 'discovery_condition'
               condition: 'forbidden'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Registered workers are kept. New engines are not registered.'
-              runbook_url: 'docs/runbook.md#kvindexdiscoveryproblem'
-              summary: 'Discovery reports the condition forbidden'
-  - name: one node has half as many entries as the other
-    interval: 1m
-    input_series:
-      - series: 'kvindex_index_entries{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
-        values: '100000x60'
-      - series: 'kvindex_index_entries{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.2:9590"}'
-        values: '50000x60'
-    alert_rule_test:
-      - eval_time: 30m
-        alertname: KvindexIndexSizesDiffer
-        exp_alerts:
-          - exp_labels:
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              severity: 'warning'
-            exp_annotations:
-              description: "The field freshness in match answers shows the age of a node's data."
-              runbook_url: 'docs/runbook.md#kvindexindexsizesdiffer'
-              summary: "The nodes' indexes differ in size: a node is behind or disconnected"
+              runbook_url: 'docs/runbook.md#kvindexenginesmissing'
+              summary: 'The list of workers may lack engines: discovery_condition'
   - name: blocks are evicted continuously
     interval: 1m
     input_series:
@@ -434,16 +395,16 @@ tests:
         values: '0+600x60'
     alert_rule_test:
       - eval_time: 45m
-        alertname: KvindexEvicting
+        alertname: KvindexBlocksLost
         exp_alerts:
           - exp_labels:
+              cause: 'memory_cap'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Matches for evicted blocks are too short.'
-              runbook_url: 'docs/runbook.md#kvindexevicting'
-              summary: 'Blocks are evicted to keep the index below its cap'
+              runbook_url: 'docs/runbook.md#kvindexblockslost'
+              summary: 'The index loses blocks, so matches are too short: memory_cap'
   - name: new blocks are rejected continuously
     interval: 1m
     input_series:
@@ -451,33 +412,16 @@ tests:
         values: '0+600x60'
     alert_rule_test:
       - eval_time: 45m
-        alertname: KvindexBlocksRefused
+        alertname: KvindexBlocksLost
         exp_alerts:
           - exp_labels:
+              cause: 'refused'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'An engine exceeds a fixed limit of the index.'
-              runbook_url: 'docs/runbook.md#kvindexblocksrefused'
-              summary: 'New blocks are refused, so matches are too short'
-  - name: watchers lose changes continuously
-    interval: 1m
-    input_series:
-      - series: 'kvindex_watch_dropped_events_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
-        values: '0+60x60'
-    alert_rule_test:
-      - eval_time: 40m
-        alertname: KvindexWatchersLoseChanges
-        exp_alerts:
-          - exp_labels:
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              severity: 'warning'
-            exp_annotations:
-              description: 'The watchers read more slowly than changes occur.'
-              runbook_url: 'docs/runbook.md#kvindexwatcherslosechanges'
-              summary: 'Watchers lost 600 changes'
+              runbook_url: 'docs/runbook.md#kvindexblockslost'
+              summary: 'The index loses blocks, so matches are too short: refused'
   - name: the certificate expires in one day
     interval: 1m
     input_series:
@@ -504,18 +448,18 @@ tests:
         values: '0x20 1x40'
     alert_rule_test:
       - eval_time: 25m
-        alertname: KvindexCertificateRefused
+        alertname: KvindexConfigRefused
         exp_alerts:
           - exp_labels:
+              cause: 'certificate'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               listener: 'peer'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'It uses the previous certificate until that expires.'
-              runbook_url: 'docs/runbook.md#kvindexcertificaterefused'
-              summary: '10.0.0.1:9590 rejected its new certificate for the peer port'
+              runbook_url: 'docs/runbook.md#kvindexconfigrefused'
+              summary: '10.0.0.1:9590 has rejected a changed file: certificate'
   - name: a peer is blocked
     interval: 1m
     input_series:
@@ -523,18 +467,18 @@ tests:
         values: '2x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexPeerUnreachable
+        alertname: KvindexQuorumAtRisk
         exp_alerts:
           - exp_labels:
+              cause: 'peer_unreachable'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               peer: '10.0.0.2:9591'
               severity: 'warning'
             exp_annotations:
-              description: 'Calls to this peer fail or time out.'
-              runbook_url: 'docs/runbook.md#kvindexpeerunreachable'
-              summary: '10.0.0.1:9590 cannot reach 10.0.0.2:9591'
+              runbook_url: 'docs/runbook.md#kvindexquorumatrisk'
+              summary: 'The cluster may not survive another failure: peer_unreachable'
   - name: a changed configuration file is rejected
     interval: 1m
     input_series:
@@ -545,51 +489,33 @@ tests:
         alertname: KvindexConfigRefused
         exp_alerts:
           - exp_labels:
+              cause: 'configuration'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The node continues with the previous configuration.'
               runbook_url: 'docs/runbook.md#kvindexconfigrefused'
-              summary: '10.0.0.1:9590 rejected its changed configuration'
-  - name: a changed key has needed a restart for more than an hour
-    interval: 1m
-    input_series:
-      - series: 'kvindex_config_waiting_keys{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
-        values: '1x90'
-    alert_rule_test:
-      - eval_time: 80m
-        alertname: KvindexRestartRequired
-        exp_alerts:
-          - exp_labels:
-              instance: '10.0.0.1:9590'
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              severity: 'info'
-            exp_annotations:
-              description: 'The node still uses their previous values.'
-              runbook_url: 'docs/runbook.md#kvindexrestartrequired'
-              summary: '1 changed settings at 10.0.0.1:9590 need a restart'
-  - name: a static worker cannot be registered for 20 minutes
+              summary: '10.0.0.1:9590 has rejected a changed file: configuration'
+  - name: a static worker cannot be registered for 40 minutes
     interval: 1m
     input_series:
       - series: 'kvindex_workers_waiting{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",change="enter"}'
-        values: '1x20 0x20'
+        values: '1x40 0x20'
     alert_rule_test:
-      - eval_time: 18m
-        alertname: KvindexStaticWorkersNotApplied
+      - eval_time: 38m
+        alertname: KvindexEventsMissing
         exp_alerts:
           - exp_labels:
+              cause: 'static_workers'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Registering, removing or subscribing to them failed and is retried.'
-              runbook_url: 'docs/runbook.md#kvindexstaticworkersnotapplied'
-              summary: '1 static workers at 10.0.0.1:9590 differ from the configuration file'
-      - {eval_time: 35m, alertname: KvindexStaticWorkersNotApplied, exp_alerts: []}
+              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              summary: 'The events of some engines do not arrive: static_workers'
+      - {eval_time: 55m, alertname: KvindexEventsMissing, exp_alerts: []}
   - name: no node knows the leader of shard 3, one node knows that of shard 4
     interval: 1m
     input_series:
@@ -642,42 +568,38 @@ tests:
       - series: 'kvindex_shard_diverged{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",shard="4"}'
         values: '0x60'
     alert_rule_test:
-      - eval_time: 5m
-        alertname: KvindexNodesDiverged
-        exp_alerts: []
+      - {eval_time: 5m, alertname: KvindexNodesDiverged, exp_alerts: []}
       - eval_time: 30m
         alertname: KvindexNodesDiverged
         exp_alerts:
           - exp_labels:
+              cause: 'differs'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
               shard: '3'
             exp_annotations:
-              description: 'Nodes that applied the same entries have different digests, and have not repaired this yet.'
               runbook_url: 'docs/runbook.md#kvindexnodesdiverged'
-              summary: 'Nodes hold different data of shard 3'
+              summary: 'Nodes have held different data: differs'
   - name: one node copies a shard
     interval: 1m
     input_series:
       - series: 'kvindex_shard_copies_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '0x10 1x50'
     alert_rule_test:
-      - eval_time: 5m
-        alertname: KvindexShardCopied
-        exp_alerts: []
+      - {eval_time: 5m, alertname: KvindexNodesDiverged, exp_alerts: []}
       - eval_time: 20m
-        alertname: KvindexShardCopied
+        alertname: KvindexNodesDiverged
         exp_alerts:
           - exp_labels:
+              cause: 'repaired'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The node repairs itself, but the cause is a bug.'
-              runbook_url: 'docs/runbook.md#kvindexshardcopied'
-              summary: '10.0.0.1:9590 differed from the other nodes and copied a shard'
+              runbook_url: 'docs/runbook.md#kvindexnodesdiverged'
+              summary: 'Nodes have held different data: repaired'
   - name: two new terms per minute
     interval: 1m
     input_series:
@@ -687,33 +609,16 @@ tests:
         values: '1+2x60'
     alert_rule_test:
       - eval_time: 40m
-        alertname: KvindexFrequentElections
+        alertname: KvindexQuorumAtRisk
         exp_alerts:
           - exp_labels:
+              cause: 'elections'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Heartbeats arrive late: nodes are overloaded, or the network between them is slow.'
-              runbook_url: 'docs/runbook.md#kvindexfrequentelections'
-              summary: 'A shard changes its leader repeatedly'
-  - name: two failed proposals per minute
-    interval: 1m
-    input_series:
-      - series: 'kvindex_proposals_failed_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
-        values: '0+2x60'
-    alert_rule_test:
-      - eval_time: 30m
-        alertname: KvindexProposalsFail
-        exp_alerts:
-          - exp_labels:
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              severity: 'warning'
-            exp_annotations:
-              description: 'Changes wait for a leader or a majority.'
-              runbook_url: 'docs/runbook.md#kvindexproposalsfail'
-              summary: '20 proposals failed within ten minutes'
+              runbook_url: 'docs/runbook.md#kvindexquorumatrisk'
+              summary: 'The cluster may not survive another failure: elections'
   - name: two of three nodes are voters
     interval: 1m
     input_series:
@@ -725,38 +630,16 @@ tests:
         values: '3x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexVotersMissing
+        alertname: KvindexQuorumAtRisk
         exp_alerts:
           - exp_labels:
+              cause: 'voters_missing'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'If another node fails, the cluster may lose its majority.'
-              runbook_url: 'docs/runbook.md#kvindexvotersmissing'
-              summary: 'Only 2 nodes are voters, fewer than cluster.size'
-  - name: nearly all commits take between 0.25 and 0.5 s
-    interval: 1m
-    input_series:
-      - series: 'kvindex_log_commit_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",le="0.25"}'
-        values: '0+1x60'
-      - series: 'kvindex_log_commit_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",le="0.5"}'
-        values: '0+600x60'
-      - series: 'kvindex_log_commit_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",le="+Inf"}'
-        values: '0+600x60'
-    alert_rule_test:
-      - eval_time: 30m
-        alertname: KvindexLogSlow
-        exp_alerts:
-          - exp_labels:
-              instance: '10.0.0.1:9590'
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              severity: 'warning'
-            exp_annotations:
-              description: 'The disk is slow and delays all shards that this node leads.'
-              runbook_url: 'docs/runbook.md#kvindexlogslow'
-              summary: 'Log commits at 10.0.0.1:9590 take 497.5ms (p99)'
+              runbook_url: 'docs/runbook.md#kvindexquorumatrisk'
+              summary: 'The cluster may not survive another failure: voters_missing'
   - name: the disk hangs
     interval: 1m
     input_series:
@@ -805,37 +688,17 @@ tests:
         values: '50x10 2x3 1x3 0x40'
     alert_rule_test:
       - eval_time: 25m
-        alertname: KvindexRestarts
+        alertname: KvindexInstanceDown
         exp_alerts:
           - exp_labels:
+              cause: 'restarts'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The process exits or is killed repeatedly.'
-              runbook_url: 'docs/runbook.md#kvindexrestarts'
-              summary: '10.0.0.1:9590 started 3 times within half an hour'
-  - name: 90 % of the file descriptors are in use
-    interval: 1m
-    input_series:
-      - series: 'process_open_fds{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
-        values: '900x60'
-      - series: 'process_max_fds{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
-        values: '1000x60'
-    alert_rule_test:
-      - eval_time: 30m
-        alertname: KvindexFileDescriptorsLow
-        exp_alerts:
-          - exp_labels:
-              instance: '10.0.0.1:9590'
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              severity: 'warning'
-            exp_annotations:
-              description: 'With none left, the node cannot accept connections.'
-              runbook_url: 'docs/runbook.md#kvindexfiledescriptorslow'
-              summary: '10.0.0.1:9590 uses 90% of its file descriptors'
+              runbook_url: 'docs/runbook.md#kvindexinstancedown'
+              summary: '10.0.0.1:9590 is down or keeps restarting: restarts'
   - name: a node lacks descriptors for twelve streams
     interval: 1m
     input_series:
@@ -843,17 +706,17 @@ tests:
         values: '12x60'
     alert_rule_test:
       - eval_time: 10m
-        alertname: KvindexStreamsUnfollowed
+        alertname: KvindexMatchesUnreliable
         exp_alerts:
           - exp_labels:
+              cause: 'unfollowed'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: "The node's limit of open files is too low for the registered workers."
-              runbook_url: 'docs/runbook.md#kvindexstreamsunfollowed'
-              summary: '10.0.0.1:9590 does not follow 12 event streams'
+              runbook_url: 'docs/runbook.md#kvindexmatchesunreliable'
+              summary: 'Matches may be too long or too short: unfollowed'
   - name: two of five ready engines have sent no events
     interval: 1m
     input_series:
@@ -865,33 +728,16 @@ tests:
         values: '0x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexReadyEngineWithoutEvents
+        alertname: KvindexEventsMissing
         exp_alerts:
           - exp_labels:
+              cause: 'silent_pod'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: "Check that KV events are enabled and that the nodes can reach the engines' ports."
-              runbook_url: 'docs/runbook.md#kvindexreadyenginewithoutevents'
-              summary: '2 engines are ready but have published no events'
-  - name: a decode engine publishes events
-    interval: 1m
-    input_series:
-      - series: 'kvindex_discovery_engines{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",state="emitting_decode"}'
-        values: '1x60'
-    alert_rule_test:
-      - eval_time: 30m
-        alertname: KvindexDecodeEnginePublishes
-        exp_alerts:
-          - exp_labels:
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              severity: 'warning'
-            exp_annotations:
-              description: 'Their prefix cache is on, so routers may choose them for a prefix.'
-              runbook_url: 'docs/runbook.md#kvindexdecodeenginepublishes'
-              summary: '1 decode engines publish KV events'
+              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              summary: 'The events of some engines do not arrive: silent_pod'
   - name: no node runs discovery
     interval: 1m
     input_series:
@@ -901,16 +747,16 @@ tests:
         values: '0x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexDiscoveryInactive
+        alertname: KvindexEnginesMissing
         exp_alerts:
           - exp_labels:
+              cause: 'discovery_inactive'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Discovery runs on the leader of shard 0, and this shard has no leader.'
-              runbook_url: 'docs/runbook.md#kvindexdiscoveryinactive'
-              summary: 'No node runs discovery'
+              runbook_url: 'docs/runbook.md#kvindexenginesmissing'
+              summary: 'The list of workers may lack engines: discovery_inactive'
   - name: a changed access file is rejected
     interval: 1m
     input_series:
@@ -918,17 +764,17 @@ tests:
         values: '0x20 1x40'
     alert_rule_test:
       - eval_time: 25m
-        alertname: KvindexAccessFileRefused
+        alertname: KvindexConfigRefused
         exp_alerts:
           - exp_labels:
+              cause: 'access_file'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The node continues with the previous file. Added and removed tokens have no effect yet.'
-              runbook_url: 'docs/runbook.md#kvindexaccessfilerefused'
-              summary: '10.0.0.1:9590 rejected its changed access file'
+              runbook_url: 'docs/runbook.md#kvindexconfigrefused'
+              summary: '10.0.0.1:9590 has rejected a changed file: access_file'
   - name: two calls per second without a valid token
     interval: 1m
     input_series:
@@ -936,41 +782,16 @@ tests:
         values: '0+120x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexUnauthenticatedCalls
+        alertname: KvindexCallsRefused
         exp_alerts:
           - exp_labels:
+              cause: 'no_token'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'A router uses an old token, or an unauthorized client tries to connect.'
-              runbook_url: 'docs/runbook.md#kvindexunauthenticatedcalls'
-              summary: '2 calls per second have no valid token'
-  - name: half of one model's reservations are discounted, and a few of another's
-    interval: 1m
-    input_series:
-      - series: 'kvindex_schedule_requests_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="a",reason="best_match"}'
-        values: '0+240x60'
-      - series: 'kvindex_schedule_rejected_claims_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="a",reason="discounted"}'
-        values: '0+120x60'
-      - series: 'kvindex_schedule_requests_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="b",reason="best_match"}'
-        values: '0+6000x60'
-      - series: 'kvindex_schedule_rejected_claims_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="b",reason="discounted"}'
-        values: '0+120x60'
-    alert_rule_test:
-      - eval_time: 30m
-        alertname: KvindexClaimsRejected
-        exp_alerts:
-          - exp_labels:
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              model: 'a'
-              reason: 'discounted'
-              severity: 'warning'
-            exp_annotations:
-              description: 'A caller reports requests that its engines do not have, or too many. Choices may be worse.'
-              runbook_url: 'docs/runbook.md#kvindexclaimsrejected'
-              summary: 'A router reports requests for a that the scheduler does not believe: 2.00 per second, discounted'
+              runbook_url: 'docs/runbook.md#kvindexcallsrefused'
+              summary: 'Nodes refuse their clients: no_token'
   - name: 20 % of the picks are blind for two reasons; images are not counted
     interval: 1m
     input_series:
@@ -984,16 +805,16 @@ tests:
         values: '0+300x40'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexPicksBlind
+        alertname: KvindexRoutingDegraded
         exp_alerts:
           - exp_labels:
+              cause: 'blind'
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Token ids or matches are missing, so requests miss cached prefixes.'
-              runbook_url: 'docs/runbook.md#kvindexpicksblind'
-              summary: '20% of the picks are blind'
+              runbook_url: 'docs/runbook.md#kvindexroutingdegraded'
+              summary: 'Requests succeed, but miss caches that they could use: blind'
   - name: the gateway ignores half of the picks
     interval: 1m
     input_series:
@@ -1003,16 +824,16 @@ tests:
         values: '0+300x40'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexPicksIgnored
+        alertname: KvindexRoutingDegraded
         exp_alerts:
           - exp_labels:
+              cause: 'ignored'
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Other endpoints than the picked ones serve these requests.'
-              runbook_url: 'docs/runbook.md#kvindexpicksignored'
-              summary: 'The gateway ignores 50% of the picks'
+              runbook_url: 'docs/runbook.md#kvindexroutingdegraded'
+              summary: 'Requests succeed, but miss caches that they could use: ignored'
   - name: a picker refuses every request, and has never picked
     interval: 1m
     input_series:
@@ -1022,36 +843,36 @@ tests:
         values: '0+120x40'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexRequestsRefused
+        alertname: KvindexRequestsFail
         exp_alerts:
           - exp_labels:
+              cause: 'refused'
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               reason: 'gateway_mode'
               severity: 'critical'
             exp_annotations:
-              description: 'Clients get errors for valid requests.'
-              runbook_url: 'docs/runbook.md#kvindexrequestsrefused'
-              summary: 'kvindex-picker refuses or ends 2 requests per second: gateway_mode'
+              runbook_url: 'docs/runbook.md#kvindexrequestsfail'
+              summary: 'Requests at kvindex-picker fail: refused'
   - name: an engine fails for a minute, and later for good
     interval: 1m
     input_series:
       - series: 'kvindex_picker_failing_engine{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",engine="10.0.2.7:8000",reason="errors"}'
         values: '_ 1 1 stale _x7 1x20'
     alert_rule_test:
-      - {eval_time: 8m, alertname: KvindexEnginesFailing, exp_alerts: []}
+      - {eval_time: 8m, alertname: KvindexEngineFails, exp_alerts: []}
       - eval_time: 20m
-        alertname: KvindexEnginesFailing
+        alertname: KvindexEngineFails
         exp_alerts:
           - exp_labels:
+              cause: 'ejected'
               engine: '10.0.2.7:8000'
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'kvindex-picker has ejected it. The other engines get its requests.'
-              runbook_url: 'docs/runbook.md#kvindexenginesfailing'
-              summary: 'The engine 10.0.2.7:8000 fails, hangs or is unreachable'
+              runbook_url: 'docs/runbook.md#kvindexenginefails'
+              summary: 'The engine 10.0.2.7:8000 serves too few of its requests: ejected'
   - name: one engine rejects half of its requests, and another a few
     interval: 1m
     input_series:
@@ -1064,19 +885,19 @@ tests:
       - series: 'kvindex_picker_engine_attempts_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",engine="10.0.2.8:8000",result="served"}'
         values: '0+90x30'
     alert_rule_test:
-      - {eval_time: 3m, alertname: KvindexEngineRejectsRequests, exp_alerts: []}
+      - {eval_time: 3m, alertname: KvindexEngineFails, exp_alerts: []}
       - eval_time: 20m
-        alertname: KvindexEngineRejectsRequests
+        alertname: KvindexEngineFails
         exp_alerts:
           - exp_labels:
+              cause: 'rejects'
               engine: '10.0.2.7:8000'
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'It answers with a status such as 400 or 401. If only this engine does, it has another API key or other flags.'
-              runbook_url: 'docs/runbook.md#kvindexenginerejectsrequests'
-              summary: 'The engine 10.0.2.7:8000 rejects 50% of its requests'
+              runbook_url: 'docs/runbook.md#kvindexenginefails'
+              summary: 'The engine 10.0.2.7:8000 serves too few of its requests: rejects'
   - name: a picker loses its engines
     interval: 1m
     input_series:
@@ -1084,17 +905,17 @@ tests:
         values: '2x5 0x30'
     alert_rule_test:
       - eval_time: 20m
-        alertname: KvindexNoEngineAvailable
+        alertname: KvindexRequestsFail
         exp_alerts:
           - exp_labels:
+              cause: 'no_engine'
               instance: '10.0.1.1:9003'
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              description: 'No engine is ready, or all are ejected, asleep or drained.'
-              runbook_url: 'docs/runbook.md#kvindexnoengineavailable'
-              summary: '10.0.1.1:9003 has no available engine'
+              runbook_url: 'docs/runbook.md#kvindexrequestsfail'
+              summary: 'Requests at kvindex-picker fail: no_engine'
   - name: one picker fails, then the other; pickers are not nodes
     interval: 1m
     input_series:
@@ -1104,31 +925,28 @@ tests:
         values: '1x20 0x25'
     alert_rule_test:
       - eval_time: 15m
-        alertname: KvindexRouterOrPickerDown
+        alertname: KvindexInstanceDown
         exp_alerts:
           - exp_labels:
+              cause: 'not_scraped'
               instance: '10.0.1.1:9003'
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The other replicas get its requests, if there are any.'
-              runbook_url: 'docs/runbook.md#kvindexrouterorpickerdown'
-              summary: '10.0.1.1:9003 of kvindex-picker cannot be scraped'
-      - {eval_time: 15m, alertname: KvindexAllRoutersOrPickersDown, exp_alerts: []}
+              runbook_url: 'docs/runbook.md#kvindexinstancedown'
+              summary: '10.0.1.1:9003 is down or keeps restarting: not_scraped'
+      - {eval_time: 15m, alertname: KvindexAllDown, exp_alerts: []}
       - eval_time: 30m
-        alertname: KvindexAllRoutersOrPickersDown
+        alertname: KvindexAllDown
         exp_alerts:
           - exp_labels:
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              description: 'Without a router all requests fail. Without a picker they fail too, unless the gateway is set to FailOpen.'
-              runbook_url: 'docs/runbook.md#kvindexallroutersorpickersdown'
-              summary: 'No replica of kvindex-picker can be scraped'
-      - {eval_time: 30m, alertname: KvindexNodeDown, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexAllDown, exp_alerts: []}
+              runbook_url: 'docs/runbook.md#kvindexalldown'
+              summary: 'No instance of kvindex-picker can be scraped'
   - name: the last picker is deleted
     interval: 1m
     input_series:
@@ -1136,17 +954,16 @@ tests:
         values: '1x5 stale'
     alert_rule_test:
       - eval_time: 10m
-        alertname: KvindexAllRoutersOrPickersDown
+        alertname: KvindexAllDown
         exp_alerts:
           - exp_labels:
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              description: 'Without a router all requests fail. Without a picker they fail too, unless the gateway is set to FailOpen.'
-              runbook_url: 'docs/runbook.md#kvindexallroutersorpickersdown'
-              summary: 'No replica of kvindex-picker can be scraped'
-      - {eval_time: 70m, alertname: KvindexAllRoutersOrPickersDown, exp_alerts: []}
+              runbook_url: 'docs/runbook.md#kvindexalldown'
+              summary: 'No instance of kvindex-picker can be scraped'
+      - {eval_time: 70m, alertname: KvindexAllDown, exp_alerts: []}
   - name: a fifth of the requests to one model fail; those to another are invalid or shed; a third model has one failure in ten minutes
     interval: 1m
     input_series:
@@ -1169,14 +986,14 @@ tests:
         alertname: KvindexRequestsFail
         exp_alerts:
           - exp_labels:
+              cause: 'errors'
               job: 'kvindex-picker'
               model: 'a'
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              description: 'Clients get errors that their requests have not caused.'
               runbook_url: 'docs/runbook.md#kvindexrequestsfail'
-              summary: '20% of the requests to a fail'
+              summary: 'Requests at kvindex-picker fail: errors'
   - name: the requests to one model wait for 30 s, and those to another for 2 s
     interval: 1m
     input_series:
@@ -1211,18 +1028,7 @@ tests:
       - series: 'kvindex_picker_blind_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="not_indexed"}'
         values: '0+600x40'
     alert_rule_test:
-      - {eval_time: 30m, alertname: KvindexPicksBlind, exp_alerts: []}
-      - eval_time: 30m
-        alertname: KvindexEnginesNotIndexed
-        exp_alerts:
-          - exp_labels:
-              job: 'kvindex-picker'
-              namespace: 'ai-inference'
-              severity: 'info'
-            exp_annotations:
-              description: 'The engines publish no KV events, or cannot render these requests. Requests succeed, but may miss cached prefixes.'
-              runbook_url: 'docs/runbook.md#kvindexenginesnotindexed'
-              summary: '100% of the picks are made without the index'
+      - {eval_time: 30m, alertname: KvindexRoutingDegraded, exp_alerts: []}
   - name: a healthy picker, with invalid requests and a few blind, ignored and ended ones
     interval: 1m
     input_series:
@@ -1245,14 +1051,10 @@ tests:
       - series: 'kvindex_picker_refused_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="memory_full"}'
         values: '0+3x40'
     alert_rule_test:
-      - {eval_time: 30m, alertname: KvindexPicksBlind, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexPicksIgnored, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexEnginesNotIndexed, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexRoutingDegraded, exp_alerts: []}
       - {eval_time: 30m, alertname: KvindexRequestsFail, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexRequestsRefused, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexNoEngineAvailable, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexRouterOrPickerDown, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexAllRoutersOrPickersDown, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexInstanceDown, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexAllDown, exp_alerts: []}
   - name: a healthy cluster
     interval: 1m
     input_series:
@@ -1385,49 +1187,20 @@ tests:
       - series: 'kvindex_api_refused_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",reason="unauthenticated"}'
         values: '0+6x150'
     alert_rule_test:
-      - {eval_time: 140m, alertname: KvindexNodeDown, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexInstanceDown, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexAllDown, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexCallsFail, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexCallsRefused, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexMatchSlow, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexConnectionsRefused, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexStreamsSuspect, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexBlocksUnplaced, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexStreamLags, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexEngineWithoutEvents, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexGapsUnfilled, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexReplaysFail, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexEventsUnreadable, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexUnexpectedPublisher, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexHashesDiffer, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexPromptMismatch, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexServedPromptsMissing, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexWorkerCountDropped, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexDiscoveryProblem, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexIndexSizesDiffer, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexEvicting, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexBlocksRefused, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexWatchersLoseChanges, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexMatchesUnreliable, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexPromptsDoNotMatch, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexEventsMissing, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexBlocksLost, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexEnginesMissing, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexCertificateExpires, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexCertificateRefused, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexPeerUnreachable, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexConfigRefused, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexRestartRequired, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexStaticWorkersNotApplied, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexQuorumAtRisk, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexShardWithoutLeader, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexAnswersOld, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexFrequentElections, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexProposalsFail, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexVotersMissing, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexLogSlow, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexDiskFails, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexDiskFills, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexRestarts, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexFileDescriptorsLow, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexStreamsUnfollowed, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexReadyEngineWithoutEvents, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexDecodeEnginePublishes, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexDiscoveryInactive, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexAccessFileRefused, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexUnauthenticatedCalls, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexClaimsRejected, exp_alerts: []}

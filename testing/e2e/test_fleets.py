@@ -160,7 +160,7 @@ class Infernex:
         )
         # What `Picker` reads of a pool.
         self.api.engines = [self.servers["prefill"], self.servers["decode"]]
-        values = yaml.safe_load((chart.CHART / "values-infernex.yaml").read_text())
+        values = yaml.safe_load((chart.CHART / "examples/infernex.yaml").read_text())
         selector = values["config"]["discovery"]["pod_selector"]
         flags = "--discovery-source", "kubernetes", "--discovery-pod-selector", selector
         self.node = Node(*flags, env={"KUBECONFIG": self.api.kubeconfig})

@@ -66,7 +66,7 @@ def kubernetes(release_files):
         "kvindex",
         CHART,
         "--values",
-        CHART / "values-picker.yaml",
+        CHART / "examples/picker.yaml",
         "--values=-",
     ]
     try:

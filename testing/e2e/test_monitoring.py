@@ -46,8 +46,8 @@ EXPRESSIONS = [
     *(expression for _, expression in OVERVIEW.queries + INTERNALS.queries),
     *(rule["expr"] for rule in ALERTS.values()),
 ]
-# A router forwards its requests itself, so nothing can ignore its picks.
-PICKER_ONLY_ALERT = "KvindexPicksIgnored"
+# A router forwards its requests itself, so it lacks this metric.
+PICKER_ONLY_METRIC = "kvindex_picker_served_total"
 FRONTS = ["picker", "router"]
 # Metrics that healthy processes may lack.
 CONDITIONAL = set(
@@ -78,6 +78,21 @@ def test_each_alert_links_to_its_entry_in_the_runbook():
         assert rule["annotations"]["runbook_url"] == f"docs/runbook.md#{name.lower()}"
 
 
+def test_each_cause_has_a_case_and_a_remedy():
+    runbook = (ROOT / "docs/runbook.md").read_text()
+    fired = {
+        (case["alertname"], alert["exp_labels"].get("cause"))
+        for test in yaml.safe_load(TESTS_FILE.read_text())["tests"]
+        for case in test["alert_rule_test"]
+        for alert in case["exp_alerts"]
+    }
+    for name, rule in ALERTS.items():
+        entry = runbook.split(f"### {name}\n")[1].split("\n#")[0]
+        for cause in re.findall(r'"cause", "(\w+)"', rule["expr"]):
+            assert (name, cause) in fired
+            assert f"`{cause}`" in entry
+
+
 def test_each_alert_has_a_case_in_which_it_fires_and_one_in_which_it_does_not():
     cases = [
         case
@@ -102,20 +117,19 @@ def test_alerts_pass_the_cases_of_pickers_with_routers(folder):
     text = text.replace("kvindex_picker_", "kvindex_router_")
     text = text.replace("kvindex-picker", "kvindex-router")
     tests = yaml.safe_load(text) | {"rule_files": [str(ALERTS_FILE)]}
-    tests["tests"] = [test for test in tests["tests"] if "kvindex-router" in str(test)]
-    for test in tests["tests"]:
-        test["alert_rule_test"] = [
-            case
-            for case in test["alert_rule_test"]
-            if case["alertname"] != PICKER_ONLY_ALERT
-        ]
+    tests["tests"] = [
+        test
+        for test in tests["tests"]
+        if "kvindex-router" in str(test) and "_served_total" not in str(test)
+    ]
     (folder / "routers.yaml").write_text(yaml.safe_dump(tests))
     processes.run(PROMTOOL, "test", "rules", folder / "routers.yaml")
 
 
 def test_each_expression_about_pickers_covers_routers():
-    for expression in set(EXPRESSIONS) - {ALERTS[PICKER_ONLY_ALERT]["expr"]}:
-        of_pickers = re.findall(r"kvindex_picker_(\w+)", expression)
+    for expression in EXPRESSIONS:
+        shared = expression.replace(f"rate({PICKER_ONLY_METRIC}", "")
+        of_pickers = re.findall(r"kvindex_picker_(\w+)", shared)
         assert of_pickers == re.findall(r"kvindex_router_(\w+)", expression), expression
 
 

@@ -363,7 +363,7 @@ def infernex_config(master, l3):
     values["cluster"] = {"enabled": False}
     objects = chart.objects(
         chart.template(
-            "--values", chart.CHART / "values-infernex.yaml", values=values
+            "--values", chart.CHART / "examples/infernex.yaml", values=values
         ).stdout
     )
     (service_port,) = (

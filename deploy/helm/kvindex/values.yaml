@@ -66,7 +66,7 @@ engines:
   # For engines with --api-key: a Secret whose key `key` has it. Nodes reload it; routers and pickers read it at their start.
   keySecretName: ""
 
-# Mooncake stores that engines share, written as [[pools]]: see docs/pools.md and values-infernex.yaml.
+# Mooncake stores that engines share, written as [[pools]]: see docs/pools.md and examples/infernex.yaml.
 pools: []
 
 # The endpoint picker for a Gateway API gateway: see docs/picker.md.

@@ -1,4 +1,4 @@
-# Simulated engines with the labels that values-picker.yaml selects. The tests replace IMAGE.
+# Simulated engines with the labels that examples/picker.yaml selects. The tests replace IMAGE.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: engines}

@@ -1,4 +1,5 @@
 # An index and an endpoint picker, with an InferencePool and a route from an existing gateway.
+# For an InferencePool that exists already, leave out `selector` and `gateways`.
 picker:
   enabled: true
   inferencePool:

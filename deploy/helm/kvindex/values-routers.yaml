@@ -1,8 +1,0 @@
-# Two routers that share three nodes, so that any one pod may fail.
-router:
-  enabled: true
-  replicaCount: 2
-  enginePorts: [8000]
-config:
-  discovery:
-    pod_selector: app=vllm
