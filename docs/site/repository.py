@@ -31,12 +31,15 @@ def as_markdown(path):
     return f"# `{path.relative_to(ROOT)}`\n\n{body}"
 
 
+def all_chapters(items):
+    for item in items:
+        if "Chapter" in item:
+            yield item["Chapter"]
+            yield from all_chapters(item["Chapter"]["sub_items"])
+
+
 def add_linked_files(items):
-    chapters = {
-        DOCS / item["Chapter"]["source_path"]: item["Chapter"]
-        for item in items
-        if "Chapter" in item
-    }
+    chapters = {DOCS / page["source_path"]: page for page in all_chapters(items)}
     pending = list(chapters)
 
     def page_of(path):

@@ -86,7 +86,11 @@ mod tests {
                 }
             }
         }
-        for expected in ["README.md vllm", "engines.md vllm", "engines.md sglang"] {
+        for expected in [
+            "README.md vllm",
+            "engine-settings.md vllm",
+            "engine-settings.md sglang",
+        ] {
             assert!(found.iter().any(|seen| seen == expected), "{expected}");
         }
     }

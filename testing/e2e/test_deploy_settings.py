@@ -49,7 +49,9 @@ def keys():
 
 def assert_accepted(variables):
     """Asserts that a node accepts this environment, and that each of its variables sets a key."""
-    printed = processes.run(KVINDEX, "config", "show", "-o", "json", env=variables).stdout
+    printed = processes.run(
+        KVINDEX, "config", "show", "-o", "json", env=variables
+    ).stdout
     origins = {setting["origin"] for setting in json.loads(printed).values()}
     assert {
         name for name in variables if name.startswith("KVINDEX_")

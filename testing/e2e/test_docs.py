@@ -100,7 +100,7 @@ def built_site():
 @pytest.mark.needs(tools.MDBOOK)
 def test_site_builds_with_search_and_without_dead_links():
     site = built_site()
-    assert "scheduling.html#waiting" in next(site.glob("searchindex*.js")).read_text()
+    assert "routing.html#waiting" in next(site.glob("searchindex*.js")).read_text()
     files = [file for file in site.rglob("*.html") if file.name != "404.html"]
     assert not (dead := list(dead_links(files, read_html, site))), "\n".join(dead)
 

@@ -406,9 +406,10 @@ def test_terminating_engine_keeps_its_blocks_and_gets_no_request(kubernetes, env
 
 @needs_installation
 def test_readmes_command_puts_the_router_in_front_of_pods_without_events(kubernetes):
-    (command,) = re.findall(
-        r"^helm install .*?[^\\]$", (ROOT / "README.md").read_text(), re.M | re.S
-    )
+    readme = (ROOT / "deploy/helm/kvindex/README.md").read_text()
+    for_index, command = re.findall(r"^helm install .*?[^\\]$", readme, re.M | re.S)
+    assert for_index == command.replace("--set router.enabled=true ", "")
+    assert for_index in (ROOT / "README.md").read_text()
     arguments = shlex.split(command.replace("\\\n", "").replace("REGISTRY/", ""))[1:]
     namespace = arguments[arguments.index("-n") + 1]
 

@@ -237,10 +237,12 @@ def test_the_router(own_network, folder):
         assert cached and re.search(rf"{engine} +0 +{engine} +{cached} ", matches)
 
 
-def comparable(output):
-    """Returns the words of an output, without the figures that depend on the time or on the engine's block size."""
-    varying = r"\d+ µs|\b\d+\.\d(?= )|\d+ +device \d+|\b[0-9a-f]{16}\b"
-    return on_one_line(re.sub(varying, "_", output))
+def chat_at(time, *turns):
+    """Returns a request of a client that puts the time into its system prompt."""
+    rules = " ".join(f"Rule {number}: be brief." for number in range(1, 101))
+    system = message("system", f"You are a support agent. The time is {time}. {rules}")
+    others = map(message, itertools.cycle(["user", "assistant"]), turns)
+    return {"model": MODEL, "messages": [system, *others], "max_tokens": 1}
 
 
 def start_nodes(reader, count=1):
@@ -279,22 +281,34 @@ def definitions(reader):
 @pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.SHELL, tools.NEWEST_GRPC)
 def test_the_service_and_the_command_line(own_network, folder):
     (serve,) = blocks("Four ways to use it", "sh")
-    (register,) = blocks("A service for your own router", "sh")
+    (start,) = blocks("A service for your own router", "sh")
     (program,) = blocks("A service for your own router", "python")
     (shown_answer,) = blocks("A service for your own router", "text")
-    (commands,) = blocks("A command line for debugging cache misses", "sh")
-    (shown_tables,) = blocks("A command line for debugging cache misses", "text")
+    (explain,) = blocks("A command line for debugging cache misses", "sh")
+    (shown_cause,) = blocks("A command line for debugging cache misses", "text")
     reader = Reader(folder)
     reader.start_engines(serve)
-    (node,) = start_nodes(reader)
-
-    reader.run(register)
+    start_node, cache_prompt = start.split(" &\n")
+    node = reader.start("node", f"exec {start_node}")
+    reader.run(cache_prompt)
+    until("it is ready", lambda: web.call("127.0.0.1:9590", "/readyz"), process=node)
     until("the engine is live", lambda: " live" in reader.run("kvindex workers"))
     libraries = f"{README.parent}/python/src:{tools.NEWEST_GRPC.folder}"
     client = f"PYTHONPATH={libraries} {sys.executable} -B -c {shlex.quote(program)}"
     until("the client has the answer", lambda: reader.run(client) == shown_answer)
-    tables = reader.run(commands)
-    assert comparable(tables) == comparable(shown_tables), tables
+    assert re.search(rf" 1024 .* {ENGINES[0]}", reader.run("kvindex prefixes"))
+
+    turns = chat_at("09:14:07", "Hi"), chat_at("09:15:32", "Hi", "Hello", "Help me")
+    for number, turn in enumerate(turns, 1):
+        web.call(ENGINES[0], CHAT, turn)
+        (folder / f"turn-{number}.json").write_text(json.dumps(turn))
+    without_previous = explain.split(" --previous")[0]
+    until(
+        "the served request is cached, and the next command is named",
+        lambda: f"{without_previous} --previous" in reader.run(without_previous),
+    )
+    cause = reader.run(explain)
+    assert all(part in cause for part in shown_cause.split("\n…\n")), cause
 
     # A recording has the prompt from the replay buffer, and a later one live.
     recorder = reader.start("record", f"exec kvindex record {ENGINES[0]}")
@@ -312,7 +326,10 @@ def test_the_service_and_the_command_line(own_network, folder):
     recording = recorder.log.read_text().split("wrote ")[1].split(":")[0]
     replay = reader.start("replay", f"exec kvindex replay {recording} {flags}")
     until("it has played", lambda: "played" in replay.log.read_text(), process=replay)
-    until("the matches are the same", lambda: matches(reader, prompts, f"recorded-{ENGINES[0]}") == expected)
+    until(
+        "the matches are the same",
+        lambda: matches(reader, prompts, f"recorded-{ENGINES[0]}") == expected,
+    )
     processes.kill(node)
 
     # A backup survives the loss of a whole cluster.

@@ -110,6 +110,7 @@ pub(crate) fn replay(
     }
     let finished = players.into_iter().map(|mut player| {
         player.query_beside_writer(beside_writer);
+        player.index.sweep();
         let bytes = bytes_freed_by_dropping(player.index);
         player.measured.bytes_per_entry = bytes as f64 / load.entries as f64;
         player.measured

@@ -48,12 +48,21 @@ def objects(text):
 @functools.cache
 def examples():
     """Returns the helm arguments of the defaults, of each file in `examples`, and of the variants that those describe."""
-    files = {file.stem: ["--values", file] for file in sorted(CHART.glob("examples/*.yaml"))}
+    files = {
+        file.stem: ["--values", file] for file in sorted(CHART.glob("examples/*.yaml"))
+    }
     return {
         "default": [],
         **files,
-        "routers": [*files["router"], "--set", "router.replicaCount=2,router.enginePorts={8000}"],
-        "existing-pool": ["--set", "picker.enabled=true,picker.inferencePool.name=llama"],
+        "routers": [
+            *files["router"],
+            "--set",
+            "router.replicaCount=2,router.enginePorts={8000}",
+        ],
+        "existing-pool": [
+            "--set",
+            "picker.enabled=true,picker.inferencePool.name=llama",
+        ],
     }
 
 

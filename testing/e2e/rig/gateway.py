@@ -125,9 +125,7 @@ class Router(Front):
         ]
         if explains:
             flags.append("--explain-headers")
-        self.process = processes.start(
-            f"router-{port}", KVINDEX, "router", *flags
-        )
+        self.process = processes.start(f"router-{port}", KVINDEX, "router", *flags)
 
 
 class Fronts:

@@ -91,6 +91,10 @@ impl Index for Dynamo {
         let matches = matches.map(|(worker, blocks)| (worker.worker_id as usize, *blocks as usize));
         (time, matches.collect())
     }
+
+    fn sweep(&self) {
+        self.index.backend().run_cleanup_task();
+    }
 }
 
 impl Drop for Dynamo {

@@ -39,6 +39,8 @@ pub(crate) trait Index: Sync {
     fn apply(&self, batches: Vec<Batch>) -> Duration;
     /// Returns the time of a query, and the matches of at least one block in any order.
     fn find(&self, tokens: &[u32]) -> (Duration, Vec<Match>);
+    /// Runs the index's periodic cleanup, if it has one. A replay ends before that is due.
+    fn sweep(&self) {}
 }
 
 /// An index with its settings.
