@@ -5,6 +5,7 @@ mod against_naive;
 mod batch_numbers;
 mod beside_a_writer;
 mod bounded_steps;
+mod digests;
 #[cfg(feature = "replication")]
 mod entry_codec;
 mod eviction;

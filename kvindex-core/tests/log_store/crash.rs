@@ -154,7 +154,7 @@ async fn work(store: LogStore, shard: ShardId, log: Range<u64>) {
 }
 
 /// Prints a whole line that the test harness does not capture.
-fn print_line(line: &str) {
+pub(crate) fn print_line(line: &str) {
     std::io::stdout()
         .lock()
         .write_all(format!("{line}\n").as_bytes())
@@ -379,10 +379,10 @@ fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found 
     found
 }
 
-/// Compiles the shim.
-fn shim(folder: &TempDir) -> PathBuf {
-    let target = folder.path().join("powerloss.so");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/log_store/powerloss.c");
+/// Compiles the shim `NAME.c` into `folder`.
+pub(crate) fn compile_shim(folder: &TempDir, name: &str) -> PathBuf {
+    let target = folder.path().join(format!("{name}.so"));
+    let source = format!("{}/tests/log_store/{name}.c", env!("CARGO_MANIFEST_DIR"));
     let mut compiler = Command::new("cc");
     compiler
         .args(["-shared", "-fPIC", "-O2", "-w", "-o"])
@@ -390,7 +390,7 @@ fn shim(folder: &TempDir) -> PathBuf {
         .arg(source)
         .args(["-ldl", "-lpthread"]);
     let status = compiler.status().expect("a C compiler named cc");
-    assert!(status.success(), "powerloss.c does not compile");
+    assert!(status.success(), "{name}.c does not compile");
     target
 }
 
@@ -410,7 +410,7 @@ fn print_row(engine: BackendKind, fault: Fault, found: &Found) {
 /// Runs all faults on both engines, and the control.
 fn table(count: u32) {
     let folder = TempDir::new().unwrap();
-    let shim = shim(&folder);
+    let shim = compile_shim(&folder, "powerloss");
     println!("| engine | fault | rounds | acknowledged entries | lost | votes lost | refused |");
     println!("|---|---|---|---|---|---|---|");
     let mut failed = Vec::new();

@@ -4,4 +4,5 @@
 mod crash;
 mod descriptors;
 mod files;
+mod io_errors;
 mod stores;

@@ -54,6 +54,20 @@ async fn copy_replaces_the_state_and_a_stored_snapshot_of_the_same_position() {
 #[tokio::test]
 async fn entries_during_a_copy_are_applied_exactly_once() {
     let rig = cluster_with_a_wrong_word().await;
+    // The first copy's source is ahead, and the missing entry arrives during the copy.
+    rig.wires.isolate(&address(3).peer, &[&address(1).peer]);
+    rig.propose(SHARD, &word("b")).await;
+    rig.until("node 2 is ahead", |rig| {
+        rig.nodes[&2].machine.words(0) == ["a", "b"]
+    })
+    .await;
+    let reconnect = async {
+        sleep(Duration::from_secs(1)).await;
+        rig.wires.heal();
+    };
+    let copy = rig.replica(3).internal().copy_shard(SHARD, NodeId(2));
+    tokio::join!(copy, reconnect).0.unwrap();
+
     let later: Vec<String> = (0..200).map(|number| number.to_string()).collect();
     let writes = async {
         for text in &later {
@@ -72,7 +86,7 @@ async fn entries_during_a_copy_are_applied_exactly_once() {
         }
     };
     tokio::join!(writes, copies);
-    let mut expected = vec!["a"];
+    let mut expected = vec!["a", "b"];
     expected.extend(later.iter().map(String::as_str));
     rig.until_all_have(0, &expected).await;
 }

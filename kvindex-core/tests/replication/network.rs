@@ -13,6 +13,7 @@ use std::time::Duration;
 pub(crate) struct Wires {
     replicas: Mutex<BTreeMap<String, Weak<Replica>>>,
     cut: Mutex<BTreeSet<(String, String)>>,
+    max_request_bytes: Mutex<Option<usize>>,
 }
 
 impl Wires {
@@ -35,7 +36,13 @@ impl Wires {
         }
     }
 
+    /// Drops larger requests on all connections.
+    pub(crate) fn drop_requests_above(&self, bytes: usize) {
+        *self.max_request_bytes.lock() = Some(bytes);
+    }
+
     pub(crate) fn heal(&self) {
+        *self.max_request_bytes.lock() = None;
         self.cut.lock().clear();
     }
 
@@ -68,6 +75,11 @@ impl Transport for Wire {
                 address: address.into(),
                 reason: "no such node".into(),
             };
+            let max_bytes = *self.wires.max_request_bytes.lock();
+            if max_bytes.is_some_and(|max| request.len() > max) {
+                tokio::time::sleep(timeout).await;
+                return Err(late);
+            }
             let replica = self
                 .wires
                 .find(&self.own, address)

@@ -66,6 +66,15 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
         &names.iter().map(String::as_str).collect::<Vec<_>>(),
     );
 
+    // The lease is still valid, but a linearizable read must not rely on it.
+    let read = |level| {
+        rig.replica(old)
+            .internal()
+            .barrier([ShardId(0)], level, Duration::from_millis(50))
+    };
+    read(ReadLevel::Lease).await.unwrap();
+    read(ReadLevel::Linearizable).await.unwrap_err();
+
     let short = Duration::from_millis(1500);
     let entry = rig.replica(old).internal().encode(&word("lost")).unwrap();
     let refused = rig
@@ -297,4 +306,47 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
     wait::within_timeout("all nodes are fresh", observer)
         .await
         .unwrap();
+}
+
+/// A new leader's heartbeats carry an old commit position until it has committed an entry itself.
+#[tokio::test]
+async fn follower_does_not_trust_a_new_leaders_commit_position() {
+    let shard = ShardId(0);
+    let mut rig = Rig::found(3, 1).await;
+    rig.make_leader(shard, 1).await;
+    rig.propose(shard, &word("first")).await;
+    rig.until_all_have(0, &["first"]).await;
+    let disk = Arc::clone(&rig.disks[&1].backend);
+    let record = wait::until("node 1 has recorded a commit position", async || {
+        disk.shard(shard).await.unwrap().committed
+    })
+    .await;
+    rig.stop(3).await;
+    let large: String = (0..5000).map(|number| number.to_string()).collect();
+    rig.propose(shard, &word(&large)).await;
+    rig.stop(2).await;
+    rig.stop(1).await;
+    // As after a crash, node 1 has forgotten that the large entry is committed.
+    let field = StateField::Committed;
+    let forget = LogChange::SetField {
+        shard,
+        field,
+        record,
+    };
+    disk.commit(vec![forget]).await.unwrap();
+
+    rig.wires.drop_requests_above(1000);
+    rig.start(1).await;
+    rig.start(3).await;
+    let follower = || rig.replica(3).shard_status(shard).unwrap();
+    let old_term = follower().term;
+    rig.until("node 1 is elected again", |rig| {
+        rig.leader(0) == Some(1) && follower().term > old_term
+    })
+    .await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(follower().lag.age, None, "it lacks an acknowledged entry");
+
+    rig.wires.heal();
+    rig.until_all_have(0, &["first", &large]).await;
 }

@@ -48,6 +48,14 @@ async fn first_failure_stops_the_store() {
 }
 
 #[tokio::test]
+async fn vote_is_answered_only_after_it_is_stored() {
+    let store = LogStore::start(Arc::new(FailsOnce::default()));
+    let mut log = store.shard_log(ShardId(0)).await.unwrap();
+    let saved = log.save_vote(&Vote::new(1, NodeId(1))).await;
+    assert!(saved.unwrap_err().to_string().contains("no space"));
+}
+
+#[tokio::test]
 async fn panic_of_the_writing_task_is_a_failure() {
     let store = LogStore::start(Arc::new(FailsOnce {
         panics: true,

@@ -360,3 +360,31 @@ impl Snapshots {
 fn is_new(at: Option<WirePosition>, own: Option<LogId>) -> bool {
     own.is_none() || at.map(LogId::from) > own
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replication::index_machine::IndexMachine;
+
+    #[tokio::test]
+    async fn older_snapshot_does_not_replace_a_newer_one() {
+        let shard = ShardId(0);
+        let store = Arc::new(MemorySnapshotStore::default());
+        let machine = Arc::new(IndexMachine::new(Arc::default()));
+        let snapshots = Snapshots::new(shard, machine, store.clone(), 1, Arc::default());
+        for (index, kept) in [(5, 5), (9, 9), (7, 9)] {
+            let snapshot = store.create(shard).await.unwrap();
+            snapshot.append(vec![index].into()).await.unwrap();
+            let meta = SnapshotMeta {
+                last_log_id: Some(LogId::new_term_index(1, index.into())),
+                ..SnapshotMeta::default()
+            };
+            snapshots.commit(Snapshot { meta, snapshot }).await.unwrap();
+
+            let stored = store.load(shard).await.unwrap().unwrap();
+            for file in [stored, snapshots.current().unwrap().snapshot] {
+                assert_eq!(file.read(0, 1).await.unwrap()[0], kept);
+            }
+        }
+    }
+}
