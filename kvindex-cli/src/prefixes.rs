@@ -1,5 +1,5 @@
-//! `kvindex prefixes`: lists the hot (most queried) prefixes with the streams (engine ranks) that
-//! cache them, and shows what share of the cached tokens are duplicates.
+//! `kvindex prefixes`: lists the hot (most queried) prefixes with the streams that cache them, and
+//! shows what share of the cached tokens are duplicates.
 
 use clap::Args;
 use kvindex_client::{Answer, Client, v1};

@@ -1,6 +1,5 @@
 //! Changes to an index, expressed as values, for programs that need more control than
-//! [`KvIndex::apply_batch`](crate::KvIndex::apply_batch) gives. A *stream* is the event feed and
-//! cache of one engine rank. Its *generation* lasts from one engine start to the next.
+//! [`KvIndex::apply_batch`](crate::KvIndex::apply_batch) gives.
 //!
 //! `apply_batch` infers restarts and lost batches from the batch numbers. If your program knows
 //! better, for example because it replays lost batches, it can say what has happened with a
@@ -101,8 +100,8 @@ pub enum Command {
         /// Registration of the worker that the command was created for.
         registration: Registration,
     },
-    /// Evicts blocks of one owner (a stream's tier and KV-cache group) from the index, to keep the
-    /// index below its size limit. Matches of the stream may then be too short, never too long.
+    /// Evicts blocks of one owner from the index, to keep the index below its size limit. Matches
+    /// of the stream may then be too short, never too long.
     /// [`KvIndex::plan_eviction_to`](crate::KvIndex::plan_eviction_to) selects the blocks.
     Evict(EvictedBlocks),
     /// Removes all blocks of a stream whose engine has dropped them without an event. The index

@@ -1,6 +1,5 @@
 //! KV events as announced by engines: decoded, but not hashed yet. A [`StreamHasher`] replaces
-//! their token ids by content hashes, called *local hashes*. A *stream* is the event feed and cache
-//! of one engine rank.
+//! their token ids by content hashes, called *local hashes*.
 
 use smallvec::SmallVec;
 use std::collections::BTreeMap;

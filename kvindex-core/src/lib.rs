@@ -46,6 +46,7 @@
 //!   data-parallel ranks has its own cache, and publishes a **stream** of numbered [batches of
 //!   events](EventBatch). Most workers have only rank 0. The index returns one match for each
 //!   stream.
+//! - A **generation** is an engine's cache from one start to the next.
 //! - A **block** is the unit in which an engine caches, often 16 tokens. A block can be reused only
 //!   if all tokens before it are equal too, so a **match** is always a prefix of the prompt, in
 //!   whole blocks.

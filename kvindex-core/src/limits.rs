@@ -41,9 +41,8 @@ pub const MAX_DP_RANKS: u32 = 1024;
 /// it. A prompt of 100,000 tokens in 16-token blocks takes two runs.
 pub const MAX_RUN_BLOCKS: usize = 4096;
 
-/// Maximum number of (tier, KV-cache group) pairs of one stream (one engine rank). Engines choose
-/// tier names freely, so a limit is needed. The largest hybrid models have about a dozen groups on
-/// four tiers.
+/// Maximum number of (tier, KV-cache group) pairs of one stream. Engines choose tier names freely,
+/// so a limit is needed. The largest hybrid models have about a dozen groups on four tiers.
 pub const MAX_OWNERS_PER_STREAM: usize = 64;
 
 /// Maximum number of namespaces (combinations of LoRA adapter, block size and hash scheme) in which

@@ -1,7 +1,6 @@
-//! Counts how many runs (tree nodes) and owners (holders of blocks) the current thread has
-//! accessed, in builds with debug assertions. Tests use the count to check that the work done under
-//! one write lock of the index does not grow with the size of the index. They can also inject a
-//! panic into an access.
+//! Counts how many runs and owners the current thread has accessed, in builds with debug
+//! assertions. Tests use the count to check that the work done under one write lock of the index
+//! does not grow with the size of the index. They can also inject a panic into an access.
 
 use std::cell::Cell;
 

@@ -1,6 +1,6 @@
-//! Builds index commands from the actions of the sequencer, which puts the batches of a stream (one
-//! engine rank's event feed) in order. Consecutive batches of one stream share a command, because
-//! each command takes the index lock once.
+//! Builds index commands from the actions of the sequencer, which puts the batches of a stream in
+//! order. Consecutive batches of one stream share a command, because each command takes the index
+//! lock once.
 
 use std::ops::RangeInclusive;
 

@@ -1,7 +1,7 @@
-//! Byte budget for all data that the streams (the event feeds of engine ranks) buffer: backlogs
-//! (received batches not yet known to be applied), batches waiting for a replay, and commands in
-//! flight to the index. When the budget is exceeded, the streams with the most buffered data drop
-//! their oldest batches. `zeromq/watchdog` keeps libzmq within the rest of the budget.
+//! Byte budget for all data that the streams buffer: backlogs (received batches not yet known to be
+//! applied), batches waiting for a replay, and commands in flight to the index. When the budget is
+//! exceeded, the streams with the most buffered data drop their oldest batches. `zeromq/watchdog`
+//! keeps libzmq within the rest of the budget.
 //!
 //! Each stream modifies only its own backlog. The stream that finds the budget exceeded computes a
 //! maximum backlog size, the *level*, and wakes the streams above it.

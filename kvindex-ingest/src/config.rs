@@ -1,5 +1,4 @@
-//! Settings that all streams of an `Ingest` share. A stream is the KV event feed of one engine
-//! rank.
+//! Settings that all streams of an `Ingest` share.
 
 use std::time::Duration;
 

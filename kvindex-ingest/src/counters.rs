@@ -8,8 +8,7 @@ use strum::VariantNames;
 
 use super::decode::{DecodeError, DecodeErrorKind, DecodedBatch};
 
-/// Totals over all streams (event feeds of engine ranks) of a process. Read them with
-/// [`Counter::get`].
+/// Totals over all streams of a process. Read them with [`Counter::get`].
 #[derive(Debug, Default)]
 pub struct IngestCounters {
     /// Duration of each proposal, which submits a group of commands to the index.

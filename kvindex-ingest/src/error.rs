@@ -4,8 +4,7 @@ use std::io;
 
 use kvindex_core::{StreamId, WorkerId};
 
-/// Why an [`Ingest`](crate::Ingest) cannot be created, or cannot follow (subscribe to) a stream,
-/// which is one engine rank's event feed.
+/// Why an [`Ingest`](crate::Ingest) cannot be created, or cannot follow (subscribe to) a stream.
 ///
 /// An engine that is down or sends bad messages causes no error. That shows in its
 /// [`StreamStatus`](crate::StreamStatus).

@@ -26,10 +26,9 @@ pub use crate::trust::evaluate::{
     ClusterDelay, EventSource, MAX_DELAY, NodeConditions, evaluate_trust,
 };
 
-/// The methods of an [`Ingest`] that only a cluster needs. Every node receives each stream (one
-/// engine rank's event feed), but only the leader of its shard *leads* it: that node proposes the
-/// events to the replicated log. The other nodes are on *standby*, and buffer the events for a
-/// failover.
+/// The methods of an [`Ingest`] that only a cluster needs. Every node receives each stream, but
+/// only the leader of its shard *leads* it: that node proposes the events to the replicated log.
+/// The other nodes are on *standby*, and buffer the events for a failover.
 #[derive(Debug, Clone, Copy)]
 pub struct IngestInternals<'a>(pub(crate) &'a Ingest);
 

@@ -1,5 +1,5 @@
-//! The read tick, which synchronizes when busy streams (the event feeds of engine ranks) read their
-//! sockets and propose their events to the replicated log.
+//! The read tick, which synchronizes when busy streams read their sockets and propose their events
+//! to the replicated log.
 //!
 //! An engine publishes a small batch for each step, about 30 a second. Applying one takes less time
 //! than the wake-ups and the log entry around it. So a stream with a new batch waits for the next

@@ -1,5 +1,5 @@
-//! Starts and stops the task of each stream (one engine rank's event feed), and sends it orders: to
-//! apply events, to only buffer them, or to stop.
+//! Starts and stops the task of each stream, and sends it orders: to apply events, to only buffer
+//! them, or to stop.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
-//! The receiver of the commands (index updates) built from a stream, which is one engine rank's
-//! event feed. The receiver is an index, or a replicated log in front of one.
+//! The receiver of the commands built from a stream. The receiver is an index, or a replicated log
+//! in front of one.
 
 use futures_util::future::BoxFuture;
 use kvindex_core::ids::Generation;
@@ -13,8 +13,7 @@ use crate::subscription::Subscription;
 /// The error of a [`CommandSink`] that cannot confirm that it has applied a stream's commands.
 ///
 /// Some of the commands may have been applied. Receiving them again is safe for an index, because
-/// it skips repeated batches, which it identifies by generation (run of the engine) and sequence
-/// number.
+/// it skips repeated batches, which it identifies by generation and sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the sink rejected the stream's commands; unfollow the stream and follow it again")]
 pub struct Rejected;

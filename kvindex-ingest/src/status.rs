@@ -1,5 +1,5 @@
-//! Current state of each stream (one engine rank's event feed), written by its task and read by
-//! queries. Reading it never waits for the receive path.
+//! Current state of each stream, written by its task and read by queries. Reading it never waits
+//! for the receive path.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};

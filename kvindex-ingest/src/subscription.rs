@@ -1,4 +1,4 @@
-//! Describes a stream (one engine rank's event feed) to subscribe to.
+//! Describes a stream to subscribe to.
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::engine::EngineProfile;

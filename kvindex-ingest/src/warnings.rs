@@ -1,6 +1,6 @@
-//! Problems in the messages of a stream (one engine rank's event feed). Each is logged when it
-//! first occurs, not for every message, and is reported as the reason for the trust state in query
-//! results. A new connection resets them.
+//! Problems in the messages of a stream. Each is logged when it first occurs, not for every
+//! message, and is reported as the reason for the trust state in query results. A new connection
+//! resets them.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU8, Ordering};

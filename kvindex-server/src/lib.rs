@@ -46,6 +46,14 @@
 //! }
 //! ```
 //!
+//! # Concepts
+//!
+//! - A **worker** is an engine's registration. Each of its data-parallel ranks has its own cache,
+//!   and publishes its own **stream** of events.
+//! - A **generation** is an engine's cache from one start to the next.
+//! - A stream's **trust state** says whether its matches may be too short or too long.
+//! - A **shard** is a Raft group, whose log orders the changes of some of the workers.
+//!
 //! # Settings and clusters
 //!
 //! [`Config::defaults`](config::Config::defaults) describes a single node that keeps its index in

@@ -1,5 +1,5 @@
-//! Checks a running node: its cluster, its engines, the trust state and hashes of its streams (one
-//! KV event feed per engine rank), the cache hit rate, and the node's clock.
+//! Checks a running node: its cluster, its engines, the trust state and hashes of its streams, the
+//! cache hit rate, and the node's clock.
 
 use http::Response;
 use kvindex_client::v1::{self, TrustState};

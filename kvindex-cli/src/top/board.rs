@@ -61,8 +61,7 @@ pub(super) struct WorkerRow {
     pub(super) tenant: String,
     pub(super) engine: String,
     pub(super) events_from: String,
-    /// Whether the engine publishes no KV events, and therefore has no trust state (how reliably
-    /// the index reflects its cache).
+    /// Whether the engine publishes no KV events, and therefore has no trust state.
     pub(super) without_events: bool,
     #[serde(serialize_with = "serialize_trust")]
     pub(super) trust: TrustState,

@@ -1,11 +1,10 @@
 //! Eight-byte digests for comparing the content of two indexes. A digest covers everything that
 //! affects queries and later commands. It does not cover how different workers' commands were
-//! interleaved, the division into shards and runs (chains of consecutive blocks), how engine hashes
-//! are stored, run ages, timestamps, or the journal of removals. It also excludes an owner's
-//! `has_neighbours`, which depends on run boundaries.
+//! interleaved, the division into shards and runs, how engine hashes are stored, run ages,
+//! timestamps, or the journal of removals. It also excludes an owner's `has_neighbours`, which
+//! depends on run boundaries.
 //!
-//! Each owner (one tier and KV-cache group of an engine rank) keeps a running checksum of its
-//! blocks, so computing a digest reads no blocks.
+//! Each owner keeps a running checksum of its blocks, so computing a digest reads no blocks.
 
 use super::Index;
 use super::checksum::{self, RunningSum};
@@ -87,8 +86,8 @@ fn hash_owner(
     checksum::hash_record(&(shape, blocks.len(), blocks.digest()))
 }
 
-/// Returns a digest of how the blocks are divided into runs (chains of consecutive blocks), and of
-/// each run's age and ancestors. O(runs).
+/// Returns a digest of how the blocks are divided into runs, and of each run's age and ancestors.
+/// O(runs).
 pub(crate) fn hash_layout(index: &Index) -> u64 {
     let tree = index.blocks.tree();
     let namespaces = index.blocks.namespaces();

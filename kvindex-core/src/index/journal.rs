@@ -1,6 +1,5 @@
 //! Bounded log of blocks that owners no longer hold, with causes. Used only by `explain`; not in
-//! snapshots or digests. An *owner* is one tier and KV-cache group of a *stream*, the event feed
-//! and cache of one engine rank.
+//! snapshots or digests.
 
 use std::collections::VecDeque;
 

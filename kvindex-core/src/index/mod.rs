@@ -1,7 +1,5 @@
 //! The index of one shard: a plain value that commands modify. It reads no clock, socket, random
-//! source or other shard, so replicas that apply the same commands return the same results. An
-//! *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one engine
-//! rank.
+//! source or other shard, so replicas that apply the same commands return the same results.
 //!
 //! From the bottom up, each module imports only earlier ones:
 //!

@@ -1,6 +1,5 @@
 //! Interns namespaces as numbers, and looks up the namespaces that a query for one model must
-//! search. A *namespace* is a combination of tenant, model, LoRA adapter, block size and hash
-//! scheme. An *owner* is one tier and KV-cache group of a worker's rank.
+//! search.
 //!
 //! Engines choose adapter names freely, so a namespace exists only while an owner uses it, and each
 //! worker may use a limited number. The limits are per worker, so that the effect of a command

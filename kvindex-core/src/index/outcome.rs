@@ -1,5 +1,4 @@
-//! Result of applying a command: counts for metrics, and change events for subscribers. An *owner*
-//! is one tier and KV-cache group of a *stream*, the event feed and cache of one engine rank.
+//! Result of applying a command: counts for metrics, and change events for subscribers.
 
 use serde::{Deserialize, Serialize};
 

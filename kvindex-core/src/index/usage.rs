@@ -1,6 +1,5 @@
-//! Counts and memory use of an index. An *owner* is one tier and KV-cache group of an engine rank.
-//! Computing the figures reads no blocks, because every change updates running byte totals, so it
-//! takes O(workers + owners + namespaces).
+//! Counts and memory use of an index. Computing the figures reads no blocks, because every change
+//! updates running byte totals, so it takes O(workers + owners + namespaces).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,4 @@
-//! The answer to a query: the length of every stream's match, and a description of the best ones. A
-//! *stream* is the event feed and cache of one engine rank.
+//! The answer to a query: the length of every stream's match, and a description of the best ones.
 
 use smallvec::SmallVec;
 use std::cmp::Reverse;
@@ -69,8 +68,8 @@ pub struct WorkerMatch {
     pub matched_tokens: usize,
     /// The part of the match on each tier, fastest tier first.
     pub tiers: Vec<TierMatch>,
-    /// The stream's generation (which changes when the engine restarts), last applied batch and
-    /// coverage (whether batches or blocks were lost).
+    /// The stream's generation, last applied batch and coverage (whether batches or blocks were
+    /// lost).
     pub stream: StreamStamp,
     /// Properties of the engine's events that make the match uncertain; empty if there are none.
     pub doubts: Doubts,

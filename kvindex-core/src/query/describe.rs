@@ -1,6 +1,6 @@
 //! The last step of a query, after all matches are measured and the best are selected: describes
-//! the match of a selected stream (one engine rank). [`Survivor::read`] copies the data out of the
-//! index, and [`Survivor::into_match`] builds the `WorkerMatch` from it without holding a lock.
+//! the match of a selected stream. [`Survivor::read`] copies the data out of the index, and
+//! [`Survivor::into_match`] builds the `WorkerMatch` from it without holding a lock.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub(super) struct Survivor {
 #[derive(Debug)]
 enum TierCounts {
     /// (Matched blocks on the tier, prefix length including faster tiers) for each standard tier;
-    /// `None` where the stream has no owner (a holder of blocks) on that tier.
+    /// `None` where the stream has no owner on that tier.
     Standard([Option<(u32, u32)>; TIERS_PER_STREAM as usize]),
     Listed(Vec<TierMatch>),
 }

@@ -62,8 +62,8 @@ pub(super) fn other_namespaces<'r>(index: &'r Index, query: &Query<'_>) -> Vec<O
     others.take(MAX_OTHER_NAMESPACES).collect()
 }
 
-/// Returns, for each stream (engine rank), a description of the first other namespace in which it
-/// has a longer match than in the query's namespace; `None` if there is none.
+/// Returns, for each stream, a description of the first other namespace in which it has a longer
+/// match than in the query's namespace; `None` if there is none.
 pub(super) fn longer_match_elsewhere(
     index: &Index,
     hashed: &HashedQuery<'_>,

@@ -1,5 +1,5 @@
 //! `explain`: where each match ends, and why. The reasons come from a journal of limited size, so
-//! older ones may be missing. A *stream* is the event feed and cache of one engine rank.
+//! older ones may be missing.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,7 +1,7 @@
 //! Step 1 of [`hybrid`](super::hybrid): reads which blocks of a prompt one KV-cache group holds,
 //! and which of them it can use if its tiers store chunks. A *hash block* is the unit in which the
 //! prompt is hashed, and a block spans one or more of them. A *lane* is a mask bit that stands for
-//! one tier of one stream (engine rank). An *owner* holds one group's blocks on such a tier.
+//! one tier of one stream. An *owner* holds one group's blocks on such a tier.
 
 use smallvec::{SmallVec, smallvec};
 

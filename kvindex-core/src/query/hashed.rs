@@ -22,8 +22,8 @@ pub struct QueryCost {
     pub hashed_bytes: usize,
     /// Number of block hashes that the query computes and keeps in memory.
     pub blocks: usize,
-    /// Upper bound on the number of streams (engine ranks) that the query must match individually
-    /// or describe in its result.
+    /// Upper bound on the number of streams that the query must match individually or describe in
+    /// its result.
     pub streams: usize,
 }
 

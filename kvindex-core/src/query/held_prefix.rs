@@ -1,6 +1,5 @@
 //! The longest cached prefix of a prompt: its hashes, where other cached prompts branch off, and
-//! how many streams (engine ranks) hold how much of it. Used for statistics about frequently
-//! requested prefixes.
+//! how many streams hold how much of it. Used for statistics about frequently requested prefixes.
 
 use super::answer::FoundBy;
 use super::hashed::HashedQuery;
@@ -22,7 +21,7 @@ pub struct HeldPrefix<'a> {
 #[derive(Debug, Clone, Default)]
 pub(super) struct FoundPrefixes {
     longest: Option<(usize, BlockHashing)>,
-    /// Lengths at which a run (a chain of blocks that the tree stores together) ends.
+    /// Lengths at which a run ends.
     run_ends: Vec<usize>,
 }
 

@@ -1,7 +1,6 @@
-//! The hit of a stream (one engine rank): the longest prefix that all its KV-cache groups can
-//! serve, by the rule of vLLM's KV cache coordinator. Full attention needs every block, a sliding
-//! window the blocks in the window, and a Mamba group the state at the end. A block counts on
-//! whichever tier it is held.
+//! The hit of a stream: the longest prefix that all its KV-cache groups can serve, by the rule of
+//! vLLM's KV cache coordinator. Full attention needs every block, a sliding window the blocks in
+//! the window, and a Mamba group the state at the end. A block counts on whichever tier it is held.
 //!
 //! Lengths are measured in hash blocks. Their size, vLLM's `hash_block_size`, is a common divisor
 //! of the block sizes. A block counts as held at its last hash block. For example, with hash blocks

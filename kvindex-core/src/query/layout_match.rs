@@ -1,6 +1,6 @@
-//! Matches the streams (engine ranks) of one shard whose match lengths cannot be read directly from
-//! the prefix tree, such as those of hybrid models. This file decides which paths through the tree
-//! count for which streams, and [`hybrid`](super::hybrid) computes their hits.
+//! Matches the streams of one shard whose match lengths cannot be read directly from the prefix
+//! tree, such as those of hybrid models. This file decides which paths through the tree count for
+//! which streams, and [`hybrid`](super::hybrid) computes their hits.
 
 use smallvec::SmallVec;
 use std::borrow::Cow;

@@ -1,5 +1,5 @@
 //! Match lengths keyed by stream number, for callers that cannot afford to handle every stream id
-//! in every query. A *stream* is the event feed and cache of one engine rank.
+//! in every query.
 
 use std::sync::Arc;
 

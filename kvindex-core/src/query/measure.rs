@@ -1,5 +1,5 @@
-//! Step 1 of a query: the match lengths of all selected streams (engine ranks) of one shard. The
-//! prefix tree measures those of plain, non-hybrid models
+//! Step 1 of a query: the match lengths of all selected streams of one shard. The prefix tree
+//! measures those of plain, non-hybrid models
 //! ([`PrefixTree::lengths`](crate::tree::PrefixTree::lengths)), and [`PromptPaths`] all others.
 
 use std::borrow::Cow;

@@ -92,8 +92,8 @@ pub(crate) struct Preconditions {
 }
 
 impl Preconditions {
-    /// Records which preconditions one shard meets. Tests the model's streams (engine ranks)
-    /// sixteen at a time, or one by one if the filter names a non-standard tier.
+    /// Records which preconditions one shard meets. Tests the model's streams sixteen at a time, or
+    /// one by one if the filter names a non-standard tier.
     pub(crate) fn add(&mut self, index: &Index, query: &Query<'_>) {
         let Some(model) = index.workers.models().get(query.tenant, query.model) else {
             return self.models.extend(

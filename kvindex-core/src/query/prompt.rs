@@ -1,6 +1,5 @@
 //! Queries: parameters, validation, and the hashes of a prompt's blocks in each *namespace*, a
-//! combination of tenant, model, LoRA adapter, block size and hash scheme. A *stream* is the event
-//! feed and cache of one engine rank.
+//! combination of tenant, model, LoRA adapter, block size and hash scheme.
 
 use std::borrow::Cow;
 

@@ -1,6 +1,5 @@
 //! Step 2 of a query: selects streams by the query's filter, and the best ones by their match
-//! lengths. A *stream* is the event feed and cache of one engine rank. A *word* is a 64-bit mask
-//! for sixteen streams.
+//! lengths. A *word* is a 64-bit mask for sixteen streams.
 
 use smallvec::SmallVec;
 

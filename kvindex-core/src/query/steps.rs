@@ -1,5 +1,4 @@
-//! The read path: the three steps of a query in each shard, and the merge of their results. A
-//! *stream* is the event feed and cache of one engine rank.
+//! The read path: the three steps of a query in each shard, and the merge of their results.
 //!
 //! `shards` yields one shard guard at a time, so a query never holds more than one read lock.
 //!

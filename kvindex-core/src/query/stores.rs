@@ -198,8 +198,8 @@ fn whole_matches(length: &Length, streams: &OwnerSet) -> u64 {
     length.tiers.bits & LAST_TIER & streams.bits(length.tiers.index)
 }
 
-/// Returns the external-tier bits of those streams (engine ranks) in `members` whose match length
-/// is read directly from the prefix tree.
+/// Returns the external-tier bits of those streams in `members` whose match length is read directly
+/// from the prefix tree.
 fn plain_writers(model: &Model, members: &OwnerSet) -> OwnerSet {
     let mut writers = OwnerSet::default();
     for word in model.words() {

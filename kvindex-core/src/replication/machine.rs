@@ -22,8 +22,7 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// One part of a snapshot: the state of some consecutive streams (engine ranks) of a shard, and of
-/// their workers.
+/// One part of a snapshot: the state of some consecutive streams of a shard, and of their workers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
     /// End of the piece's [`StreamRange`]. `None` for the last piece, which also holds the state

@@ -19,10 +19,9 @@
 //! # Concepts
 //!
 //! A *shard* is one Raft group, with its own log and its own leader. Each worker [belongs
-//! to](Replica::worker_shard) one shard, so all nodes apply the events of a stream (one engine
-//! rank) in the same order. Every node runs all shards, and so holds the whole index. A node's
-//! answer to a query can be stale; call [`ReplicatedIndex::barrier`] first if it must include all
-//! acknowledged changes.
+//! to](Replica::worker_shard) one shard, so all nodes apply the events of a stream in the same
+//! order. Every node runs all shards, and so holds the whole index. A node's answer to a query can
+//! be stale; call [`ReplicatedIndex::barrier`] first if it must include all acknowledged changes.
 //!
 //! A shard applies no entries while it writes a snapshot, about 40 ns for each block that a worker
 //! holds. Queries continue. More shards make this pause shorter.

@@ -3,8 +3,7 @@
 //! A change takes three steps. The node waits until it has applied all acknowledged entries of the
 //! worker's shard. It then builds the [`Command`] that a plain [`KvIndex`] would apply, and sends
 //! it to the shard's leader, retrying until it is committed. The command carries the worker's
-//! registration number, the generation (which grows with each engine restart) and the batch number,
-//! so a retry cannot apply a batch twice.
+//! registration number, the generation and the batch number, so a retry cannot apply a batch twice.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

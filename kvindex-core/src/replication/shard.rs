@@ -43,8 +43,8 @@ use crate::limits::MAX_BATCH_BYTES;
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// Maximum size of a log entry in bytes: the largest batch of KV-cache events, plus 64 KiB to
-/// describe its stream (the engine rank that sent it). The leader could store a larger entry, but
-/// could not send it to any follower.
+/// describe its stream. The leader could store a larger entry, but could not send it to any
+/// follower.
 const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES + (64 << 10);
 
 /// A shard's Raft instance rejected a command, or has stopped.

@@ -1,6 +1,5 @@
-//! The public methods that change an index. A stream is the event feed and cache of one engine
-//! rank; its generation grows with each engine restart. An entry is one block that a stream holds
-//! in one tier and KV-cache group.
+//! The public methods that change an index. An entry is one block that a stream holds in one tier
+//! and KV-cache group.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 

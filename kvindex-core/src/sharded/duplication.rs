@@ -18,8 +18,8 @@ use crate::tree::run::NamespaceId;
 /// 1 %.
 const SAMPLED_BLOCKS: usize = 1 << 16;
 
-/// Token counts of the device caches of a set of streams (engine ranks). Blocks whose position in a
-/// prompt is unknown are excluded.
+/// Token counts of the device caches of a set of streams. Blocks whose position in a prompt is
+/// unknown are excluded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CacheDuplication {
     /// Cached tokens, counted once for each stream that holds them.
@@ -122,8 +122,8 @@ fn selected_namespaces(
         .collect()
 }
 
-/// Returns one device-tier owner (a combination of stream, tier and KV-cache group) for each
-/// stream. For a hybrid model, picks the group with the most blocks.
+/// Returns one device-tier owner for each stream. For a hybrid model, picks the group with the most
+/// blocks.
 fn device_owners(index: &Index) -> OwnerSet {
     let streams = index.workers.streams();
     streams

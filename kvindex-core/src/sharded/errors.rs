@@ -1,5 +1,4 @@
-//! Errors of the methods that change an index. A stream is the event feed and cache of one
-//! data-parallel rank of a worker.
+//! Errors of the methods that change an index.
 
 use crate::ids::{DpRank, StreamId, WorkerId};
 use crate::limits::{

@@ -2,10 +2,10 @@
 //! tenants by max-min fairness in bytes: tenants above a common size, the *level*, are reduced to
 //! it, and the others lose nothing.
 //!
-//! An entry is one block that a stream (an engine rank) holds in one tier and KV-cache group. The
-//! bytes that a tenant must free are converted to entries at its average bytes per entry. That
-//! average includes the fixed memory of its workers and a share of the tables, so tenants at the
-//! same level may keep different numbers of entries.
+//! An entry is one block that a stream holds in one tier and KV-cache group. The bytes that a
+//! tenant must free are converted to entries at its average bytes per entry. That average includes
+//! the fixed memory of its workers and a share of the tables, so tenants at the same level may keep
+//! different numbers of entries.
 //!
 //! Block ages cannot be compared across shards, so the entries that a tenant keeps are divided
 //! among the shards first: max-min fair in entries per stream. For example, a tenant may keep 900

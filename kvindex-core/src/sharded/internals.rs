@@ -1,5 +1,4 @@
-//! The methods of an index that only the other crates of kvindex need. A stream is the event feed
-//! and cache of one engine rank, and an owner is a combination of stream, tier and KV-cache group.
+//! The methods of an index that only the other crates of kvindex need.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -236,9 +235,9 @@ impl<'a> IndexInternals<'a> {
             .0
     }
 
-    /// Returns a digest of how the prefix tree is divided into runs (nodes of consecutive blocks),
-    /// and of each run's age and ancestors. Indexes with the same layout digest and the same
-    /// [`digest`](Self::digest) evict the same blocks. For tests.
+    /// Returns a digest of how the prefix tree is divided into runs, and of each run's age and
+    /// ancestors. Indexes with the same layout digest and the same [`digest`](Self::digest) evict
+    /// the same blocks. For tests.
     #[must_use]
     pub fn layout_digest(self) -> u64 {
         self.index
@@ -274,8 +273,8 @@ impl<'a> IndexInternals<'a> {
     /// Prepares an [import](KvIndex::import), without changing its result. An import scans each
     /// affected shard for blocks that it already contains. Call this for all pieces of a large
     /// snapshot before importing the first: their imports then share one scan, even if commands are
-    /// applied between them. Uses about 30 bytes per run (chain of consecutive blocks) until
-    /// [`ShardWriter::end_imports`]. O(bytes).
+    /// applied between them. Uses about 30 bytes per run until [`ShardWriter::end_imports`].
+    /// O(bytes).
     ///
     /// # Errors
     /// Returns an error if the bytes are not a snapshot, have another format version, or have a

@@ -1,6 +1,4 @@
-//! Lookups about streams that have missed events, for prefix recovery, scheduling and diagnosis. A
-//! stream is the event feed and cache of one engine rank, and an owner is a combination of stream,
-//! tier and KV-cache group.
+//! Lookups about streams that have missed events, for prefix recovery, scheduling and diagnosis.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

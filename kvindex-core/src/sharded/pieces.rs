@@ -1,5 +1,5 @@
 //! Exports and imports a shard in pieces, so that it can apply commands between them. Each piece
-//! covers a range of streams; a stream is the event feed and cache of one engine rank.
+//! covers a range of streams.
 
 use std::collections::BTreeSet;
 
@@ -56,8 +56,8 @@ impl IndexInternals<'_> {
     /// that fall in `range`. The worker's other streams stay, unless they belong to a different
     /// registration of that worker. Other workers do not change.
     ///
-    /// If the piece fails validation or the import panics, each stream's position in its event feed
-    /// is imported without its blocks, and the result reports the loss.
+    /// If the piece fails validation or the import panics, each stream's position is imported
+    /// without its blocks, and the result reports the loss.
     ///
     /// # Errors
     /// Returns an error if the bytes are not a snapshot, have another format version or a wrong

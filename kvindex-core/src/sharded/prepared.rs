@@ -12,9 +12,8 @@ use crate::query::{
 };
 use crate::tree::owner_set::TIERS_PER_STREAM;
 
-/// Cost ratio of the two ways in which an answer describes a stream (engine rank): one full row
-/// costs as much as this many short reports, which have only the match length and the
-/// `StreamStamp`.
+/// Cost ratio of the two ways in which an answer describes a stream: one full row costs as much as
+/// this many short reports, which have only the match length and the `StreamStamp`.
 const STAMPS_PER_ROW: usize = 4;
 
 /// A validated query, for callers that need its cost in advance, or that time hashing and lookup

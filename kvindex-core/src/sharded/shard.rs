@@ -1,5 +1,4 @@
-//! One shard: an index, its lock and its one writer. A stream is the event feed and cache of one
-//! engine rank; its generation grows with each engine restart.
+//! One shard: an index, its lock and its one writer.
 //!
 //! A query takes the shard's read lock, and no other lock at the same time. The writer takes the
 //! write lock for a bounded amount of work, about a thousand blocks, across as many commands as
@@ -49,7 +48,7 @@ pub(super) struct IndexShard {
 /// and prepared imports share one scan.
 #[derive(Debug, Default)]
 struct PreparedImports {
-    /// The first block of each run (chain of consecutive blocks) to be imported.
+    /// The first block of each run to be imported.
     first_blocks: Vec<SequenceHash>,
 }
 
@@ -192,8 +191,8 @@ impl ShardWriter<'_> {
         self.read(|index| index.workers.stream_hasher(id, generation))
     }
 
-    /// Returns the number of entries of a stream (engine rank) of this shard. A block counts once
-    /// for each tier and KV-cache group that holds it.
+    /// Returns the number of entries of a stream of this shard. A block counts once for each tier
+    /// and KV-cache group that holds it.
     #[must_use]
     pub fn stream_entry_count(&self, id: &StreamId) -> usize {
         self.read(|index| {

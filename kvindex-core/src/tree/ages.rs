@@ -1,6 +1,5 @@
-//! Tracks when a store event last touched each run (a tree node of consecutive blocks), which
-//! determines the eviction order. Ages are kept separately from the runs, because queries do not
-//! need them.
+//! Tracks when a store event last touched each run, which determines the eviction order. Ages are
+//! kept separately from the runs, because queries do not need them.
 
 use crate::containers::chunked::ChunkedVec;
 

@@ -1,5 +1,5 @@
-//! The blocks that precede each run (a tree node of consecutive blocks), so that eviction can keep
-//! a run's prefix for as long as the run.
+//! The blocks that precede each run, so that eviction can keep a run's prefix for as long as the
+//! run.
 //!
 //! They are recorded as sequence hashes, not as positions: an engine may remove a prefix and store
 //! it again, and a snapshot may divide it into other runs. A hash stays correct in both cases and

@@ -3,8 +3,7 @@
 //!
 //! A block is as young as its youngest descendant. So a system prompt stays for as long as anything
 //! is stored below it, although engines announce it only once. A store event updates only the age
-//! of the run (tree node of consecutive blocks) that it stores into; this module propagates ages to
-//! the prefixes, once per eviction.
+//! of the run that it stores into; this module propagates ages to the prefixes, once per eviction.
 
 use super::PrefixTree;
 use super::ancestors::Ancestors;

@@ -1,6 +1,5 @@
-//! Step 1 of a query: the length of the prefix that each stream (engine rank) holds, for all
-//! streams and tiers at once. A segment is a range of consecutive blocks with the same owners; an
-//! owner is a combination of stream, tier and KV-cache group.
+//! Step 1 of a query: the length of the prefix that each stream holds, for all streams and tiers at
+//! once. A segment is a range of consecutive blocks with the same owners.
 //!
 //! The segments along a prompt are read in order, and a stream drops out at the first one that it
 //! lacks. This is where the blocks of a stream's tiers (device, host, disk, external) add up: see
@@ -20,7 +19,7 @@ use crate::hash::SequenceHash;
 #[derive(Debug, Default)]
 pub(crate) struct Path(Vec<PathRange>);
 
-/// Consecutive blocks of a prompt that lie in one run (a node of the tree).
+/// Consecutive blocks of a prompt that lie in one run.
 #[derive(Debug, Clone, Copy)]
 struct PathRange {
     range: RunRange,

@@ -1,5 +1,4 @@
-//! Owner numbers, and bit sets of owners. An owner is a holder of blocks: one combination of stream
-//! (engine rank), tier and KV-cache group.
+//! Owner numbers, and bit sets of owners.
 //!
 //! Each stream has four adjacent owner numbers, one for each standard tier, fastest first. A 64-bit
 //! word therefore covers sixteen streams, and a few shifts combine the tiers of all of them. For

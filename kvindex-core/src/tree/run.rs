@@ -1,6 +1,5 @@
-//! Runs: chains of consecutive blocks, the nodes of the tree. An owner is a combination of engine
-//! rank, tier and KV-cache group that holds blocks, and a segment is a part of a run whose blocks
-//! have the same owners.
+//! Runs: chains of consecutive blocks, the nodes of the tree. A segment is a part of a run whose
+//! blocks have the same owners.
 
 use std::ops::Range;
 

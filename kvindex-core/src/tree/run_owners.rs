@@ -1,8 +1,7 @@
-//! The owners of each block in a run (a chain of consecutive blocks). An owner is a combination of
-//! engine rank, tier and KV-cache group. A run is divided into segments, each with the set of
-//! owners that hold all of its blocks; the set may be empty. Neighbouring segments with equal sets
-//! are merged. So a chain that all owners hold is one segment, and a thousand owners with prefixes
-//! of different lengths are a thousand segments.
+//! The owners of each block in a run. A run is divided into segments, each with the set of owners
+//! that hold all of its blocks; the set may be empty. Neighbouring segments with equal sets are
+//! merged. So a chain that all owners hold is one segment, and a thousand owners with prefixes of
+//! different lengths are a thousand segments.
 
 use std::ops::Range;
 

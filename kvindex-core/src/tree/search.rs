@@ -1,6 +1,6 @@
 //! Finds blocks in the prefix tree by their sequence hash alone, without following their prefix.
-//! The tree indexes only the first block of each run (a tree node of consecutive blocks), so other
-//! blocks are found by scanning the runs. One scan looks for many blocks at once.
+//! The tree indexes only the first block of each run, so other blocks are found by scanning the
+//! runs. One scan looks for many blocks at once.
 
 use super::run::{NamespaceId, Position, Run};
 use crate::containers::Set;

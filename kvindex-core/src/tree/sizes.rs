@@ -1,6 +1,5 @@
-//! Size of each namespace's runs (nodes of the prefix tree), updated with every change. Memory
-//! limits and metrics read it often, and a walk over all runs would hold the index lock for a
-//! second or more.
+//! Size of each namespace's runs, updated with every change. Memory limits and metrics read it
+//! often, and a walk over all runs would hold the index lock for a second or more.
 
 use super::run::NamespaceId;
 use crate::heap::{is_oversized, vec_bytes};

@@ -1,5 +1,5 @@
-//! Determines whether a stream (one engine rank's event feed) has fetched its earlier batches from
-//! the engine's replay socket, and if not, why.
+//! Determines whether a stream has fetched its earlier batches from the engine's replay socket, and
+//! if not, why.
 
 use std::fmt;
 use std::time::Duration;

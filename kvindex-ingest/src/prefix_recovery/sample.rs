@@ -22,7 +22,7 @@ const UNRESERVED_DIVISOR: usize = 20;
 /// other nodes.
 const MIN_SAMPLE_COST: usize = 2048;
 /// Minimum cost of a block, in tokens, because smaller blocks take about as long to hash. Also
-/// charged for each stream (engine rank) whose hash settings are examined.
+/// charged for each stream whose hash settings are examined.
 pub(super) const MIN_BLOCK_COST: usize = 16;
 /// Maximum length of a sample in tokens. Longer prompts are truncated.
 const MAX_SAMPLE_TOKENS: usize = 1 << 18;

@@ -1,5 +1,4 @@
-//! Inputs, actions and settings of a sequencer, which puts the batches of one stream (an engine
-//! rank's event feed) in order. A *generation* is an engine's cache from one start to the next.
+//! Inputs, actions and settings of a sequencer, which puts the batches of one stream in order.
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;

@@ -1,5 +1,5 @@
 //! Digests of recently applied batches. They distinguish a duplicate from a batch that has the same
-//! number but belongs to another generation (another run of the engine).
+//! number but belongs to another generation.
 
 use std::collections::VecDeque;
 

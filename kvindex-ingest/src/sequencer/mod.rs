@@ -1,7 +1,7 @@
-//! Puts the batches of one stream (an engine rank's event feed) in order, so that each is applied
-//! exactly once despite losses, duplicates and engine restarts. Each restart begins a new
-//! *generation*. This is a pure state machine without clock or sockets: batches and time are its
-//! input, [`Action`]s its output, so every rule is tested without a network.
+//! Puts the batches of one stream in order, so that each is applied exactly once despite losses,
+//! duplicates and engine restarts. Each restart begins a new *generation*. This is a pure state
+//! machine without clock or sockets: batches and time are its input, [`Action`]s its output, so
+//! every rule is tested without a network.
 //!
 //! Sequence numbers do not reveal a restart, because an engine counts from 0 again and does not
 //! announce it. So after a gap, a reconnect or a long silence, the sequencer requests a *replay*:

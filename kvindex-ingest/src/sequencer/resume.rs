@@ -1,6 +1,6 @@
-//! Resumes a stream (an engine rank's event feed) that already has blocks in the index. The engine
-//! may have restarted in the meantime, which begins a new *generation*, so nothing is applied until
-//! the generation is verified.
+//! Resumes a stream that already has blocks in the index. The engine may have restarted in the
+//! meantime, which begins a new *generation*, so nothing is applied until the generation is
+//! verified.
 //!
 //! ```text
 //!   The engine has not restarted if

@@ -1,9 +1,9 @@
-//! Buffers one stream (an engine rank's event feed) between its subscription and its sequencer,
-//! which orders the batches and detects engine restarts. Each restart begins a new *generation*.
-//! All received batches go into a backlog and stay there until the index is known to have them.
-//! While this node *leads* the stream, a sequencer reads the backlog. On *standby* the batches are
-//! only kept, so that none is lost if this node becomes the leader. Like the sequencer, this module
-//! uses no clock and no sockets.
+//! Buffers one stream between its subscription and its sequencer, which orders the batches and
+//! detects engine restarts. Each restart begins a new *generation*. All received batches go into a
+//! backlog and stay there until the index is known to have them. While this node *leads* the
+//! stream, a sequencer reads the backlog. On *standby* the batches are only kept, so that none is
+//! lost if this node becomes the leader. Like the sequencer, this module uses no clock and no
+//! sockets.
 
 mod backlog;
 mod probe;

@@ -1,7 +1,7 @@
-//! Runs each stream (one engine rank's event feed) as one task. Each *round* of its loop has four
-//! steps: wait, receive batches, sequence them, and propose the resulting commands to the index.
-//! Only a *led* stream sequences and proposes; a stream on *standby* just buffers. Streams share
-//! only the memory budget and the read tick, which aligns their socket reads.
+//! Runs each stream as one task. Each *round* of its loop has four steps: wait, receive batches,
+//! sequence them, and propose the resulting commands to the index. Only a *led* stream sequences
+//! and proposes; a stream on *standby* just buffers. Streams share only the memory budget and the
+//! read tick, which aligns their socket reads.
 
 mod effects;
 mod probe;

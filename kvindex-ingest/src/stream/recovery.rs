@@ -1,6 +1,6 @@
-//! Recovers from a panic in the task of a stream (one engine rank's event feed). Only that stream's
-//! buffered batches and connection are lost. The stream is *halted* until it is reopened, and then
-//! continues after the last batch that the index applied.
+//! Recovers from a panic in the task of a stream. Only that stream's buffered batches and
+//! connection are lost. The stream is *halted* until it is reopened, and then continues after the
+//! last batch that the index applied.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The rules that give a stream (one engine rank's event feed and cache) its trust state. A *match*
-//! is the cached prefix that a query reports for the stream. Three scales answer three questions:
+//! The rules that give a stream its trust state. A *match* is the cached prefix that a query
+//! reports for the stream. Three scales answer three questions:
 //!
 //! | scale | known to | question |
 //! |---|---|---|

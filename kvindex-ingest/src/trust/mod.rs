@@ -1,6 +1,5 @@
-//! Trust: in which direction the matches of a stream (one engine rank's event feed and cache) may
-//! be wrong, and why. `evaluate.rs` has the rules, which are the same for kvindex nodes and for
-//! programs that embed this crate.
+//! Trust: in which direction the matches of a stream may be wrong, and why. `evaluate.rs` has the
+//! rules, which are the same for kvindex nodes and for programs that embed this crate.
 
 pub(crate) mod evaluate;
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! The reasons why a stream (one engine rank's event feed and cache) has its trust state, and their
-//! texts.
+//! The reasons why a stream has its trust state, and their texts.
 
 use std::fmt;
 

@@ -13,7 +13,7 @@ use super::error::ApiError;
 use crate::access::{Caller, QuerySlot, Resource, units};
 use crate::node::TrustedMatch;
 
-/// Work of matching one stream (the cache of one engine rank) and describing it in an answer.
+/// Work of matching one stream and describing it in an answer.
 const STREAM_WORK: usize = 1 << 10;
 
 /// Work of one byte that is parsed as JSON, decoded as an event, hashed for a lookup in a shared

@@ -212,9 +212,9 @@ fn model_hits(
     described
 }
 
-/// Adds an alarm if some streams (engine ranks) store blocks that the index cannot match. The
-/// statistics count the tokens of such blocks as never seen before, so the summary's advice would
-/// wrongly blame the prompts; this function replaces that advice too.
+/// Adds an alarm if some streams store blocks that the index cannot match. The statistics count the
+/// tokens of such blocks as never seen before, so the summary's advice would wrongly blame the
+/// prompts; this function replaces that advice too.
 fn add_unplaced_streams(hits: &mut v1::ModelHits, unplaced: &[(StreamId, EngineProblem)]) {
     let Some(((first, problem), others)) = unplaced.split_first() else {
         return;

@@ -1,6 +1,6 @@
-//! Assigns streams to nodes. A stream is the event feed of one engine rank. The leader of a
-//! worker's shard *leads* the worker's streams: it proposes their events to the Raft log. Followers
-//! subscribe as well, but only buffer the events (*standby*).
+//! Assigns streams to nodes. The leader of a worker's shard *leads* the worker's streams: it
+//! proposes their events to the Raft log. Followers subscribe as well, but only buffer the events
+//! (*standby*).
 //!
 //! One task reconciles the actual assignment with the desired one. It runs a *round* whenever
 //! workers, leaders or streams change, and once a second. A new leader first commits an empty

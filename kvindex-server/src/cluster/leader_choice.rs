@@ -1,11 +1,11 @@
 //! Decides whether a shard's leader transfers leadership, and to which voter. All rules are in one
 //! pure function, so that they cannot conflict.
 //!
-//! A stream is the event feed of one engine rank. All voters subscribe to it, but only the leader's
-//! subscription feeds the index. A voter *receives* a stream if it is connected to the engine, and
-//! that connection has not been silent while batches reached other voters. The stream is *settled*
-//! there if the connection is also old enough to have delivered all batches that the index still
-//! lacks. The first rule that applies decides:
+//! All voters subscribe to each stream, but only the leader's subscription feeds the index. A voter
+//! *receives* a stream if it is connected to the engine, and that connection has not been silent
+//! while batches reached other voters. The stream is *settled* there if the connection is also old
+//! enough to have delivered all batches that the index still lacks. The first rule that applies
+//! decides:
 //!
 //! | cause | the shard goes to |
 //! |---|---|

@@ -2,10 +2,9 @@
 //! proposed only after the previous one is applied here, so that no command is committed without
 //! the earlier ones.
 //!
-//! Each stream (the event feed of one engine rank) has its own task, and the streams of a shard
-//! take turns to propose. The stream whose turn it is also proposes the commands of the waiting
-//! streams, so a busy shard writes a few large entries. Every node applies a committed entry in
-//! `state_machine.rs`.
+//! Each stream has its own task, and the streams of a shard take turns to propose. The stream whose
+//! turn it is also proposes the commands of the waiting streams, so a busy shard writes a few large
+//! entries. Every node applies a committed entry in `state_machine.rs`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

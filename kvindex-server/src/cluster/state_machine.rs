@@ -50,9 +50,9 @@ pub struct NodeStateMachine {
     changed: watch::Sender<u64>,
 }
 
-/// Header of a snapshot *piece*: the part of a snapshot that covers a range of streams (one stream
-/// per engine rank). A piece consists of this header as one line of JSON, followed by the index
-/// export. The header holds everything except the index.
+/// Header of a snapshot *piece*: the part of a snapshot that covers a range of streams. A piece
+/// consists of this header as one line of JSON, followed by the index export. The header holds
+/// everything except the index.
 #[derive(Debug, Serialize, Deserialize)]
 struct SnapshotHeader {
     version: Version,

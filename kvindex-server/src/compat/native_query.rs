@@ -8,8 +8,8 @@ use crate::access::Right;
 use crate::api::RequestContext;
 use crate::config::ApiLimits;
 
-/// Response header with the worst trust state (how reliable a match is) among the workers in an
-/// answer. The dialects' bodies have no field for it.
+/// Response header with the worst trust state among the workers in an answer. The dialects' bodies
+/// have no field for it.
 const TRUST_HEADER: &str = "x-kvindex-trust";
 
 /// Result of a query.

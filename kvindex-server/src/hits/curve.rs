@@ -6,8 +6,8 @@
 //! to *t*. Source: the average eviction time model (Hu et al., USENIX ATC 2016). Unlike reuse
 //! distances, ages can be measured on a sample of the queries.
 //!
-//! Time is measured in *turnovers*. In one turnover, a stream (one engine rank) stores as many
-//! blocks as its cache holds.
+//! Time is measured in *turnovers*. In one turnover, a stream stores as many blocks as its cache
+//! holds.
 
 use serde::{Deserialize, Serialize};
 

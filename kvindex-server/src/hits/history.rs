@@ -1,6 +1,5 @@
 //! The history of a sample of one model's blocks: which streams hold them, and when they were used
-//! or removed. A *stream* is one engine rank with its cache, and a *copy* is the record of one
-//! block at one stream.
+//! or removed. A *copy* is the record of one block at one stream.
 //!
 //! A block is *tracked* if its sequence hash is below a threshold, which falls when the history is
 //! full. Source: fixed-size SHARDS (Waldspurger et al., FAST 2015).

@@ -1,4 +1,4 @@
-//! The matches of a sampled query at all streams (engine ranks) of its model.
+//! The matches of a sampled query at all streams of its model.
 
 use foldhash::HashSet;
 use kvindex_core::internal::StreamRef;

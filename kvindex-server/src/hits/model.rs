@@ -1,6 +1,6 @@
 //! Follows the sampled queries of one model: from the answer, through the router's reports, to the
 //! check that the chosen engine has stored the prompt. A sample's tokens are divided among *bins*,
-//! one for each cache outcome. A *stream* is one engine rank with its cache and events.
+//! one for each cache outcome.
 //!
 //! The sample of a `Schedule` call counts only when its caller reports the request's end under the
 //! sample's id. If the answer came too late or got lost, the caller does not know that id, and

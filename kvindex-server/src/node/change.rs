@@ -1,6 +1,6 @@
 //! Log entries other than index commands: registered and removed workers, and event batches that
-//! engines push. A stream is the event feed of one engine rank. The outcome is decided when the
-//! entry is applied, from the state at that point, so that all nodes decide alike.
+//! engines push. The outcome is decided when the entry is applied, from the state at that point, so
+//! that all nodes decide alike.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,4 @@
-//! The matches of all streams (engine ranks) in short form: streams with equal matches share one
-//! entry.
+//! The matches of all streams in short form: streams with equal matches share one entry.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,5 @@
 //! Index queries for the scheduler: hashing a prompt, and reading the condition of a model's
-//! streams (the event feeds of its engine ranks).
+//! streams.
 
 use kvindex_core::ids::Generation;
 use kvindex_core::internal::{PreparedQuery, PromptKeys, StreamRef};

@@ -208,15 +208,13 @@ impl Node {
         }
     }
 
-    /// Returns how far the index has applied a stream (the event feed of one engine rank); `None`
-    /// if nothing was ever applied for it.
+    /// Returns how far the index has applied a stream; `None` if nothing was ever applied for it.
     #[must_use]
     pub fn stream_stamp(&self, stream: &StreamId) -> Option<StreamStamp> {
         self.index.load().stream(stream)
     }
 
-    /// Returns the number of (block, owner) entries in the index. An owner is one tier and KV-cache
-    /// group of an engine rank.
+    /// Returns the number of (block, owner) entries in the index.
     #[must_use]
     pub fn entry_count(&self) -> usize {
         self.index.load().entry_count()

@@ -1,5 +1,4 @@
-//! Imports the pieces of a snapshot into the index. A piece holds a range of consecutive streams
-//! (engine ranks).
+//! Imports the pieces of a snapshot into the index. A piece holds a range of consecutive streams.
 //!
 //! If a piece has a valid checksum but cannot be imported, there is a bug. The node then drops the
 //! blocks of the piece's workers and continues. All replicas may have the same piece, so failing

@@ -1,5 +1,5 @@
-//! Finds the streams (engine ranks) whose blocks are mostly *unplaced*: the index does not know
-//! their position in a prompt. Such a stream matches almost nothing, although its events arrive.
+//! Finds the streams whose blocks are mostly *unplaced*: the index does not know their position in
+//! a prompt. Such a stream matches almost nothing, although its events arrive.
 
 use kvindex_core::internal::TierPlacement;
 use kvindex_core::{EngineKind, StreamId, Tier, WorkerSpec};

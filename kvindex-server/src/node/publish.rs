@@ -1,7 +1,6 @@
 //! Pushed events, for engines without a ZeroMQ publisher. The caller numbers the batches of each
-//! stream (the event feed of one engine rank), so each batch is applied exactly once, as with
-//! subscribed streams. If batches are missing, kvindex returns an error instead of requesting a
-//! replay.
+//! stream, so each batch is applied exactly once, as with subscribed streams. If batches are
+//! missing, kvindex returns an error instead of requesting a replay.
 
 use bytes::Bytes;
 use kvindex_core::command::{Batch, StreamEvents};

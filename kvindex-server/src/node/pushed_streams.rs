@@ -1,7 +1,6 @@
-//! Limits the streams (event feeds of engine ranks) that a tenant creates by pushing events. These
-//! streams need no file descriptors, but use memory that eviction cannot free. The node that
-//! receives the push checks the limit, because applying a replicated log entry must not depend on
-//! one node's limits.
+//! Limits the streams that a tenant creates by pushing events. These streams need no file
+//! descriptors, but use memory that eviction cannot free. The node that receives the push checks
+//! the limit, because applying a replicated log entry must not depend on one node's limits.
 
 use kvindex_core::StreamId;
 

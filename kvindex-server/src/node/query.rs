@@ -1,5 +1,5 @@
 //! Queries to the index. Each match has a trust stamp, which states how reliable it is, given the
-//! state of its stream (the event feed of one engine rank).
+//! state of its stream.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

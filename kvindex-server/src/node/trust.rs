@@ -1,6 +1,6 @@
-//! The node's inputs to the trust state of a stream (one engine rank's event feed), which says how
-//! reliable its matches are: cluster state, pushed streams, file descriptors and drains. The rules
-//! are in `kvindex-ingest`, so they also apply to programs that embed that crate.
+//! The node's inputs to the trust state of a stream, which says how reliable its matches are:
+//! cluster state, pushed streams, file descriptors and drains. The rules are in `kvindex-ingest`,
+//! so they also apply to programs that embed that crate.
 
 use kvindex_core::state::StreamStamp;
 use kvindex_ingest::internal::{

@@ -24,7 +24,7 @@ use crate::wrap::wrapped;
 use figures::TileGrid;
 
 /// Minimum terminal width at which the workers table has a "why" column, which explains each row's
-/// trust state (how reliable the index's view of that cache is).
+/// trust state.
 const WIDE: u16 = 110;
 const REASON_COLUMN: usize = 8;
 

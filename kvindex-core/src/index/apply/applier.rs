@@ -1,7 +1,5 @@
 //! Context shared by all code that applies a command: the current stream and batch, follow-up
-//! tasks, and change events. Commands are applied in *steps*, between which queries can run. An
-//! *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one engine
-//! rank.
+//! tasks, and change events. Commands are applied in *steps*, between which queries can run.
 
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
 use crate::ids::{BatchSeq, Tier};
@@ -15,8 +13,8 @@ use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::{Position, RunRange};
 use crate::version::Version;
 
-/// Work budget of one step. A unit is a block stored, removed or released, or a visit to a run (a
-/// chain of blocks in the prefix tree). Most units take less than three microseconds.
+/// Work budget of one step. A unit is a block stored, removed or released, or a visit to a run.
+/// Most units take less than three microseconds.
 pub(crate) const STEP_BUDGET: usize = 1024;
 
 /// Callback that receives the change events of an index.
@@ -54,8 +52,8 @@ pub(super) struct Origin {
 /// Follow-up work of a change.
 #[derive(Debug)]
 pub(super) enum Task {
-    /// Removes a closed owner, whose blocks were all dropped, from the runs (block chains) of the
-    /// tree that still list it. `serial` identifies its stream, which may no longer exist.
+    /// Removes a closed owner, whose blocks were all dropped, from the runs of the tree that still
+    /// list it. `serial` identifies its stream, which may no longer exist.
     Release {
         owner: ClosedOwner,
         tier: Tier,

@@ -1,6 +1,6 @@
 //! Blocks of a hybrid model's KV-cache groups. A group may hold only some blocks of a chain, and
 //! events may list blocks without their positions. To *place* a block is to assign it a position in
-//! the prefix tree. A *stream* is the event feed and cache of one engine rank.
+//! the prefix tree.
 
 use super::applier::Applier;
 use crate::command::StoredChain;

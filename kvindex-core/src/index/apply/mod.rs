@@ -1,6 +1,4 @@
-//! Applies commands in steps, so that queries can run in between. An *owner* is one tier and
-//! KV-cache group of a *stream*, the event feed and cache of one engine rank. A *run* is a chain of
-//! consecutive blocks in the prefix tree.
+//! Applies commands in steps, so that queries can run in between.
 //!
 //! A step does about [`STEP_BUDGET`] units of work, regardless of the size of the command or the
 //! index. A change can queue follow-up work, such as removing a cleared owner from the runs that

@@ -1,8 +1,7 @@
 //! Places blocks one by one: finds the position in the prefix tree of each block that an owner
-//! holds. An *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one
-//! engine rank. A chain is placed below its parent, whose engine hash is looked up on all tiers and
-//! in all groups of the stream. Blocks with an unknown parent wait for it. Blocks without tokens
-//! are placed where the stream holds the same engine hash.
+//! holds. A chain is placed below its parent, whose engine hash is looked up on all tiers and in
+//! all groups of the stream. Blocks with an unknown parent wait for it. Blocks without tokens are
+//! placed where the stream holds the same engine hash.
 //!
 //! For example, the host tier announces block B with parent A before any tier has announced A. B is
 //! then held, but has no position, so no prompt matches it. When the device announces A with its
@@ -287,9 +286,8 @@ impl Applier<'_> {
                         .iter()
                         .take_while(|block| known(block).is_none())
                         .count();
-                // Chain the hashes from the previous block's actual position, so that a run (an
-                // unbranched segment of the tree) contains only consecutive blocks even if the
-                // engine repeats hashes.
+                // Chain the hashes from the previous block's actual position, so that a run
+                // contains only consecutive blocks even if the engine repeats hashes.
                 let blocks = &blocks[from..to];
                 let chain: Vec<_> = self.chain_below(parent, &locals[from..to]);
                 self.place_on_chain(namespace, owner, parent, blocks, &chain);

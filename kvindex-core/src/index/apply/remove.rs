@@ -1,6 +1,5 @@
 //! Removes blocks: those that the engine has removed, those that the index evicts, and those of
-//! closed owners. An *owner* is one tier and KV-cache group of a *stream*, the event feed and cache
-//! of one engine rank. It is *closed* when all its blocks are dropped at once.
+//! closed owners. An owner is *closed* when all its blocks are dropped at once.
 
 use super::applier::{Applier, Origin, Task};
 use crate::hash::EngineBlockHash;
@@ -79,8 +78,7 @@ pub(super) fn undo_copies(applier: &mut Applier<'_>, mut copies: Vec<FalseCopies
     }
 }
 
-/// Removes a closed owner from one run (a chain of blocks in the prefix tree), and queues a task
-/// for its remaining runs.
+/// Removes a closed owner from one run, and queues a task for its remaining runs.
 pub(super) fn release(
     applier: &mut Applier<'_>,
     mut owner: ClosedOwner,

@@ -1,7 +1,6 @@
 //! Stores a chain of blocks. The ordinary case, a chain on the device below a known parent, is
 //! added to the tree range by range. All others are handled block by block in
-//! [`place`](super::place). An *owner* is one tier and KV-cache group of a *stream*, the event feed
-//! and cache of one engine rank.
+//! [`place`](super::place).
 
 use smallvec::SmallVec;
 

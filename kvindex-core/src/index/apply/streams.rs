@@ -1,6 +1,4 @@
-//! Changes of whole workers and streams: registrations, generations, gaps and cleared caches. A
-//! *stream* is the event feed and cache of one engine rank. A *generation* lasts from one engine
-//! start to the next. An *owner* holds a stream's blocks of one tier and KV-cache group.
+//! Changes of whole workers and streams: registrations, generations, gaps and cleared caches.
 
 use super::applier::{Applier, Origin, STEP_BUDGET, Task};
 use crate::command::{EvictedBlocks, GapPolicy};

@@ -9,9 +9,8 @@ use crate::invariant::BrokenInvariant;
 use crate::tree::owner_set::OwnerNumber;
 
 impl Blocks {
-    /// Returns an error that describes the first broken invariant. An *owner* is one tier and
-    /// KV-cache group of an engine rank. Closed owners, whose blocks were all dropped, must be
-    /// removed from the tree before this check.
+    /// Returns an error that describes the first broken invariant. Closed owners, whose blocks were
+    /// all dropped, must be removed from the tree before this check.
     pub(crate) fn check(&self) -> Result<(), BrokenInvariant> {
         let in_runs = self.tree.check()?;
         self.hashes.check(&self.tree)?;

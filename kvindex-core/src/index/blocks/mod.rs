@@ -1,8 +1,6 @@
-//! The blocks of all owners. An *owner* is one tier and KV-cache group of a *stream*, the event
-//! feed and cache of one engine rank. A *run* is a chain of consecutive blocks in the prefix tree.
-//! [`Blocks`] is the only type that modifies the tree and the engine hashes, and it keeps them
-//! consistent with the namespaces and each owner's digest. It identifies owners by number and is
-//! unaware of streams and tiers.
+//! The blocks of all owners. [`Blocks`] is the only type that modifies the tree and the engine
+//! hashes, and it keeps them consistent with the namespaces and each owner's digest. It identifies
+//! owners by number and is unaware of streams and tiers.
 
 mod check;
 pub(crate) mod orphans;

@@ -1,6 +1,5 @@
 //! Orphans: blocks that an owner holds, but that have no position in the tree until their parent is
-//! known. An *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one
-//! engine rank.
+//! known.
 
 use std::collections::BTreeMap;
 

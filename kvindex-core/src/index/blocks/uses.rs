@@ -1,14 +1,12 @@
-//! The namespaces that one owner uses. A *namespace* is a combination of tenant, model, LoRA
-//! adapter, block size and hash scheme. An *owner* is one tier and KV-cache group of a *stream*,
-//! the event feed and cache of one engine rank.
+//! The namespaces that one owner uses.
 
 use crate::containers::Map;
 use crate::heap::allocated;
 use crate::index::namespaces::{Namespaces, WorkerSerial, decrement, increment};
 use crate::tree::run::NamespaceId;
 
-/// Counts an owner's runs (chains of consecutive blocks) and orphans (blocks with an unknown
-/// parent) per namespace, and notifies [`Namespaces`] when the owner starts or stops using one.
+/// Counts an owner's runs and orphans (blocks with an unknown parent) per namespace, and notifies
+/// [`Namespaces`] when the owner starts or stops using one.
 #[derive(Debug, PartialEq)]
 pub(super) struct NamespaceUses {
     pub(super) worker: WorkerSerial,

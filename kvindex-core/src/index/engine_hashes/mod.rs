@@ -1,6 +1,5 @@
-//! Tracks the position and copy count of each owner's blocks, keyed by engine hash. An *owner* is
-//! one tier and KV-cache group of a *stream*, the event feed and cache of one engine rank. A
-//! position is an offset in a *run*, a chain of consecutive blocks in the prefix tree.
+//! Tracks the position and copy count of each owner's blocks, keyed by engine hash. A position is
+//! an offset in a *run*, a chain of consecutive blocks in the prefix tree.
 //!
 //! Hashes on which owners agree are stored once ([`shared`]), all others per owner ([`private`]).
 //! The distinction affects only memory usage and is invisible outside this module. This module

@@ -1,6 +1,5 @@
 //! Per-owner storage of engine hashes. It is packed, because it accounts for most of an index's
-//! memory. An *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one
-//! engine rank. A *run* is a chain of consecutive blocks in the prefix tree.
+//! memory.
 //!
 //! Hashes are appended in arrival order to columns of 4096, and take 8 bytes each. Blocks arrive in
 //! chains, so consecutive hashes usually belong to consecutive blocks of a run, and a range stores

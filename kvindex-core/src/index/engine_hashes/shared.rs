@@ -1,7 +1,5 @@
 //! Engine hashes that owners share. Engines with the same settings compute the same hash for a
-//! block, so the hash is stored once, with the block's run, and indexed by a single table. An
-//! *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of one engine
-//! rank. A *run* is a chain of consecutive blocks in the prefix tree.
+//! block, so the hash is stored once, with the block's run, and indexed by a single table.
 //!
 //! A block's shared hash is the first one it was stored with. An owner that uses the same hash
 //! needs no data except the tree's record that it holds the block. An owner that uses a different

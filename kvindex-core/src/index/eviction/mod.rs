@@ -1,6 +1,5 @@
-//! Turns a number of entries to evict into commands. An *entry* is one block held by one *owner*: a
-//! tier and KV-cache group of an engine rank. The commands list each block, so that replicas stay
-//! equal.
+//! Turns a number of entries to evict into commands. The commands list each block, so that replicas
+//! stay equal.
 
 mod plan;
 
@@ -26,8 +25,7 @@ pub(crate) struct TenantHolding {
     /// Number of entries on tiers that drop blocks without a removal event, such as external
     /// stores. These entries are evicted first.
     pub(crate) without_removals: usize,
-    /// Number of streams (engine ranks), including those without blocks. Eviction does not change
-    /// it.
+    /// Number of streams, including those without blocks. Eviction does not change it.
     pub(crate) streams: usize,
 }
 

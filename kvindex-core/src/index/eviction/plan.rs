@@ -3,9 +3,7 @@
 //! exported piece by piece while the index kept changing. Its block ages may then differ from other
 //! replicas' by the duration of that export. The rules are:
 //!
-//! - The caller decides how many entries each tenant loses, and which of its owners lose them. An
-//!   *owner* is one tier and KV-cache group of an engine rank, and an *entry* is one block of one
-//!   owner.
+//! - The caller decides how many entries each tenant loses, and which of its owners lose them.
 //! - Within a tenant, blocks without a known position are evicted first, because only queries by
 //!   engine hash can find them. The rest follow [`eviction_order`], and each is evicted from all
 //!   selected owners together.
@@ -32,7 +30,7 @@ struct Victim {
     block: EngineBlockHash,
 }
 
-/// The suffix of a run (a chain of consecutive blocks) that is selected for eviction.
+/// The suffix of a run that is selected for eviction.
 #[derive(Debug, Clone, Copy)]
 struct Cut {
     /// Offset of the first selected block.

@@ -1,6 +1,5 @@
 //! Reads and checks a snapshot. Everything that an import relies on is checked before it changes
-//! the index. An *owner* is one tier and KV-cache group of a *stream*, the event feed and cache of
-//! one engine rank. A *run* is a chain of consecutive blocks in the prefix tree.
+//! the index.
 
 use std::hash::Hash;
 

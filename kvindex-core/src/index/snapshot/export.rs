@@ -1,6 +1,4 @@
-//! Writes a snapshot: lists the blocks of each owner, and sorts them by run. An *owner* is one tier
-//! and KV-cache group of a *stream*, the event feed and cache of one engine rank. A *run* is a
-//! chain of consecutive blocks in the prefix tree.
+//! Writes a snapshot: lists the blocks of each owner, and sorts them by run.
 
 use super::pieces::{StreamRange, exported_streams};
 use super::records::{OwnerRecord, StreamRecord, WorkerRecord};

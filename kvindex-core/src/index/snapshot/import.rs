@@ -1,6 +1,4 @@
-//! Imports a snapshot into an index that may already hold other workers' blocks. An *owner* is one
-//! tier and KV-cache group of a *stream*, the event feed and cache of one engine rank. A *run* is a
-//! chain of consecutive blocks in the prefix tree.
+//! Imports a snapshot into an index that may already hold other workers' blocks.
 //!
 //! The index looks up a run only by its first block, and its run boundaries may differ from the
 //! snapshot's. Within a run, however, each block directly follows its parent, so only the first

@@ -1,6 +1,5 @@
 //! Snapshots serialize a subset of a shard's workers. They can be imported into an index that holds
-//! other workers' blocks. An *owner* is one tier and KV-cache group of a *stream*, the event feed
-//! and cache of one engine rank. A *run* is a chain of consecutive blocks in the prefix tree.
+//! other workers' blocks.
 //!
 //! The format is a msgpack-encoded [`Snapshot`] in an [`envelope`] with the magic `KVXSNAP\0`.
 //! Structs are arrays, and hash columns are little-endian byte strings. Each run is stored once, up

@@ -1,5 +1,4 @@
 //! Splits a shard into pieces of consecutive streams, so that no export blocks the shard for long.
-//! A *stream* is the event feed and cache of one engine rank.
 //!
 //! For example, worker `a` has ranks 0 to 2, worker `b` has rank 0, and two streams fit into a
 //! piece. The first piece then ends at `a/dp1`. The second one has `a/dp2` and `b/dp0`. Both

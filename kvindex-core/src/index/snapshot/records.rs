@@ -1,5 +1,4 @@
-//! Workers, streams and owners as stored in snapshots, and how they are restored. An *owner* is one
-//! tier and KV-cache group of a *stream*, the event feed and cache of one engine rank.
+//! Workers, streams and owners as stored in snapshots, and how they are restored.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
-//! KV-cache groups of a stream (one engine rank): their properties, from events and from the
-//! registration, and the blocks of a prefix that each one needs. As in vLLM, a hit is the longest
-//! prefix that every group can serve.
+//! KV-cache groups of a stream: their properties, from events and from the registration, and the
+//! blocks of a prefix that each one needs. As in vLLM, a hit is the longest prefix that every group
+//! can serve.
 
 use serde::{Deserialize, Serialize};
 

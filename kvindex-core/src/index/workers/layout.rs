@@ -1,6 +1,5 @@
 //! Bit masks that queries use to match streams with several KV-cache groups, or with tiers that
-//! store chunks. An *owner* is one tier and KV-cache group of a *stream*, the event feed and cache
-//! of one engine rank. A *word* is a 64-bit mask with one bit for each owner.
+//! store chunks. A *word* is a 64-bit mask with one bit for each owner.
 //!
 //! The *layout* of a stream is the list of its groups with their shapes (block size, and which
 //! blocks of a prefix they need). Engines of one model have the same layout, so one [`LayoutWord`]

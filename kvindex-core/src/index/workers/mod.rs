@@ -1,6 +1,5 @@
-//! Workers, their event streams, and the numbers that streams and owners have in the tree. An
-//! *owner* is one tier and KV-cache group of a stream. Queries select streams by *masks*, which are
-//! bit sets of these numbers.
+//! Workers, their event streams, and the numbers that streams and owners have in the tree. Queries
+//! select streams by *masks*, which are bit sets of these numbers.
 
 pub(crate) mod groups;
 pub(crate) mod layout;

@@ -1,7 +1,6 @@
 //! The streams of each tenant and model, as bit masks that are kept up to date for queries. A
-//! *stream* is the event feed and cache of one engine rank. It has four bits in a 64-bit *word*,
-//! one for each standard tier. Its *layout* lists its KV-cache groups with the blocks that each one
-//! needs.
+//! stream has four bits in a 64-bit *word*, one for each standard tier. Its *layout* lists its
+//! KV-cache groups with the blocks that each one needs.
 
 use smallvec::SmallVec;
 use std::collections::BTreeMap;

@@ -1,5 +1,4 @@
-//! Allocates owner numbers for a stream's additional groups and non-standard tiers. An *owner* is
-//! one tier and KV-cache group of a *stream*, the event feed and cache of one engine rank. Its
+//! Allocates owner numbers for a stream's additional groups and non-standard tiers. An owner's
 //! number selects a bit in a 64-bit *word* of a bit set.
 //!
 //! Each stream has four reserved owner numbers, one per standard tier. An additional owner uses the

@@ -46,8 +46,8 @@ pub(crate) enum SnapshotFileError {
     Io(#[from] io::Error),
 }
 
-/// One piece of the shard's state, covering a range of streams (engine ranks), preceded by the log
-/// entries that were applied since the previous piece was exported.
+/// One piece of the shard's state, covering a range of streams, preceded by the log entries that
+/// were applied since the previous piece was exported.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Frame {
     pub(crate) entries: Vec<(WirePosition, Bytes)>,

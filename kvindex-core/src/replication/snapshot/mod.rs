@@ -1,10 +1,9 @@
 //! Snapshots of a shard, built while the shard applies entries.
 //!
-//! A stream is the event feed and cache of one engine rank, and commands of different streams
-//! commute. So the streams are exported in order of id, one piece (a range of streams) at a time,
-//! and the log entries that are applied between two pieces are stored between them. An import
-//! replays these entries for the streams of earlier pieces. The result is the state at the log
-//! position of the last piece.
+//! Commands of different streams commute. So the streams are exported in order of id, one piece (a
+//! range of streams) at a time, and the log entries that are applied between two pieces are stored
+//! between them. An import replays these entries for the streams of earlier pieces. The result is
+//! the state at the log position of the last piece.
 
 mod files;
 pub(super) mod format;

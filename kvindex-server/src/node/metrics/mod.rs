@@ -68,7 +68,7 @@ struct StreamStateLabels {
     state: &'static str,
 }
 
-/// State of one stream (the event feed of one engine rank), for its gauges.
+/// State of one stream, for its gauges.
 #[derive(Debug, Clone)]
 pub(crate) struct StreamGauges {
     pub(crate) worker: String,
@@ -222,7 +222,7 @@ impl Metrics {
     }
 
     /// Counts an answered query: the tokens of its prompt, the tokens of its best match, and each
-    /// worker's trust state (how reliable its match is).
+    /// worker's trust state.
     pub(crate) fn record_answer(
         &self,
         prompt_tokens: u64,
