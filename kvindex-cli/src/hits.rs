@@ -88,12 +88,12 @@ pub(crate) fn model_name(hits: &v1::ModelHits) -> String {
 
 /// Returns `model M`, with the tenant unless that is the default.
 pub(crate) fn model_label(tenant: &str, model: &str) -> String {
-    let of_tenant = if tenant == kvindex_core::worker::DEFAULT_TENANT {
+    let tenant_suffix = if tenant == kvindex_core::worker::DEFAULT_TENANT {
         String::new()
     } else {
         format!(" of tenant {tenant}")
     };
-    printable::name(&format!("model {model}{of_tenant}")).into_owned()
+    printable::name(&format!("model {model}{tenant_suffix}")).into_owned()
 }
 
 /// Returns a model's report: the hit rate, the causes of lost hits, and then the details.
@@ -228,12 +228,12 @@ fn requests(hits: &v1::ModelHits) -> comfy_table::Table {
         } else {
             format!("{kind}: {reason}")
         };
-        let of_tokens = *tokens as f64 / hits.prompt_tokens.max(1) as f64;
+        let token_share = *tokens as f64 / hits.prompt_tokens.max(1) as f64;
         groups.add_row([
             cell(name),
             cell(requests),
             cell(percent(*requests as f64 / all)),
-            cell(percent(of_tokens)),
+            cell(percent(token_share)),
         ]);
     }
     groups

@@ -157,13 +157,13 @@ fn provider(service: &'static str) -> anyhow::Result<Option<SdkTracerProvider>> 
             .unwrap_or_default()
             .to_ascii_lowercase()
     };
-    let of_exporter = |name| {
+    let exporter_variable = |name| {
         let values =
             ["TRACES_", ""].map(|signal| variable(&format!("EXPORTER_OTLP_{signal}{name}")));
         values.into_iter().find(|value| !value.is_empty())
     };
     let is_off = variable("SDK_DISABLED") == "true" || variable("TRACES_EXPORTER") == "none";
-    let Some(endpoint) = of_exporter("ENDPOINT").filter(|_| !is_off) else {
+    let Some(endpoint) = exporter_variable("ENDPOINT").filter(|_| !is_off) else {
         return Ok(None);
     };
     ensure!(
@@ -171,7 +171,7 @@ fn provider(service: &'static str) -> anyhow::Result<Option<SdkTracerProvider>> 
         "OTEL_EXPORTER_OTLP_ENDPOINT must look like http://otel-collector:4317; for TLS, run a local agent"
     );
     ensure!(
-        of_exporter("PROTOCOL").is_none_or(|name| name == "grpc"),
+        exporter_variable("PROTOCOL").is_none_or(|name| name == "grpc"),
         "OTEL_EXPORTER_OTLP_PROTOCOL must be grpc"
     );
     let mut provider = SdkTracerProvider::builder()

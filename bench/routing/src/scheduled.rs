@@ -400,14 +400,14 @@ impl<'a> ScheduledRouter<'a> {
             return;
         }
         let ranks = self.scenario.conditions.ranks_per_address;
-        for (of_address, first) in scrapes.metrics.chunks(ranks).zip((0..).step_by(ranks)) {
-            let engines: Vec<_> = (first..).take(of_address.len()).map(EngineId).collect();
+        for (rank_scrapes, first) in scrapes.metrics.chunks(ranks).zip((0..).step_by(ranks)) {
+            let engines: Vec<_> = (first..).take(rank_scrapes.len()).map(EngineId).collect();
             // A decode engine counts what it gets from a prefill engine as pulled, so a node
             // ignores its counter.
             let role = self.scenario.fleet[first as usize].role;
             let counts_pulls = self.scenario.has_host_tiers() && role != Role::Decode;
-            let each = || of_address.iter();
-            let usage = each().map(|rank| rank.usage).sum::<f64>() / of_address.len() as f64;
+            let each = || rank_scrapes.iter();
+            let usage = each().map(|rank| rank.usage).sum::<f64>() / rank_scrapes.len() as f64;
             let scrape = EngineScrape::default()
                 .with_pulled_tokens(
                     counts_pulls.then(|| each().map(|rank| rank.pulls.tokens).sum()),

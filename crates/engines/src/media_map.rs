@@ -47,9 +47,9 @@ impl MediaMap {
         let mut spans = Vec::new();
         if media.len() == items.len() {
             let mut later_items = items;
-            for of_message in media.chunk_by(|one, next| one.message == next.message) {
-                let (own_items, rest) = later_items.split_at(of_message.len());
-                spans.push(span_around(of_message, own_items));
+            for message_media in media.chunk_by(|one, next| one.message == next.message) {
+                let (own_items, rest) = later_items.split_at(message_media.len());
+                spans.push(span_around(message_media, own_items));
                 later_items = rest;
             }
         } else {

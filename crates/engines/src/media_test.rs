@@ -134,13 +134,13 @@ fn engine_gets_the_media_of_each_api_and_is_asked_for_no_tensors() {
         chat(&[&[result]]),
         json!({"input": [{"role": "user", "content": [input]}]}),
     ] {
-        let mut of_client = request.clone();
-        of_client["mm_payload"] = "tensors".into();
-        of_client["stream"] = true.into();
+        let mut client_request = request.clone();
+        client_request["mm_payload"] = "tensors".into();
+        client_request["stream"] = true.into();
         let mut expected = request;
         expected["mm_payload"] = "none".into();
         expected["return_mm_kwargs"] = false.into();
-        assert_eq!(sent(&of_client), expected);
+        assert_eq!(sent(&client_request), expected);
     }
 }
 

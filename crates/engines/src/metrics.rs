@@ -597,7 +597,7 @@ vllm:prompt_tokens_cached_by_source_total{engine="1",source="p2p"} 96.0
 vllm:kv_offload_tiering_promotion_latency_seconds_count{engine="0",result="success",tier="1:fs"} 9.0
 vllm:kv_offload_tiering_promotion_latency_seconds_sum{engine="0",result="success",tier="1:fs"} 9.0
 "#;
-        let of_peers = r#"vllm:kv_offload_config_info{engine="0",tier="2:p2p"} 1.0
+        let peer_tier_page = r#"vllm:kv_offload_config_info{engine="0",tier="2:p2p"} 1.0
 vllm:kv_offload_tiering_promotion_latency_seconds_count{engine="0",result="success",tier="2:p2p"} 2.0
 vllm:kv_offload_tiering_promotion_latency_seconds_sum{engine="0",result="success",tier="2:p2p"} 0.25
 vllm:kv_offload_tiering_promotion_latency_seconds_count{engine="0",result="failure",tier="2:p2p"} 1.0
@@ -610,7 +610,7 @@ vllm:kv_offload_tiering_promotion_latency_seconds_sum{engine="0",result="failure
             transfer_time: Duration::from_millis(250),
             failed_transfers: 1,
         };
-        let page = format!("{without_peers}{of_peers}");
+        let page = format!("{without_peers}{peer_tier_page}");
         assert_eq!(read_page(&page).pulls, Some(expected));
     }
 

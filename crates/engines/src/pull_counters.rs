@@ -41,7 +41,7 @@ impl PullCounters {
         if !samples.iter().any(is_of_peer_tier) {
             return None;
         }
-        let of_transfers = |name: &str, result: &str| {
+        let transfer_counter = |name: &str, result: &str| {
             sum(samples.iter().filter(|sample| {
                 sample.name == name
                     && is_of_peer_tier(sample)
@@ -51,12 +51,12 @@ impl PullCounters {
         let from_peers = samples.iter().filter(|sample| {
             sample.name == CACHED_BY_SOURCE && sample.label("source") == Some(PEER)
         });
-        let seconds = of_transfers(TRANSFER_SECONDS, "success");
+        let seconds = transfer_counter(TRANSFER_SECONDS, "success");
         Some(Self {
             tokens: sum(from_peers) as u64,
-            transfers: of_transfers(TRANSFERS, "success") as u64,
+            transfers: transfer_counter(TRANSFERS, "success") as u64,
             transfer_time: Duration::try_from_secs_f64(seconds).unwrap_or_default(),
-            failed_transfers: of_transfers(TRANSFERS, "failure") as u64,
+            failed_transfers: transfer_counter(TRANSFERS, "failure") as u64,
         })
     }
 

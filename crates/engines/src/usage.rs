@@ -145,8 +145,8 @@ impl UsageCounts {
     }
 
     fn prompt_tokens(self) -> Option<u64> {
-        let of_cache = self.cache_read.into_iter().chain(self.cache_creation);
-        Some(of_cache.fold(self.input?, u64::saturating_add))
+        let cache_tokens = self.cache_read.into_iter().chain(self.cache_creation);
+        Some(cache_tokens.fold(self.input?, u64::saturating_add))
     }
 
     /// Overwrites only the counts that are present in `later`, because a stream may send each count

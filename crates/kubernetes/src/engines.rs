@@ -151,13 +151,13 @@ fn divide_ranks(evaluated: &mut [EvaluatedPod]) {
             continue;
         };
         let worker = &mut engine.definition;
-        let of_leader = worker
+        let own_followers = worker
             .spec
             .address
             .as_ref()
             .and_then(|address| followers.get(address));
         let mut ranks = worker.ranks();
-        for follower in of_leader.into_iter().flatten() {
+        for follower in own_followers.into_iter().flatten() {
             ranks.extend(follower.ranks());
             for stream in &follower.streams {
                 ranks.remove(&stream.dp_rank);

@@ -492,12 +492,12 @@ fn pods_are_selected_by_service_or_labels() {
     let services = || vec![service("engines", &["other"])];
     let found = behind(services(), vec![pod("p", "10.0.0.1"), other.clone()], &both);
     assert_eq!(found.engines.len(), 2, "{:?}", found.pods);
-    let of_service: Vec<_> = found
+    let service_workers: Vec<_> = found
         .engines
         .values()
         .map(|e| e.definition.spec.service.as_deref())
         .collect();
-    assert_eq!(of_service, [Some("engines"), None]);
+    assert_eq!(service_workers, [Some("engines"), None]);
     let services_only = DiscoveryConfig {
         pod_selector: None,
         ..both

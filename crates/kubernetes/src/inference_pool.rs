@@ -129,9 +129,9 @@ impl InferencePool {
                     Ok(Event::Init | Event::InitApply(_)) => {}
                     Ok(_) => {
                         let objectives = stores.iter().flat_map(reflector::Store::state);
-                        let of_pool =
+                        let pool_priorities =
                             objectives.filter_map(|objective| objective_priority(&objective, pool));
-                        update(of_pool.collect());
+                        update(pool_priorities.collect());
                     }
                     // `InferenceObjective` is not installed in this API group.
                     Err(watcher::Error::InitialListFailed(kube::Error::Api(status)))

@@ -117,13 +117,13 @@ impl Curve {
 }
 
 fn hit_rate(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline {
-    let of_responses = format!(
+    let responses_note = format!(
         "by {} of {} responses",
         summary.usage_requests, summary.requests
     );
     let note = match series.hit_rate_origin() {
         HitRateOrigin::Engines => "by the engines' counters",
-        HitRateOrigin::Responses => of_responses.as_str(),
+        HitRateOrigin::Responses => responses_note.as_str(),
         HitRateOrigin::Mixed => "by counters and responses",
         HitRateOrigin::Unspecified if summary.requests == 0 => "no requests",
         HitRateOrigin::Unspecified => "no cached tokens reported",

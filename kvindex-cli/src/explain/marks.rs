@@ -377,8 +377,8 @@ mod tests {
         let (start, _) = prompt.match_indices(needle).nth(nth).unwrap();
         let bytes = start..start + needle.len();
         let whole = marked.locate(&prompt, &copy, &bytes);
-        let of_beginning = marked.locate(&prompt[..bytes.end], &copy, &bytes);
-        assert_eq!(whole, of_beginning);
+        let prefix_location = marked.locate(&prompt[..bytes.end], &copy, &bytes);
+        assert_eq!(whole, prefix_location);
         whole
     }
 

@@ -284,11 +284,11 @@ mod tests {
 
     #[test]
     fn node_divides_only_the_descriptors_that_the_router_leaves() {
-        for (limit, of_node) in [(1_024, 512), (16_384, 8_192), (65_536, 57_344)] {
+        for (limit, node_limit) in [(1_024, 512), (16_384, 8_192), (65_536, 57_344)] {
             let mut config = Config::defaults();
             config.limits.open_files = limit;
             share_descriptors(&mut config, DEFAULT_MEMORY_BUDGET_BYTES);
-            assert_eq!(config.limits.open_files, of_node);
+            assert_eq!(config.limits.open_files, node_limit);
         }
     }
 }

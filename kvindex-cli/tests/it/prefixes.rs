@@ -48,9 +48,9 @@ fn prefixes_have_their_holders_and_the_hash_that_match_prints() {
     }
     let summary = "device caches: 64 tokens, 48 distinct; 25 % are duplicates\n";
     assert!(out.ends_with(summary), "{out}");
-    let of_other_model = node.json(&["prefixes", "--model", "other"]);
-    assert_eq!(of_other_model["prefixes"], json!([]));
-    assert_eq!(of_other_model["duplication"]["cached_tokens"], 0);
+    let other_prefixes = node.json(&["prefixes", "--model", "other"]);
+    assert_eq!(other_prefixes["prefixes"], json!([]));
+    assert_eq!(other_prefixes["duplication"]["cached_tokens"], 0);
 }
 
 #[test]

@@ -78,11 +78,11 @@ async fn more_requests_wait_than_a_connection_has_streams() {
     const BURST: u32 = 20;
     let (node, client) = node::start().await;
     store(&client, "a", 1).await;
-    let of_other_model = v1::RegisterRequest {
+    let for_other_model = v1::RegisterRequest {
         model: "other".into(),
         ..worker("b")
     };
-    client.register(of_other_model).await.unwrap();
+    client.register(for_other_model).await.unwrap();
     // Not through the client, whose short lease needs a report each second.
     let mut direct = ScheduleServiceClient::new(node.channel());
     let first = v1::ScheduleRequest {
@@ -98,8 +98,8 @@ async fn more_requests_wait_than_a_connection_has_streams() {
             until_status(&client, |model| model.waiting_requests == u64::from(text)).await;
         }
     }
-    let of_other_model = PromptTokens::new("other", &[1]);
-    let _other = client.schedule(&of_other_model).await.unwrap();
+    let for_other_model = PromptTokens::new("other", &[1]);
+    let _other = client.schedule(&for_other_model).await.unwrap();
 
     let end = v1::RequestReport {
         request: first.reservation,

@@ -19,9 +19,9 @@ const VLLM_FIXED_SEED: Release = Release::new(0, 29, 0);
 impl HashProfile {
     /// Returns the algorithms that [`HashProfile::parse`] accepts.
     pub fn algorithms() -> impl Iterator<Item = &'static str> {
-        let of_vllm = VllmAlgorithm::VARIANTS.iter().map(<&str>::from);
-        let of_sglang = SglangFormat::VARIANTS.iter().map(<&str>::from);
-        of_vllm.chain(of_sglang)
+        let vllm_names = VllmAlgorithm::VARIANTS.iter().map(<&str>::from);
+        let sglang_names = SglangFormat::VARIANTS.iter().map(<&str>::from);
+        vllm_names.chain(sglang_names)
     }
 
     /// Creates a profile from an engine's settings:

@@ -83,7 +83,7 @@ impl Survivor {
         let query = hashed.query;
         let id = index.workers.stream_id(stream_number);
         let stream = index.workers.stream(stream_number);
-        let of_placeholder = || {
+        let placeholder_worker = || {
             &index
                 .workers
                 .get(&id.worker)
@@ -91,7 +91,7 @@ impl Survivor {
                 .spec
         };
         let mut survivor = Self {
-            worker: Arc::clone(stream.map_or_else(of_placeholder, |stream| &stream.spec)),
+            worker: Arc::clone(stream.map_or_else(placeholder_worker, |stream| &stream.spec)),
             dp_rank: id.dp_rank,
             stamp: stream.map(|stream| stream.stamp).unwrap_or_default(),
             block_size: stream.map_or(0, Stream::block_size),
@@ -336,7 +336,7 @@ pub(super) fn stamp_lengths(
     {
         out.extend(length.tiers.stream_numbers(LAST_TIER).map(|stream_number| {
             let stream = index.workers.stream(stream_number);
-            let of_stream = || match length.found_by {
+            let stream_block_size = || match length.found_by {
                 FoundBy::Layout(number) => by_layout[number as usize].miss_block_size,
                 FoundBy::Search(_) | FoundBy::Store(_) => stream.map_or(0, Stream::block_size),
             };
@@ -345,7 +345,7 @@ pub(super) fn stamp_lengths(
                 block_size: length
                     .tokens
                     .checked_div(length.blocks)
-                    .unwrap_or_else(of_stream),
+                    .unwrap_or_else(stream_block_size),
                 device_tokens: on_device[stream_number.0 as usize],
             }
         }));

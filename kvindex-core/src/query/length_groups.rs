@@ -113,8 +113,8 @@ fn group(lengths: &[Length]) -> Vec<LengthGroup> {
         }
     }
     tiered.sort_unstable_by_key(|length| length.tiers.index);
-    for of_word in tiered.chunk_by(|one, next| one.tiers.index == next.tiers.index) {
-        group_word(of_word, &mut groups);
+    for word_lengths in tiered.chunk_by(|one, next| one.tiers.index == next.tiers.index) {
+        group_word(word_lengths, &mut groups);
     }
     groups
 }

@@ -159,7 +159,7 @@ fn work_of_a_query_grows_by_words_and_not_by_hybrid_streams() {
     let other_kinds = [SlidingWindow; MAX_OWNERS_PER_STREAM];
     let other_index = KvIndex::default();
     engine(&other_index, "other", &other_kinds);
-    let of_other = work_of_a_query(&other_index);
+    let other_work = work_of_a_query(&other_index);
 
     for kinds in layouts {
         let fleet = |engines: usize| {
@@ -169,20 +169,23 @@ fn work_of_a_query_grows_by_words_and_not_by_hybrid_streams() {
             }
             index
         };
-        let of_one = work_of_a_query(&fleet(1));
-        assert!(of_one > 0, "nothing was counted");
-        assert_eq!(work_of_a_query(&fleet(16)), of_one, "{kinds:?}");
+        let single_work = work_of_a_query(&fleet(1));
+        assert!(single_work > 0, "nothing was counted");
+        assert_eq!(work_of_a_query(&fleet(16)), single_work, "{kinds:?}");
 
         let large = fleet(159);
-        let of_large = work_of_a_query(&large);
+        let large_work = work_of_a_query(&large);
         assert!(
-            of_large <= 10 * of_one,
-            "{of_large} and {of_one}, {kinds:?}"
+            large_work <= 10 * single_work,
+            "{large_work} and {single_work}, {kinds:?}"
         );
 
         // An engine with other groups adds only its own work, also for the streams in its word.
         engine(&large, "other", &other_kinds);
-        assert!(work_of_a_query(&large) <= of_large + of_other, "{kinds:?}");
+        assert!(
+            work_of_a_query(&large) <= large_work + other_work,
+            "{kinds:?}"
+        );
         large.internal().check_invariants().unwrap();
     }
 }

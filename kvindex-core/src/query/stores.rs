@@ -86,8 +86,8 @@ impl StoreContents {
                 continue;
             };
             let only_external = Filter::default().with_tier(Some(external.name()));
-            let of_writers = query.clone().with_filter(only_external);
-            let mut hashed = hashed.for_query(&of_writers);
+            let writers_query = query.clone().with_filter(only_external);
+            let mut hashed = hashed.for_query(&writers_query);
             measured.measure(&index, model, &mut hashed);
             for (name, members) in model.stores() {
                 contents.add_prefixes(name, members, measured);

@@ -254,8 +254,8 @@ fn kept_after(holdings: &[TenantHolding], mut evicted: usize) -> Vec<usize> {
         let held = total_entries(&part);
         let lost = held.min(evicted);
         evicted -= lost;
-        for (sum, of_part) in kept.iter_mut().zip(divide(&part, held - lost)) {
-            *sum += of_part;
+        for (sum, kept_in_part) in kept.iter_mut().zip(divide(&part, held - lost)) {
+            *sum += kept_in_part;
         }
     }
     kept
@@ -307,8 +307,8 @@ fn budget_for_limits(
 /// `target` because it shrinks with the tenants that cause it. Subtracting its current size could
 /// evict all blocks of a small tenant.
 fn equal_share(usage: &Usage, target: usize) -> usize {
-    let of_tenants = usage.bytes - usage.overhead;
-    let for_tenants = target as u128 * of_tenants as u128 / usage.bytes.max(1) as u128;
+    let tenant_bytes = usage.bytes - usage.overhead;
+    let for_tenants = target as u128 * tenant_bytes as u128 / usage.bytes.max(1) as u128;
     for_tenants as usize / usage.tenants.len().max(1)
 }
 

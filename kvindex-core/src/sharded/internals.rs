@@ -117,8 +117,8 @@ impl<'a> IndexInternals<'a> {
     /// Returns each shard's current mapping from stream numbers to stream ids, as used by
     /// [`grouped_lengths`](crate::internal::grouped_lengths).
     pub fn stream_numberings(self) -> impl Iterator<Item = StreamNumbering> {
-        let of_shard = |shard: &IndexShard| Arc::clone(shard.read().workers.ids());
-        self.index.shards.iter().map(of_shard).map(StreamNumbering)
+        let shard_ids = |shard: &IndexShard| Arc::clone(shard.read().workers.ids());
+        self.index.shards.iter().map(shard_ids).map(StreamNumbering)
     }
 
     /// Returns the number of a tenant's streams to which a command was applied. O(streams).

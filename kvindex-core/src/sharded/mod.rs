@@ -386,8 +386,12 @@ impl KvIndex {
         for shard in &self.shards {
             let index = shard.read();
             usage::add_stats(&index, &mut stats);
-            let of_shard = index.blocks.namespaces();
-            namespaces.extend(of_shard.iter().map(|(id, _)| of_shard.digest(id)));
+            let shard_namespaces = index.blocks.namespaces();
+            namespaces.extend(
+                shard_namespaces
+                    .iter()
+                    .map(|(id, _)| shard_namespaces.digest(id)),
+            );
         }
         IndexStats {
             namespaces: namespaces.len(),

@@ -375,8 +375,8 @@ fn shards_below_their_share_have_no_limit() {
     kvindex_testkit::print_seed();
     let rig = sharded_fleet(&[20_000, 100, 100, 100, 100, 100, 100, 100, 100]);
     let limits = rig.index.internal().shard_limits(rig.index.bytes() / 3 * 2);
-    let of_huge_worker = rig.index.internal().worker_shard(&stream("w0").worker);
-    assert_eq!(limits.into_keys().collect::<Vec<_>>(), [of_huge_worker]);
+    let huge_shard = rig.index.internal().worker_shard(&stream("w0").worker);
+    assert_eq!(limits.into_keys().collect::<Vec<_>>(), [huge_shard]);
 }
 
 /// A node that lags behind computes its limits from blocks that are gone by now.

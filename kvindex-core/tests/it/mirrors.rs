@@ -341,10 +341,13 @@ fn a_repeated_image_has_two_hashes_under_pickle() {
 
 #[test]
 fn every_test_vector_has_a_tested_kind() {
-    let of_kind = |row: &Value| row.get("cases").is_some() || row.get("same_object").is_some();
+    let is_covered = |row: &Value| row.get("cases").is_some() || row.get("same_object").is_some();
     let rows = vectors();
     assert_eq!(
-        (rows.len(), rows.iter().filter(|row| of_kind(row)).count()),
+        (
+            rows.len(),
+            rows.iter().filter(|row| is_covered(row)).count()
+        ),
         (27, 27)
     );
 }

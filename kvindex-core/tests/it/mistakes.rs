@@ -72,20 +72,22 @@ fn worker_is_unknown_before_its_registration_and_after_it() {
 #[test]
 fn batch_of_a_wrong_rank_is_not_applied() {
     let rig = Rig::new(&["a"]);
-    let of_rank = |rank| StreamId::new(spec("a").id, DpRank(rank));
-    let apply =
-        |rank, batch: &EventBatch| rig.index.apply_batch(&of_rank(rank), BatchSeq(0), batch);
+    let rank_stream = |rank| StreamId::new(spec("a").id, DpRank(rank));
+    let apply = |rank, batch: &EventBatch| {
+        rig.index
+            .apply_batch(&rank_stream(rank), BatchSeq(0), batch)
+    };
     let unstated = batch([stored("a", b"xy", 0)]);
-    let of_rank_1 = unstated.clone().with_dp_rank(Some(DpRank(1)));
+    let from_rank_1 = unstated.clone().with_dp_rank(Some(DpRank(1)));
 
     let too_high = apply(MAX_DP_RANKS, &unstated);
     assert!(matches!(too_high, Err(ApplyError::RankTooHigh { .. })));
-    let mixed_up = apply(0, &of_rank_1);
+    let mixed_up = apply(0, &from_rank_1);
     assert!(matches!(mixed_up, Err(ApplyError::OtherRank { .. })));
     assert_eq!(rig.index.entry_count(), 0);
 
     assert_eq!(apply(MAX_DP_RANKS - 1, &unstated).unwrap().stored, 2);
-    assert_eq!(apply(1, &of_rank_1).unwrap().stored, 2);
+    assert_eq!(apply(1, &from_rank_1).unwrap().stored, 2);
 }
 
 #[test]

@@ -287,11 +287,11 @@ fn eviction_plan_affects_only_its_workers_and_generation() {
     let a = worker_digest(&rig.index, "a");
     let b = worker_digest(&rig.index, "b");
     let reader = &rig.index;
-    let of_a = |worker: &WorkerId| worker.as_str() == "a";
+    let is_a = |worker: &WorkerId| worker.as_str() == "a";
     let plan =
         reader
             .internal()
-            .plan_eviction(&reader.internal().eviction_to_entries(0, of_a), 9, of_a);
+            .plan_eviction(&reader.internal().eviction_to_entries(0, is_a), 9, is_a);
     for command in &plan {
         assert!(
             matches!(command, Command::Evict(blocks) if blocks.stream == stream("a")

@@ -110,8 +110,8 @@ async fn replica_applies_entries_again_after_a_failed_or_cancelled_copy() {
 #[tokio::test]
 async fn leader_does_not_copy_and_a_diverged_replica_is_no_source() {
     let rig = cluster_with_a_wrong_word().await;
-    let of_leader = rig.replica(1).internal().copy_shard(SHARD, NodeId(2)).await;
-    assert_eq!(of_leader, Err(CopyError::Leads));
+    let leader_copy = rig.replica(1).internal().copy_shard(SHARD, NodeId(2)).await;
+    assert_eq!(leader_copy, Err(CopyError::Leads));
     let refused = rig.replica(2).internal().copy_shard(SHARD, NodeId(3)).await;
     let reason = refused.unwrap_err().to_string();
     assert!(reason.contains("differs from the others"), "{reason}");

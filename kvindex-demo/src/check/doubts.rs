@@ -59,8 +59,8 @@ mod tests {
         assert_eq!(both(v1::Doubt::HiddenIdentity.into()), (true, false));
         assert_eq!(both(v1::Doubt::UnplacedBlocks.into()), (false, true));
         assert_eq!(both(v1::Doubt::RepeatedReports.into()), (true, true));
-        let of_another_version = 99;
-        assert_eq!(both(of_another_version), (true, true));
-        assert_eq!(ReportedDoubt(of_another_version).description(), "");
+        let unknown_value = 99;
+        assert_eq!(both(unknown_value), (true, true));
+        assert_eq!(ReportedDoubt(unknown_value).description(), "");
     }
 }

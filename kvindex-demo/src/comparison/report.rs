@@ -122,13 +122,13 @@ fn prompt_totals(rounds: &[RoundResult]) -> Option<PromptTotals> {
         return rounds.iter().map(|round| round.counted).sum();
     }
     // Some engines leave out `cached_tokens` if it is 0.
-    let of_answer = |answer: &TimedAnswer| {
+    let answer_totals = |answer: &TimedAnswer| {
         Some(PromptTotals {
             prompt: answer.prompt_tokens?,
             cached: answer.cached_tokens.unwrap_or(0),
         })
     };
-    served().map(of_answer).sum()
+    served().map(answer_totals).sum()
 }
 
 impl RoutingFigures {

@@ -71,13 +71,13 @@ fn bad_request(message: &str) -> Response {
 /// Returns one token per byte. Chat messages are joined with role markers, like a chat template
 /// does.
 fn encode_prompt(request: &Value) -> Option<Vec<u32>> {
-    let of_text = |text: &str| {
+    let from_text = |text: &str| {
         text.bytes()
             .map(|byte| u32::from(byte) + BYTE_TOKEN_OFFSET)
             .collect::<Vec<u32>>()
     };
     match (request.get("prompt"), request.get("messages")) {
-        (Some(Value::String(text)), _) => Some(of_text(text)),
+        (Some(Value::String(text)), _) => Some(from_text(text)),
         (Some(Value::Array(ids)), _) => ids
             .iter()
             .map(|id| u32::try_from(id.as_u64()?).ok())
@@ -88,7 +88,7 @@ fn encode_prompt(request: &Value) -> Option<Vec<u32>> {
                 let part = |field| message.get(field).and_then(Value::as_str);
                 text += &format!("<|{}|>{}\n", part("role")?, part("content")?);
             }
-            Some(of_text(&(text + "<|assistant|>")))
+            Some(from_text(&(text + "<|assistant|>")))
         }
         _ => None,
     }

@@ -135,12 +135,12 @@ fn mooncake_decode_engine_never_asks_for_blocks_that_a_stop_token_has_freed() {
         ),
     ] {
         let requests = sent_as(&plan, api, &request);
-        let of_prefill = requests.prefill.pointer(options).unwrap();
-        assert_eq!(of_prefill["ignore_eos"], true, "{api:?}");
-        assert_eq!(of_prefill["stop_token_ids"], json!([]), "{api:?}");
-        let of_decode = requests.decode.pointer(options).unwrap();
-        assert_eq!(of_decode["stop_token_ids"], json!([7]), "{api:?}");
-        assert!(of_decode["ignore_eos"].is_null(), "{api:?}");
+        let prefill_options = requests.prefill.pointer(options).unwrap();
+        assert_eq!(prefill_options["ignore_eos"], true, "{api:?}");
+        assert_eq!(prefill_options["stop_token_ids"], json!([]), "{api:?}");
+        let decode_options = requests.decode.pointer(options).unwrap();
+        assert_eq!(decode_options["stop_token_ids"], json!([7]), "{api:?}");
+        assert!(decode_options["ignore_eos"].is_null(), "{api:?}");
     }
 
     let messages = sent_as(&plan, Api::Messages, &json!({}));

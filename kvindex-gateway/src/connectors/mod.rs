@@ -161,15 +161,15 @@ fn for_one_engine(
 fn for_pair(plan: &Plan<RouteTarget>, api: Api, body: RequestBody) -> Dispatch {
     let prefill = plan.first();
     let decode = plan.responder();
-    let of_prefill = &prefill.engine.transfer.connectors;
-    let of_decode = &decode.engine.transfer.connectors;
-    let connector = Connector::for_pair(of_prefill, of_decode);
+    let prefill_connectors = &prefill.engine.transfer.connectors;
+    let decode_connectors = &decode.engine.transfer.connectors;
+    let connector = Connector::for_pair(prefill_connectors, decode_connectors);
     if connector == Some(Connector::Sglang) || prefill.engine.model.kind == EngineKind::Sglang {
         return Dispatch::AtOnce(sglang::pair(plan, api, body));
     }
     let mut bodies = vllm::pair(api, body);
     offloading::add_pull(plan, &mut bodies.prefill);
-    let is_known = !of_prefill.is_empty() && !of_decode.is_empty();
+    let is_known = !prefill_connectors.is_empty() && !decode_connectors.is_empty();
     let handover = match connector {
         Some(Connector::Offloading) => offloading::link(prefill, &mut bodies),
         Some(Connector::Mooncake) => mooncake::link(prefill, api, &mut bodies),

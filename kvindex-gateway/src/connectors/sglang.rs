@@ -66,11 +66,11 @@ pub(crate) fn returns_logprobs(body: &RequestBody) -> bool {
 pub(crate) fn merge_logprobs(prefill: &[u8], decode: &[u8]) -> serde_json::Result<String> {
     let mut prefill: Value = serde_json::from_slice(prefill)?;
     let mut decode: Value = serde_json::from_slice(decode)?;
-    for (of_prefill, of_decode) in meta_infos(&mut prefill).zip(meta_infos(&mut decode)) {
-        for (name, value) in of_prefill {
+    for (prefill_answer, decode_answer) in meta_infos(&mut prefill).zip(meta_infos(&mut decode)) {
+        for (name, value) in prefill_answer {
             let has_items = value.as_array().is_some_and(|items| !items.is_empty());
             if name.starts_with("input_") && has_items {
-                of_decode.insert(name.clone(), value.take());
+                decode_answer.insert(name.clone(), value.take());
             }
         }
     }
@@ -95,8 +95,8 @@ mod tests {
     #[test]
     fn each_answer_gets_the_logprobs_of_its_own_prompt() {
         let answer = |text: &str, input: Value, output: Value| json!({"text": text, "meta_info": {"input_token_logprobs": input, "output_token_logprobs": output}});
-        let of_prefill = |number: u32| answer("", json!([number]), json!([0]));
-        let of_decode = answer("a", json!([]), json!([0, 1]));
+        let prefill_answer = |number: u32| answer("", json!([number]), json!([0]));
+        let decode_answer = answer("a", json!([]), json!([0, 1]));
         let whole = |number: u32| answer("a", json!([number]), json!([0, 1]));
         let merge = |prefill: Value, decode: Value| -> Value {
             let merged = merge_logprobs(
@@ -105,11 +105,11 @@ mod tests {
             );
             merged.unwrap().parse().unwrap()
         };
-        assert_eq!(merge(of_prefill(7), of_decode.clone()), whole(7));
+        assert_eq!(merge(prefill_answer(7), decode_answer.clone()), whole(7));
         assert_eq!(
             merge(
-                json!([of_prefill(7), of_prefill(8)]),
-                json!([of_decode, of_decode])
+                json!([prefill_answer(7), prefill_answer(8)]),
+                json!([decode_answer, decode_answer])
             ),
             json!([whole(7), whole(8)])
         );

@@ -148,12 +148,12 @@ mod tests {
             .chain([&*ip, &*name])
             .map(str::to_owned)
             .collect();
-        for (form, of_name) in [(AddressForm::HostPort, &name), (AddressForm::IpPort, &ip)] {
+        for (form, resolved_name) in [(AddressForm::HostPort, &name), (AddressForm::IpPort, &ip)] {
             let table = AddressTable::default().updated(all.clone(), form).await;
             assert_eq!(invalid.map(|address| table.get(address)), [None; 8]);
             assert_eq!(
                 [&ip, &name].map(|address| table.get(address).unwrap().to_string()),
-                [ip.clone(), of_name.clone()]
+                [ip.clone(), resolved_name.clone()]
             );
         }
     }

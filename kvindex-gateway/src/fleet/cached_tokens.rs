@@ -125,8 +125,8 @@ mod tests {
     #[test]
     fn one_kind_of_response_says_nothing_about_another() {
         let forms = [ResponseForm::Whole, ResponseForm::Streamed];
-        let of_api = |&api: &Api| forms.map(|form| ResponseKind { api, form });
-        let kinds: Vec<_> = Api::VARIANTS.iter().flat_map(of_api).collect();
+        let api_kinds = |&api: &Api| forms.map(|form| ResponseKind { api, form });
+        let kinds: Vec<_> = Api::VARIANTS.iter().flat_map(api_kinds).collect();
         for &reported in &kinds {
             for &kind in &kinds {
                 let cached = after(reported, &[64]).resolve(1, kind, WITHOUT);

@@ -291,11 +291,14 @@ pub(super) fn from_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> 
             .collect();
         // Look up by pod uid first: if a sidecar serves the pool's ports, the workers have
         // different addresses.
-        let of_pod = find(&pod.uid)
+        let pod_engine = find(&pod.uid)
             .or_else(|| addresses.iter().find_map(find))
             .map_or(&[][..], Vec::as_slice);
         for (i, authority) in addresses.iter().enumerate() {
-            let mut engine = match (of_pod, find(authority).and_then(|engines| engines.first())) {
+            let mut engine = match (
+                pod_engine,
+                find(authority).and_then(|engines| engines.first()),
+            ) {
                 // The pool has a port for each rank.
                 ([only], _) if only.ranks.len() == addresses.len() => Engine {
                     ranks: vec![only.ranks[i].clone()],

@@ -84,7 +84,7 @@ pub(crate) struct Selection {
     /// ignored.
     pub(crate) has_equal_peers: bool,
     /// All engines that may serve the model: a superset of `engines`.
-    pub(crate) of_model: Arc<ModelEngines>,
+    pub(crate) model_engines: Arc<ModelEngines>,
     /// This selection plus the engines that could load the requested adapter on demand. `None` if
     /// there are no such engines, or the name is not a listed adapter.
     pub(crate) with_loaders: Option<Arc<Selection>>,
@@ -122,8 +122,8 @@ impl FleetSnapshot {
             snapshot.add(NumberedEngine { engine, ids });
         }
         for model in models {
-            let of_model = snapshot.model_engines(model.as_ref(), &EngineSet::default());
-            snapshot.models.insert(model, Arc::new(of_model));
+            let model_engines = snapshot.model_engines(model.as_ref(), &EngineSet::default());
+            snapshot.models.insert(model, Arc::new(model_engines));
         }
         snapshot
     }
@@ -241,11 +241,14 @@ impl FleetSnapshot {
         let ids = selected.engines.iter().flat_map(|numbered| &numbered.ids);
         let ranks: EngineSet = ids.copied().collect();
         // Indexing cannot panic: `new` adds an entry for each engine's model, and for `None`.
-        let mut of_model = Arc::clone(&self.models[&selected.model]);
-        if !ranks.difference(of_model.candidates.engines()).is_empty() {
+        let mut model_engines = Arc::clone(&self.models[&selected.model]);
+        if !ranks
+            .difference(model_engines.candidates.engines())
+            .is_empty()
+        {
             // Add the selected engines that the index lists under another model. A node schedules
             // them by their load, as it does unknown engines.
-            of_model = Arc::new(self.model_engines(selected.model.as_ref(), &ranks));
+            model_engines = Arc::new(self.model_engines(selected.model.as_ref(), &ranks));
         }
         let limits: Vec<_> = selected
             .engines
@@ -256,7 +259,7 @@ impl FleetSnapshot {
         let largest = limits.iter().copied().max();
         Selection {
             ranks,
-            of_model,
+            model_engines,
             has_equal_peers: have_equal_peers(
                 selected.engines.iter().map(|numbered| &*numbered.engine),
             ),

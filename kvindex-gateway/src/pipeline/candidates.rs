@@ -291,20 +291,22 @@ impl EligibleEngines {
     /// Returns the engines with a matching role whose reported limit is at least `tokens`. If there
     /// are none, returns the largest ones and those that reported no limit.
     fn fitting(&self, tokens: u64, has_role: impl Fn(Role) -> bool) -> EngineSet {
-        let of_role = || {
+        let role_engines = || {
             self.numbered()
                 .filter(|numbered| has_role(numbered.engine.role))
         };
         let limit_of = |numbered: &NumberedEngine| numbered.engine.model.longest_sequence();
         let fitting =
-            collect_ranks(of_role().filter(|numbered| {
+            collect_ranks(role_engines().filter(|numbered| {
                 limit_of(numbered).is_some_and(|limit| tokens <= u64::from(limit))
             }));
         if !fitting.is_empty() {
             return fitting;
         }
-        let largest = of_role().filter_map(limit_of).max();
-        collect_ranks(of_role().filter(|numbered| [None, largest].contains(&limit_of(numbered))))
+        let largest = role_engines().filter_map(limit_of).max();
+        collect_ranks(
+            role_engines().filter(|numbered| [None, largest].contains(&limit_of(numbered))),
+        )
     }
 
     /// Keeps the preferred engines, or all if there is none.
@@ -360,19 +362,20 @@ impl EligibleEngines {
 
     /// Returns the ranks of the model that this request must not use.
     fn excluded(&self) -> EngineSet {
-        let of_model = self.selection.of_model.candidates.engines();
-        of_model.difference(&self.ranks)
+        let model_engines = self.selection.model_engines.candidates.engines();
+        model_engines.difference(&self.ranks)
     }
 
     /// Returns the eligible engines in the form that a node's scheduler expects.
     pub(super) fn for_node(&self) -> Option<EngineSelection> {
-        self.selection.of_model.for_node(&self.excluded())
+        self.selection.model_engines.for_node(&self.excluded())
     }
 
     /// Returns the eligible engines as the set that the local scheduler may choose from, without
     /// cache matches.
     pub(super) fn offer(&self) -> Offer {
-        Offer::new(Arc::clone(&self.selection.of_model.candidates)).with_excluded(self.excluded())
+        Offer::new(Arc::clone(&self.selection.model_engines.candidates))
+            .with_excluded(self.excluded())
     }
 }
 

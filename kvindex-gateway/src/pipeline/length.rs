@@ -59,8 +59,8 @@ impl PromptLength {
 pub(super) fn most_computed_tokens(request: &ClientRequest, engines: &EligibleEngines) -> u64 {
     let kept = request.demand.truncation_at(engines.kind()).tokens();
     let limits = [kept, engines.selection.largest_limit];
-    let of_one_prompt = limits.into_iter().flatten().min();
-    of_one_prompt.map_or(u64::MAX, |tokens| {
+    let prompt_limit = limits.into_iter().flatten().min();
+    prompt_limit.map_or(u64::MAX, |tokens| {
         u64::from(tokens) * u64::from(request.demand.prompts)
     })
 }

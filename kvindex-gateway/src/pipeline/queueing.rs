@@ -88,19 +88,19 @@ pub(crate) struct Objectives {
     /// Priorities from the options. They override those from the cluster.
     configured: BTreeMap<String, i32>,
     /// Priorities from the `InferenceObjective`s of a picker's pool.
-    of_cluster: RwLock<BTreeMap<String, i32>>,
+    cluster_objectives: RwLock<BTreeMap<String, i32>>,
 }
 
 impl Objectives {
     pub(super) fn new(configured: BTreeMap<String, i32>) -> Self {
         Self {
             configured,
-            of_cluster: RwLock::default(),
+            cluster_objectives: RwLock::default(),
         }
     }
 
     pub(crate) fn set_cluster_priorities(&self, priorities: BTreeMap<String, i32>) {
-        let mut known = self.of_cluster.write();
+        let mut known = self.cluster_objectives.write();
         if *known != priorities {
             tracing::info!(?priorities, "the pool's InferenceObjectives have changed");
             *known = priorities;
@@ -109,7 +109,7 @@ impl Objectives {
 
     fn priority(&self, name: &str) -> Option<i32> {
         let configured = self.configured.get(name).copied();
-        configured.or_else(|| self.of_cluster.read().get(name).copied())
+        configured.or_else(|| self.cluster_objectives.read().get(name).copied())
     }
 
     pub(super) fn classify(&self, headers: &HeaderMap, author: HeaderAuthor) -> TrafficClass {
@@ -130,8 +130,8 @@ impl Objectives {
 
     /// Returns the highest priority that a request can have. O(objectives).
     fn highest_priority(&self) -> i32 {
-        let of_cluster = self.of_cluster.read();
-        let not_replaced = of_cluster
+        let cluster_objectives = self.cluster_objectives.read();
+        let not_replaced = cluster_objectives
             .iter()
             .filter(|(name, _)| !self.configured.contains_key(*name));
         let priorities = self.configured.iter().chain(not_replaced);
@@ -271,17 +271,17 @@ mod tests {
         let flow = |author, sent: &[_]| classify(author, sent).flow;
         let key = ("authorization", "a");
         let other_key = ("authorization", "b");
-        let of_key = flow(EndUser, &[key]);
-        assert_eq!(flow(Gateway, &[key]), of_key);
-        assert_ne!(flow(EndUser, &[other_key]), of_key);
-        assert_eq!(flow(EndUser, &[key, ("x-api-key", "any")]), of_key);
+        let key_flow = flow(EndUser, &[key]);
+        assert_eq!(flow(Gateway, &[key]), key_flow);
+        assert_ne!(flow(EndUser, &[other_key]), key_flow);
+        assert_eq!(flow(EndUser, &[key, ("x-api-key", "any")]), key_flow);
         for spelling in ["Bearer a", "bEARER a", "Bearer \t a"] {
-            assert_eq!(flow(EndUser, &[("authorization", spelling)]), of_key);
+            assert_eq!(flow(EndUser, &[("authorization", spelling)]), key_flow);
         }
         for header in FAIRNESS_HEADERS {
             let id = (header, "a");
-            assert_eq!(flow(EndUser, &[key, id]), of_key);
-            assert_ne!(flow(Gateway, &[key, id]), of_key);
+            assert_eq!(flow(EndUser, &[key, id]), key_flow);
+            assert_ne!(flow(Gateway, &[key, id]), key_flow);
             assert_eq!(flow(Gateway, &[key, id]), flow(Gateway, &[other_key, id]));
         }
     }

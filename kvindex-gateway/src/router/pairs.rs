@@ -193,8 +193,8 @@ async fn with_prompt_logprobs(decoded: Response, prefill: &[u8]) -> Result<Respo
     Ok(Response::from_parts(head, merged.into()))
 }
 
-fn prefill_call(of_client: &EngineCall, body: RequestBody) -> EngineCall {
-    let mut call = with_body(of_client.clone(), Some(body));
+fn prefill_call(client_call: &EngineCall, body: RequestBody) -> EngineCall {
+    let mut call = with_body(client_call.clone(), Some(body));
     // Disable compression, because the router parses this response.
     call.headers.remove(header::ACCEPT_ENCODING);
     call

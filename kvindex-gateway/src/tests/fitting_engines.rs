@@ -290,8 +290,8 @@ async fn adapter_is_found_right_after_it_was_loaded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn adapter_that_engines_load_on_demand_spreads_until_one_refuses_it() {
     let (rig, adapters) = rig_with_adapters(Front::Router).await;
-    for of_engine in &adapters {
-        of_engine.lock().loadable.insert("sql".into());
+    for engine_adapters in &adapters {
+        engine_adapters.lock().loadable.insert("sql".into());
     }
     // This front has not seen the adapter being loaded, so it needs a trial.
     adapters[0].lock().loaded.insert("sql".into());
@@ -302,7 +302,7 @@ async fn adapter_that_engines_load_on_demand_spreads_until_one_refuses_it() {
     .await;
 
     let added = Worker::start();
-    let of_added = Adapters::install(&added);
+    let added_adapters = Adapters::install(&added);
     rig.register(&added).await;
     wait::until("the front has the new engine", async || {
         rig.fleet.all().len() == 3
@@ -314,7 +314,7 @@ async fn adapter_that_engines_load_on_demand_spreads_until_one_refuses_it() {
         !added.prompts().is_empty()
     })
     .await;
-    of_added.lock().loadable.insert("sql".into());
+    added_adapters.lock().loadable.insert("sql".into());
     for _ in 0..6 {
         assert_ne!(served_by(&rig, &request).await, added.address);
     }

@@ -183,9 +183,9 @@ async fn lower_priority_outlasts_the_timeout_unless_a_picker_must_let_its_stream
         }
         until_waiting(&rig, 1).await;
     };
-    let of_job = prompt(&"b".repeat(LONG));
+    let job_prompt = prompt(&"b".repeat(LONG));
     tokio::select! {
-        reply = rig.post_beside_others(PATH, &[], &of_job) => panic!("{reply:?}"),
+        reply = rig.post_beside_others(PATH, &[], &job_prompt) => panic!("{reply:?}"),
         () = others => {}
     }
 }

@@ -219,8 +219,8 @@ fn names<'a>(schema: &'a Value, list: &str) -> Vec<&'a str> {
 
 /// Returns the number of releases of one engine, or of their samples.
 fn count(schemas: &[Value], engine: &str, list: &str) -> usize {
-    let of_engine = schemas.iter().filter(|schema| schema["engine"] == engine);
-    of_engine
+    let engine_schemas = schemas.iter().filter(|schema| schema["engine"] == engine);
+    engine_schemas
         .map(|schema| schema[list].as_array().unwrap().len())
         .sum()
 }

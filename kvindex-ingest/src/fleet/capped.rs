@@ -57,13 +57,13 @@ impl CappedIndex {
             max_bytes,
         });
         let (stop, stopped) = sync_channel(0);
-        let of_thread = Arc::clone(&capped);
+        let thread_index = Arc::clone(&capped);
         std::thread::Builder::new()
             .name("kvindex-evict".into())
             .spawn(move || {
                 let throttle = LogThrottle::default();
                 while stopped.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                    if let Err(error) = catch_panic(|| of_thread.keep_cap(&throttle)) {
+                    if let Err(error) = catch_panic(|| thread_index.keep_cap(&throttle)) {
                         tracing::error!(%error, "eviction panicked; retrying");
                     }
                 }

@@ -258,8 +258,8 @@ impl Peers {
     /// Returns the size and id of each mesh in a group.
     fn meshes_in_group(&self, group: &str) -> impl Iterator<Item = (usize, MeshId)> {
         let meshes = self.meshes.iter();
-        let of_group = meshes.filter(move |(_, mesh)| *mesh.group == *group);
-        of_group.map(|(id, mesh)| (mesh.members.len(), *id))
+        let group_meshes = meshes.filter(move |(_, mesh)| *mesh.group == *group);
+        group_meshes.map(|(id, mesh)| (mesh.members.len(), *id))
     }
 
     fn add_mesh(&mut self, group: &Arc<str>) -> MeshId {

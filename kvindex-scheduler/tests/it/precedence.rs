@@ -277,14 +277,14 @@ fn chat_that_was_idle_waits_for_at_most_one_answer_of_a_job_whose_prompts_are_al
     const PROMPTS: usize = 1000;
     let mut fleet = full_engine();
     fleet.drain();
-    let of_job = Precedence::default().with_outranked(true);
+    let job_precedence = Precedence::default().with_outranked(true);
     let submit = |fleet: &mut Fleet, precedence| {
         let prompt = fleet.prompt(100);
         let mut job = Job::new(prompt, 200).with(precedence);
         job.request.queue_timeout = Duration::MAX;
         fleet.submit(job)
     };
-    let alone = submit(&mut fleet, of_job);
+    let alone = submit(&mut fleet, job_precedence);
     let began = fleet.rig.now;
     fleet.drain();
     let answer_time = fleet.rig.now - began;
@@ -292,11 +292,11 @@ fn chat_that_was_idle_waits_for_at_most_one_answer_of_a_job_whose_prompts_are_al
     let mut questions = Vec::new();
     let count = |fleet: &Fleet, holds: fn(&Job) -> bool| {
         let jobs = fleet.jobs[alone + 1..].iter();
-        jobs.filter(|job| job.request.precedence == of_job && holds(job))
+        jobs.filter(|job| job.request.precedence == job_precedence && holds(job))
             .count()
     };
     for _ in 0..PROMPTS {
-        submit(&mut fleet, of_job);
+        submit(&mut fleet, job_precedence);
     }
     for second in 1.. {
         if count(&fleet, |job| job.engine.is_some()) == PROMPTS {
@@ -454,17 +454,17 @@ fn flow_whose_clients_leave_before_the_first_token_pays_for_their_prompts() {
     for text in 200..220 {
         rig.enqueue(request_with(in_flow(2), text, 30_000), &only(0));
     }
-    let mut of_flood = 0;
+    let mut flood_count = 0;
     for _ in 0..20 {
         if computing <= last_of_flood {
             rig.finish(computing, Ending::Cancelled);
-            of_flood += 1;
+            flood_count += 1;
         } else {
             rig.finish(computing, Ending::Served);
         }
         computing = RequestId(rig.dispatch()[0].0);
     }
-    assert!((9..=11).contains(&of_flood), "{of_flood}");
+    assert!((9..=11).contains(&flood_count), "{flood_count}");
 }
 
 #[test]

@@ -352,13 +352,14 @@ impl Caller {
         let capped = |bucket: Option<&Bucket>| {
             bucket.map_or(0, |bucket| extra.min(bucket.rate.burst.get() as usize - 1))
         };
-        let of_token = capped(self.token().and_then(|token| token.bucket.as_deref()));
-        self.charge(of_token).map_err(RateLimited::with_one_more)?;
-        let of_tenant = capped(
+        let token_bucket = capped(self.token().and_then(|token| token.bucket.as_deref()));
+        self.charge(token_bucket)
+            .map_err(RateLimited::with_one_more)?;
+        let tenant_bucket = capped(
             self.tenant_limits(tenant)
                 .and_then(|tenant| tenant.bucket.as_deref()),
         );
-        self.charge_tenant(tenant, 1 + of_tenant)
+        self.charge_tenant(tenant, 1 + tenant_bucket)
     }
 
     /// Returns the maximum number of workers of a tenant; `None` for no limit.

@@ -271,11 +271,11 @@ impl AccountQueues {
             .queues
             .entry(account.clone())
             .or_insert_with(|| QueueState::new(1));
-        let of_others = self.running - queue.running;
+        let others_running = self.running - queue.running;
         let equal_part = self.slots.div_ceil(other_accounts + 1);
-        queue.slots = equal_part.max(self.slots.saturating_sub(of_others));
+        queue.slots = equal_part.max(self.slots.saturating_sub(others_running));
         let result = change(queue);
-        self.running = of_others + queue.running;
+        self.running = others_running + queue.running;
         if queue.running == 0 {
             self.queues.remove(account);
         }

@@ -338,24 +338,24 @@ async fn each_account_gets_its_part_of_the_slots_at_once() {
         }
         running
     };
-    let mut of_a = fill(&A).await;
+    let mut a_calls = fill(&A).await;
     assert_eq!(
-        of_a.len(),
+        a_calls.len(),
         4,
         "an account without competition gets all slots"
     );
-    let of_b = fill(&b).await;
-    assert_eq!(of_b.len(), 2);
-    of_a.truncate(1);
-    of_a.extend(fill(&A).await);
+    let b_calls = fill(&b).await;
+    assert_eq!(b_calls.len(), 2);
+    a_calls.truncate(1);
+    a_calls.extend(fill(&A).await);
     assert_eq!(
-        of_a.len(),
+        a_calls.len(),
         2,
         "ended queries are replaced only up to an equal part"
     );
-    drop(of_b);
-    of_a.extend(fill(&A).await);
-    assert_eq!(of_a.len(), 4);
-    drop(of_a);
+    drop(b_calls);
+    a_calls.extend(fill(&A).await);
+    assert_eq!(a_calls.len(), 4);
+    drop(a_calls);
     assert!(queue.0.lock().queues.is_empty());
 }

@@ -60,7 +60,7 @@ impl Cost {
             blocks,
             streams,
         } = in_index;
-        let of_prompt = |prompt: &v1::Prompt| {
+        let prompt_cost = |prompt: &v1::Prompt| {
             let tokens = token_bytes(prompt);
             let slow = 8 * prompt.engine_block_hashes.len();
             // Count at least the bytes of the token ids: if no worker serves the model, nothing is
@@ -68,9 +68,9 @@ impl Cost {
             hashed_bytes.max(tokens) + 8 * prompt.sequence_hashes.len() + slow * SLOW_BYTE_WORK
         };
         // Even a short candidate name costs about as much as hashing 16 bytes.
-        let of_candidates: usize = candidates.iter().map(|name| name.len().max(16)).sum();
+        let candidate_bytes: usize = candidates.iter().map(|name| name.len().max(16)).sum();
         Self {
-            work: prompt.map_or(0, of_prompt) + of_candidates + streams * STREAM_WORK,
+            work: prompt.map_or(0, prompt_cost) + candidate_bytes + streams * STREAM_WORK,
             memory: 8 * blocks + streams * MATCH_BYTES,
         }
     }

@@ -365,8 +365,8 @@ impl ScheduleCall<'_> {
 
     fn work_of_candidates(&self) -> usize {
         let names = self.message.candidates.iter().flat_map(|set| &set.names);
-        let of_names: usize = names.map(|name| CANDIDATE_WORK + name.len()).sum();
-        of_names + EXCLUSION_WORK * self.message.excluded.len()
+        let name_work: usize = names.map(|name| CANDIDATE_WORK + name.len()).sum();
+        name_work + EXCLUSION_WORK * self.message.excluded.len()
     }
 }
 

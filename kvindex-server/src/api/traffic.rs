@@ -33,12 +33,12 @@ impl Api {
         };
         // Query the other nodes before acquiring a slot of the concurrency limit, so that an
         // unresponsive node cannot tie up the slot.
-        let of_peers = traffic_of_peers(&self.cluster, selection.clone()).await;
+        let peer_traffic = traffic_of_peers(&self.cluster, selection.clone()).await;
         let _slot = self.report_slot(caller, arrived).await?;
         let mut counts: BTreeMap<_, _> =
             self.node.traffic().counts(&selection).into_iter().collect();
         let mut missing_nodes = Vec::new();
-        for answer in of_peers {
+        for answer in peer_traffic {
             missing_nodes.extend(answer.as_ref().err().map(|node| node.0));
             for (key, theirs) in answer.unwrap_or_default() {
                 counts.entry(key).or_default().add_node(theirs, window);
@@ -47,16 +47,16 @@ impl Api {
         let mut engines = self.engines_by_model(&selection, &mut counts);
         let mut total = TrafficSum::new(window);
         let mut models = Vec::new();
-        for (key, of_model) in counts {
-            total.add(&of_model.log);
+        for (key, model_counts) in counts {
+            total.add(&model_counts.log);
             let engines = engines.remove(&key).unwrap_or_default();
             if let Some(model) = key.model
-                && (!engines.is_empty() || of_model.log.has_requests(window))
+                && (!engines.is_empty() || model_counts.log.has_requests(window))
             {
                 models.push(v1::ModelTraffic {
                     tenant: key.tenant,
                     model,
-                    series: Some(of_model.log.series(window)),
+                    series: Some(model_counts.log.series(window)),
                     engines,
                 });
             }
@@ -85,8 +85,8 @@ impl Api {
             if !selection.contains(&key) {
                 continue;
             }
-            let of_model = counts.entry(key.clone()).or_default();
-            let sums = of_model.engines.get(spec.id.as_str()).copied();
+            let model_counts = counts.entry(key.clone()).or_default();
+            let sums = model_counts.engines.get(spec.id.as_str()).copied();
             let mut engine =
                 engine_traffic(&self.node, &worker.definition, sums.unwrap_or_default());
             if worker.drained {
@@ -147,12 +147,12 @@ fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v
         };
         engine.running = sum_of_known(engine.running, metrics.running);
         engine.waiting = sum_of_known(engine.waiting, metrics.waiting);
-        let of_ranks = metrics
+        let rank_metrics = metrics
             .load
             .ranks()
             .iter()
             .filter_map(|rank| rank.scrape.kv_usage);
-        engine.cache_use = of_ranks.chain(engine.cache_use).reduce(f64::max);
+        engine.cache_use = rank_metrics.chain(engine.cache_use).reduce(f64::max);
     }
     engine
 }

@@ -197,7 +197,7 @@ impl Cluster {
         } = answer
         else {
             return Err(JoinObstacle(format!(
-                "{address} did not admit this node: {}",
+                "{address} did not accept this node: {}",
                 answer.into_reason()
             )));
         };
@@ -478,7 +478,7 @@ impl Cluster {
             // `set` cannot fail, because the reason is set only here, and only once.
             if is_replaced {
                 let _ = self.removed.set(format!(
-                    "{removed}, because a node without data was admitted at its address: start it again to let it \
+                    "{removed}, because a node without data was accepted at its address: start it again to let it \
                      join as a new node"
                 ));
             } else if was_member {
@@ -588,7 +588,7 @@ impl Cluster {
         }
     }
 
-    pub(super) async fn admit(
+    pub(super) async fn accept_join(
         &self,
         address: NodeAddress,
         nonce: u64,
@@ -600,7 +600,7 @@ impl Cluster {
         let NodeIdentity {
             cluster, shards, ..
         } = replica.identity();
-        let _admitting = match readiness::begin_join(self) {
+        let _accepting = match readiness::begin_join(self) {
             Ok(guard) => guard,
             Err(reason) => return NodeResponse::Refused(reason.to_string()),
         };
@@ -621,14 +621,14 @@ impl Cluster {
         if let Err(reason) = self.check_still_joining(&address, nonce).await {
             return NodeResponse::Refused(reason);
         }
-        let change = DirectoryChange::Admit {
+        let change = DirectoryChange::Join {
             address,
             nonce,
             size: self.settings.size,
             versions,
         };
         match self.change_directory(change).await {
-            Ok(DirectoryAnswer::Admitted(node)) => NodeResponse::Joined {
+            Ok(DirectoryAnswer::Joined(node)) => NodeResponse::Joined {
                 cluster,
                 node,
                 shards,

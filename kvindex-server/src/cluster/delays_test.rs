@@ -278,7 +278,7 @@ async fn leader_with_an_outdated_directory_undoes_no_change_of_members() {
     let node = NodeId(1);
     let shard = ShardId(1);
     for change in [
-        DirectoryChange::Admit {
+        DirectoryChange::Join {
             address: address(4),
             nonce: 4,
             size: 3,
@@ -348,9 +348,9 @@ async fn removed_node_leaves_the_shard_that_it_leads() {
     }
 }
 
-/// Asks `member` to admit a node without data at the address of node `number`.
-async fn ask_to_admit(member: &Cluster, number: u16) -> NodeResponse {
-    member.admit(address(number), 99, Versions::OWN).await
+/// Asks `member` to accept a node without data at the address of node `number`.
+async fn ask_to_join(member: &Cluster, number: u16) -> NodeResponse {
+    member.accept_join(address(number), 99, Versions::OWN).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -363,7 +363,7 @@ async fn join_without_a_quorum_is_not_committed_later() {
     let leader = nodes.iter().find(leads).unwrap();
     let follower = if leads(&&nodes[0]) { 2 } else { 1 };
     let reachable = std::mem::take(&mut *rig.nodes.lock());
-    let answer = ask_to_admit(leader, follower).await;
+    let answer = ask_to_join(leader, follower).await;
     assert!(matches!(answer, NodeResponse::Refused(_)), "{answer:?}");
     *rig.nodes.lock() = reachable;
     sleep(30 * SECOND).await;
@@ -377,7 +377,7 @@ async fn join_does_not_wait_for_a_lost_quorum() {
     sleep(20 * SECOND).await;
     rig.nodes.lock().clear();
     sleep(20 * SECOND).await;
-    let answer = ask_to_admit(&first, 2).now_or_never();
+    let answer = ask_to_join(&first, 2).now_or_never();
     assert!(
         matches!(answer, Some(NodeResponse::Refused(_))),
         "{answer:?}"
@@ -385,11 +385,11 @@ async fn join_does_not_wait_for_a_lost_quorum() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn running_node_fails_if_another_is_admitted_at_its_address() {
+async fn running_node_fails_if_another_is_accepted_at_its_address() {
     let rig = Arc::<Rig>::default();
     let [first, _, third] = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
     sleep(30 * SECOND).await;
-    let join = DirectoryChange::Admit {
+    let join = DirectoryChange::Join {
         address: address(3),
         nonce: 99,
         size: 3,
@@ -397,7 +397,7 @@ async fn running_node_fails_if_another_is_admitted_at_its_address() {
     };
     first.change_directory(join).await.unwrap();
     let reason = tokio::time::timeout(60 * SECOND, third.until_failed()).await;
-    assert!(reason.unwrap().contains("admitted at its address"));
+    assert!(reason.unwrap().contains("accepted at its address"));
 }
 
 /// A node with a new subscription, for example after its restart, lacks the batches that the engine

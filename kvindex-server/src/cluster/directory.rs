@@ -66,7 +66,7 @@ pub enum DirectoryChange {
     },
     /// Accepts a node without data. If another node is listed at the same address, that node has
     /// lost its data: the new node replaces it and inherits its vote.
-    Admit {
+    Join {
         /// Addresses of the node.
         address: NodeAddress,
         /// See [`KnownNode::nonce`].
@@ -124,7 +124,7 @@ pub enum DirectoryChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DirectoryAnswer {
     /// The node was accepted with this id.
-    Admitted(NodeId),
+    Joined(NodeId),
     /// The change is applied.
     Done,
     /// The directory does not contain the node to change or, for an upgrade, contains a node that
@@ -221,7 +221,7 @@ impl Directory {
                 }
                 DirectoryAnswer::Done
             }
-            DirectoryChange::Admit {
+            DirectoryChange::Join {
                 address,
                 nonce,
                 size,
@@ -232,7 +232,7 @@ impl Directory {
                     // assigned one of their ids.
                     None => DirectoryAnswer::NotFounded,
                     Some(Err(error)) => DirectoryAnswer::Incompatible(error),
-                    Some(Ok(())) => DirectoryAnswer::Admitted(self.admit(address, nonce, size)),
+                    Some(Ok(())) => DirectoryAnswer::Joined(self.add_node(address, nonce, size)),
                 }
             }
             DirectoryChange::Upgrade { version, nodes } => {
@@ -304,7 +304,7 @@ impl Directory {
         }
     }
 
-    fn admit(&mut self, address: NodeAddress, nonce: u64, size: u16) -> NodeId {
+    fn add_node(&mut self, address: NodeAddress, nonce: u64, size: u16) -> NodeId {
         let same = |known: &KnownNode| known.address == address && known.nonce == nonce;
         if let Some((id, _)) = self.nodes.iter().find(|(_, known)| same(known)) {
             return *id;
@@ -357,9 +357,9 @@ mod tests {
         directory
     }
 
-    fn admit(directory: &mut Directory, port: u16, nonce: u64) -> DirectoryAnswer {
+    fn join(directory: &mut Directory, port: u16, nonce: u64) -> DirectoryAnswer {
         directory.apply(
-            DirectoryChange::Admit {
+            DirectoryChange::Join {
                 address: address(port),
                 nonce,
                 size: 2,
@@ -396,12 +396,12 @@ mod tests {
     fn node_ids_are_assigned_once() {
         let mut directory = founded();
         assert_eq!(
-            admit(&mut directory, 3, 7),
-            DirectoryAnswer::Admitted(NodeId(3))
+            join(&mut directory, 3, 7),
+            DirectoryAnswer::Joined(NodeId(3))
         );
         assert_eq!(
-            admit(&mut directory, 3, 7),
-            DirectoryAnswer::Admitted(NodeId(3))
+            join(&mut directory, 3, 7),
+            DirectoryAnswer::Joined(NodeId(3))
         );
         assert_eq!(
             command(&mut directory, MemberCommand::Remove(NodeId(3))),
@@ -412,8 +412,8 @@ mod tests {
             DirectoryAnswer::Unknown
         );
         assert_eq!(
-            admit(&mut directory, 3, 8),
-            DirectoryAnswer::Admitted(NodeId(4))
+            join(&mut directory, 3, 8),
+            DirectoryAnswer::Joined(NodeId(4))
         );
         assert!(directory.was_removed(NodeId(3)) && !directory.was_removed(NodeId(5)));
         // A second founding has no effect.
@@ -428,15 +428,15 @@ mod tests {
     }
 
     #[test]
-    fn no_node_is_admitted_before_the_cluster_is_founded() {
+    fn no_node_is_accepted_before_the_cluster_is_founded() {
         let mut directory = Directory::default();
-        assert_eq!(admit(&mut directory, 1, 1), DirectoryAnswer::NotFounded);
+        assert_eq!(join(&mut directory, 1, 1), DirectoryAnswer::NotFounded);
         assert!(directory.is_empty());
         let mut directory = founded();
         // A founding node keeps its id if it asked to join before it learned that it is a founder.
         assert_eq!(
-            admit(&mut directory, 2, 2),
-            DirectoryAnswer::Admitted(NodeId(2))
+            join(&mut directory, 2, 2),
+            DirectoryAnswer::Joined(NodeId(2))
         );
     }
 
@@ -444,8 +444,8 @@ mod tests {
     fn node_without_state_replaces_its_old_id_and_vote() {
         let mut directory = founded();
         assert_eq!(
-            admit(&mut directory, 2, 9),
-            DirectoryAnswer::Admitted(NodeId(3))
+            join(&mut directory, 2, 9),
+            DirectoryAnswer::Joined(NodeId(3))
         );
         let nodes: Vec<_> = directory
             .nodes()
@@ -457,7 +457,7 @@ mod tests {
     #[test]
     fn nodes_beyond_the_cluster_size_join_as_learners() {
         let mut directory = founded();
-        admit(&mut directory, 5, 1);
+        join(&mut directory, 5, 1);
         assert!(directory.get(NodeId(3)).is_some_and(|known| !known.voter));
         command(&mut directory, MemberCommand::Promote(NodeId(3)));
         assert!(directory.get(NodeId(3)).is_some_and(|known| known.voter));
@@ -466,10 +466,10 @@ mod tests {
     #[test]
     fn promoted_vote_outlives_its_node_until_an_operator_takes_it() {
         let mut directory = founded();
-        admit(&mut directory, 5, 1);
+        join(&mut directory, 5, 1);
         command(&mut directory, MemberCommand::Promote(NodeId(3)));
         // Node 4 replaces node 3.
-        admit(&mut directory, 5, 2);
+        join(&mut directory, 5, 2);
         assert_eq!(directory.voter_count(), 3);
         let departure = DirectoryChange::Departure {
             command: MemberCommand::Remove(NodeId(4)),
@@ -477,17 +477,17 @@ mod tests {
         };
         directory.apply(departure, Version::NEWEST);
         assert_eq!(directory.voter_count(), 2);
-        admit(&mut directory, 6, 3);
+        join(&mut directory, 6, 3);
         assert_eq!(directory.voter_count(), 3);
         command(&mut directory, MemberCommand::Remove(NodeId(5)));
-        admit(&mut directory, 6, 4);
+        join(&mut directory, 6, 4);
         assert_eq!(directory.voter_count(), 2);
     }
 
     #[test]
     fn version_rises_only_with_all_nodes_and_never_falls() {
         let mut directory = founded();
-        admit(&mut directory, 3, 7);
+        join(&mut directory, 3, 7);
         let mut upgrade = |version, nodes: u64| {
             let nodes = (1..=nodes).map(NodeId).collect();
             directory.apply(
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn node_that_is_too_old_or_too_new_is_not_admitted_and_replaces_none() {
+    fn node_that_is_too_old_or_too_new_is_not_accepted_and_replaces_none() {
         let mut directory = founded();
         directory.apply(
             DirectoryChange::Upgrade {
@@ -522,7 +522,7 @@ mod tests {
                 newest: Version(newest),
             };
             let answer = directory.apply(
-                DirectoryChange::Admit {
+                DirectoryChange::Join {
                     address: address(2),
                     nonce: 9,
                     size: 2,

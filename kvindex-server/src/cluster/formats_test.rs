@@ -159,7 +159,7 @@ fn founders() -> BTreeMap<NodeId, KnownNode> {
 #[test]
 fn host_commands_version_1() {
     let directory_changes = [
-        DirectoryChange::Admit {
+        DirectoryChange::Join {
             address: address(),
             nonce: 7,
             size: 3,

@@ -365,16 +365,16 @@ mod tests {
             prop_assert_eq!(result.is_err(), fails_at.is_some_and(|at| at < proposed.len()));
             let mut taken = Vec::new();
             for entry in &proposed {
-                let of_entry = decode(entry).unwrap().commands;
-                let of_index = of_entry.into_iter().map(|command| match command {
+                let entry_commands = decode(entry).unwrap().commands;
+                let index_commands = entry_commands.into_iter().map(|command| match command {
                     ShardCommand::Index(command) => command,
                     ShardCommand::Host(_) => panic!("unexpected host command"),
                 });
-                let of_entry: Vec<Command> = of_index.collect();
-                let blocks: usize = of_entry.iter().map(|command| command_size(command).0).sum();
+                let entry_commands: Vec<Command> = index_commands.collect();
+                let blocks: usize = entry_commands.iter().map(|command| command_size(command).0).sum();
                 let fits = entry.len() <= MAX_ENTRY_BYTES + 11 && blocks <= MAX_ENTRY_BLOCKS;
-                prop_assert!(fits || of_entry.len() == 1, "{} bytes, {} blocks", entry.len(), blocks);
-                taken.extend(of_entry);
+                prop_assert!(fits || entry_commands.len() == 1, "{} bytes, {} blocks", entry.len(), blocks);
+                taken.extend(entry_commands);
             }
             prop_assert_eq!(&taken[..], &commands[..taken.len()]);
             prop_assert!(result.is_err() || taken.len() == commands.len());

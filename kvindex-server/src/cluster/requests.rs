@@ -62,7 +62,7 @@ async fn handle_node_request(cluster: &Cluster, request: NodeRequest) -> NodeRes
             address,
             nonce,
             versions,
-        } => cluster.admit(address, nonce, versions).await,
+        } => cluster.accept_join(address, nonce, versions).await,
     }
 }
 

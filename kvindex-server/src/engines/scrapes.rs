@@ -342,8 +342,13 @@ impl MetricsReader {
 /// Returns a worker's scrape targets: one at its address, and one for each rank with its own port.
 pub(crate) fn scrape_targets(worker: &WorkerDefinition) -> impl Iterator<Item = ScrapeTarget> {
     let ranks = worker.ranks().into_iter();
-    let of_ranks = ranks.filter_map(|rank| worker.rank_address(rank));
-    let addresses = worker.spec.address.clone().into_iter().chain(of_ranks);
+    let rank_addresses = ranks.filter_map(|rank| worker.rank_address(rank));
+    let addresses = worker
+        .spec
+        .address
+        .clone()
+        .into_iter()
+        .chain(rank_addresses);
     addresses.map(|address| ScrapeTarget::new(&worker.spec, address))
 }
 

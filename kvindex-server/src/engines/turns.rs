@@ -125,10 +125,10 @@ mod tests {
             drop(turns.take_for_scrape(tenant, CallQueue::Healthy).await);
             began.elapsed().as_secs()
         };
-        let of_large = futures_util::future::join_all((0..2_500).map(|_| read("a")));
-        let (of_large, of_other) = tokio::join!(of_large, read("b"));
-        assert_eq!(of_large.into_iter().max(), Some(2));
-        assert_eq!(of_other, 0);
+        let large_reads = futures_util::future::join_all((0..2_500).map(|_| read("a")));
+        let (large_reads, other_read) = tokio::join!(large_reads, read("b"));
+        assert_eq!(large_reads.into_iter().max(), Some(2));
+        assert_eq!(other_read, 0);
     }
 
     #[test]

@@ -260,13 +260,13 @@ fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
         });
     };
     let has_samples = counts.samples >= MIN_SAMPLES;
-    let of_prompts = |prompts| {
+    let prompt_share = |prompts| {
         ratio(prompts, counts.prompts)
             .filter(|share| has_samples && *share >= MIN_PROMPT_SHARE)
             .map(percent)
     };
 
-    if let Some(share) = of_prompts(counts.resalted_prompts) {
+    if let Some(share) = prompt_share(counts.resalted_prompts) {
         add(
             "changing_salt",
             format!("{share} of the prompts repeat a known text with a new cache salt."),
@@ -274,7 +274,7 @@ fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
         );
     }
     if let Some((start, prompts)) = counts.repeats.sorted().first()
-        && let Some(share) = of_prompts(*prompts)
+        && let Some(share) = prompt_share(*prompts)
     {
         let last = start + counts.block_size.saturating_sub(1);
         add(
@@ -286,7 +286,7 @@ fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
              documents (RAG) begin there, put them into a fixed order.",
         );
     }
-    if let Some(share) = of_prompts(counts.short_prompts) {
+    if let Some(share) = prompt_share(counts.short_prompts) {
         add(
             "short_prompts",
             format!(

@@ -92,14 +92,14 @@ impl HotTenant {
     /// Combines the results of [`Sketch::list`] for a tenant's models.
     pub(super) fn new(tenant: String, models: Vec<(Vec<HotPrefix>, f64)>) -> Self {
         let per_s: f64 = models.iter().map(|(_, per_s)| per_s).sum();
-        let of_tenant = |prefix: HotPrefix| HotPrefix {
+        let within_tenant = |prefix: HotPrefix| HotPrefix {
             share: (prefix.per_s / per_s).min(1.0),
             ..prefix
         };
         let prefixes = models
             .into_iter()
             .flat_map(|(prefixes, _)| prefixes)
-            .map(of_tenant)
+            .map(within_tenant)
             .collect();
         Self {
             tenant,

@@ -252,12 +252,12 @@ impl Node {
     pub fn shard_digest(&self, shard: u16) -> u64 {
         in_place(|| {
             let index = self.index.load();
-            let of_index = index.internal().shard_digest(shard);
+            let index_digest = index.internal().shard_digest(shard);
             let registry = self.registry.read();
             let workers = registry
                 .all()
                 .filter(|known| index.internal().worker_shard(&known.definition.spec.id) == shard);
-            workers.fold(of_index, |digest, known| known.add_to_digest(digest))
+            workers.fold(index_digest, |digest, known| known.add_to_digest(digest))
         })
     }
 

@@ -96,13 +96,13 @@ pub struct FindResult {
 impl FindResult {
     /// Returns all matches of the answer, including those of the groups.
     pub(crate) fn rows(&self) -> impl Iterator<Item = &WorkerMatch> {
-        let of_groups = self
+        let group_members = self
             .groups
             .iter()
             .flat_map(|group| group.prefill.iter().chain(&group.decode));
         self.workers
             .iter()
-            .chain(of_groups)
+            .chain(group_members)
             .map(|worker| &worker.matched)
     }
 }
@@ -238,11 +238,11 @@ impl Node {
             .unwrap_or(0);
         // With `stamp_lengths`, `states` covers all streams, including those in `workers`. Do not
         // count them twice.
-        let of_rows = workers
+        let row_states = workers
             .iter()
             .filter(|_| !query.stamp_lengths)
             .map(|worker| worker.trust.state);
-        let states = states.into_iter().chain(of_rows);
+        let states = states.into_iter().chain(row_states);
         self.metrics.record_answer(
             matches.prompt_tokens as u64,
             best as u64,

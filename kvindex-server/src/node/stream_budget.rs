@@ -82,14 +82,14 @@ impl StreamClaim {
     /// Returns how much the claim increases the total stream cost, and its tenant's stream cost.
     fn growth(&self, registry: &Registry) -> StreamGrowth {
         let known = registry.get(&self.worker).map(|known| &known.definition);
-        let of_tenant = known.filter(|known| known.spec.tenant == self.tenant);
+        let tenant_worker = known.filter(|known| known.spec.tenant == self.tenant);
         let beyond = |known: Option<&WorkerDefinition>| {
             self.cost
                 .beyond(known.map(StreamCost::for_worker).unwrap_or_default())
         };
         StreamGrowth {
             all: beyond(known),
-            tenant: beyond(of_tenant),
+            tenant: beyond(tenant_worker),
         }
     }
 

@@ -82,12 +82,12 @@ impl Node {
     pub(crate) fn would_restore_other_label(&self, worker: &WorkerDefinition) -> bool {
         let id = &worker.spec.id;
         let configured = self.configured_labels.read().get(id).cloned();
-        let of_pod = self
+        let pod_label = self
             .registered_worker(id)
             .filter(|known| known.origin == WorkerOrigin::Discovered)
             .map(|known| weights_label(&known.definition));
         configured
-            .or(of_pod)
+            .or(pod_label)
             .is_some_and(|label| label != weights_label(worker))
     }
 

@@ -50,20 +50,20 @@ pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
 fn files(config: &Config, findings: &mut Vec<Finding>) {
     let limit = config.limits.open_files;
     let budget = DescriptorBudget::from_config(config);
-    let of_worker = |worker: &WorkerDefinition| {
+    let worker_streams = |worker: &WorkerDefinition| {
         if worker.streams.is_empty() && worker.needs_engine() {
             USUAL_STREAM_DESCRIPTORS
         } else {
             StreamCost::for_worker(worker).descriptors
         }
     };
-    let listed: usize = config.workers.iter().map(of_worker).sum();
+    let listed: usize = config.workers.iter().map(worker_streams).sum();
     // One tenant may use just under 90% of the file descriptors reserved for event streams.
-    let of_tenant = budget.streams.saturating_mul(9).saturating_sub(1) / 10;
+    let tenant_streams = budget.streams.saturating_mul(9).saturating_sub(1) / 10;
     let what = format!(
         "the limit is {limit}, enough for {} connections and {} event streams with replay",
         budget.public_connections,
-        of_tenant / USUAL_STREAM_DESCRIPTORS
+        tenant_streams / USUAL_STREAM_DESCRIPTORS
     );
     let needed = listed.max(USUAL_STREAM_DESCRIPTORS);
     let has_enough = budget

@@ -272,7 +272,7 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
     use kvindex_core::ids::Generation;
     use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, StreamId, WorkerId, WorkerSpec};
     use kvindex_ingest::decode::decode;
-    let of_case = |case: &str| {
+    let case_seeds = |case: &str| {
         let recording = Recording::open(&cases_dir().join(case)).unwrap();
         let index = KvIndex::default();
         let worker = WorkerId::new("w").unwrap();
@@ -302,6 +302,6 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
         index.snapshot()
     };
     ["basic", "hybrid-swa", "sglang-v0.5.23"]
-        .map(of_case)
+        .map(case_seeds)
         .to_vec()
 }

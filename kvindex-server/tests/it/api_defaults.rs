@@ -60,12 +60,13 @@ async fn answer_has_all_workers_in_short_form_and_16_in_detail() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dialects_with_a_query_route_get_every_worker() {
-    let of_dynamo = json!({"model_name": "llama", "token_ids": tokens(BLOCK)});
-    let of_conductors = json!({"model": "llama", "token_ids": tokens(BLOCK), "block_size": BLOCK});
+    let dynamo_query = json!({"model_name": "llama", "token_ids": tokens(BLOCK)});
+    let conductor_query =
+        json!({"model": "llama", "token_ids": tokens(BLOCK), "block_size": BLOCK});
     for (dialect, query, list) in [
-        (Dialects::Dynamo, &of_dynamo, "instances"),
-        (Dialects::Mooncake, &of_conductors, "instances"),
-        (Dialects::KvConductor, &of_conductors, "default"),
+        (Dialects::Dynamo, &dynamo_query, "instances"),
+        (Dialects::Mooncake, &conductor_query, "instances"),
+        (Dialects::KvConductor, &conductor_query, "default"),
     ] {
         let node = fill(server(dialect).await).await;
         let (_, answer) = node.post("/query", query).await;

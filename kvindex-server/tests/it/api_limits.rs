@@ -300,6 +300,6 @@ async fn index_bytes_are_limited() {
     .await;
     let entries = metrics.count("kvindex_index_entries");
     assert!(entries > 10_000, "{entries} entries");
-    let of_tenant = metrics.count("kvindex_index_tenant_bytes{tenant=\"default\"}");
-    assert!(of_tenant > metrics.count("kvindex_index_bytes") / 2);
+    let tenant_bytes = metrics.count("kvindex_index_tenant_bytes{tenant=\"default\"}");
+    assert!(tenant_bytes > metrics.count("kvindex_index_bytes") / 2);
 }

@@ -165,15 +165,15 @@ async fn engines_metrics_give_hit_rate_load_and_state() {
         let answer = traffic(&node).await;
         let total = &answer["total"];
         let row = &answer["models"][0]["engines"][0];
-        let of_total = json!([
+        let total_counts = json!([
             total["hit_rate_origin"],
             total["summary"]["hit_rate"],
             total["waiting_now"]
         ]);
-        let of_engine =
+        let engine_counts =
             ["status", "hit_rate", "running", "waiting", "cache_use"].map(|name| &row[name]);
         wait::equal(
-            json!([of_total, of_engine]),
+            json!([total_counts, engine_counts]),
             json!([["engines", 0.25, 2], ["up", 0.25, 3, 2, 0.5]]),
         )
     })
@@ -208,10 +208,10 @@ async fn every_node_shows_the_requests_of_all_and_names_a_missing_one() {
     let expect = async |node: &TestNode, expected: Value| {
         wait::until("the nodes are added up", async || {
             let answer = traffic(node).await;
-            let of_engine = &answer["models"][0]["engines"][0]["requests"];
+            let engine_counts = &answer["models"][0]["engines"][0]["requests"];
             let seen = json!([
                 answer["total"]["summary"]["requests"],
-                of_engine,
+                engine_counts,
                 answer["missing_nodes"]
             ]);
             wait::equal(seen, expected.clone())

@@ -470,15 +470,15 @@ async fn metrics_show_the_shards_their_leaders_and_the_log() {
                 .unwrap_or_else(|| panic!("{series} not in {page:?}"))
         };
         let shards = rig.shards(slot).len();
-        let of_shards = |name: &str| -> Vec<f64> {
+        let shard_values = |name: &str| -> Vec<f64> {
             (0..shards)
                 .map(|shard| value(&format!("kvindex_{name}{{shard=\"{shard}\"}}")))
                 .collect()
         };
-        assert_eq!(of_shards("shard_has_leader"), vec![1.0; shards]);
-        assert_eq!(of_shards("shard_behind_entries"), vec![0.0; shards]);
-        assert!(of_shards("shard_term").iter().all(|term| *term >= 1.0));
-        let leads = of_shards("shard_led")
+        assert_eq!(shard_values("shard_has_leader"), vec![1.0; shards]);
+        assert_eq!(shard_values("shard_behind_entries"), vec![0.0; shards]);
+        assert!(shard_values("shard_term").iter().all(|term| *term >= 1.0));
+        let leads = shard_values("shard_led")
             .iter()
             .filter(|led| **led > 0.0)
             .count();

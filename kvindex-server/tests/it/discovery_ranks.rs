@@ -145,17 +145,17 @@ async fn ports_of_other_processes_are_not_followed() {
         probes.len() == 2
     })
     .await;
-    let of_second = |rank: u16| {
+    let second_pod_rank = |rank: u16| {
         vec![(
             u32::from(rank),
             format!("tcp://{}:{}", address(1), port + rank),
         )]
     };
-    assert_eq!(streams(&server.running)["p1"], of_second(0));
+    assert_eq!(streams(&server.running)["p1"], second_pod_rank(0));
     drop((other, probes));
     engines.push(EventSocket::bind(at(1, port + 3)));
     wait::until("its own port", async || {
-        wait::equal(streams(&server.running)["p1"].clone(), of_second(3))
+        wait::equal(streams(&server.running)["p1"].clone(), second_pod_rank(3))
     })
     .await;
     server.stop().await;

@@ -30,15 +30,15 @@ impl Subscribers {
         let what = format!("both match {matched_tokens} tokens, {state}, {reason:?}");
         let embedded = wait::until(what, async || {
             let node = self.server.running.node();
-            let of_node = node
+            let node_answer = node
                 .find(&query, FindOptions::default())
                 .unwrap()
                 .workers
                 .remove(0);
             let embedded = self.fleet.find(&query).unwrap().remove(0);
-            wait::satisfies((of_node, embedded), |(of_node, embedded)| {
-                of_node.trust == embedded.trust
-                    && of_node.matched.matched_tokens == matched_tokens
+            wait::satisfies((node_answer, embedded), |(node_answer, embedded)| {
+                node_answer.trust == embedded.trust
+                    && node_answer.matched.matched_tokens == matched_tokens
                     && embedded.tokens() == matched_tokens
                     && embedded.trust.state == state
                     && embedded.trust.reason == reason

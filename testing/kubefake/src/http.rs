@@ -314,14 +314,14 @@ fn target(path: &str) -> Option<Target> {
 /// Answers discovery requests, such as `/apis` and `/version`.
 fn describe(path: &str) -> Option<Value> {
     let resources = |group: &str| {
-        let of_group = Resource::VARIANTS
+        let group_resources = Resource::VARIANTS
             .iter()
             .copied()
             .filter(|resource| resource.group() == group);
         let verbs = [
             "create", "delete", "get", "list", "patch", "update", "watch",
         ];
-        let listed: Vec<Value> = of_group
+        let listed: Vec<Value> = group_resources
             .map(|resource| {
                 json!({"name": resource.plural(), "singularName": resource.kind().to_lowercase(), "namespaced": true,
                        "kind": resource.kind(), "verbs": verbs, "shortNames": resource.short_names()})

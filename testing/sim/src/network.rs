@@ -236,8 +236,8 @@ impl Transport for SimTransport {
             );
             // Shard messages tolerate duplicates. Node messages rely on a connection, which does
             // not duplicate.
-            let of_a_shard = request.first() != Some(&NODE_MESSAGE);
-            if of_a_shard && self.network.draw_duplicate(from, to) {
+            let is_shard_message = request.first() != Some(&NODE_MESSAGE);
+            if is_shard_message && self.network.draw_duplicate(from, to) {
                 tokio::spawn(Arc::clone(&self.network).deliver(from, to, request.clone()));
             }
             let (sender, receiver) = oneshot::channel();

@@ -22,8 +22,8 @@ pub(crate) struct Joined {
     seed: u64,
     kind: String,
     pub(crate) description: String,
-    of_first_requests: f64,
-    pub(crate) of_all_requests: f64,
+    early_share: f64,
+    pub(crate) total_share: f64,
 }
 
 impl Joined {
@@ -57,8 +57,8 @@ impl Joined {
             seed: draft.seed,
             kind: draft.kind.clone(),
             description: draft.describe(),
-            of_first_requests: share_of(&later[..later.len().min(FIRST_REQUESTS * engines)]),
-            of_all_requests: share_of(&later),
+            early_share: share_of(&later[..later.len().min(FIRST_REQUESTS * engines)]),
+            total_share: share_of(&later),
         }
     }
 }
@@ -71,15 +71,15 @@ pub fn measure(
     worst: usize,
 ) -> Results {
     let mut all = bench.measure_seeds(generator, seeds, |draft| Joined::measure(bench, draft));
-    all.sort_by(|one, other| one.of_all_requests.total_cmp(&other.of_all_requests));
+    all.sort_by(|one, other| one.total_share.total_cmp(&other.total_share));
     let mut results = Results::default();
     let kinds = distinct(all.iter().map(|joined| joined.kind.as_str()));
     for kind in kinds.into_iter().map(Some).chain([None]) {
         let members = all
             .iter()
             .filter(|joined| kind.is_none_or(|kind| joined.kind == kind));
-        let shares = sorted(members.clone().map(|joined| joined.of_all_requests));
-        let first_shares = sorted(members.map(|joined| joined.of_first_requests));
+        let shares = sorted(members.clone().map(|joined| joined.total_share));
+        let first_shares = sorted(members.map(|joined| joined.early_share));
         results
             .row("kinds")
             .set("scenarios", kind.unwrap_or("all"))
@@ -100,8 +100,8 @@ pub fn measure(
         results
             .row("worst seeds")
             .set("seed", joined.seed)
-            .set("share", joined.of_all_requests)
-            .set("share of the first requests", joined.of_first_requests)
+            .set("share", joined.total_share)
+            .set("share of the first requests", joined.early_share)
             .set("scenario", joined.description.as_str());
     }
     results

@@ -129,10 +129,10 @@ fn engine_that_joins_gets_half_an_even_share() {
     for draft in drafts(0..9) {
         let joined = Joined::measure(&Bench::default(), draft);
         assert!(
-            joined.of_all_requests >= 0.5,
+            joined.total_share >= 0.5,
             "{}: {}",
             joined.description,
-            joined.of_all_requests
+            joined.total_share
         );
     }
 }

@@ -166,9 +166,9 @@ fn only_a_complete_account_replaces_the_last_one_and_plain_engines_have_none() {
 fn fault(
     prefill: TransferSettings,
     decode: TransferSettings,
-    of_decode: &Value,
+    decode_settings: &Value,
 ) -> Option<PairFault> {
-    let mut written = of_decode.clone();
+    let mut written = decode_settings.clone();
     written["worker_id"] = json!("d");
     written["role"] = json!("decode");
     let workers = [

@@ -75,11 +75,11 @@ impl HostCheck<'_> {
 
 /// Returns the host and port to which the request is addressed.
 fn authority<B>(request: &Request<B>) -> Option<&str> {
-    let of_uri = request
+    let uri_authority = request
         .uri()
         .authority()
         .map(|authority| authority.as_str());
-    of_uri.or_else(|| text(request.headers(), header::HOST.as_str()))
+    uri_authority.or_else(|| text(request.headers(), header::HOST.as_str()))
 }
 
 /// Returns a header's value; empty if it is not text.

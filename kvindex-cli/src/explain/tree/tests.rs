@@ -56,9 +56,9 @@ fn workers_branch_off_where_their_match_ends() {
     deep.detail = "removed from host by batch 9, 90 s ago".into();
     deep.at_ms = Some(1_000_000);
     deep.held_beyond = 1;
-    let of_deep = deep.matched.as_mut().unwrap();
-    of_deep.address = Some("10.0.0.1:8000".into());
-    of_deep.doubts = vec![v1::Doubt::HiddenIdentity.into()];
+    let deep_match = deep.matched.as_mut().unwrap();
+    deep_match.address = Some("10.0.0.1:8000".into());
+    deep_match.doubts = vec![v1::Doubt::HiddenIdentity.into()];
     let mut behind = worker("b", 1, vec![tier("device", 1, 1)], "never stored");
     behind.matched.as_mut().unwrap().trust = Some(v1::Trust {
         state: TrustState::Partial.into(),

@@ -108,11 +108,11 @@ pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, rows: &[EngineRow<'_>]) {
     columns.retain(|column| is_wide || !column.is_detail);
     let state_width = widest("state", rows.iter().map(|row| row.engine.status().name()));
     let spacing = if is_wide { 2 } else { 1 };
-    let of_numbers: usize = columns
+    let numbers_width: usize = columns
         .iter()
         .map(|column| column.name.len() + spacing)
         .sum();
-    let free = usize::from(area.width).saturating_sub(state_width + spacing + of_numbers);
+    let free = usize::from(area.width).saturating_sub(state_width + spacing + numbers_width);
     // On a wide terminal, reserve a third of the free width for the model column.
     let max_id_width = if is_wide { free * 2 / 3 } else { free };
     let ids = rows.iter().map(|row| row.engine.worker_id.as_str());

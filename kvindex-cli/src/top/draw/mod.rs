@@ -209,11 +209,11 @@ pub(super) fn as_text(board: &Dashboard, view: &View, width: usize) -> anyhow::R
     let width = u16::try_from(width)?.max(MIN_TEXT_WIDTH);
     let grid = TileGrid::flat(width);
     let notes = note_lines(board, None, width);
-    let of_tables: u16 = table_lines(board, &view)
+    let tables_height: u16 = table_lines(board, &view)
         .iter()
         .map(|lines| lines + 1)
         .sum();
-    let height = fixed_lines(grid, board, &notes) + of_tables;
+    let height = fixed_lines(grid, board, &notes) + tables_height;
     let mut terminal = Terminal::new(TestBackend::new(width, height))?;
     terminal.draw(|frame| sections(frame, grid, board, &mut view, notes))?;
     let buffer = terminal.backend().buffer();

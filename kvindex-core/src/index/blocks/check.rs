@@ -64,11 +64,11 @@ impl Blocks {
             )));
         }
         let mut uses = Map::default();
-        let of_runs = self
+        let run_namespaces = self
             .tree
             .owner_runs(owner_number)
             .map(|run| self.tree.run(run).namespace());
-        for namespace in of_runs.chain(owner.orphans.iter().map(|orphan| orphan.namespace)) {
+        for namespace in run_namespaces.chain(owner.orphans.iter().map(|orphan| orphan.namespace)) {
             increment(&mut uses, namespace);
         }
         if uses != owner.uses.counts {

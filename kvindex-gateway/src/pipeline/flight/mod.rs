@@ -450,13 +450,13 @@ impl InFlight {
             outcome => outcome,
         };
         self.report_culprit(outcome);
-        let of_breakers = self.end_stages(outcome);
+        let breaker_outcomes = self.end_stages(outcome);
         // An engine that has accepted the prompt has it in its cache, even if the client leaves.
         let is_cached = was_accepted && !end.is_error();
         self.release(if is_cached {
             Ending::Served
         } else {
-            of_breakers
+            breaker_outcomes
         });
     }
 
@@ -590,9 +590,9 @@ impl InFlight {
         let Some(mut usage) = self.usage else {
             return;
         };
-        if let Some(of_prefill) = self.prefill_usage {
-            usage.tokens = usage.tokens.or(of_prefill.tokens);
-            usage.cached = of_prefill.cached;
+        if let Some(prefill_usage) = self.prefill_usage {
+            usage.tokens = usage.tokens.or(prefill_usage.tokens);
+            usage.cached = prefill_usage.cached;
         } else {
             usage.cached = self.resolve_hit(usage, self.prompt.form);
         }

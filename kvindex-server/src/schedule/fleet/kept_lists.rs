@@ -89,11 +89,12 @@ impl KeptLists {
             *totals.entry(&kept.claimant).or_default() += kept.bytes;
         }
         let most = totals.values().max()?;
-        let of_largest = self
+        let largest_claimants_lists = self
             .by_id
             .iter()
             .filter(|(_, kept)| totals[&kept.claimant] == *most);
-        let (id, _) = of_largest.min_by_key(|(id, kept)| (**id == newest, kept.used_at))?;
+        let (id, _) =
+            largest_claimants_lists.min_by_key(|(id, kept)| (**id == newest, kept.used_at))?;
         Some(*id)
     }
 

@@ -141,10 +141,10 @@ pub(crate) fn host_prefixes(fleet: &ModelFleet, lengths: &Lengths) -> HostPrefix
 fn group_engines(fleet: &ModelFleet, lengths: &Lengths) -> Vec<(TierLengths, EngineSet)> {
     let mut groups = Vec::<(TierLengths, EngineSet)>::new();
     let mut positions = HashMap::<TierLengths, usize>::new();
-    for (numbering, of_shard) in grouped_lengths(lengths) {
+    for (numbering, shard_groups) in grouped_lengths(lengths) {
         let engines = fleet.roster.engines_by_number(&numbering);
         let engines: &[Option<EngineId>] = &engines;
-        for equal in of_shard.chunk_by(|one, next| one.lengths == next.lengths) {
+        for equal in shard_groups.chunk_by(|one, next| one.lengths == next.lengths) {
             let lengths = equal[0].lengths;
             let position = *positions.entry(lengths).or_insert_with(|| {
                 groups.push((lengths, EngineSet::default()));

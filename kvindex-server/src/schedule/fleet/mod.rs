@@ -222,9 +222,9 @@ impl ModelFleet {
             return down;
         }
         for role in [Role::Aggregate, Role::Prefill, Role::Decode] {
-            let of_role = self.roster.all.with_role(role).difference(&self.withdrawn);
-            let missing = of_role.intersection(&disconnected);
-            if 2 * missing.len() <= of_role.len() {
+            let role_members = self.roster.all.with_role(role).difference(&self.withdrawn);
+            let missing = role_members.intersection(&disconnected);
+            if 2 * missing.len() <= role_members.len() {
                 down = down.union(&missing);
             }
         }

@@ -136,10 +136,10 @@ impl FleetPeers {
 
     /// Returns the peer tier that `puller` would read; `None` unless it may pull from `source`.
     pub(crate) fn source_for(&self, puller: EngineId, source: EngineId) -> Option<&DefinedPeer> {
-        let of_puller = self.peers.get(&puller)?;
-        let of_source = self.peers.get(&source)?;
-        let is_allowed = of_puller.key == of_source.key && self.sources.contains(source);
-        is_allowed.then_some(&**of_source)
+        let puller_peer = self.peers.get(&puller)?;
+        let source_peer = self.peers.get(&source)?;
+        let is_allowed = puller_peer.key == source_peer.key && self.sources.contains(source);
+        is_allowed.then_some(&**source_peer)
     }
 
     /// Returns true if the peers or sources changed since `before`.

@@ -71,8 +71,8 @@ impl PlausibleReport {
             // A scheduled request generated all its output after this scheduler placed it, so its
             // age bounds the output.
             Some(evidence) if evidence.origin == ClaimOrigin::Scheduled => {
-                let of_one_answer = (evidence.age.as_secs() + 1) * MAX_OUTPUT_TOKENS_PER_S;
-                let most = of_one_answer.saturating_mul(report.sequences.into());
+                let answer_limit = (evidence.age.as_secs() + 1) * MAX_OUTPUT_TOKENS_PER_S;
+                let most = answer_limit.saturating_mul(report.sequences.into());
                 plausible.output_tokens = most.min(plausible.output_tokens.into()) as u32;
             }
             // Only a request that this scheduler placed may count as failed. Reporting a request

@@ -319,11 +319,11 @@ fn one_poll_keeps_all_requests_of_its_client() {
         assert_eq!(rig.poll(&polls[0]), Some(Vec::new()));
     }
     assert_eq!(rig.counts(), (1, 49));
-    let of_another_token = DecisionPoll {
+    let foreign_poll = DecisionPoll {
         client: ClientKey::new(Some("other"), 0),
         ..polls[0].clone()
     };
-    assert_eq!(rig.poll(&of_another_token), None);
+    assert_eq!(rig.poll(&foreign_poll), None);
 }
 
 #[test]

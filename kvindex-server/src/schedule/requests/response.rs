@@ -143,7 +143,7 @@ impl ResponseDraft {
             described.device_tokens = in_index.device.into();
             described.block_size = match in_index.block_size {
                 0 => stream.block_size,
-                of_match => of_match,
+                from_match => from_match,
             };
             described.set_state(api_trust_state(stream.state));
         }

@@ -293,8 +293,11 @@ async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
         calls.spawn(async move { client.tokenize(text()).await.unwrap_err().code() });
     }
     while calls.join_next().await.unwrap().unwrap() != tonic::Code::ResourceExhausted {}
-    let of_b = query(channel, "b").tokenize(text()).await.unwrap_err();
-    assert!(of_b.message().contains("with an HTTP address"), "{of_b}");
+    let b_error = query(channel, "b").tokenize(text()).await.unwrap_err();
+    assert!(
+        b_error.message().contains("with an HTTP address"),
+        "{b_error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

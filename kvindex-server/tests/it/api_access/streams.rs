@@ -76,10 +76,10 @@ async fn watch_reports_only_permitted_tenants() {
         worker_ids: vec!["b/w".into(), "a/w".into()],
         model: None,
     };
-    let mut of_a = watch(&node, "a", v1::WatchRequest::default()).await;
-    let mut of_a_asking = watch(&node, "a", asked_for).await;
-    let mut of_both = watch(&node, "both", v1::WatchRequest::default()).await;
-    let mut of_all = watch(&node, "root", v1::WatchRequest::default()).await;
+    let mut a_watch = watch(&node, "a", v1::WatchRequest::default()).await;
+    let mut filtered_watch = watch(&node, "a", asked_for).await;
+    let mut both_watch = watch(&node, "both", v1::WatchRequest::default()).await;
+    let mut root_watch = watch(&node, "root", v1::WatchRequest::default()).await;
     for (token, worker) in [("b", "b/w"), ("a", "a/w"), ("root", "default")] {
         register(&node, token, worker).await;
         publish(&node, token, worker, 0).await;
@@ -93,8 +93,8 @@ async fn watch_reports_only_permitted_tenants() {
     let of = |worker: &str, events: &[(String, String)]| {
         events.iter().filter(|(_, id)| id == worker).count()
     };
-    let a = received(&mut of_a, "unregistered", "a/w").await;
-    let asking = received(&mut of_a_asking, "unregistered", "a/w").await;
+    let a = received(&mut a_watch, "unregistered", "a/w").await;
+    let asking = received(&mut filtered_watch, "unregistered", "a/w").await;
     assert!(
         a.iter().all(|(_, worker)| worker == "a/w") && a == asking,
         "{a:?} {asking:?}"
@@ -106,8 +106,8 @@ async fn watch_reports_only_permitted_tenants() {
             && kinds.contains(&"unregistered"),
         "{a:?}"
     );
-    let both = received(&mut of_both, "unregistered", "a/w").await;
-    let all = received(&mut of_all, "unregistered", "a/w").await;
+    let both = received(&mut both_watch, "unregistered", "a/w").await;
+    let all = received(&mut root_watch, "unregistered", "a/w").await;
     assert_eq!(
         (of("a/w", &both), of("b/w", &both), of("default", &both)),
         (a.len(), a.len(), 0),
@@ -124,8 +124,8 @@ async fn other_tenants_events_do_not_overflow_a_watcher() {
     let node = Guarded::with(&tokens(), |config| config.limits.watch_buffer = 16).await;
     register(&node, "a", "a/w").await;
     register(&node, "b", "b/w").await;
-    let mut of_a = watch(&node, "a", v1::WatchRequest::default()).await;
-    let mut of_b = watch(&node, "b", v1::WatchRequest::default()).await;
+    let mut a_watch = watch(&node, "a", v1::WatchRequest::default()).await;
+    let mut b_watch = watch(&node, "b", v1::WatchRequest::default()).await;
     // One call, so that the watchers' tasks do not run in between. Sends far more events than their
     // queues hold.
     let event = |i: u64| json!({"type": "stored", "block_hashes": [i + 1], "token_ids": [i, 1, 2, 3], "block_size": 4});
@@ -137,8 +137,8 @@ async fn other_tenants_events_do_not_overflow_a_watcher() {
     })
     .await;
     publish(&node, "a", "a/w", 0).await;
-    received(&mut of_b, "dropped", "").await;
-    let a = received(&mut of_a, "stored", "a/w").await;
+    received(&mut b_watch, "dropped", "").await;
+    let a = received(&mut a_watch, "stored", "a/w").await;
     assert!(
         a.iter()
             .all(|(kind, worker)| kind != "dropped" && worker == "a/w")
@@ -150,16 +150,16 @@ async fn other_tenants_events_do_not_overflow_a_watcher() {
 #[tokio::test(flavor = "multi_thread")]
 async fn removing_a_token_ends_only_its_streams() {
     let node = Guarded::start(&tokens()).await;
-    let mut of_a = watch(&node, "a", v1::WatchRequest::default()).await;
-    let mut of_b = watch(&node, "b", v1::WatchRequest::default()).await;
+    let mut a_watch = watch(&node, "a", v1::WatchRequest::default()).await;
+    let mut b_watch = watch(&node, "b", v1::WatchRequest::default()).await;
     node.file
         .write(&[token("root", ALL, "*", ""), token("b", ALL, "b", "")].concat());
-    let ended = wait::within_timeout("the stream ends", of_a.message())
+    let ended = wait::within_timeout("the stream ends", a_watch.message())
         .await
         .unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     register(&node, "b", "b/w").await;
-    let event = wait::within_timeout("a change arrives", of_b.message())
+    let event = wait::within_timeout("a change arrives", b_watch.message())
         .await
         .unwrap()
         .unwrap();
@@ -171,7 +171,7 @@ async fn a_stream_ends_when_its_token_expires_or_loses_the_right() {
     let root = token("root", ALL, "*", "");
     let node = Guarded::start(&[root.clone(), token("brief", "read", "a", "")].concat()).await;
     let mut brief = watch(&node, "brief", v1::WatchRequest::default()).await;
-    let mut of_root = watch(&node, "root", v1::WatchRequest::default()).await;
+    let mut root_watch = watch(&node, "root", v1::WatchRequest::default()).await;
     // The expiry is set once the stream is open, so that no stall can let it pass before.
     let soon = jiff::Timestamp::now() + Duration::from_secs(5);
     let expires = format!("expires = \"{soon}\"");
@@ -182,7 +182,7 @@ async fn a_stream_ends_when_its_token_expires_or_loses_the_right() {
         .unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");
     node.file.write(&token("root", "admin", "*", ""));
-    let ended = wait::within_timeout("the stream ends", of_root.message())
+    let ended = wait::within_timeout("the stream ends", root_watch.message())
         .await
         .unwrap_err();
     assert_eq!(ended.code(), Code::PermissionDenied, "{ended}");

@@ -285,8 +285,8 @@ async fn foreign_and_unknown_workers_get_the_same_answers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn name_prefix_gives_no_access_to_another_tenants_worker() {
     let node = Guarded::start(&tokens()).await;
-    let of_b = json!({"worker_id": "a/odd", "model": "llama", "tenant": "b"});
-    do_as(&node, "root", "register", of_b).await;
+    let b_worker = json!({"worker_id": "a/odd", "model": "llama", "tenant": "b"});
+    do_as(&node, "root", "register", b_worker).await;
     for way in WAYS {
         let taken = json!({"worker_id": "a/odd", "model": "llama", "replace": true});
         let refusal = node.call(way, "a", "register", taken).await.unwrap_err();
