@@ -9,8 +9,9 @@
 //! 3. This file: `Index`, which combines the blocks, the workers and the journal of recent removals
 //!    (`journal.rs`).
 //! 4. Operations on an index: `apply/` (commands), `eviction/`, `snapshot/`, `digest.rs`,
-//!    `usage.rs` and `recovery.rs`.
+//!    `usage.rs` and `after_panic.rs`.
 
+pub(crate) mod after_panic;
 pub(crate) mod apply;
 pub(crate) mod blocks;
 pub(crate) mod checksum;
@@ -20,7 +21,6 @@ pub(crate) mod eviction;
 pub(crate) mod journal;
 pub(crate) mod namespaces;
 pub(crate) mod outcome;
-pub(crate) mod recovery;
 pub(crate) mod snapshot;
 pub(crate) mod usage;
 pub(crate) mod workers;

@@ -5,28 +5,28 @@ use std::time::Duration;
 
 use crate::replication::{MemberStatus, NodeAddress, NodeId, Role, ShardId, ShardLag, ShardStatus};
 
-pub use crate::replication::agreement::Agreement;
 pub use crate::replication::atomic_file::replace_file;
-pub use crate::replication::command::ShardCommand;
-pub use crate::replication::copy::CopyError;
 pub use crate::replication::counters::{LogCounters, ProposalCounters};
-pub use crate::replication::deps::{ReplicaDeps, ReplicaParts};
-pub use crate::replication::entry::{CodecError, Entry, EntryEncoder, decode, encode};
-pub use crate::replication::envelope::{
-    Envelope, ReceivedRequest, Refusal, ReplyError, ShardSender, decode_response, encode_response,
-    is_refusal,
-};
-pub use crate::replication::lags::ShardLags;
+pub use crate::replication::freshness::agreement::Agreement;
+pub use crate::replication::freshness::lags::ShardLags;
+pub use crate::replication::machine::command::ShardCommand;
+pub use crate::replication::machine::entry::{CodecError, Entry, EntryEncoder, decode, encode};
+pub use crate::replication::machine::version::{VersionError, Versions};
 pub use crate::replication::machine::{LogPosition, MachineError, Piece, StateMachine};
 pub use crate::replication::open_files::max_storage_files;
 pub use crate::replication::placement::worker_shard;
-pub use crate::replication::recovery::StoppedReplica;
-pub use crate::replication::replica_internals::ReplicaInternals;
+pub use crate::replication::protocol::envelope::{
+    Envelope, ReceivedRequest, Refusal, ReplyError, ShardSender, decode_response, encode_response,
+    is_refusal,
+};
+pub use crate::replication::replica::deps::{ReplicaDeps, ReplicaParts};
+pub use crate::replication::replica::internals::ReplicaInternals;
+pub use crate::replication::replica::lost_quorum::StoppedReplica;
 pub use crate::replication::shard::ReadLevel;
+pub use crate::replication::shard::copy::CopyError;
 pub use crate::replication::snapshot::{
     FileSnapshotStore, MemorySnapshotStore, SnapshotFile, SnapshotStore,
 };
-pub use crate::replication::version::{VersionError, Versions};
 
 /// The store of a node's logs, and its storage engines.
 pub mod log_store {

@@ -7,15 +7,14 @@ use openraft::{EntryPayload, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::cluster_id::ClusterId;
-use super::envelope::{
+use super::ids::{NodeAddress, NodeId, NodeIdentity, ShardId};
+use super::protocol::envelope::{
     Envelope, ReceivedRequest, Refusal, ShardSender, decode_response, encode_response,
 };
-use super::ids::{NodeAddress, NodeId, ShardId};
+use super::protocol::wire::{Request, Response};
 use super::raft::{EncodedCommands, LogEntry, LogId, SnapshotMeta, StoredMembership, Vote};
-use super::replica::NodeIdentity;
 use super::snapshot::format::{Frame, Reader, Writer, verify};
 use super::snapshot::{MemorySnapshotStore, SnapshotStore};
-use super::wire::{Request, Response};
 
 const RECEIVER: NodeIdentity = NodeIdentity {
     cluster: ClusterId(0x1234),

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+use super::cluster_id::ClusterId;
+
 /// Id of a shard (one Raft group), counted from 0. The number of shards is fixed when a cluster is
 /// created.
 #[derive(
@@ -42,4 +44,15 @@ impl fmt::Display for NodeAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.peer)
     }
+}
+
+/// Identity of a node in its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NodeIdentity {
+    /// Cluster that the node's data belong to.
+    pub cluster: ClusterId,
+    /// Id of the node.
+    pub node: NodeId,
+    /// Number of shards of the cluster.
+    pub shards: u16,
 }

@@ -41,51 +41,48 @@
 //!   [limit the memory](ReplicatedIndex::apply).
 //! - **Supervision.** Stop the node once [`Replica::failure`] returns a reason.
 
-mod acked_entries;
-pub(crate) mod agreement;
+// Each folder does one job, and imports only from those below it:
+//
+// replicated_index/  the entry point for embedders
+// replica/           all shards of one node
+// shard/             one Raft group: proposals, reads, and the copy of a diverged shard
+// snapshot/          builds, stores and imports snapshots
+// protocol/          the messages between nodes
+// freshness/         how far a replica lags, and whether it agrees with the others
+// log_store/         the durable log
+// machine/           log entries, and the trait that applies them
+
 pub(crate) mod atomic_file;
+mod blocking;
 mod cluster_id;
-pub(crate) mod command;
-pub(crate) mod copy;
 pub(crate) mod counters;
-pub(crate) mod deps;
-pub(crate) mod entry;
-pub(crate) mod envelope;
+pub(crate) mod freshness;
 mod ids;
-mod index_machine;
-pub(crate) mod lags;
 pub(crate) mod log_store;
 pub(crate) mod machine;
-mod network;
 pub(crate) mod open_files;
 pub(crate) mod placement;
-mod progress;
+pub(crate) mod protocol;
 mod raft;
-mod read_only;
-pub(crate) mod recovery;
-mod replica;
-pub(crate) mod replica_internals;
+pub(crate) mod replica;
 mod replicated_index;
-mod serving;
 mod settings;
 pub(crate) mod shard;
 pub(crate) mod snapshot;
-mod state;
-mod status;
-mod transport;
-pub(crate) mod version;
-mod wire;
+mod start_error;
 
 #[cfg(test)]
 mod golden_test;
 
 pub use cluster_id::ClusterId;
+pub use freshness::lag_tracker::ShardLag;
+pub use ids::NodeIdentity;
 pub use ids::{NodeAddress, NodeId, ShardId};
-pub use progress::ShardLag;
-pub use read_only::ReadOnlyIndex;
-pub use replica::{NodeIdentity, Replica, StartError};
+pub use protocol::transport::{Transport, TransportError};
+pub use replica::Replica;
+pub use replicated_index::read_only::ReadOnlyIndex;
 pub use replicated_index::{ReplicatedIndex, ReplicatedIndexConfig, WriteError};
 pub use settings::RaftSettings;
+pub use shard::status::{MemberStatus, Role, ShardStatus};
 pub use shard::{ProposeError, ReadError};
-pub use status::{MemberStatus, Role, ShardStatus};
-pub use transport::{Transport, TransportError};
+pub use start_error::StartError;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 use super::ids::{NodeAddress, NodeId};
+use super::machine::LogPosition;
 
 /// Encoded commands of one log entry. The same bytes are proposed, sent, stored and applied.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,3 +48,10 @@ pub(crate) type LogId = openraft::type_config::alias::LogIdOf<Raft>;
 pub(crate) type Vote = openraft::type_config::alias::VoteOf<Raft>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Raft>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Raft>;
+
+pub(super) fn position(id: LogId) -> LogPosition {
+    LogPosition {
+        term: id.leader_id.term,
+        index: id.index,
+    }
+}

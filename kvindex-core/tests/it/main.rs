@@ -1,6 +1,8 @@
 //! Tests of the index through its public API, in one binary.
 #![allow(clippy::unwrap_used)]
 
+#[cfg(debug_assertions)]
+mod after_panic;
 mod against_naive;
 mod batch_numbers;
 mod beside_a_writer;
@@ -30,8 +32,6 @@ mod oracle;
 mod places;
 mod prepared;
 mod reasons;
-#[cfg(debug_assertions)]
-mod recovery;
 mod registrations;
 mod regressions;
 mod rig;

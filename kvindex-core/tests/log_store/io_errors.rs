@@ -171,7 +171,7 @@ fn assert_file_names_are_flushed(output: &str) {
     for line in output.lines() {
         match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
             ["io", "create" | "rename" | "unlink", path] => {
-                unflushed.extend(Path::new(path).parent())
+                unflushed.extend(Path::new(path).parent());
             }
             ["io", "sync", path] => _ = unflushed.remove(Path::new(path)),
             [ACKNOWLEDGED] => assert!(

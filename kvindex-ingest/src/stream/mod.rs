@@ -3,11 +3,11 @@
 //! and proposes; a stream on *standby* just buffers. Streams share only the memory budget and the
 //! read tick, which aligns their socket reads.
 
+mod after_panic;
 mod effects;
 mod probe;
 mod ranks;
 mod receive;
-mod recovery;
 mod sequence;
 #[cfg(test)]
 mod stream_test;
@@ -34,8 +34,8 @@ use crate::sink::CommandSink;
 use crate::standby::StreamBuffer;
 use crate::status::{Clock, SharedStatus};
 use crate::subscription::Subscription;
+pub(crate) use after_panic::run;
 use ranks::RankFilter;
-pub(crate) use recovery::run;
 use sequence::RunningReplay;
 
 /// Shortest interval between two checks of the idle timers, in milliseconds.

@@ -181,7 +181,7 @@ impl Api {
         });
         let disk_faults = async {
             if request.probe {
-                crate::cluster::disk::faults_of_others(cluster).await
+                crate::cluster::peers::disk_faults::faults_of_others(cluster).await
             } else {
                 Vec::new()
             }

@@ -9,7 +9,7 @@ use super::Api;
 use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
-use crate::cluster::hits::hits_of_peers;
+use crate::cluster::peers::statistics::hits_of_peers;
 use crate::hits::{
     self, Bin, HitCounts, HitRate, ModelTimeline, QueryContext, QueryScope, RETENTION_MS,
     RateSource, Timeline,

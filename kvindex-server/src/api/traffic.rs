@@ -13,7 +13,7 @@ use super::Api;
 use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
-use crate::cluster::hits::traffic_of_peers;
+use crate::cluster::peers::statistics::traffic_of_peers;
 use crate::engines::scrape_targets;
 use crate::node::{Node, ScrapeOutcome, TrafficCounts, TrafficKey, TrafficSelection};
 

@@ -16,7 +16,7 @@ use kvindex_core::{
 };
 use serde_json::json;
 
-use super::messages::{BootstrapPlan, Greeting};
+use super::peers::messages::{self, BootstrapPlan, Greeting};
 use super::*;
 use crate::config::Config;
 use crate::golden::{self, check_messages, shaped_like};
@@ -233,7 +233,7 @@ fn member_requests_version_1() {
         MemberRequest::Candidacies {
             shards: [(shard, [stream()].into())].into(),
         },
-        MemberRequest::Evict(eviction::EvictionRequest {
+        MemberRequest::Evict(messages::EvictionRequest {
             node: NodeId(2),
             shard,
             limit: kvindex_core::internal::ShardLimit {
@@ -319,7 +319,7 @@ fn traffic_counts() -> TrafficCounts {
 #[test]
 fn node_responses_version_1() {
     let connected = json!({"age": Duration::from_secs(3), "last_batch": (7, Duration::ZERO), "is_overdue": true});
-    let candidacy = leader_choice::Candidacy {
+    let candidacy = messages::Candidacy {
         obstacle: Some("why".into()),
         has_yielded: true,
         applied: Some(9),
@@ -355,7 +355,7 @@ fn node_responses_version_1() {
         },
         NodeResponse::Hits(vec![timeline]),
         NodeResponse::Carried(Bytes::from_static(b"reply")),
-        NodeResponse::Progress(member_commands::CommandProgress::Pending("why".into())),
+        NodeResponse::Progress(messages::CommandProgress::Pending("why".into())),
         NodeResponse::Candidacies([(ShardId(1), candidacy)].into()),
         NodeResponse::DiskFault("why".into()),
         NodeResponse::StreamsClaimed(Ok(4)),

@@ -1,75 +1,56 @@
-//! A node's membership in a cluster: peer discovery, bootstrap, the directory of nodes, each
-//! shard's members, stream assignment, and forwarding of changes to the leader of their shard.
-//! Every change of the index is proposed here; a single node is a cluster of one.
+//! Coordination between nodes. Every change of the index is proposed here; a single node is a
+//! cluster of one.
+//!
+//! [`Cluster`] holds the state that the folders share, and starts their tasks. Each folder does one
+//! job, and imports only from those below it:
+//!
+//! | folder | job |
+//! |---|---|
+//! | `integrity/` | detects a diverged shard, and copies it again |
+//! | `membership/` | founds a cluster; nodes join, leave and recover |
+//! | `changes/` | proposes registrations, evictions and upgrades |
+//! | `streams/` | proposes the engines' events |
+//! | `leadership/` | chooses each shard's leader, and hands the shard over |
+//! | `peers/` | calls other nodes |
+//! | `state/` | applies the logs, and owns the data directory |
+//!
+//! `dispatch.rs` passes each request of another node to its folder, and `readiness.rs` decides
+//! whether this node is ready.
 
-mod assignment;
-mod bootstrap;
-mod carried;
 mod changes;
-mod checkpoints;
-mod comparison;
-mod directory;
-mod discovery;
-pub(crate) mod disk;
-mod eviction;
-pub(crate) mod hits;
-mod identity;
-mod leader_choice;
+mod dispatch;
+mod integrity;
 mod leadership;
-mod link;
-mod member_commands;
 mod membership;
-mod messages;
 pub(crate) mod metrics;
-mod missed_streams;
-mod proposer;
+pub(crate) mod peers;
 mod readiness;
-mod recovery;
-mod rejoin;
-mod requests;
-mod samples;
-mod service;
 mod settings;
-mod stalls;
-mod state_machine;
-mod storage;
-mod stream_claims;
+mod state;
 mod streams;
-mod succession;
-mod transport;
-mod upgrade;
-mod verdict;
 
-pub(crate) use carried::{CarryError, Leader};
-pub use changes::{ClusterError, PushError, WorkerError};
-pub use directory::{Directory, DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
-pub use identity::{IdentityError, NodeRecord};
-pub use link::LinkSettings;
-pub use member_commands::MemberError;
-pub use messages::HostCommand;
+pub use changes::forwarding::{ClusterError, PushError, WorkerError};
+pub use membership::commands::MemberError;
+pub use membership::former_members::Replaced;
+pub use membership::lost_quorum::{Recovery, RecoveryError, Survivor};
+pub(crate) use peers::application_calls::{CarryError, Leader};
+pub use peers::link::LinkSettings;
+pub use peers::listener::{PeerHandler, PeerListener, serve_peers};
+pub use peers::transport::GrpcTransport;
+pub(crate) use peers::transport::NoPeers;
 pub use readiness::NotReady;
-pub use recovery::{Recovery, RecoveryError, Survivor};
-pub use service::{PeerHandler, PeerListener, serve_peers};
 pub use settings::{ClusterSettings, SnapshotContent};
-pub use state_machine::{ApplyObserver, NodeStateMachine};
-pub use storage::{DataDirectory, InMemory, NodeStorage, StorageError};
-pub use streams::Streams;
-pub use succession::Replaced;
-pub use transport::GrpcTransport;
-pub(crate) use transport::NoPeers;
+pub use state::command::HostCommand;
+pub use state::directory::{Directory, DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
+pub use state::identity::{IdentityError, NodeRecord};
+pub use state::machine::{ApplyObserver, NodeStateMachine};
+pub use state::storage::{DataDirectory, InMemory, NodeStorage, StorageError};
+pub use streams::subscriptions::Streams;
 
-#[cfg(test)]
-mod comparison_test;
 #[cfg(test)]
 mod delays_test;
 #[cfg(test)]
 mod formats_test;
-#[cfg(test)]
-mod link_test;
-#[cfg(test)]
-mod storage_test;
-#[cfg(test)]
-mod transport_test;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -89,8 +70,8 @@ use kvindex_core::replication::{
 };
 
 use crate::node::Node;
-use assignment::StreamAssignment;
-use messages::{MemberRequest, NodeRequest, NodeResponse};
+use peers::messages::{MemberRequest, NodeRequest, NodeResponse};
+use streams::assignment::StreamAssignment;
 
 /// Reason why a node cannot join or rejoin its cluster.
 #[derive(Debug, thiserror::Error)]
@@ -202,7 +183,7 @@ pub struct Cluster {
     /// Failure message, set if this node was removed from its cluster and must restart to join as a
     /// new node.
     removed: OnceLock<String>,
-    evictions: eviction::EvictionRounds,
+    evictions: changes::eviction::EvictionRounds,
     /// Error that stops this node. Set when the node learns that `kvindex cluster recover` has
     /// replaced its cluster with a new one.
     replaced: OnceLock<Replaced>,
@@ -210,8 +191,8 @@ pub struct Cluster {
     /// one was recovered.
     former_member_seen: tokio::sync::Notify,
     assignment: StreamAssignment,
-    leadership: leadership::Leadership,
-    claims: stream_claims::OpenClaims,
+    leadership: leadership::handover::Leadership,
+    claims: changes::stream_claims::OpenClaims,
     /// Number of times that this node copied a shard because its replica had diverged.
     shard_copies: AtomicU64,
 }
@@ -224,7 +205,7 @@ const FAILURE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 struct MemberState {
     replica: Arc<Replica>,
     machine: Arc<NodeStateMachine>,
-    proposer: Arc<proposer::Proposer>,
+    proposer: Arc<streams::proposer::Proposer>,
     /// The founding nodes, while this node still has to finish the bootstrap; otherwise empty.
     founders: std::collections::BTreeMap<NodeId, KnownNode>,
 }
@@ -256,8 +237,8 @@ impl Cluster {
         let (joined, _) = watch::channel(false);
         Arc::new(Self {
             assignment: StreamAssignment::new(streams),
-            leadership: leadership::Leadership::default(),
-            claims: stream_claims::OpenClaims::default(),
+            leadership: leadership::handover::Leadership::default(),
+            claims: changes::stream_claims::OpenClaims::default(),
             shard_copies: AtomicU64::new(0),
             settings,
             node,
@@ -270,7 +251,7 @@ impl Cluster {
             joined,
             lifecycle: readiness::Lifecycle::default(),
             removed: OnceLock::new(),
-            evictions: eviction::EvictionRounds::default(),
+            evictions: changes::eviction::EvictionRounds::default(),
             replaced: OnceLock::new(),
             former_member_seen: tokio::sync::Notify::new(),
         })
@@ -282,7 +263,7 @@ impl Cluster {
     /// # Errors
     /// Returns an error if the stored data cannot be used, or if another process runs as this node.
     pub async fn rejoin(&self) -> Result<(), JoinError> {
-        rejoin::rejoin_if_known(self).await?;
+        membership::rejoin::rejoin_if_known(self).await?;
         if self.settings.is_alone() && self.replica().is_none() {
             self.join_or_bootstrap()
                 .await
@@ -313,26 +294,41 @@ impl Cluster {
         vec![
             (
                 "cluster bootstrap",
-                bootstrap::run(Arc::clone(self)).boxed(),
+                membership::join::run(Arc::clone(self)).boxed(),
             ),
             (
                 "cluster membership",
-                membership::run(Arc::clone(self)).boxed(),
+                membership::reconcile::run(Arc::clone(self)).boxed(),
             ),
             (
                 "stream assignment",
-                assignment::run(Arc::clone(self)).boxed(),
+                streams::assignment::run(Arc::clone(self)).boxed(),
             ),
-            ("stalled shards", stalls::run(Arc::clone(self)).boxed()),
-            ("leadership", leadership::run(Arc::clone(self)).boxed()),
-            ("eviction", eviction::run(Arc::clone(self)).boxed()),
+            (
+                "stalled shards",
+                streams::stalls::run(Arc::clone(self)).boxed(),
+            ),
+            (
+                "leadership",
+                leadership::handover::run(Arc::clone(self)).boxed(),
+            ),
+            ("eviction", changes::eviction::run(Arc::clone(self)).boxed()),
             (
                 "digest comparison",
-                comparison::run(Arc::clone(self)).boxed(),
+                integrity::divergence::run(Arc::clone(self)).boxed(),
             ),
-            ("sampled queries", samples::run(Arc::clone(self)).boxed()),
-            ("former members", succession::run(Arc::clone(self)).boxed()),
-            ("cluster version", upgrade::run(Arc::clone(self)).boxed()),
+            (
+                "sampled queries",
+                peers::query_samples::run(Arc::clone(self)).boxed(),
+            ),
+            (
+                "former members",
+                membership::former_members::run(Arc::clone(self)).boxed(),
+            ),
+            (
+                "cluster version",
+                changes::upgrade::run(Arc::clone(self)).boxed(),
+            ),
             ("log compaction", Arc::clone(self).compact_logs().boxed()),
         ]
     }
@@ -370,7 +366,7 @@ impl Cluster {
         let replica = Arc::new(ReplicaInternals::start(identity, self.settings.raft, deps).await?);
         self.node.set_lags(replica.internal().lags().clone());
         let wakeups = Arc::clone(&self.assignment.wakeups);
-        let proposer = Arc::new(proposer::Proposer::new(
+        let proposer = Arc::new(streams::proposer::Proposer::new(
             Arc::clone(&replica),
             self.node.index(),
             wakeups,
@@ -491,7 +487,7 @@ impl Cluster {
     /// Handles a message from another node and returns the reply. `application` answers the calls
     /// that the cluster forwards without interpreting them, such as the scheduler's.
     pub async fn handle(&self, request: Bytes, application: &dyn PeerHandler) -> Bytes {
-        requests::handle(self, &request, application)
+        dispatch::handle(self, &request, application)
             .await
             .unwrap_or_else(|refusal| refusal.to_response())
     }
@@ -502,9 +498,9 @@ impl Cluster {
         address: &str,
         request: &NodeRequest,
         timeout: Duration,
-    ) -> Result<NodeResponse, requests::PeerCallError> {
+    ) -> Result<NodeResponse, dispatch::PeerCallError> {
         let request = Envelope::AnyNode.encode_request(request);
-        requests::send(&*self.transport, address, request, timeout).await
+        dispatch::send(&*self.transport, address, request, timeout).await
     }
 
     /// Calls another member of this node's cluster.
@@ -513,16 +509,16 @@ impl Cluster {
         address: &str,
         request: MemberRequest,
         timeout: Duration,
-    ) -> Result<NodeResponse, requests::PeerCallError> {
+    ) -> Result<NodeResponse, dispatch::PeerCallError> {
         let cluster = self
             .replica()
             .ok_or_else(|| {
-                requests::PeerCallError("this node has not joined a cluster yet".into())
+                dispatch::PeerCallError("this node has not joined a cluster yet".into())
             })?
             .identity()
             .cluster;
         let request = Envelope::Member(cluster).encode_request(&request);
-        requests::send(&*self.transport, address, request, timeout).await
+        dispatch::send(&*self.transport, address, request, timeout).await
     }
 
     /// Returns true if this node's digest (hash) of a shard has differed from a voter's, and has
@@ -555,7 +551,10 @@ impl Cluster {
         loop {
             // Keep running if the data directory is gone. A service manager would restart the node
             // with an empty directory, which hides the loss.
-            if matches!(disk::own_fault(self), Some(DiskFault::Gone { .. })) {
+            if matches!(
+                peers::disk_faults::own_fault(self),
+                Some(DiskFault::Gone { .. })
+            ) {
                 tokio::time::sleep(FAILURE_CHECK_INTERVAL).await;
                 continue;
             }
@@ -587,11 +586,11 @@ impl Cluster {
             && !self.settings.is_alone()
             && self.lifecycle.begin_leaving()
         {
-            member_commands::leave(self).await;
+            membership::commands::leave(self).await;
         }
         self.lifecycle.set_stopping();
         if let Some(replica) = self.replica() {
-            leadership::transfer_all(self, replica).await;
+            leadership::handover::transfer_all(self, replica).await;
         }
     }
 

@@ -14,7 +14,8 @@ use tokio::sync::{RwLock, RwLockReadGuard};
 use kvindex_core::internal::replication::log_store::DiskFault;
 use kvindex_core::replication::{NodeId, ShardId, ShardStatus};
 
-use super::{Cluster, Directory, disk};
+use super::peers::disk_faults;
+use super::{Cluster, Directory};
 use crate::node::is_cut_off;
 
 /// Interval at which a starting node checks whether it is ready.
@@ -242,7 +243,7 @@ pub(super) fn check(cluster: &Cluster) -> Result<(), NotReady> {
 
 /// Checks the conditions that must hold at all times.
 fn check_running(cluster: &Cluster) -> Result<(), NotReady> {
-    if let Some(fault) = disk::own_fault(cluster) {
+    if let Some(fault) = disk_faults::own_fault(cluster) {
         return Err(NotReady::Disk(fault));
     }
     if let Some(replica) = cluster.replica()

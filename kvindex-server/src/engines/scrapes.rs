@@ -23,7 +23,7 @@ use super::Engines;
 use super::frozen::{FreezeWatch, SignsOfWork};
 use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
-use crate::cluster::hits::fetch_scrapes;
+use crate::cluster::peers::statistics::fetch_scrapes;
 use crate::hits::EngineCounters;
 use crate::node::{Node, ScrapeOutcome, ScrapeTarget, TargetScrape};
 use crate::schedule::{ModelKey, Schedulers};

@@ -212,9 +212,10 @@ fn cycle(mut imports: Imports) -> Option<Vec<String>> {
     }
 }
 
-/// Returns the module of each item that a crate's root exports.
-fn exporting_modules(source: &Path) -> BTreeMap<String, String> {
-    let text = std::fs::read_to_string(source.join("lib.rs")).unwrap_or_default();
+/// Returns the module of each item that the file `root` exports.
+fn exporting_modules(root: &Path) -> BTreeMap<String, String> {
+    let text = std::fs::read_to_string(root).unwrap_or_default();
+    let text = text.replace("pub(crate) use", "pub use");
     let mut modules = BTreeMap::new();
     for export in text.split("\npub use ").skip(1) {
         let path = export.split(';').next().unwrap();
@@ -227,9 +228,14 @@ fn exporting_modules(source: &Path) -> BTreeMap<String, String> {
 
 /// Returns the imports among a crate's top-level modules, also those by way of the crate's root.
 fn imports_of_crate(source: &Path) -> Imports {
+    imports_below(&source.join("lib.rs"), "crate::")
+}
+
+/// Returns the imports among the children of the module in the file `root`, whose path is `parent`.
+fn imports_below(root: &Path, parent: &str) -> Imports {
     let mut named = Imports::new();
-    read_imports(source, "crate::", 0, None, &mut named);
-    let exporters = exporting_modules(source);
+    read_imports(root.parent().unwrap(), parent, 0, None, &mut named);
+    let exporters = exporting_modules(root);
     let module_of = |name: &String| {
         let module = if named.contains_key(name) {
             name
@@ -256,6 +262,36 @@ fn modules_of_no_crate_import_each_other() {
             cycle(imports_of_crate(&source)),
             None,
             "in {source:?}, each module imports the next, and the last imports the first"
+        );
+    }
+}
+
+#[test]
+fn cluster_and_replication_have_layers() {
+    for (source, module, top_down) in [
+        (
+            "kvindex-server/src",
+            "cluster",
+            "dispatch integrity membership changes streams leadership readiness peers state",
+        ),
+        (
+            "kvindex-core/src",
+            "replication",
+            "replicated_index replica shard snapshot protocol freshness log_store machine",
+        ),
+    ] {
+        let file = root().join(source).join(module).join("mod.rs");
+        let mut imports = imports_below(&file, &format!("crate::{module}::"));
+        let layers: Vec<_> = top_down.split(' ').collect();
+        assert!(imports[layers[0]].contains(layers[1]), "{imports:?}");
+        // Once each layer imports the next, any import from a higher one closes a cycle.
+        for pair in layers.windows(2) {
+            imports.get_mut(pair[0]).unwrap().insert(pair[1].into());
+        }
+        assert_eq!(
+            cycle(imports),
+            None,
+            "one of these imports from a higher layer"
         );
     }
 }
@@ -351,7 +387,7 @@ fn background_tasks_are_supervised() {
         "api/body_limits.rs",
         "api/calls.rs",
         "api/stream.rs",
-        "cluster/service.rs",
+        "cluster/peers/listener.rs",
     ];
     assert_eq!(
         files,

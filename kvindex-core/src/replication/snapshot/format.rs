@@ -16,9 +16,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::store::SnapshotFile;
 use crate::ids::StreamId;
 use crate::replication::ShardId;
+use crate::replication::blocking::run_blocking;
+use crate::replication::protocol::wire::{WirePosition, WireStoredMembership};
 use crate::replication::raft::SnapshotMeta;
-use crate::replication::state::run_blocking;
-use crate::replication::wire::{WirePosition, WireStoredMembership};
 
 const MAGIC: &[u8; 8] = b"KVXSHARD";
 const VERSION: u16 = 1;

@@ -8,7 +8,6 @@
 mod files;
 pub(super) mod format;
 pub(super) mod incoming;
-pub(super) mod repair;
 pub(super) mod replace;
 mod store;
 
@@ -23,13 +22,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 
+use super::ShardId;
+use super::blocking::run_blocking;
 use super::machine::StateMachine;
+use super::machine::entry;
 use super::open_files::lacks_descriptors;
-use super::raft::{LogId, Membership, Raft, SnapshotMeta};
-use super::replica::StartError;
-use super::state::{position, run_blocking};
-use super::wire::WirePosition;
-use super::{ShardId, entry};
+use super::protocol::wire::WirePosition;
+use super::raft::{LogId, Membership, Raft, SnapshotMeta, position};
+use super::start_error::StartError;
 use crate::ids::StreamId;
 use crate::replication::machine::MachineError;
 use crate::sharded::StreamRange;
@@ -82,7 +82,7 @@ impl Applied {
 /// Builds, stores and imports the snapshots of one shard.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
-    shard: ShardId,
+    pub(crate) shard: ShardId,
     machine: Arc<dyn StateMachine>,
     store: Arc<dyn SnapshotStore>,
     piece_entries: usize,
@@ -132,6 +132,11 @@ impl Snapshots {
     /// Asks the background task to verify the stored snapshot, and to replace it if it is damaged.
     pub(crate) fn request_check(&self) {
         self.check_requested.notify_one();
+    }
+
+    /// Resolves after the next [`request_check`](Self::request_check).
+    pub(crate) async fn until_check_requested(&self) {
+        self.check_requested.notified().await;
     }
 
     /// Checks that the stored snapshot contains the entries that the log has dropped, up to the
@@ -361,9 +366,10 @@ fn is_new(at: Option<WirePosition>, own: Option<LogId>) -> bool {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::replication::index_machine::IndexMachine;
+    use crate::replication::replicated_index::index_machine::IndexMachine;
 
     #[tokio::test]
     async fn older_snapshot_does_not_replace_a_newer_one() {

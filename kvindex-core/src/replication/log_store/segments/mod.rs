@@ -8,7 +8,7 @@
 mod catalog;
 mod files;
 mod frame;
-mod recovery;
+mod scan;
 
 #[cfg(test)]
 mod segments_test;
@@ -27,7 +27,7 @@ use strum::VariantArray;
 use self::catalog::Catalog;
 use self::files::SegmentFiles;
 use self::frame::{FrameKey, FrameWriter};
-use self::recovery::{Recovered, recover};
+use self::scan::{Recovered, recover};
 use super::backend::{BackendKind, LogBackend, LogChange, StateField, StoredShard};
 use super::blocking::blocking;
 use super::commit_counter::CommitCounter;

@@ -1,0 +1,61 @@
+//! Raises the cluster's version, which selects the formats and rules that all nodes use, to the
+//! newest one that all members support.
+//!
+//! The leader of shard 0 asks every member which versions it supports, and only the answers of
+//! running processes count. A member that is down may restart with an older binary, so it blocks
+//! the upgrade until it responds or is removed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kvindex_core::internal::replication::Versions;
+use kvindex_core::replication::Role;
+
+use crate::cluster::Cluster;
+use crate::cluster::state::directory::DirectoryChange;
+use crate::cluster::state::machine::DIRECTORY_SHARD;
+
+/// Interval between two checks for a possible upgrade.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Raises the version for as long as the node runs. Sends nothing while the cluster has this node's
+/// newest version.
+pub(crate) async fn run(cluster: Arc<Cluster>) {
+    cluster.until_joined().await;
+    let Some(replica) = cluster.replica() else {
+        return;
+    };
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        let leads = replica
+            .shard_status(DIRECTORY_SHARD)
+            .is_some_and(|status| status.role == Role::Leader);
+        if leads
+            && replica.internal().version() < Versions::OWN.newest
+            && let Some(change) = possible_upgrade(&cluster).await
+            && let Err(error) = cluster.change_directory(change).await
+        {
+            tracing::debug!(%error, "raising the cluster version failed; retrying");
+        }
+    }
+}
+
+/// Returns an upgrade to the newest version that all members support, if they all respond and that
+/// version is newer than the current one.
+async fn possible_upgrade(cluster: &Cluster) -> Option<DirectoryChange> {
+    let directory = cluster.directory();
+    let greetings = join_all(
+        directory
+            .nodes()
+            .map(|(node, known)| cluster.fetch_greeting(node, &known.address.peer)),
+    )
+    .await;
+    let newest = greetings
+        .into_iter()
+        .map(|greeting| Some(greeting?.versions.newest));
+    // `None` is less than any version, so one member that did not respond prevents the upgrade.
+    let version = newest.min().flatten()?;
+    let nodes = directory.nodes().map(|(node, _)| node).collect();
+    (Some(version) > directory.version()).then_some(DirectoryChange::Upgrade { version, nodes })
+}

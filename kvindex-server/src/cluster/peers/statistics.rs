@@ -1,0 +1,101 @@
+//! Cluster-wide statistics: collects counts from all nodes, and forwards *route reports*. A route
+//! report names the engine to which a router sent a request, and goes to the node that sampled the
+//! request's query for hit statistics.
+
+use futures_util::future::join_all;
+use kvindex_core::replication::NodeId;
+use std::time::Duration;
+
+use super::messages::{MemberRequest, NodeResponse};
+use crate::cluster::Cluster;
+use crate::hits::{ModelTimeline, RouteReport};
+use crate::node::{AgedScrape, TrafficCounts, TrafficKey, TrafficSelection};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for fetching another node's scrapes of engine metrics. A later reply would be of little
+/// use, because each engine is scraped once a second.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Forwards a route report to another node, without retries.
+pub(crate) async fn forward_report(cluster: &Cluster, node: NodeId, report: RouteReport) {
+    if let Some(known) = cluster.directory().get(node) {
+        let _ = cluster
+            .call_member(&known.address.peer, MemberRequest::Report(report), TIMEOUT)
+            .await;
+    }
+}
+
+/// Returns the hit counts of each other node, or its id if it does not respond.
+pub(crate) async fn hits_of_peers(
+    cluster: &Cluster,
+    models: Vec<(String, String)>,
+    window_ms: u64,
+) -> Vec<Result<Vec<ModelTimeline>, NodeId>> {
+    let request = MemberRequest::Hits { models, window_ms };
+    ask_peers(cluster, request, |response| match response {
+        NodeResponse::Hits(timelines) => Some(timelines),
+        _ => None,
+    })
+    .await
+}
+
+/// Returns the recent traffic counts of each other node, or its id if it does not respond.
+pub(crate) async fn traffic_of_peers(
+    cluster: &Cluster,
+    selection: TrafficSelection,
+) -> Vec<Result<Vec<(TrafficKey, TrafficCounts)>, NodeId>> {
+    let request = MemberRequest::Traffic(selection);
+    ask_peers(cluster, request, |response| match response {
+        NodeResponse::Traffic(counts) => Some(counts),
+        _ => None,
+    })
+    .await
+}
+
+/// Fetches a node's engine scrapes that are newer than `last_id`. Returns an empty list if the node
+/// does not reply.
+pub(crate) async fn fetch_scrapes(
+    cluster: &Cluster,
+    node: NodeId,
+    last_id: Option<u64>,
+) -> Vec<AgedScrape> {
+    let directory = cluster.directory();
+    let Some(known) = directory.get(node) else {
+        return Vec::new();
+    };
+    let request = MemberRequest::Scrapes { last_id };
+    let reply = cluster
+        .call_member(&known.address.peer, request, FETCH_TIMEOUT)
+        .await;
+    let error = match reply {
+        Ok(NodeResponse::Scrapes(scrapes)) => return scrapes,
+        Ok(other) => other.into_reason(),
+        Err(error) => error.to_string(),
+    };
+    tracing::debug!(%node, error, "scrapes of engines not fetched; retrying");
+    Vec::new()
+}
+
+/// Sends a request to all other nodes concurrently. `expected` extracts the payload from a response
+/// of the expected variant.
+async fn ask_peers<T>(
+    cluster: &Cluster,
+    request: MemberRequest,
+    expected: fn(NodeResponse) -> Option<T>,
+) -> Vec<Result<T, NodeId>> {
+    let Some(me) = cluster.replica().map(|replica| replica.identity()) else {
+        return Vec::new();
+    };
+    let directory = cluster.directory();
+    let request = &request;
+    let calls = directory
+        .nodes()
+        .filter(|(id, _)| *id != me.node)
+        .map(|(id, known)| async move {
+            let response = cluster
+                .call_member(&known.address.peer, request.clone(), TIMEOUT)
+                .await;
+            response.ok().and_then(expected).ok_or(id)
+        });
+    join_all(calls).await
+}
