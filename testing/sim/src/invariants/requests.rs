@@ -144,13 +144,28 @@ pub(crate) struct StableScheduler {
 }
 
 impl StableScheduler {
-    /// Returns `None` unless exactly one node schedules the model.
+    /// Returns `None` unless exactly one node schedules the model, and no other would forward
+    /// calls to a former leader.
     pub(crate) fn find(world: &World) -> Option<Self> {
         let all = world.network.all_running();
         let schedules = |running: &&Arc<Running>| running.services.schedules(DEFAULT_TENANT, MODEL);
         let [scheduling] = all.iter().filter(schedules).collect::<Vec<_>>()[..] else {
             return None;
         };
+        let leaders = |running: &Running| {
+            running
+                .cluster
+                .status()
+                .into_iter()
+                .map(|shard| shard.leader)
+        };
+        let disagrees = |running: &Arc<Running>| {
+            let mut pairs = leaders(running).zip(leaders(scheduling));
+            pairs.any(|pair| matches!(pair, (Some(one), Some(other)) if one != other))
+        };
+        if all.iter().any(disagrees) {
+            return None;
+        }
         let describe = |running: &Arc<Running>| {
             let terms = running.cluster.status().into_iter().map(|shard| shard.term);
             let process = &running.process;
