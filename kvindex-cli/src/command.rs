@@ -90,9 +90,9 @@ pub(crate) enum Command {
     Unregister(workers::OneWorkerArgs),
     /// Remove a worker's blocks after its engine slept or loaded new weights
     ///
-    /// The worker stays registered, and its later events are applied. Prefixes that are still cached
-    /// are recovered from queries. The worker is `partial` until its engine announces a cleared
-    /// cache or restarts. The engine itself is not changed.
+    /// The worker stays registered, and its later events are applied. Prefixes that are still
+    /// cached are recovered from queries. The worker is `partial` until its engine announces a
+    /// cleared cache or restarts. The engine itself is not changed.
     Clear(workers::OneWorkerArgs),
     /// Stop routing new requests to a worker
     ///

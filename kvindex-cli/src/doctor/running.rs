@@ -353,8 +353,9 @@ fn lacks_earlier_blocks(trust: &v1::Trust) -> bool {
     trust.reason == kvindex_ingest::TrustReason::Incomplete.to_string()
 }
 
-/// Returns one note for all streams that lack earlier blocks. That is normal after a late join. A stream whose
-/// prefixes are not recovered has an alarm among its worker's problems, and is not counted.
+/// Returns one note for all streams that lack earlier blocks. That is normal after a late join. A
+/// stream whose prefixes are not recovered has an alarm among its worker's problems, and is not
+/// counted.
 fn partial_streams(workers: &[v1::Worker]) -> Option<Finding> {
     let has_alarm = |worker: &v1::Worker| worker.problems.iter().any(|problem| problem.alarm);
     let count = workers

@@ -325,7 +325,8 @@ proptest! {
                 follow(rig, step, seq >= join, &prompts, events.iter().cloned().chain(further));
             }
             for prompt in &prompts {
-                // The store's copy of an evicted device block is a further parent, so the match may be longer.
+                // The store's copy of an evicted device block is a further parent, so the match may
+                // be longer.
                 let least = plain.matched_on(&prompt.request, Some("device"));
                 let most = least.max(engine.reusable(prompt, usize::MAX));
                 let matched = with_store.matched_on(&prompt.request, Some("device"));

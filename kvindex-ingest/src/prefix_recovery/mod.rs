@@ -54,8 +54,9 @@ pub use sample::Sample;
 use sample::{HashBudget, MAX_SAMPLE_BLOCKS, MIN_BLOCK_COST, SampledPrompt, TokenSample};
 use table::ChainTable;
 
-/// Capacity of all tenants' chain tables together, in blocks: 16 seconds of samples from three nodes
-/// at the maximum hashing rate. They take 37 MB; above 458,752 blocks, the hash map would double.
+/// Capacity of all tenants' chain tables together, in blocks: 16 seconds of samples from three
+/// nodes at the maximum hashing rate. They take 37 MB; above 458,752 blocks, the hash map would
+/// double.
 const MAX_TABLE_BLOCKS: usize = 450_000;
 /// Maximum number of samples per tenant that wait to be hashed.
 const MAX_WAITING_SAMPLES: usize = 16;

@@ -56,8 +56,8 @@ impl Api {
     }
 
     /// Like [`find`](Self::find), and samples the query's engine hashes for prefix recovery. The
-    /// caller can thereby add invented blocks to its tenant's index, so only SGLang's dialect, whose
-    /// router has nothing but hashes, may use this (decision 0085).
+    /// caller can thereby add invented blocks to its tenant's index, so only SGLang's dialect,
+    /// whose router has nothing but hashes, may use this (decision 0085).
     pub(crate) async fn find_and_sample_hashes(
         &self,
         caller: &Caller,

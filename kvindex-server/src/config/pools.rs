@@ -120,9 +120,9 @@ impl PoolKeys {
     /// Returns the alternative sets of key templates (*variants*) that the engines may use for a
     /// block. The last key of each variant distinguishes it from the others.
     ///
-    /// vllm-ascend has one variant for each of [`ASCEND_KEYS`]. vLLM 0.36 puts the layer range of each pipeline stage
-    /// into the key. The node does not know the model's layer count, so there is one variant for
-    /// each possible count. Earlier releases use the stage's rank instead.
+    /// vllm-ascend has one variant for each of [`ASCEND_KEYS`]. vLLM 0.36 puts the layer range of
+    /// each pipeline stage into the key. The node does not know the model's layer count, so there
+    /// is one variant for each possible count. Earlier releases use the stage's rank instead.
     pub(crate) fn variants(&self, release: Option<Release>) -> Vec<KeyTemplates> {
         let Some(form) = self.form else {
             return vec![self.templates.clone()];

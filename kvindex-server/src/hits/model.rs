@@ -618,8 +618,8 @@ impl ModelHits {
             .with_block_size(Some(block_size))
             .with_filter(Filter::default().with_candidates(&worker));
         let stored = find(&query, route.report.dp_rank)?;
-        // If the device's match covers the engine's hit, the new blocks have a known parent, so even
-        // a `partial` stream must show them.
+        // If the device's match covers the engine's hit, the new blocks have a known parent, so
+        // even a `partial` stream must show them.
         let cached_tokens = route.report.cached_tokens;
         let has_known_parent =
             cached_tokens.is_some_and(|cached| cached <= stored.device_tokens as u64);

@@ -270,8 +270,8 @@ impl NodeHits<'_> {
         registry
     }
 
-    /// Returns how many streams hold a hot prefix now; `None` if its hashes were not kept. Costs one
-    /// query.
+    /// Returns how many streams hold a hot prefix now; `None` if its hashes were not kept. Costs
+    /// one query.
     pub(crate) fn count_holders(self, tenant: &str, prefix: &HotPrefix) -> Option<u64> {
         let query = Query::new(
             &prefix.model,

@@ -30,8 +30,8 @@ pub enum Coverage {
     Complete,
     /// The index dropped blocks, because batches are missing or to stay below its size limit:
     /// matches may be too short, never too long. This lasts until the engine restarts, or announces
-    /// a clear that leaves it no block on any tier. An eviction by the index causes this state only on a tier that [announces
-    /// removals](Tier::announces_removals).
+    /// a clear that leaves it no block on any tier. An eviction by the index causes this state only
+    /// on a tier that [announces removals](Tier::announces_removals).
     Incomplete,
     /// Batches are missing, and older blocks were kept: results may be too low or too high.
     Suspect,
@@ -96,7 +96,8 @@ pub(crate) struct Stream {
     /// Whether batches or events were lost or unreadable. Their blocks may be on any tier.
     pub(crate) missed_events: bool,
     /// Whether an operator has cleared the stream since the engine last announced a clear. The
-    /// engine may have served requests before that command, and will not announce their blocks again.
+    /// engine may have served requests before that command, and will not announce their blocks
+    /// again.
     pub(crate) cleared_by_operator: bool,
     /// Number of times that the device was cleared. Only a hint for schedulers, so it is in no
     /// snapshot or digest.

@@ -154,9 +154,9 @@ impl<'a> ReplicaInternals<'a> {
 
     /// Handles a request of another node for one of the shards, and returns the response.
     ///
-    /// `request` is what that node has passed to its [`Transport`](crate::replication::Transport). If it is
-    /// malformed, or meant for another cluster or node, the response is a refusal, which is also
-    /// logged.
+    /// `request` is what that node has passed to its [`Transport`](crate::replication::Transport).
+    /// If it is malformed, or meant for another cluster or node, the response is a refusal, which
+    /// is also logged.
     ///
     /// O(size of the request). A request that appends entries also waits for a flush of this node's
     /// log.

@@ -160,8 +160,8 @@ pub(crate) struct Shard {
     snapshots: Arc<Snapshots>,
     standing: Arc<Standing>,
     copier: Copier,
-    /// Task that runs [`snapshot_repair::run`], which rebuilds a damaged stored snapshot, until the shard is
-    /// dropped.
+    /// Task that runs [`snapshot_repair::run`], which rebuilds a damaged stored snapshot, until the
+    /// shard is dropped.
     _repair: JoinSet<()>,
 }
 
