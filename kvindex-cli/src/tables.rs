@@ -16,7 +16,7 @@ const RIGHT: char = '>';
 /// Creates a table. Columns whose heading starts with [`RIGHT`] are right-aligned.
 pub(crate) fn table(headings: &[&str]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
+    table.load_style(presets::NOTHING);
     table.set_header(
         headings
             .iter()

@@ -15,6 +15,8 @@ const INK: &str = "#d7dae0";
 /// Returns the SVG of a screen.
 pub(crate) fn svg(screen: &Screen) -> String {
     let (rows, columns) = screen.size();
+    let rows = rows.get();
+    let columns = columns.get();
     let width = f32::from(columns) * CELL_WIDTH + 2.0 * MARGIN;
     let height = f32::from(rows) * CELL_HEIGHT + 2.0 * MARGIN;
     let mut svg = format!(
@@ -37,7 +39,7 @@ pub(crate) fn svg(screen: &Screen) -> String {
 fn run(screen: &Screen, row: u16, column: u16) -> u16 {
     let columns = screen.size().1;
     let first = screen.cell(row, column).map(style);
-    (column..columns)
+    (column..columns.get())
         .take_while(|at| screen.cell(row, *at).map(style) == first)
         .count() as u16
 }

@@ -229,7 +229,7 @@ fn data_directory_is_created_or_the_node_does_not_start() {
 }
 
 #[test]
-fn quotes_and_backslashes_in_names_are_escaped_in_metrics() {
+fn metrics_have_escaped_names_and_complete_histograms() {
     let node = KVINDEX.serve(&[]);
     let name = r#"odd"\"#;
     node.ok(&[
@@ -250,4 +250,15 @@ fn quotes_and_backslashes_in_names_are_escaped_in_metrics() {
         );
     }
     assert!(!metrics.contains(name), "{metrics}");
+    // Prometheus computes no quantile from a histogram without the bucket `+Inf`.
+    let series = metrics
+        .lines()
+        .filter_map(|line| line.split(['{', ' ']).next());
+    let histograms = series.filter(|name| name.ends_with("_sum")).count();
+    assert!(histograms > 0);
+    assert_eq!(
+        metrics.matches(r#"le="+Inf""#).count(),
+        histograms,
+        "{metrics}"
+    );
 }

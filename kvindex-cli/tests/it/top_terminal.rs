@@ -101,7 +101,9 @@ impl Terminal {
 
     /// Returns the current screen.
     fn screen(&self) -> vt100::Parser {
-        let mut parser = vt100::Parser::new(self.size.rows, self.size.columns, 1000);
+        let rows = self.size.rows.try_into().unwrap();
+        let columns = self.size.columns.try_into().unwrap();
+        let mut parser = vt100::Parser::new(rows, columns, 1000);
         parser.process(&self.seen.lock().unwrap());
         parser
     }

@@ -100,7 +100,7 @@ fn mismatch_text(compared: &Comparison) -> String {
 
 fn table(case: &Case, samples: &[SampleQuery]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
+    table.load_style(presets::NOTHING);
     table.set_header([
         "prompt tokens",
         "worker",

@@ -6,7 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::time::Duration;
 
 use super::RequestEnd;
@@ -29,8 +29,8 @@ type ByModel<M> = Family<[(&'static str, String); 1], M>;
 /// Counts and times of the requests that have ended.
 #[derive(Debug)]
 pub(crate) struct ResponseMetrics {
-    /// The label of each model that has series.
-    model_labels: Mutex<HashMap<String, String>>,
+    /// The models that have series.
+    model_labels: Mutex<HashSet<String>>,
     responses: Family<[(&'static str, String); 4], Counter>,
     refused: CountsByLabel,
     ttft: ByModel<Histogram>,
@@ -108,19 +108,13 @@ impl ResponseMetrics {
             return UNKNOWN_MODEL.to_owned();
         };
         let mut labels = self.model_labels.lock();
-        if let Some(label) = labels.get(model) {
-            return label.clone();
+        if !labels.contains(model) {
+            if labels.len() >= MAX_MODELS {
+                return OTHER_MODELS.to_owned();
+            }
+            labels.insert(model.to_owned());
         }
-        if labels.len() >= MAX_MODELS {
-            return OTHER_MODELS.to_owned();
-        }
-        // The Prometheus client does not escape label values.
-        let label = model
-            .replace('\\', r"\\")
-            .replace('"', r#"\""#)
-            .replace('\n', r"\n");
-        labels.insert(model.to_owned(), label.clone());
-        label
+        model.to_owned()
     }
 
     pub(crate) fn register(&self, registry: &mut Registry) {
@@ -167,10 +161,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_of_models_are_escaped_and_bounded() {
+    fn labels_of_models_are_bounded() {
         let metrics = ResponseMetrics::default();
-        assert_eq!(metrics.model_label(Some("a\"\\\n")), r#"a\"\\\n"#);
-        for number in 1..MAX_MODELS {
+        for number in 0..MAX_MODELS {
             let model = number.to_string();
             assert_eq!(metrics.model_label(Some(&model)), model);
         }

@@ -13,7 +13,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use std::sync::atomic::AtomicU64;
 
-use crate::node::metrics::escape_label;
 use crate::node::{Node, TargetScrape};
 
 type EngineLabels = [(&'static str, String); 4];
@@ -39,10 +38,10 @@ impl ScrapeSeries {
         // Label by address too: a worker has one target for each rank with its own port, and each
         // target restarts independently.
         let labels = [
-            ("tenant", escape_label(&scrape.target.tenant)),
-            ("model", escape_label(&scrape.target.model)),
-            ("worker", escape_label(scrape.worker.as_str())),
-            ("address", escape_label(&scrape.target.address)),
+            ("tenant", scrape.target.tenant.to_string()),
+            ("model", scrape.target.model.to_string()),
+            ("worker", scrape.worker.to_string()),
+            ("address", scrape.target.address.to_string()),
         ];
         if let Some(running) = metrics.running {
             self.running.get_or_create(&labels).set(running as f64);

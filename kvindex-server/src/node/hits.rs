@@ -8,7 +8,6 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
 
-use super::metrics::escape_label;
 use super::{Node, RegisteredWorker};
 use crate::hits::{
     EngineCounters, EventSupply, FleetMatches, HotPrefix, HotTenant, ModelHits, ModelTimeline,
@@ -215,8 +214,8 @@ impl NodeHits<'_> {
             self.run_checks(&hits);
             let total = hits.total();
             let model = vec![
-                ("tenant", escape_label(&hits.tenant)),
-                ("model", escape_label(&hits.model)),
+                ("tenant", hits.tenant.to_string()),
+                ("model", hits.model.to_string()),
             ];
             let with = |label, value: &str| [&model[..], &[(label, value.into())]].concat();
             for bin in total.shown_bins() {

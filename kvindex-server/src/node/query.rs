@@ -19,7 +19,7 @@ use kvindex_traffic::TokenSums;
 use super::engines::is_cut_off;
 use super::groups::{GroupBest, best_of_groups};
 use super::lengths::group_lengths;
-use super::metrics::{StreamGauges, escape_label};
+use super::metrics::StreamGauges;
 use super::registry::{RegisteredWorker, WorkerOrigin};
 use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
@@ -487,7 +487,7 @@ impl Node {
         let streams = self.list_workers().into_iter().flat_map(|listed| {
             let worker = listed.definition.spec.id;
             let gauges = move |stream: ListedStream| StreamGauges {
-                worker: escape_label(worker.as_str()),
+                worker: worker.to_string(),
                 dp_rank: stream.dp_rank.0,
                 trust: stream.trust,
                 hash_check: stream.hash_check,

@@ -15,7 +15,6 @@ use strum::VariantArray;
 use super::model::ModelScheduler;
 use super::requests::claim_faults::ClaimFault;
 use super::statistics::ScheduleStatistics;
-use crate::node::metrics::escape_label;
 
 type Labels = Vec<(&'static str, String)>;
 type Gauges = Family<Labels, Gauge<f64, AtomicU64>>;
@@ -190,8 +189,8 @@ pub(crate) fn registry(
 
 fn model_labels(model: &ModelScheduler) -> Labels {
     vec![
-        ("tenant", escape_label(&model.key.tenant)),
-        ("model", escape_label(&model.key.model)),
+        ("tenant", model.key.tenant.to_string()),
+        ("model", model.key.model.to_string()),
     ]
 }
 
@@ -212,7 +211,7 @@ fn add_gauges(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
                 .filter_map(|engine| Some((engine, read(engine)?)))
             {
                 let own = [
-                    ("worker", escape_label(&engine.worker_id)),
+                    ("worker", engine.worker_id.to_string()),
                     ("dp_rank", engine.dp_rank.to_string()),
                 ];
                 family

@@ -90,7 +90,7 @@ impl Report {
     /// Returns the whole report as Markdown.
     pub(crate) fn text(&self) -> String {
         let mut table = Table::new();
-        table.load_preset(presets::ASCII_MARKDOWN).set_header(HEAD);
+        table.load_style(presets::ASCII_MARKDOWN).set_header(HEAD);
         table.add_rows(self.rows.clone());
         let notes: String = self
             .notes

@@ -14,7 +14,6 @@ use std::time::Duration;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{
     self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
@@ -22,6 +21,7 @@ use tokio_rustls::rustls::{
 
 use super::allowance::ReceivedBody;
 use super::connector::{BudgetedConnector, ConnectionBudget, run_call};
+use super::tls::tls_provider;
 use crate::lookup::NameOwner;
 
 /// The default idle timeout of hyper's connection pool.
@@ -241,7 +241,7 @@ fn root_cause(error: &dyn Error) -> String {
 }
 
 fn tls_config(trust: ServerTrust) -> ClientConfig {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(tls_provider())
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions of TLS");
     let builder = match trust {
@@ -289,7 +289,7 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider()
+        tls_provider()
             .signature_verification_algorithms
             .supported_schemes()
     }

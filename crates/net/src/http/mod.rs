@@ -30,7 +30,7 @@ pub use tls::{
     CertificateReload, ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_peer_certificate,
     examine_public_certificate,
 };
-pub use tls::{PublicTls, explain_tls_error};
+pub use tls::{PublicTls, explain_tls_error, tls_provider};
 pub use tokio_rustls::rustls::pki_types::ServerName;
 
 /// The style sheet that the status pages of node and gateway share.

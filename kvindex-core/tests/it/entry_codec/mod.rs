@@ -77,16 +77,27 @@ proptest! {
     }
 }
 
+/// Returns the version, the kind of body and the uncompressed commands of a compressed entry.
+fn unpacked(entry: &[u8]) -> (u8, u8, Vec<u8>) {
+    let (version, kind, size, block) = postcard::from_bytes(entry).unwrap();
+    (
+        version,
+        kind,
+        lz4_flex::block::decompress(block, size).unwrap(),
+    )
+}
+
 #[test]
 fn entry_version_1() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/entry-v1.bin");
+    let kept = || std::fs::read(path).unwrap();
     let commands = arbitrary::every_form();
-    golden("entry-v1.bin", &encode(&commands).unwrap());
-    let kept = std::fs::read(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/tests/golden/entry-v1.bin"
-    ))
-    .unwrap();
-    assert_eq!(decode(&kept).unwrap(), commands);
+    let entry = encode(&commands).unwrap();
+    // Another release of the compressor may choose other bytes for the same format.
+    if unpacked(&entry) != unpacked(&kept()) {
+        golden("entry-v1.bin", &entry);
+    }
+    assert_eq!(decode(&kept()).unwrap(), commands);
 }
 
 #[test]

@@ -36,12 +36,7 @@ impl EncodeMetric for HistogramSnapshot {
             sum,
             count,
         } = &self.0;
-        // `prometheus_client` writes `f64::MAX` as "+Inf".
-        let buckets: Vec<_> = buckets
-            .iter()
-            .map(|(end, count)| (end.min(f64::MAX), *count))
-            .collect();
-        encoder.encode_histogram::<NoLabelSet>(*sum, *count, &buckets, None)
+        encoder.encode_histogram::<NoLabelSet>(*sum, *count, buckets, None)
     }
 
     fn metric_type(&self) -> MetricType {

@@ -132,12 +132,6 @@ impl Default for Metrics {
     }
 }
 
-/// Escapes a label value that callers choose. `prometheus_client` does not escape it, and one quote
-/// would make the whole scrape invalid.
-pub(crate) fn escape_label(name: &str) -> String {
-    name.replace('\\', r"\\").replace('"', r#"\""#)
-}
-
 impl Metrics {
     /// Creates all metrics with the value 0.
     #[must_use]
@@ -307,7 +301,7 @@ impl Metrics {
         self.inner
             .tenant_evicted
             .get_or_create(&TenantLabels {
-                tenant: escape_label(&tenant),
+                tenant: tenant.to_string(),
             })
             .inc_by(entries);
     }
@@ -317,7 +311,7 @@ impl Metrics {
         let mut named = self.inner.eviction_tenants.lock();
         if named.remove(tenant) {
             self.inner.tenant_evicted.remove(&TenantLabels {
-                tenant: escape_label(tenant),
+                tenant: tenant.to_string(),
             });
         }
     }
@@ -382,7 +376,7 @@ impl MetricsInner {
             let bytes = i64::try_from(usage.bytes).unwrap_or(i64::MAX);
             self.tenant_bytes
                 .get_or_create(&TenantLabels {
-                    tenant: escape_label(&tenant),
+                    tenant: tenant.to_string(),
                 })
                 .inc_by(bytes);
         }

@@ -157,7 +157,7 @@ impl Memory {
 
     pub(crate) fn evaluate(&self, warm_up: Duration, cap: u64) -> MemoryCheck {
         let mut table = Table::new();
-        table.load_preset(presets::ASCII_MARKDOWN);
+        table.load_style(presets::ASCII_MARKDOWN);
         table.set_header([
             "node",
             "warmed up after, s",

@@ -61,8 +61,13 @@ pub(crate) const HANDSHAKE: u8 = 0x16;
 const PUBLIC_ALPN: [&[u8]; 2] = [b"h2", b"http/1.1"];
 const PEER_ALPN: [&[u8]; 1] = [b"h2"];
 
-fn provider() -> Arc<CryptoProvider> {
-    // Pass the provider explicitly, because another library may set the process-wide default.
+/// Returns the cryptography for all TLS configurations. Pass it explicitly, because another library
+/// may set the process-wide default.
+#[allow(
+    deprecated,
+    reason = "ring has no post-quantum key exchange; see decision 0015"
+)]
+pub fn tls_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
@@ -145,13 +150,15 @@ fn server_config(
     alpn: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let builder =
-        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        ServerConfig::builder_with_provider(tls_provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| contents.cert_file().error(error.to_string()))?;
     let builder = match &material.roots {
         None => builder.with_no_client_auth(),
         Some(roots) => {
-            let verifier =
-                WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), provider());
+            let verifier = WebPkiClientVerifier::builder_with_provider(
+                Arc::new(roots.clone()),
+                tls_provider(),
+            );
             let verifier = match auth {
                 ClientAuth::Require => verifier,
                 ClientAuth::Optional => verifier.allow_unauthenticated(),
@@ -251,7 +258,7 @@ fn peer_configs(contents: &PemContents) -> Result<(PeerConfigs, i64), TlsError> 
         .clone()
         .unwrap_or_else(rustls::RootCertStore::empty);
     let builder =
-        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        ClientConfig::builder_with_provider(tls_provider()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| contents.cert_file().error(error.to_string()))?;
     let mut client = builder
         .with_root_certificates(roots)

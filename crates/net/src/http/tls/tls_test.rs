@@ -48,7 +48,7 @@ fn client(ca: &Authority, identity: Option<&Signed>) -> TlsConnector {
         .add(CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap())
         .unwrap();
     let builder =
-        ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        ClientConfig::builder_with_provider(tls_provider()).with_safe_default_protocol_versions();
     let builder = builder.unwrap().with_root_certificates(roots);
     let config = match identity {
         None => builder.with_no_client_auth(),
