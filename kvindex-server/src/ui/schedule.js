@@ -47,7 +47,7 @@ const engineRow = (engine) =>
     ["backlog time", ".num", time(Math.round(engine.backlog_ms))],
     ["context tokens", ".num", compact(engine.context_tokens)],
     ["slowness", ".num", engine.slowness.toFixed(1)],
-    ["mean TTFT", ".num", engine.ttft_ms === null ? "-" : time(Math.round(engine.ttft_ms))]);
+    ["recent TTFT", ".num", engine.ttft_ms === null ? "-" : time(Math.round(engine.ttft_ms))]);
 
 /** Returns the engine of a plan with one step, or else all steps: "pull 4,000 tokens from a → serve at b". */
 function planText(plan) {

@@ -461,7 +461,7 @@ const SCHEDULE_COLUMNS: [ScheduleColumn; 9] = [
         text: |engine| milliseconds(Some(engine.backlog_ms)),
     },
     ScheduleColumn {
-        name: "mean TTFT",
+        name: "recent TTFT",
         is_detail: false,
         text: |engine| milliseconds(engine.ttft_ms),
     },
