@@ -324,7 +324,7 @@ def test_explanations_have_reasons_without_raw_times(page, fleet, screenshot):
     )
     result = explain(page, "chat", tokens)
     assert "never stored" in result
-    assert "by batch" in result or not has_removals
+    assert "by the engine at" in result or not has_removals
     assert " ms" not in result
     screenshot("ui-explain", "#explain", 900)
 

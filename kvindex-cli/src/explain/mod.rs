@@ -43,7 +43,7 @@ pub(crate) struct ExplainArgs {
     /// File with an earlier request to compare --request against
     ///
     /// Works offline. With a node and an engine, also shows the first differing token and how many
-    /// tokens are lost.
+    /// tokens are lost. If none is, shows whether an engine had evicted the prefix.
     #[arg(long, value_name = "PATH", requires = "request", conflicts_with_all = ["table", "prompts"])]
     previous: Option<String>,
     /// Summarize the prompts in this file, one per line

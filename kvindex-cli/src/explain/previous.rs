@@ -1,17 +1,18 @@
 //! `explain --previous`: shows what has changed between two requests, and how many cached tokens
 //! that costs.
 
-use kvindex_client::v1;
+use kvindex_client::{Client, v1};
 use kvindex_core::query::Tokens;
 use serde::Serialize;
 use std::process::ExitCode;
 
 use super::changes::{self, ComparedRequest, FieldChange};
 use super::excerpt::Excerpt;
-use super::{ExplainArgs, text_width};
+use super::{ExplainArgs, explain, text_width, tree};
 use crate::connect::with_client;
 use crate::output::Output;
-use crate::prompt::{self, PromptConverter, PromptInput};
+use crate::paint::OutputStyle;
+use crate::prompt::{self, PromptInput};
 use crate::wrap::wrapped;
 use crate::{failure, output, printable};
 
@@ -43,6 +44,9 @@ struct PromptComparison {
     difference: Option<Excerpt>,
     /// Why the result is an estimate, if only part of a request was rendered.
     estimate: Option<String>,
+    /// What the workers hold of the common prefix. Only set if no token is lost to a change,
+    /// because the cause of a miss is then in the caches.
+    caches: Option<v1::ExplainResponse>,
 }
 
 pub(super) fn run(args: &ExplainArgs, path: &str, format: Output) -> anyhow::Result<ExitCode> {
@@ -61,8 +65,7 @@ pub(super) fn run(args: &ExplainArgs, path: &str, format: Output) -> anyhow::Res
         &read("--request", &request)?,
     );
     let prompts = with_client(&args.server, async |client| {
-        let converter = args.prompt.converter(&client, &args.server);
-        compare_prompts(&converter, &previous, &request).await
+        compare_prompts(args, &client, &previous, &request).await
     });
     let comparison = Comparison {
         changes,
@@ -71,16 +74,26 @@ pub(super) fn run(args: &ExplainArgs, path: &str, format: Output) -> anyhow::Res
     };
     match format {
         Output::Json => output::json_line(&comparison)?,
-        Output::Table => output::line(&comparison.text(text_width()))?,
+        Output::Table => {
+            output::line(&comparison.text(text_width()))?;
+            if let Some(caches) = comparison.prompts.and_then(|prompts| prompts.caches) {
+                let lead = "These are the caches now, which the request itself may have filled. If `why` \
+                            names a removal between the two requests, that explains the miss.";
+                output::line(&format!("\n{}\n", wrapped(lead, text_width()).join("\n")))?;
+                output::coloured(&tree::draw(&caches, &OutputStyle::for_stdout()))?;
+            }
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 async fn compare_prompts(
-    converter: &PromptConverter<'_>,
+    args: &ExplainArgs,
+    client: &Client,
     previous: &str,
     request: &str,
 ) -> anyhow::Result<PromptComparison> {
+    let converter = args.prompt.converter(client, &args.server);
     let old = converter
         .message(PromptInput::Request(previous.into()))
         .await?;
@@ -104,7 +117,22 @@ async fn compare_prompts(
     let mut difference = None;
     if lost_tokens > 0 && !has_other_cache {
         let token = common_tokens..common_tokens + 1;
-        difference = Some(Excerpt::fetch(converter, request, &new.prompt, token).await);
+        difference = Some(Excerpt::fetch(&converter, request, &new.prompt, token).await);
+    }
+    let mut caches = None;
+    if lost_tokens == 0 {
+        let common_prefix = if old_ids.len() < new_ids.len() {
+            old.prompt
+        } else {
+            new.prompt
+        };
+        match explain_matching(args, client, common_prefix).await {
+            Ok(response) => caches = Some(response),
+            Err(error) => eprintln!(
+                "warning: cannot show the caches: {}",
+                printable::name(&failure::cause(&error))
+            ),
+        }
     }
     Ok(PromptComparison {
         previous_tokens: old_ids.len(),
@@ -114,7 +142,19 @@ async fn compare_prompts(
         has_other_cache,
         difference,
         estimate: new.estimate.or(old.estimate),
+        caches,
     })
+}
+
+/// Explains a prompt. Fails if no worker can match it.
+async fn explain_matching(
+    args: &ExplainArgs,
+    client: &Client,
+    prompt: v1::Prompt,
+) -> anyhow::Result<v1::ExplainResponse> {
+    let response = explain(args, client, prompt).await?;
+    failure::check_no_match(response.no_match.clone())?;
+    Ok(response)
 }
 
 /// Returns the token offset of the first multimodal item that differs between the prompts. Token
@@ -174,8 +214,7 @@ impl PromptComparison {
         } else if *lost_tokens == 0 {
             format!(
                 "The first {shorter} are the same, so none is lost to a change. If the request missed anyway, its \
-                 engine had evicted the prefix, or never had it; `kvindex explain` without --previous shows \
-                 whether an engine had removed one of its blocks."
+                 engine had evicted the prefix, or never had it."
             )
         } else {
             format!(

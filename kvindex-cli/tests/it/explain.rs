@@ -76,6 +76,22 @@ async fn changed_message_is_named_among_equal_ones() {
     let out = unwrapped(&explain(&server, &request, &flags));
     let loss = format!("so {} of the {} are lost.", ids.len() - 167, ids.len());
     assert!(out.contains(&loss) && out.contains("whole blocks"), "{out}");
+    assert!(!out.contains("why: "), "{out}");
+
+    let mut next_turn = previous.clone();
+    let messages = next_turn["messages"].as_array_mut().unwrap();
+    messages.push(json!({"role": "assistant", "content": text}));
+    let unchanged = unwrapped(&explain(&server, &next_turn, &flags));
+    assert!(
+        unchanged.contains("none is lost to a change")
+            && unchanged.contains("why: every full block"),
+        "{unchanged}"
+    );
+
+    let strict = [&flags[..], &["--role", "prefill"]].concat();
+    let without_workers = explain_json(&server, &next_turn, &strict)["prompts"].take();
+    assert_eq!(without_workers["lost_tokens"], 0);
+    assert_eq!(without_workers["caches"], Value::Null);
 
     let without_node = explain(&nowhere(), &request, &flags);
     assert!(

@@ -233,7 +233,7 @@ fn explain_draws_a_tree_of_where_each_match_ends() {
     lines.remove(0);
     let why = lines
         .iter()
-        .position(|line| line.contains("why: removed from device by batch 1, "))
+        .position(|line| line.contains("why: removed from device by the engine at "))
         .unwrap();
     assert!(lines[why].ends_with(" ago"), "{picture}");
     lines.remove(why);

@@ -851,8 +851,8 @@ pub struct WorkerExplanation {
         schema(value_type = EndReason, default = "")
     )]
     pub reason: i32,
-    /// The reason as a sentence. Its times are ages, such as "90 s ago". For a complete match, it also names the
-    /// engine's latest removal of one of the prompt's blocks, if the journal has one.
+    /// The reason as a sentence. Its times read "at 04:30:07 UTC, 90 s ago". For a complete match, it also names
+    /// the engine's latest removal of one of the prompt's blocks, if the journal has one.
     #[prost(string, tag = "6")]
     pub detail: ::prost::alloc::string::String,
     /// When the block was lost, in milliseconds since the Unix epoch; absent if there is no such time.
@@ -2757,6 +2757,7 @@ pub mod query_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -4168,6 +4169,7 @@ pub mod schedule_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -4634,6 +4636,7 @@ pub mod traffic_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -5254,6 +5257,7 @@ pub mod ingest_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -5733,6 +5737,7 @@ pub mod cluster_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;

@@ -53,7 +53,7 @@ fn answer(workers: Vec<v1::WorkerExplanation>) -> v1::ExplainResponse {
 #[test]
 fn workers_branch_off_where_their_match_ends() {
     let mut deep = worker("a", 4, vec![tier("device", 2, 2), tier("host", 4, 4)], "");
-    deep.detail = "removed from host by batch 9, 90 s ago".into();
+    deep.detail = "removed from host by the engine at 04:30:07 UTC, 90 s ago".into();
     deep.at_ms = Some(1_000_000);
     deep.held_beyond = 1;
     let deep_match = deep.matched.as_mut().unwrap();
@@ -78,7 +78,7 @@ in the bars: D device, H host, . not cached
      │  [DDDDDDDDDDDDDDDDDDDDHHHHHHHHHHHHHHHHHHHH........................]  64 %
      │  64 tokens, 4 of 6 blocks of 16 tokens; device 2, host 4; 1 more cached,
      │  but the block at token 64 is missing
-     │  why: removed from host by batch 9, 90 s ago
+     │  why: removed from host by the engine at 04:30:07 UTC, 90 s ago
      │  doubts: hidden_identity
      │
   16 ├─ b rank 0, partial

@@ -1,6 +1,7 @@
-//! Formats the reason why a match ends. Converts the index's Unix timestamps to ages, which are
-//! easier to read.
+//! Formats the reason why a match ends. A loss has its age, and its time of day for comparison with
+//! a request log.
 
+use jiff::Timestamp;
 use kvindex_core::query::Reason;
 use std::time::Duration;
 
@@ -8,24 +9,24 @@ use std::time::Duration;
 pub(super) fn reason_text(reason: &Reason, now_ms: u64) -> String {
     // Saturate, because another node's clock may be ahead.
     let age = |at_ms: &u64| short_duration(Duration::from_millis(now_ms.saturating_sub(*at_ms)));
+    let when = |at_ms: &u64| format!("at {}, {} ago", time_of_day(*at_ms), age(at_ms));
     match reason {
-        Reason::Removed { tier, at_ms, batch } => {
-            format!("removed from {tier} by batch {batch}, {} ago", age(at_ms))
+        Reason::Removed { tier, at_ms, .. } => {
+            format!("removed from {tier} by the engine {}", when(at_ms))
         }
         Reason::Evicted { at_ms } => format!(
-            "evicted from the index (limits.max_index) {} ago; the engine may still have the block",
-            age(at_ms)
+            "evicted from the index (limits.max_index) {}; the engine may still have the block",
+            when(at_ms)
         ),
-        Reason::Cleared { at_ms, batch } => format!(
-            "removed when the cache was cleared at batch {batch}, {} ago",
-            age(at_ms)
-        ),
+        Reason::Cleared { at_ms, .. } => {
+            format!("removed when the cache was cleared {}", when(at_ms))
+        }
         Reason::LostInGap { at_ms, first, last } => format!(
-            "batches {first} to {last} were lost {} ago; the block's state is unknown",
-            age(at_ms)
+            "event batches {first} to {last} were lost {}; the block's state is unknown",
+            when(at_ms)
         ),
         Reason::GenerationChanged { at_ms } => {
-            format!("removed when the engine restarted, {} ago", age(at_ms))
+            format!("removed when the engine restarted {}", when(at_ms))
         }
         Reason::BeforeJournal { since_ms } => format!(
             "unknown, because the node remembers only the removals of the last {}: the block is new, or the engine \
@@ -34,6 +35,11 @@ pub(super) fn reason_text(reason: &Reason, now_ms: u64) -> String {
         ),
         _ => reason.to_string(),
     }
+}
+
+fn time_of_day(unix_ms: u64) -> String {
+    let time = Timestamp::from_millisecond(unix_ms as i64).unwrap_or_default();
+    time.strftime("%T UTC").to_string()
 }
 
 /// Formats a duration in its largest suitable unit.
@@ -57,7 +63,7 @@ mod tests {
     const AT_MS: u64 = 1_798_605_000_000;
 
     #[test]
-    fn every_time_is_an_age() {
+    fn every_time_has_an_age() {
         let batch = BatchSeq(9);
         let reasons = [
             Reason::Removed {
@@ -84,6 +90,19 @@ mod tests {
                 assert!(text.contains(age) && !text.contains("1798"), "{text}");
             }
         }
+    }
+
+    #[test]
+    fn removal_has_its_time_of_day() {
+        let removal = Reason::Removed {
+            tier: Tier::Device,
+            at_ms: AT_MS + 7_900,
+            batch: BatchSeq(9),
+        };
+        assert_eq!(
+            reason_text(&removal, AT_MS + 400_000),
+            "removed from device by the engine at 04:30:07 UTC, 6 min ago"
+        );
     }
 
     #[test]
