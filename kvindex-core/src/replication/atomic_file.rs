@@ -1,4 +1,4 @@
-//! Replaces files atomically and durably.
+//! Replaces files atomically and creates folders, both durably.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -21,10 +21,25 @@ pub fn replace_file<T>(
     let written = write(&mut file)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
+    flush_name(path)?;
+    Ok(written)
+}
+
+/// Creates a folder and its missing parents, so that they survive a power loss.
+///
+/// # Errors
+/// Returns the first I/O error.
+pub fn create_folder(path: &Path) -> io::Result<()> {
+    let is_missing = |folder: &&Path| !folder.as_os_str().is_empty() && !folder.exists();
+    let missing: Vec<_> = path.ancestors().take_while(is_missing).collect();
+    fs::create_dir_all(path)?;
+    missing.into_iter().try_for_each(flush_name)
+}
+
+/// Makes a new name durable, by syncing the folder that contains it.
+fn flush_name(path: &Path) -> io::Result<()> {
     let folder = path
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());
-    // The rename is durable only after the folder is synced.
-    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()?;
-    Ok(written)
+    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
 }

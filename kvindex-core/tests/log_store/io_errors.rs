@@ -170,7 +170,7 @@ fn assert_file_names_are_flushed(output: &str) {
     let mut unflushed = BTreeSet::new();
     for line in output.lines() {
         match line.splitn(3, ' ').collect::<Vec<_>>()[..] {
-            ["io", "create" | "rename" | "unlink", path] => {
+            ["io", "create" | "mkdir" | "rename" | "unlink", path] => {
                 unflushed.extend(Path::new(path).parent());
             }
             ["io", "sync", path] => _ = unflushed.remove(Path::new(path)),

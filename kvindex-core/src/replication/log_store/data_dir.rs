@@ -17,7 +17,7 @@ use super::backend::BackendKind;
 use super::commit_counter;
 use super::disk_watch::DiskSpace;
 use super::error::LogError;
-use crate::replication::atomic_file::replace_file;
+use crate::replication::atomic_file::{create_folder, replace_file};
 
 const MARKER: &str = "log-store";
 const LOCK: &str = "lock";
@@ -111,7 +111,7 @@ impl DataDir {
     /// Locks the directory, and creates it if it does not exist.
     pub(super) fn open(path: &Path, backend: BackendKind) -> Result<Self, LogError> {
         let io = |error: io::Error| refused(path, format!("cannot be used: {error}"));
-        fs::create_dir_all(path).map_err(io)?;
+        create_folder(path).map_err(io)?;
         let lock = lock(path)?;
         let old = read_marker(path)?;
         let engine = path.join(backend.name());
@@ -128,7 +128,7 @@ impl DataDir {
             created: !fresh,
         };
         write_marker(path, &marker)?;
-        fs::create_dir_all(&engine).map_err(io)?;
+        create_folder(&engine).map_err(io)?;
         Ok(Self {
             path: path.to_owned(),
             marker,

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::store::{SnapshotFile, SnapshotStore};
 use crate::replication::ShardId;
+use crate::replication::atomic_file::create_folder;
 
 /// Number of bytes between two flushes of a snapshot file. One large flush at the end would delay
 /// the log's flushes.
@@ -37,7 +38,7 @@ impl FileSnapshotStore {
     /// # Errors
     /// Returns an error if the directory cannot be created or cleaned.
     pub fn open(folder: &Path) -> io::Result<Self> {
-        fs::create_dir_all(folder)?;
+        create_folder(folder)?;
         for entry in fs::read_dir(folder)? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "tmp") {

@@ -10,7 +10,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use kvindex_core::internal::replication::replace_file;
+use kvindex_core::internal::replication::{create_folder, replace_file};
 use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity};
 
 use super::directory::KnownNode;
@@ -270,7 +270,7 @@ pub(crate) fn store_recovering(
 fn write(directory: &Path, stored: &IdentityFile) -> Result<(), IdentityError> {
     let path = directory.join(FILE);
     let write = || {
-        fs::create_dir_all(directory)?;
+        create_folder(directory)?;
         let mut fields = serde_json::to_value(stored)?;
         fields[CHECKSUM_FIELD] = checksum(&fields).into();
         let mut text = serde_json::to_vec_pretty(&fields)?;

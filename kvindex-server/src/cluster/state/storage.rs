@@ -10,7 +10,7 @@ use kvindex_core::internal::replication::log_store::{
     BackendKind, LogBackend, LogError, MemoryBackend, SegmentBackend, SledBackend,
 };
 use kvindex_core::internal::replication::{
-    FileSnapshotStore, MemorySnapshotStore, SnapshotStore, replace_file,
+    FileSnapshotStore, MemorySnapshotStore, SnapshotStore, create_folder, replace_file,
 };
 use kvindex_core::replication::ShardId;
 
@@ -176,7 +176,7 @@ impl DataDirectory {
     fn move_aside(&self) -> io::Result<PathBuf> {
         let last = self.aside_numbers()?.pop().unwrap_or(0);
         let aside = self.aside(last.saturating_add(1));
-        fs::create_dir_all(&aside)?;
+        create_folder(&aside)?;
         fs::copy(self.path.join(identity::FILE), aside.join(identity::FILE))?;
         // Move the log first: after a crash, a missing log indicates that the remaining data is
         // incomplete.
