@@ -1,8 +1,7 @@
 //! Completes a worker's definition with the values that its engine reports.
 //!
-//! A *stream* is the KV event feed of one data-parallel rank. A rank still serves requests if
-//! kvindex cannot subscribe to its events, so it stays in the definition, without a stream until a
-//! subscription is possible.
+//! A rank still serves requests if kvindex cannot subscribe to its events, so it stays in the
+//! definition, without a stream until a subscription is possible.
 
 use kvindex_core::{DpRank, EngineKind};
 use std::collections::BTreeSet;

@@ -76,8 +76,7 @@ pub use shard::{Recovery, ShardWriter};
 /// about a thousand blocks.
 ///
 /// # Costs
-/// A *stream* is the event feed and cache of one data-parallel rank of a worker. An *owner* is one
-/// combination of worker, rank, tier and KV-cache group, and an *entry* is one block of one owner.
+/// The [front page](crate) defines *stream*, *owner* and *entry*.
 /// Methods that state no cost are O(shards + log workers) at most.
 #[derive(Debug)]
 pub struct KvIndex {

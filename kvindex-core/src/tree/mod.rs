@@ -1,7 +1,6 @@
-//! The prefix tree, which records which owners hold which chains of blocks. An owner is a
-//! combination of engine rank, tier and KV-cache group. The tree works only with hashes and
-//! numbers, not with engines, tenants or tier names. It accesses only its own fields, which are
-//! private to this folder.
+//! The prefix tree, which records which owners hold which chains of blocks. The tree works only
+//! with hashes and numbers, not with engines, tenants or tier names. It accesses only its own
+//! fields, which are private to this folder.
 //!
 //! The tree consists of runs, chains of consecutive blocks, which are found by their first sequence
 //! hash. A sequence hash identifies a block together with its prefix. So a block has one position

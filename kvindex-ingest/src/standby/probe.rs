@@ -15,7 +15,7 @@ const MAX_BACKOFF: u64 = 12;
 /// How long a node must have been connected to the engine and in sync with its cluster before new
 /// log entries count as proof, in milliseconds. Until then, a delayed entry may still contain
 /// events from before an engine restart: proposing a command may take up to 5 s, and a node that is
-/// up to 3 s behind counts as fresh (checked by a test in `cluster/proposer`).
+/// up to 3 s behind counts as fresh (checked by a test in `cluster/streams/proposer`).
 pub const SETTLED_MS: u64 = 8_000;
 
 /// Position of the index.

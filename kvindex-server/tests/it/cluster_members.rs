@@ -359,7 +359,7 @@ async fn last_voter_without_a_data_directory_passes_its_vote_to_a_learner() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn draining_last_voter_without_a_data_directory_admits_no_node() {
+async fn draining_last_voter_without_a_data_directory_accepts_no_node() {
     let mut rig = TestCluster::with_slots(2);
     rig.base.cluster.size = 1;
     rig.start_as(0, in_memory).await.unwrap();

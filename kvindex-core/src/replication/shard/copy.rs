@@ -1,5 +1,5 @@
-//! Replaces the state of a replica by that of another one. The replica keeps its id, its vote and
-//! its log.
+//! Replaces the state of a diverged replica by that of another one, its source. Both sides are
+//! here. The replica keeps its id, its vote and its log.
 //!
 //! openraft installs only a snapshot that is ahead of the committed log. So a copy bypasses
 //! openraft, and replaces the state without changing the replica's log position. For example:

@@ -1,4 +1,5 @@
-//! Handles a shard's Raft requests from other nodes.
+//! Handles a shard's Raft requests from other nodes. `Shard::handle` receives all requests, and
+//! passes these on.
 
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use openraft::storage::Snapshot;

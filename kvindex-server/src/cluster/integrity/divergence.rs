@@ -1,5 +1,6 @@
 //! Compares this node's replica of each shard with those of the voters, and copies the shard again
-//! if it has diverged. See decision 0049.
+//! if it has diverged. The copy itself is in the core's `replication/shard/copy.rs`. See decision
+//! 0049.
 //!
 //! A checkpoint is a log entry at which every node records its digest (a hash) of the shard. A
 //! leader periodically proposes one while its shard changes. A node without a checkpoint, for

@@ -1,6 +1,6 @@
 //! Transfers shards to better leaders. Raft elects any voter whose log is complete; that leader
-//! then surveys how well the other voters could lead, and [`leader_choice`](super::choice)
-//! decides. Every leadership transfer starts in this module.
+//! then surveys how well the other voters could lead, and [`choice`](super::choice) decides. Every
+//! leadership transfer starts in this module, also on shutdown and on an operator's request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -7,6 +7,9 @@
 //! cluster. That node stores the *plan* (the founding nodes and the ids that it assigned them),
 //! waits for every other founder to store it, and only then starts the shards' first election. If
 //! it crashes in between, it continues from the stored plan.
+//!
+//! Both sides of a join are here: `join` asks, and `accept_join` answers. Afterwards, a member
+//! announces a new address with `announce_address`, and notices its removal in `watch_membership`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
