@@ -246,5 +246,16 @@ mod tests {
         add(&mut batcher, "a", 0, 0, MAX_BLOCKS_PER_COMMAND);
         add(&mut batcher, "a", 0, 1, 1);
         assert_eq!(shape(&batcher.take()), ["a 0 0", "a 0 1"]);
+
+        let mut seq = 0;
+        while batcher.bytes() <= MAX_BYTES_PER_COMMAND {
+            add(&mut batcher, "a", 0, seq, 0);
+            seq += 1;
+        }
+        assert_eq!(
+            batcher.take().len(),
+            2,
+            "batches without blocks count by their bytes"
+        );
     }
 }

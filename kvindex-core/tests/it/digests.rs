@@ -1,11 +1,13 @@
-//! Replicas that hold different blocks have different digests, even if all counts are equal.
+//! Replicas whose blocks or streams differ have different digests, even if all counts are equal.
 
+use kvindex_core::command::{Command, GapPolicy};
+use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{
     BatchSeq, BlockRemoved, BlockStored, EngineBlockHash, EventBatch, KvEvent, KvIndex, Tier,
 };
 use std::collections::BTreeMap;
 
-use crate::rig::{spec, stream};
+use crate::rig::{Feed, Rig, spec, stream};
 
 /// Returns the store of two blocks with two tokens each.
 fn store(hashes: [u64; 2], tokens: [u32; 4]) -> BlockStored {
@@ -30,6 +32,11 @@ fn digest(stores: &[BlockStored], removed: Option<u64>) -> u64 {
     index.register(spec("a")).unwrap();
     index
         .apply_batch(&stream("a"), BatchSeq(0), &batch)
+        .unwrap();
+    // The digest includes a hash of the last batch, which would differ without any help from the
+    // blocks.
+    index
+        .apply_batch(&stream("a"), BatchSeq(1), &EventBatch::new(Vec::new()))
         .unwrap();
     index.internal().digest()
 }
@@ -61,4 +68,26 @@ fn each_difference_between_blocks_changes_the_digest() {
         assert_eq!(found, digest(&stores, removed), "{name}");
         assert_eq!(names.insert(found, name), None, "same digest as {name}");
     }
+}
+
+#[test]
+fn position_and_coverage_of_a_stream_change_the_digest() {
+    let after_gap = |generation, last, policy| {
+        let mut rig = Rig::new(&["a"]);
+        rig.restart("a", generation);
+        rig.index.feed(&Command::Gap {
+            stream: stream("a"),
+            generation: Generation(generation),
+            first: BatchSeq(0),
+            last: BatchSeq(last),
+            policy,
+            at_ms: 0,
+            registration: Registration(0),
+        });
+        rig.index.internal().digest()
+    };
+    let usual = after_gap(1, 5, GapPolicy::Purge);
+    assert_ne!(usual, after_gap(2, 5, GapPolicy::Purge), "generation");
+    assert_ne!(usual, after_gap(1, 6, GapPolicy::Purge), "last batch");
+    assert_ne!(usual, after_gap(1, 5, GapPolicy::KeepAsSuspect), "coverage");
 }

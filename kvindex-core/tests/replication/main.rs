@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod copies;
+mod full_disk;
 mod machine;
 mod members;
 mod network;

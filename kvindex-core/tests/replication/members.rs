@@ -235,3 +235,19 @@ async fn next_leader_can_finish_a_voter_change() {
         5
     );
 }
+
+#[tokio::test]
+async fn members_are_not_settled_until_their_change_is_committed() {
+    let rig = Rig::found(3, 1).await;
+    rig.make_leader(ShardId(0), 1).await;
+    rig.propose(ShardId(0), &word("x")).await;
+    let status = || rig.replica(1).shard_status(ShardId(0)).unwrap();
+    assert!(status().has_settled_members());
+    rig.wires.isolate("node-1:1", &["node-2:1", "node-3:1"]);
+    let added = rig.replica(1).add(ShardId(0), NodeId(4), address(4));
+    timeout(Duration::from_millis(100), added)
+        .await
+        .unwrap_err();
+    assert_eq!(status().members.len(), 4);
+    assert!(!status().has_settled_members());
+}

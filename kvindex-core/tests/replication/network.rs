@@ -14,6 +14,8 @@ pub(crate) struct Wires {
     replicas: Mutex<BTreeMap<String, Weak<Replica>>>,
     cut: Mutex<BTreeSet<(String, String)>>,
     max_request_bytes: Mutex<Option<usize>>,
+    /// Number of requests changed since [`Self::claim_quorum`].
+    claimed_quorums: Mutex<Option<usize>>,
 }
 
 impl Wires {
@@ -41,7 +43,31 @@ impl Wires {
         *self.max_request_bytes.lock() = Some(bytes);
     }
 
+    /// Makes every append request say that its leader has a quorum.
+    pub(crate) fn claim_quorum(&self) {
+        *self.claimed_quorums.lock() = Some(0);
+    }
+
+    pub(crate) fn claimed_quorums(&self) -> usize {
+        self.claimed_quorums.lock().unwrap_or(0)
+    }
+
+    /// Returns a request as it arrives.
+    fn deliver(&self, request: &[u8]) -> Vec<u8> {
+        const FIELD: &[u8] = b"has_quorum";
+        const MSGPACK_TRUE: u8 = 0xc3;
+        let mut request = request.to_vec();
+        if let Some(count) = &mut *self.claimed_quorums.lock()
+            && let Some(at) = request.windows(FIELD.len()).position(|name| name == FIELD)
+        {
+            request[at + FIELD.len()] = MSGPACK_TRUE;
+            *count += 1;
+        }
+        request
+    }
+
     pub(crate) fn heal(&self) {
+        *self.claimed_quorums.lock() = None;
         *self.max_request_bytes.lock() = None;
         self.cut.lock().clear();
     }
@@ -84,6 +110,7 @@ impl Transport for Wire {
                 .wires
                 .find(&self.own, address)
                 .ok_or_else(unreachable)?;
+            let request = self.wires.deliver(&request);
             let answer = tokio::time::timeout(timeout, replica.internal().handle(&request))
                 .await
                 .map_err(|_| late)?;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvindex_core::internal::replication::log_store::{LogBackend, LogStore, MemoryBackend};
 use kvindex_core::internal::replication::{
-    LogPosition, MemorySnapshotStore, ReplicaInternals, ReplicaParts, ShardCommand,
+    LogPosition, MemorySnapshotStore, ReplicaInternals, ReplicaParts, ShardCommand, SnapshotStore,
 };
 use kvindex_core::replication::{
     ClusterId, NodeAddress, NodeId, NodeIdentity, ProposeError, RaftSettings, Replica, Role,
@@ -84,6 +84,16 @@ impl Rig {
     }
 
     pub(crate) async fn start_at(&mut self, node: u64, own: &str) {
+        let snapshots = Arc::clone(&self.disks.entry(node).or_default().snapshots);
+        self.start_with(node, own, snapshots).await;
+    }
+
+    pub(crate) async fn start_with(
+        &mut self,
+        node: u64,
+        own: &str,
+        snapshots: Arc<dyn SnapshotStore>,
+    ) {
         // Nodes whose timers fire at the same instant could split their votes repeatedly.
         tokio::time::sleep(Duration::from_millis(7)).await;
         let disk = self.disks.entry(node).or_default();
@@ -91,7 +101,7 @@ impl Rig {
         let machine = Arc::new(Counting::default());
         let deps = ReplicaParts {
             logs: LogStore::start(Arc::clone(&disk.backend) as Arc<dyn LogBackend>),
-            snapshots: Arc::clone(&disk.snapshots) as _,
+            snapshots,
             machine: Arc::clone(&machine) as _,
             transport: Arc::new(Wire {
                 wires: Arc::clone(&self.wires),

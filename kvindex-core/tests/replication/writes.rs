@@ -129,6 +129,29 @@ async fn only_the_majority_accepts_writes_during_a_partition() {
     .await;
 }
 
+/// Another node may still have the entry, and commit it as a later leader.
+#[tokio::test]
+async fn proposal_that_a_new_leader_overwrites_has_an_unknown_outcome() {
+    let rig = Rig::found(3, 1).await;
+    rig.make_leader(ShardId(0), 1).await;
+    rig.propose(ShardId(0), &word("before")).await;
+    rig.wires.isolate("node-1:1", &["node-2:1", "node-3:1"]);
+    let old = rig.replica(1).internal();
+    let entry = old.encode(&word("lost")).unwrap();
+    let failover = async {
+        rig.until("another node leads", |rig| rig.leader(0) > Some(1))
+            .await;
+        rig.propose(ShardId(0), &word("during")).await;
+        rig.wires.heal();
+    };
+    let (result, ()) = tokio::join!(old.propose_as_leader(ShardId(0), entry, TIMEOUT), failover);
+    assert!(
+        matches!(&result, Err(ProposeError::UnknownOutcome { reason, .. }) if reason.contains("another node")),
+        "{result:?}"
+    );
+    rig.until_all_have(0, &["before", "during"]).await;
+}
+
 #[tokio::test]
 async fn reads_see_writes_acknowledged_by_other_nodes() {
     let rig = Rig::found(3, 1).await;
@@ -206,6 +229,10 @@ async fn follower_of_a_leader_without_a_quorum_reports_its_lag() {
                 .isolate(&address(node).peer, &[&address(other).peer]);
         }
     }
+    let follower = rig.replica(minority[1]).internal();
+    let read = |level| follower.barrier([ShardId(0)], level, Duration::from_secs(1));
+    read(ReadLevel::Lease).await.unwrap();
+    read(ReadLevel::Linearizable).await.unwrap_err();
     rig.until("the follower's age grows", |rig| {
         let status = rig.replica(minority[1]).shard_status(ShardId(0));
         let age = status.unwrap().lag.age;
@@ -336,6 +363,9 @@ async fn follower_does_not_trust_a_new_leaders_commit_position() {
     disk.commit(vec![forget]).await.unwrap();
 
     rig.wires.drop_requests_above(1000);
+    // A leader sets this flag when it sends a request, which can be after it has committed more than
+    // the request says. So the follower must not rely on the flag alone.
+    rig.wires.claim_quorum();
     rig.start(1).await;
     rig.start(3).await;
     let follower = || rig.replica(3).shard_status(shard).unwrap();
@@ -345,6 +375,7 @@ async fn follower_does_not_trust_a_new_leaders_commit_position() {
     })
     .await;
     tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(rig.wires.claimed_quorums() > 0);
     assert_eq!(follower().lag.age, None, "it lacks an acknowledged entry");
 
     rig.wires.heal();

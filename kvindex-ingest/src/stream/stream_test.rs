@@ -632,3 +632,24 @@ async fn only_a_wrong_publisher_costs_the_blocks_at_once() {
         assert_eq!(position.generation.0, generation, "{kind:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn batch_that_fits_no_log_entry_counts_as_lost() {
+    const EVENTS: u32 = 350_000;
+    // `[0, [["AllBlocksCleared"], ...]]`. Each event counts as 96 bytes of a log entry.
+    let mut payload = vec![0x92, 0];
+    rmp::encode::write_array_len(&mut payload, EVENTS).unwrap();
+    payload.extend(b"\x91\xb0AllBlocksCleared".repeat(EVENTS as usize));
+
+    let rig = Rig::start(0, Duration::ZERO);
+    rig.engine.0.lock().answers_replays = false;
+    sleep(SECOND / 10).await;
+    let large = ReplayMessage::Batch(0, payload.into());
+    rig.engine.0.lock().replayed.push_back(large);
+    rig.replay(1);
+    sleep(SECOND).await;
+    assert_eq!(rig.counters().too_large.get(), 1);
+    assert_eq!(rig.counters().gap_batches.get(), 1);
+    let position = rig.sink.position(&rig.stream).unwrap();
+    assert_eq!(position.applied, Some(BatchSeq(1)));
+}

@@ -153,12 +153,15 @@ impl LogBackend for FailsOnce {
 struct Slow {
     memory: MemoryBackend,
     commits: Arc<Mutex<Vec<usize>>>,
+    /// The changes of all commits, in order.
+    changes: Arc<Mutex<Vec<LogChange>>>,
 }
 
 impl LogBackend for Slow {
     fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
         async move {
             self.commits.lock().push(changes.len());
+            self.changes.lock().extend_from_slice(&changes);
             tokio::time::sleep(Duration::from_millis(10)).await;
             self.memory.commit(changes).await
         }
@@ -252,4 +255,30 @@ async fn closing_writes_queued_requests() {
         store.write(append(1), WriteMode::Flushed).await,
         Err(LogError::Closed)
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_at_any_step_of_a_purge_keeps_all_entries_after_the_purge_position() {
+    let backend = Slow::default();
+    let store = LogStore::start(Arc::new(backend.clone()));
+    let mut log = store.shard_log(ShardId(0)).await.unwrap();
+    log.append((0..10).map(blank), IOFlushed::noop())
+        .await
+        .unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let appended = backend.changes.lock().len();
+    log.purge(blank(5).log_id).await.unwrap();
+    store.close().await.unwrap();
+
+    let changes = backend.changes.lock().clone();
+    for stored in appended..=changes.len() {
+        let disk = MemoryBackend::default();
+        disk.commit(changes[..stored].to_vec()).await.unwrap();
+        let store = LogStore::start(Arc::new(disk));
+        let mut log = store.shard_log(ShardId(0)).await.unwrap();
+        let purged = log.get_log_state().await.unwrap().last_purged_log_id;
+        let first = purged.map_or(0, |purged| purged.index + 1);
+        let entries = log.try_get_log_entries(..).await.unwrap();
+        assert_eq!(entries.len() as u64, 10 - first, "after {stored} changes");
+    }
 }

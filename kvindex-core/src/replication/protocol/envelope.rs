@@ -400,6 +400,21 @@ mod tests {
     }
 
     #[test]
+    fn recovered_cluster_refuses_its_former_members() {
+        let theirs = RECEIVER.cluster;
+        let ours = theirs.successor(1);
+        let survivor = NodeIdentity {
+            cluster: ours,
+            ..RECEIVER
+        };
+        let [_, for_members @ ..] = envelopes(theirs);
+        for envelope in for_members {
+            let received = receive(&envelope.encode_request(&"body"), Some(survivor));
+            assert_eq!(received, Err(Refusal::OtherCluster { ours, theirs }));
+        }
+    }
+
+    #[test]
     fn errors_for_foreign_bytes_name_a_remedy() {
         let error = |bytes: &[u8]| receive(bytes, None).unwrap_err().to_string();
         assert!(error(&[0, 1, 2]).contains("check the address"));
