@@ -2,6 +2,8 @@
 //! reverse. The only module that uses all others.
 
 mod cluster;
+#[cfg(test)]
+mod consistency_test;
 mod listeners;
 mod services;
 mod unprotected;

@@ -2,217 +2,21 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 use kvindex_core::StreamId;
 use kvindex_core::command::GapPolicy;
-use kvindex_core::internal::replication::log_store::{
-    LogBackend, LogChange, LogError, MemoryBackend, StoredShard,
-};
-use kvindex_core::internal::replication::{ReceivedRequest, SnapshotStore, Versions};
-use kvindex_core::replication::{NodeAddress, RaftSettings, Role, TransportError};
-use kvindex_ingest::internal::Reception;
-use kvindex_ingest::{CommandSink, IngestError, Resume, Subscription};
-use parking_lot::Mutex;
+use kvindex_core::internal::ShardLimit;
+use kvindex_core::internal::replication::Versions;
+use kvindex_core::replication::{NodeAddress, Role};
+use kvindex_engines::workers::RawWorker;
+use kvindex_ingest::CommandSink;
 use tokio::time::sleep;
 
+use super::peers::messages::EvictionRequest;
+use super::rig_test::{Rig, SECOND, SlowDisk, address, ingest_command, leads, register_worker};
 use super::*;
-use crate::config::Config;
-use crate::node::{IfDifferent, Metrics, PushedBatch, PushedContent, TrustState, WorkerOrigin};
-use kvindex_engines::workers::RawWorker;
-
-const SECOND: Duration = Duration::from_secs(1);
-
-/// A log in memory whose commits take time.
-#[derive(Debug, Clone, Default)]
-pub(super) struct SlowDisk {
-    log: MemoryBackend,
-    delay: Arc<Mutex<Duration>>,
-}
-
-impl LogBackend for SlowDisk {
-    fn commit(&self, changes: Vec<LogChange>) -> BoxFuture<'_, Result<(), LogError>> {
-        sleep(*self.delay.lock())
-            .then(|()| self.log.commit(changes))
-            .boxed()
-    }
-    fn read(
-        &self,
-        shard: ShardId,
-        first: u64,
-        last: u64,
-        max_bytes: usize,
-    ) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
-        self.log.read(shard, first, last, max_bytes)
-    }
-    fn shard(&self, shard: ShardId) -> BoxFuture<'_, Result<StoredShard, LogError>> {
-        self.log.shard(shard)
-    }
-    fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
-        self.log.close()
-    }
-    fn location(&self) -> String {
-        self.log.location()
-    }
-}
-
-impl NodeStorage for SlowDisk {
-    fn load(&self) -> Result<Option<NodeRecord>, IdentityError> {
-        InMemory.load()
-    }
-    fn store(&self, record: &NodeRecord) -> Result<(), IdentityError> {
-        InMemory.store(record)
-    }
-    fn logs(&self) -> Result<Arc<dyn LogBackend>, StorageError> {
-        Ok(Arc::new(self.clone()))
-    }
-    fn snapshots(&self) -> Result<Arc<dyn SnapshotStore>, StorageError> {
-        InMemory.snapshots()
-    }
-}
-
-/// The network between the nodes, and the ingest of one stream.
-#[derive(Debug, Default)]
-pub(super) struct Rig {
-    nodes: Mutex<BTreeMap<String, Arc<Cluster>>>,
-    /// Address of the node that receives no messages of shard 0.
-    lagging: Mutex<Option<String>>,
-    /// Whether all requests for the copy of a shard are lost.
-    pub(super) loses_copies: AtomicBool,
-    /// Replaces the usual time between two checkpoints, for nodes that start from now on.
-    pub(super) checkpoint_interval: Mutex<Option<Duration>>,
-    is_led: AtomicBool,
-    /// When the last node subscribed. All nodes count as connected since then.
-    subscribed_at: Mutex<Option<tokio::time::Instant>>,
-}
-
-impl Transport for Rig {
-    fn call<'a>(
-        &'a self,
-        address: &'a str,
-        request: Bytes,
-        _: Duration,
-    ) -> BoxFuture<'a, Result<Bytes, TransportError>> {
-        let envelope = ReceivedRequest::parse(&request).unwrap().envelope();
-        let is_of_shard_0 =
-            matches!(envelope, Envelope::Shard { sender, .. } if sender.shard == ShardId(0));
-        let is_lost = is_of_shard_0 && self.lagging.lock().as_deref() == Some(address);
-        // msgpack contains the name of the request.
-        let is_copy = request.windows(4).any(|bytes| bytes == b"Copy");
-        let is_lost = is_lost || (is_copy && self.loses_copies.load(Relaxed));
-        let node = self.nodes.lock().get(address).filter(|_| !is_lost).cloned();
-        Box::pin(async move {
-            sleep(SECOND / 1000).await;
-            let unreachable = TransportError::Unreachable {
-                address: address.into(),
-                reason: "lost".into(),
-            };
-            Ok(node
-                .ok_or(unreachable)?
-                .handle(request, &NoApplication)
-                .await)
-        })
-    }
-}
-
-struct NoApplication;
-
-impl super::PeerHandler for NoApplication {
-    fn handle(&self, _: Bytes) -> BoxFuture<'_, Bytes> {
-        panic!("these nodes schedule nothing")
-    }
-}
-
-impl Streams for Rig {
-    fn subscribe(&self, _: Subscription, _: Arc<dyn CommandSink>) -> Result<(), IngestError> {
-        *self.subscribed_at.lock() = Some(tokio::time::Instant::now());
-        Ok(())
-    }
-    fn reception(&self, _: &StreamId) -> Option<Reception> {
-        self.subscribed_at.lock().map(|at| Reception {
-            connected_for: at.elapsed(),
-            last_batch: None,
-            lag: Duration::ZERO,
-        })
-    }
-    fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
-        self.stand_by(stream)
-    }
-    fn lead(&self, _: &StreamId, _: Option<Resume>) {
-        self.is_led.store(true, Relaxed);
-    }
-    fn stand_by<'a>(&'a self, _: &'a StreamId) -> BoxFuture<'a, ()> {
-        async { self.is_led.store(false, Relaxed) }.boxed()
-    }
-}
-
-fn address(number: u16) -> NodeAddress {
-    NodeAddress {
-        peer: format!("node-{number}:9591"),
-        public: format!("node-{number}:9590"),
-    }
-}
-
-impl Rig {
-    /// Starts one of `size` founding nodes, with three shards.
-    pub(super) fn start(self: &Arc<Self>, number: u16, size: u16, disk: SlowDisk) -> Arc<Cluster> {
-        self.start_with_streams(number, size, disk, Arc::clone(self) as _)
-    }
-
-    /// Like [`Self::start`], for a node with an ingest of its own.
-    pub(super) fn start_with_streams(
-        self: &Arc<Self>,
-        number: u16,
-        size: u16,
-        disk: SlowDisk,
-        streams: Arc<dyn Streams>,
-    ) -> Arc<Cluster> {
-        let cluster = Cluster::new(ClusterDeps {
-            settings: ClusterSettings {
-                address: address(number),
-                peers: (1..=size).map(|number| address(number).peer).collect(),
-                size,
-                shards: Some(3),
-                raft: RaftSettings::default().with_seed(number.into()),
-                snapshot_content: SnapshotContent::Full,
-                change_timeout: 10 * SECOND,
-                checkpoint_interval: self.checkpoint_interval.lock().unwrap_or(60 * SECOND),
-            },
-            node: Arc::new(Node::new(&Config::defaults(), Metrics::new())),
-            storage: Arc::new(disk),
-            transport: Arc::clone(self) as _,
-            streams,
-            observer: None,
-            process_nonce: number.into(),
-        });
-        self.nodes
-            .lock()
-            .insert(address(number).peer, Arc::clone(&cluster));
-        for (_, task) in cluster.tasks() {
-            tokio::spawn(task);
-        }
-        cluster
-    }
-}
-
-/// Registers the worker `w` with one stream.
-pub(super) async fn register_worker(cluster: &Cluster) {
-    let endpoint = "tcp://127.0.0.1:1".into();
-    let worker = RawWorker {
-        worker_id: "w".into(),
-        model: "m".into(),
-        endpoint,
-        ..RawWorker::default()
-    };
-    cluster
-        .register(
-            worker.check(GapPolicy::Purge).unwrap(),
-            WorkerOrigin::Registered,
-            IfDifferent::Refuse,
-        )
-        .await
-        .unwrap();
-}
+use crate::node::{IfDifferent, PushedBatch, PushedContent, TrustState, WorkerOrigin};
 
 #[tokio::test(start_paused = true)]
 async fn stream_is_led_again_although_commits_are_slow() {
@@ -228,9 +32,87 @@ async fn stream_is_led_again_although_commits_are_slow() {
             .assignment
             .wakeups
             .fell_back(cluster.node.subscriptions().remove(0).0.stream);
+        if !delay.is_zero() {
+            sleep(delay / 2).await;
+            assert!(
+                !rig.is_led.load(Relaxed),
+                "earlier proposals may still be committed"
+            );
+        }
         sleep(30 * SECOND).await;
         assert!(rig.is_led.load(Relaxed), "commits take {delay:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_that_are_not_committed_in_time_are_rejected() {
+    let rig = Arc::<Rig>::default();
+    let disk = SlowDisk::default();
+    let cluster = rig.start(1, 1, disk.clone());
+    sleep(20 * SECOND).await;
+    register_worker(&cluster).await;
+    sleep(SECOND).await;
+    let sink = streams::proposer::Proposer::new(
+        Arc::clone(cluster.replica().unwrap()),
+        cluster.node.index(),
+        Arc::clone(&cluster.assignment.wakeups),
+    );
+    let stream = cluster.node.subscriptions().remove(0).0.stream;
+    sink.propose(&stream, vec![ingest_command()]).await.unwrap();
+    *disk.delay.lock() = 600 * SECOND;
+    sink.propose(&stream, vec![ingest_command()])
+        .await
+        .unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn forwarded_change_that_is_committed_too_late_has_an_unknown_outcome() {
+    let rig = Arc::<Rig>::default();
+    let disks: [SlowDisk; 2] = Default::default();
+    let nodes = [1, 2].map(|number| rig.start(number, 2, disks[usize::from(number) - 1].clone()));
+    sleep(20 * SECOND).await;
+    let set_delay = |delay| disks.iter().for_each(|disk| *disk.delay.lock() = delay);
+    let follower = nodes.iter().find(|node| !leads(node, ShardId(0))).unwrap();
+    let before = follower.directory();
+
+    set_delay(12 * SECOND);
+    let join = DirectoryChange::Join {
+        address: address(3),
+        nonce: 3,
+        size: 2,
+        versions: Versions::OWN,
+    };
+    let result = follower.change_directory(join).await;
+    assert!(
+        matches!(result, Err(ClusterError::UnknownOutcome { .. })),
+        "{result:?}"
+    );
+    set_delay(Duration::ZERO);
+    sleep(20 * SECOND).await;
+    assert_ne!(follower.directory(), before);
+}
+
+/// A former leader may lack its successor's eviction, and would repeat it with other blocks.
+#[tokio::test(start_paused = true)]
+async fn leader_plans_no_eviction_without_confirming_that_its_index_is_current() {
+    let rig = Arc::<Rig>::default();
+    let nodes = rig.start_three().await;
+    let request = EvictionRequest {
+        node: NodeId(1),
+        shard: ShardId(0),
+        limit: ShardLimit {
+            index_entries: 0,
+            tenants: BTreeMap::new(),
+        },
+    };
+    let leader = nodes
+        .iter()
+        .find(|node| leads(node, request.shard))
+        .unwrap();
+    let evict = || changes::eviction::handle(leader, leader.replica().unwrap(), &request);
+    assert!(matches!(evict().await, NodeResponse::Done));
+    rig.nodes.lock().clear();
+    assert!(matches!(evict().await, NodeResponse::Unsure(_)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -303,7 +185,7 @@ async fn leader_with_an_outdated_directory_undoes_no_change_of_members() {
         };
         sleep(30 * SECOND).await;
         let before = members(&second);
-        *rig.lagging.lock() = Some(address(3).peer);
+        *rig.lagging.lock() = Some((address(3).peer, ShardId(0)));
         first.change_directory(change.clone()).await.unwrap();
         sleep(5 * SECOND).await;
         let changed = members(&second);
@@ -324,9 +206,7 @@ async fn leader_with_an_outdated_directory_undoes_no_change_of_members() {
 #[tokio::test(start_paused = true)]
 async fn removed_node_leaves_the_shard_that_it_leads() {
     for removed in [1, 2, 3].map(NodeId) {
-        let rig = Arc::<Rig>::default();
-        let nodes = [1, 2, 3].map(|number| rig.start(number, 3, SlowDisk::default()));
-        sleep(20 * SECOND).await;
+        let nodes = Arc::<Rig>::default().start_three().await;
         let other = &nodes[removed.0 as usize % 3];
         assert!(
             other
@@ -359,9 +239,8 @@ async fn join_without_a_quorum_is_not_committed_later() {
     let nodes = [1, 2].map(|number| rig.start(number, 2, SlowDisk::default()));
     sleep(30 * SECOND).await;
     let before = nodes[0].directory();
-    let leads = |node: &&Arc<Cluster>| node.status()[0].role == Role::Leader;
-    let leader = nodes.iter().find(leads).unwrap();
-    let follower = if leads(&&nodes[0]) { 2 } else { 1 };
+    let leader = nodes.iter().find(|node| leads(node, ShardId(0))).unwrap();
+    let follower = if leads(&nodes[0], ShardId(0)) { 2 } else { 1 };
     let reachable = std::mem::take(&mut *rig.nodes.lock());
     let answer = ask_to_join(leader, follower).await;
     assert!(matches!(answer, NodeResponse::Refused(_)), "{answer:?}");

@@ -51,6 +51,8 @@ pub use streams::subscriptions::Streams;
 mod delays_test;
 #[cfg(test)]
 mod formats_test;
+#[cfg(test)]
+pub(crate) mod rig_test;
 
 use bytes::Bytes;
 use futures_util::FutureExt;

@@ -286,3 +286,33 @@ pub(super) async fn until_started(cluster: &Cluster) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::rig_test::Rig;
+    use std::sync::Arc;
+
+    #[tokio::test(start_paused = true)]
+    async fn node_is_ready_only_when_each_shard_has_caught_up_and_counts_its_vote() {
+        let [node, ..] = Arc::<Rig>::default().start_three().await;
+        for at in 0..node.status().len() {
+            let check = |change: fn(&mut ShardStatus)| {
+                let mut shards = node.status();
+                change(&mut shards[at]);
+                check_start(NodeId(1), &node.directory(), &shards)
+            };
+            assert!(check(|_| ()).is_ok());
+            let behind = check(|shard| shard.lag.age = None);
+            assert!(
+                matches!(behind, Err(NotReady::CatchingUp { .. })),
+                "{behind:?}"
+            );
+            let unsettled = check(|shard| shard.members_committed = false);
+            assert!(
+                matches!(unsettled, Err(NotReady::NoVote { .. })),
+                "{unsettled:?}"
+            );
+        }
+    }
+}

@@ -178,9 +178,9 @@ async fn cut_log(data: &Path, last: u64, earlier: &StoredShard) {
     wait_unlocked(data).await;
 }
 
-/// Starts and stops a node that founds a cluster with one shard. Returns the state of its log.
-async fn found_alone(rig: &mut TestCluster) -> StoredShard {
-    rig.base.cluster.shards = Some(1);
+/// Starts and stops a node that founds a cluster. Returns the state of the log of shard 0.
+async fn found_alone(rig: &mut TestCluster, shards: u16) -> StoredShard {
+    rig.base.cluster.shards = Some(shards);
     rig.start_as(0, |config| config.cluster.size = 1)
         .await
         .unwrap();
@@ -194,7 +194,7 @@ async fn found_alone(rig: &mut TestCluster) -> StoredShard {
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_that_are_not_known_to_be_committed_are_kept() {
     let mut rig = TestCluster::with_slots(1);
-    let founded = found_alone(&mut rig).await;
+    let founded = found_alone(&mut rig, 1).await;
     rig.start(0).await;
     fill(&mut rig, 0, "w").await;
     let digest_before = digest(&rig, 0);
@@ -209,11 +209,31 @@ async fn entries_that_are_not_known_to_be_committed_are_kept() {
     rig.stop_all().await;
 }
 
-/// The growth writes admissions, learners, joint configurations and their ends.
+#[tokio::test(flavor = "multi_thread")]
+async fn ids_that_only_another_shard_knows_are_not_reused() {
+    let mut rig = TestCluster::with_slots(3);
+    let founded = found_alone(&mut rig, 2).await;
+    rig.start_all().await;
+    rig.wait_members(&[(1, true), (2, true), (3, true)]).await;
+    rig.stop_all().await;
+    wait_unlocked(rig.data_dir(0)).await;
+    // The directory is in shard 0, and now ends before the joins.
+    cut_log(rig.data_dir(0), founded.last.unwrap(), &founded).await;
+    recover(rig.data_dir(0)).await;
+
+    rig.wipe(1);
+    rig.start(0).await;
+    rig.start(1).await;
+    rig.wait_ready().await;
+    assert_eq!(rig.id(1), 4);
+    rig.stop_all().await;
+}
+
+/// The growth writes joins, learners, joint configurations and their ends.
 #[tokio::test(flavor = "multi_thread")]
 async fn log_may_end_at_any_step_of_a_change_of_members() {
     let mut rig = TestCluster::with_slots(3);
-    let founded = found_alone(&mut rig).await;
+    let founded = found_alone(&mut rig, 1).await;
     rig.start_all().await;
     rig.wait_members(&[(1, true), (2, true), (3, true)]).await;
     let end = rig.shards(0)[0].last.unwrap();

@@ -7,6 +7,9 @@ use kvindex_testkit::wait;
 use kvindex_testkit_node::{TestCluster, TestNode};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
 
 const ASLEEP: &str = r#"vllm:engine_sleep_state{sleep_state="awake"} 0"#;
 const AWAKE: &str = r#"vllm:engine_sleep_state{sleep_state="awake"} 1"#;
@@ -133,7 +136,7 @@ async fn frozen_engine_is_chosen_only_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_that_is_cut_off_schedules_only_among_candidates() {
+async fn node_that_is_cut_off_is_not_fresh_and_schedules_only_among_candidates() {
     let mut cluster = TestCluster::start_three().await;
     let _engine = start_engine(cluster.node(0), "a", AWAKE).await;
     cluster.wait_equal().await;
@@ -144,6 +147,16 @@ async fn node_that_is_cut_off_schedules_only_among_candidates() {
         schedule(node, &[]).await.to_string().contains("cut off")
     })
     .await;
+    for (service, expected) in [
+        ("", ServingStatus::Serving),
+        ("kvindex.fresh", ServingStatus::NotServing),
+    ] {
+        let request = HealthCheckRequest {
+            service: service.into(),
+        };
+        let health = HealthClient::new(node.channel()).check(request).await;
+        assert_eq!(health.unwrap().get_ref().status(), expected, "{service}");
+    }
     wait_until_chosen(node, "a").await;
 }
 

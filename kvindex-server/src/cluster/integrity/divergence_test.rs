@@ -6,21 +6,19 @@ use std::sync::atomic::Ordering::Relaxed;
 use kvindex_core::command::GapPolicy;
 use kvindex_core::ids::Generation;
 use kvindex_core::internal::replication::{LogPosition, StateMachine};
-use kvindex_core::replication::Role;
 use kvindex_core::{
     BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId,
 };
 use kvindex_engines::workers::RawWorker;
 use tokio::time::sleep;
 
-use crate::cluster::delays_test::{Rig, SlowDisk};
+use crate::cluster::rig_test::{Rig, SECOND, SlowDisk, commit_entry, leads};
 use crate::cluster::*;
 use crate::node::{
     AppliedEntry, FindOptions, IfDifferent, PushedBatch, PushedContent, TrustState, WorkerChange,
     WorkerOrigin,
 };
 
-const SECOND: Duration = Duration::from_secs(1);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// Enough for a checkpoint, its comparison and a change of leaders.
 const COMPARISON_TIME: Duration = Duration::from_secs(6);
@@ -107,10 +105,6 @@ impl Nodes {
     }
 }
 
-fn leads(cluster: &Cluster, shard: ShardId) -> bool {
-    cluster.status()[usize::from(shard.0)].role == Role::Leader
-}
-
 #[tokio::test(start_paused = true)]
 async fn outvoted_replica_is_suspect_and_does_not_lead_until_it_has_copied_the_shard() {
     for wrong in [0, 1] {
@@ -193,4 +187,25 @@ async fn difference_that_returns_after_each_copy_stays_suspect_and_causes_few_co
     }
     let copies = nodes.copies()[1];
     assert!((3..=6).contains(&copies), "{copies}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn engine_events_cause_a_comparison_whose_result_outlasts_the_other_voters() {
+    let nodes = Nodes::start(3).await;
+    nodes.rig.loses_copies.store(true, Relaxed);
+    sleep(COMPARISON_TIME).await;
+    nodes.add_blocks(1, &PROMPT);
+    commit_entry(&nodes.all[0], nodes.shard).await;
+    sleep(COMPARISON_TIME).await;
+    assert!(
+        nodes.all[1].has_diverged(nodes.shard),
+        "the shard was not compared"
+    );
+
+    nodes.rig.nodes.lock().clear();
+    sleep(COMPARISON_TIME).await;
+    assert!(
+        nodes.all[1].has_diverged(nodes.shard),
+        "silence is no agreement"
+    );
 }

@@ -8,10 +8,8 @@ use kvindex_ingest::internal::Reception;
 use kvindex_ingest::{CommandSink, IngestError, Resume, Subscription};
 
 use super::*;
-use crate::cluster::delays_test::{Rig, SlowDisk, register_worker};
+use crate::cluster::rig_test::{Rig, SECOND, SlowDisk, register_worker};
 use crate::cluster::streams::subscriptions::Streams;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 /// One node's connection to an idle engine: the time when it was made.
 #[derive(Debug, Default)]
@@ -147,4 +145,20 @@ async fn stopping_node_hands_over_to_a_connected_voter_and_gets_nothing_back() {
     sleep(10 * SECOND).await;
     assert_eq!(cluster.leader(), connected);
     assert_eq!(cluster.status(connected).term, term);
+}
+
+#[tokio::test(start_paused = true)]
+async fn elected_node_with_a_new_connection_hands_over_at_once() {
+    let cluster = ThreeNodes::start().await;
+    let leader = cluster.leader();
+    let restarted = (leader + 1) % 3;
+    let term = cluster.status(0).term;
+    cluster.connections[restarted].connect();
+    // Raft's own transfer considers no connections, like an election.
+    let replica = cluster.nodes[leader].replica().unwrap();
+    let elected = replica.transfer_leadership(cluster.shard, cluster.id(restarted));
+    elected.await.unwrap();
+    sleep(2 * SECOND).await;
+    assert_ne!(cluster.leader(), restarted);
+    assert_eq!(cluster.status(0).term, term + 2);
 }

@@ -431,3 +431,18 @@ async fn ask(
             .map_err(|error| error.to_string()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvindex_core::internal::replication::leader_status;
+
+    #[test]
+    fn command_is_pending_until_each_shard_has_committed_it() {
+        let command = MemberCommand::Remove(NodeId(2));
+        let mut shards = [0, 1].map(|shard| leader_status(ShardId(shard), NodeId(1), 9));
+        assert_eq!(first_pending(command, &shards), None);
+        shards[1].members_committed = false;
+        assert_eq!(first_pending(command, &shards), Some(ShardId(1)));
+    }
+}

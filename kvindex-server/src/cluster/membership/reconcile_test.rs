@@ -6,7 +6,8 @@ use kvindex_core::internal::replication::{leader_status, learner_status};
 use kvindex_core::replication::MemberStatus;
 
 use super::*;
-use crate::cluster::state::directory::{DirectoryChange, KnownNode};
+use crate::cluster::rig_test::{Rig, SECOND};
+use crate::cluster::state::directory::{DirectoryChange, KnownNode, MemberCommand};
 
 const LEADER: NodeId = NodeId(1);
 const NODES: u64 = 5;
@@ -112,4 +113,20 @@ fn no_step_loses_the_live_majority_and_safe_goals_are_reached() {
             }
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_node_has_not_left_while_a_shard_counts_its_vote() {
+    let [first, ..] = Arc::<Rig>::default().start_three().await;
+    let removal = DirectoryChange::Command {
+        command: MemberCommand::Remove(NodeId(3)),
+        revision: first.directory().revision(),
+    };
+    let replica = first.replica().unwrap();
+    let is_gone = || has_left(replica, &first.directory(), NodeId(3));
+    first.change_directory(removal).await.unwrap();
+    assert!(first.directory().was_removed(NodeId(3)));
+    assert!(!is_gone());
+    tokio::time::sleep(10 * SECOND).await;
+    assert!(is_gone());
 }

@@ -125,3 +125,22 @@ fn only_the_newest_aside_folder_is_kept() {
     assert_eq!(aside.load().unwrap(), Some(record(3)));
     assert_eq!(aside.known_damage(), None);
 }
+
+#[test]
+fn failed_write_of_the_identity_is_reported() {
+    let folder = TempDir::new().unwrap();
+    let storage = directory(&folder);
+    // A folder in the place of the temporary file fails the write, also for root.
+    let obstacle = folder.path().join("node.json.tmp");
+    fs::create_dir(&obstacle).unwrap();
+    storage.create(&record(2)).unwrap_err();
+    fs::remove_dir(&obstacle).unwrap();
+    storage.create(&record(2)).unwrap();
+
+    fs::create_dir(&obstacle).unwrap();
+    storage.store(&record(3)).unwrap_err();
+    storage
+        .logs()
+        .expect_err("the identity must record that the log exists");
+    assert_eq!(storage.load().unwrap(), Some(record(2)));
+}

@@ -345,6 +345,17 @@ mod tests {
         ]
     }
 
+    #[test]
+    fn entries_without_blocks_are_bounded_by_their_uncompressed_size() {
+        // Each command takes about 0.6 MiB, and compresses well.
+        let commands: Vec<_> = (0..3).map(|seq| events(seq, 0, 7_500, 0)).collect();
+        let entries = Entries {
+            version: Version(1),
+            commands: commands.into_iter().peekable(),
+        };
+        assert_eq!(entries.count(), 3);
+    }
+
     proptest! {
         #![proptest_config(kvindex_testkit::cases(8, 1_000))]
 
