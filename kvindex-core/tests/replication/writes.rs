@@ -363,8 +363,8 @@ async fn follower_does_not_trust_a_new_leaders_commit_position() {
     disk.commit(vec![forget]).await.unwrap();
 
     rig.wires.drop_requests_above(1000);
-    // A leader sets this flag when it sends a request, which can be after it has committed more than
-    // the request says. So the follower must not rely on the flag alone.
+    // A leader sets this flag when it sends a request, which can be after it has committed more
+    // than the request says. So the follower must not rely on the flag alone.
     rig.wires.claim_quorum();
     rig.start(1).await;
     rig.start(3).await;
