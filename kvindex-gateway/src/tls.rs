@@ -65,12 +65,15 @@ impl Acceptor {
 }
 
 fn self_signed() -> Result<TlsAcceptor, Box<dyn Error + Send + Sync>> {
-    let made = rcgen::generate_simple_self_signed(["kvindex-picker".to_owned()])?;
-    let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
+    // By default, Envoy refuses a certificate with rcgen's default curve, P-384.
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let params = rcgen::CertificateParams::new(["kvindex-picker".to_owned()])?;
+    let certificate = params.self_signed(&key)?;
+    let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
     let mut config = ServerConfig::builder_with_provider(kvindex_net::tls_provider())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
-        .with_single_cert(vec![made.cert.der().clone()], key)?;
+        .with_single_cert(vec![certificate.der().clone()], key)?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
