@@ -1,6 +1,7 @@
 //! Tests of `kvindex cluster` with a cluster of one node, and its errors before a cluster is
 //! formed.
 
+use kvindex_testkit::http::Request;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{Finished, ServerProcess};
 use serde_json::json;
@@ -32,6 +33,11 @@ fn founded(folder: &Folder) -> ServerProcess {
         "2",
     ];
     let node = KVINDEX.serve(&[&flags[..], &["--data-dir", &data]].concat());
+    // The node listens before it has stored its identity. Until then, `cluster status` fails.
+    wait::until_blocking("the node is ready", || {
+        let probe = Request::get(format!("{}/readyz", node.url)).send_blocking();
+        wait::equal(probe.status, 200)
+    });
     wait::until_blocking("the node leads both shards", || {
         let status = node.json(&["cluster", "status"]);
         let shards = status["shards"].as_array().unwrap();
