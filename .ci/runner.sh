@@ -12,7 +12,7 @@ export CARGO_TARGET_DIR="$PWD/target"
 # The end-to-end files wait for timers and engines much of the time, so several run at once.
 parallel_files="${E2E_JOBS:-2}"
 
-# Has the file NAME.result for each step that has ended.
+# Has the file NAME.result for each step that has ended, and NAME.log if its output was recorded.
 results="$(mktemp -d)"
 trap 'rm -rf "$results"' EXIT
 
@@ -58,6 +58,12 @@ run_step() {
     printf '%-22s %-6s %5d s\n' "$name" "$result" $((SECONDS - start)) >"$results/$name.result"
 }
 
+# Prints the step's output at once. Records it too, except on a terminal, where Cargo would lose its progress bar.
+run_step_live() (
+    [ -t 1 ] || exec > >(tee "$results/$1.log") 2>&1
+    run_step "$1"
+)
+
 # Prints the step's output when it has ended, so that the lines of two steps do not mix.
 run_step_buffered() {
     run_step "$1" >"$results/$1.log" 2>&1
@@ -68,7 +74,7 @@ run_step_buffered() {
 run_steps() {
     local name
     for name in "$@"; do
-        [[ "$name" == e2e-* ]] || run_step "$name"
+        [[ "$name" == e2e-* ]] || run_step_live "$name"
     done
     # Background jobs ignore Ctrl-C. Each gets its own process group, so that the trap can end all its processes.
     set -m
@@ -84,13 +90,27 @@ run_steps() {
     report "$@"
 }
 
+# Repeats a step's errors, because CI services often show only the end of a long log.
+repeat_errors() {
+    local log="$results/$1.log"
+    [ -e "$log" ] || return 0
+    printf '\n==== errors of %s\n' "$1"
+    local pattern='panicked at|^error|^E  |^FAILED'
+    { grep --text -E --max-count=5 --after-context=5 "$pattern" "$log" || tail "$log"; } | cut -c -300
+}
+
 report() {
     local name
     local failed=()
+    for name in "$@"; do
+        if ! grep --quiet ' ok ' "$results/$name.result"; then
+            failed+=("$name")
+            repeat_errors "$name"
+        fi
+    done
     printf '\n==== results\n%-22s %-6s %7s\n' step result time
     for name in "$@"; do
         cat "$results/$name.result"
-        grep --quiet ' ok ' "$results/$name.result" || failed+=("$name")
     done
     if [ "${#failed[@]}" -eq 0 ]; then
         echo "All $# steps passed in $SECONDS s."
