@@ -147,7 +147,8 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
 fn after_serving_note(request: &str) -> String {
     let note = "This is the cache as it is now. If the request has already been served, it may have missed, \
                 and stored these blocks itself. If `why` names a removal since the client's previous \
-                request, that is a cause. To see whether the client changed the prompt, run:";
+                request, that may be the cause. To see whether the client changed the prompt, \
+                run this with the same connection flags:";
     let mut lines = wrapped(note, text_width());
     lines.push(format!(
         "  kvindex explain --request {} --previous EARLIER.json",

@@ -77,8 +77,9 @@ pub(super) fn run(args: &ExplainArgs, path: &str, format: Output) -> anyhow::Res
         Output::Table => {
             output::line(&comparison.text(text_width()))?;
             if let Some(caches) = comparison.prompts.and_then(|prompts| prompts.caches) {
-                let lead = "These are the caches now, which the request itself may have filled. If `why` \
-                            names a removal between the two requests, that explains the miss.";
+                let lead = "These are the caches now, which the request itself may have filled. \
+                            A removal between the two requests explains the miss, if that engine \
+                            served the request and had the block on no other tier.";
                 output::line(&format!("\n{}\n", wrapped(lead, text_width()).join("\n")))?;
                 output::coloured(&tree::draw(&caches, &OutputStyle::for_stdout()))?;
             }

@@ -16,7 +16,7 @@ const UNUSABLE = "cached, but an earlier block is missing";
 // Formats that are the body of a request, each with its API; the node finds an empty one from the fields.
 const REQUEST_APIS = { request: "", messages: "messages" };
 const PROMPT_FIELDS = ["messages", "prompt", "input", "input_ids", "token_ids"];
-const AFTER_SERVING = "This is the cache as it is now. If the request has already been served, it may have missed, and stored these blocks itself. If a block was removed since the client's previous request, that is a cause. To see whether the client changed the prompt, run `kvindex explain --request REQUEST.json --previous EARLIER.json`.";
+const AFTER_SERVING = "This is the cache as it is now. If the request has already been served, it may have missed, and stored these blocks itself. If a block was removed since the client's previous request, that may be the cause. To see whether the client changed the prompt, run `kvindex explain --request REQUEST.json --previous EARLIER.json`.";
 const MISSING_TEMPLATE = "Text is tokenized without the model's chat template, so it does not match a cached chat. Paste the whole request.";
 const PLACEHOLDERS = {
   text: "The prompt of a completions request. One of the model's engines tokenizes it.",
