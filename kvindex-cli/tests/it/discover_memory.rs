@@ -20,7 +20,7 @@ fn fleet() -> Manifest {
     let pod = |number: u16| {
         format!(
             "kind: Pod\nmetadata: {{name: vllm-{number}, labels: {{app: vllm, openfuyao.com/model: m}}}}\nspec:\n  \
-             containers: [{{name: c, ports: [{{name: zmq-pub, containerPort: 5557}}]}}]\nstatus: {{podIP: \
+             containers: [{{name: c, ports: [{{name: zmq-pub, containerPort: 300}}]}}]\nstatus: {{podIP: \
              127.2.0.{number}}}\n---\n"
         )
     };

@@ -40,7 +40,7 @@ fn backup_restores_every_kind_of_registration_and_can_be_repeated() {
         format!("{plain}"),
         format!("{renamed} --model alias --weights v1"),
         format!("own-id --address {with_id} --tenant acme"),
-        "written --model m --address https://10.0.0.2:8000 --endpoint tcp://127.0.0.1:1 --data-parallel-size 2 \
+        "written --model m --address https://127.0.0.2:1 --endpoint tcp://127.0.0.1:1 --data-parallel-size 2 \
          --replay-endpoint tcp://127.0.0.1:11 --topic kv --engine-version 0.33.0 --role prefill --group g \
          --connector nixl --peer-port 7 --shared-store s --copies set --gap-policy keep_as_suspect --offload-chunk 4 \
          --hash-algorithm sha256 --kv-group 0:full_attention:16 --hidden-identity unused --cleared all_tiers"

@@ -57,7 +57,7 @@ pub(crate) fn filled(flags: &[&str]) -> ServerProcess {
         "--model",
         "llama",
         "--address",
-        "10.0.0.1:8000",
+        "127.0.0.1:1",
         "--role",
         "decode",
     ]);
@@ -136,7 +136,7 @@ fn match_filters_workers_and_separates_salts_loras_and_items() {
         (&["--top", "1"], &[("a", 3)]),
         (&["--role", "decode"], &[("a", 3)]),
         (&["--label", "zone=z1"], &[("b", 1)]),
-        (&["--worker", "10.0.0.1:8000"], &[("a", 3)]),
+        (&["--worker", "127.0.0.1:1"], &[("a", 3)]),
         (&["--min-blocks", "2"], &[("a", 3)]),
         (&["--salt", "s"], &[("a", 0), ("b", 0)]),
         (&["--lora", "l"], &[("a", 0), ("b", 0)]),
@@ -172,7 +172,7 @@ fn match_filters_workers_and_separates_salts_loras_and_items() {
 fn tables_show_the_main_fields() {
     let node = filled(&[]);
     let out = node.ok(&["match", "--model", "llama", "--tokens", &tokens(4)]);
-    for part in ["10.0.0.1:8000", "75 %", "device 3", "prompt of 64 tokens"] {
+    for part in ["127.0.0.1:1", "75 %", "device 3", "prompt of 64 tokens"] {
         assert!(out.contains(part), "{part}: {out}");
     }
     let out = node.ok(&["workers"]);
@@ -242,7 +242,7 @@ in the bars: D device, . not cached
 
  64 ┬ end of the prompt
     │
- 32 ├─ a rank 0, 10.0.0.1:8000, live
+ 32 ├─ a rank 0, 127.0.0.1:1, live
     │  [DDDDDDDDDDDDDDDDDDDDDDDDDDDDDDDD.................................]  50 %
     │  32 tokens, 2 of 4 blocks of 16 tokens; device 2
     │
@@ -332,7 +332,7 @@ fn watch_prints_changes_of_a_worker_with_their_times() {
         assert!(line.starts_with("watching http://"), "{line}");
         watch
     };
-    let watches = [start("a", "json"), start("10.0.0.1:8000", "table")];
+    let watches = [start("a", "json"), start("127.0.0.1:1", "table")];
     for worker in ["b", "a"] {
         push(&node, worker, 1, removed(100));
     }

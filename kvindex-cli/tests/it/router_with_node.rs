@@ -196,7 +196,7 @@ fn doctor_names_the_engine_that_rejects_what_another_serves() {
     engines[0].answer("/v1/completions", StatusCode::BAD_REQUEST);
     wait::until_blocking("doctor fails", || {
         completion(&router, "m").send_blocking();
-        let doctor = run(&["doctor", "--server", &node]);
+        let doctor = run(&["doctor", "--listen=127.0.0.1:0", "--server", &node]);
         doctor.code != 0 && unwrapped(&doctor.out).contains(&format!("worker {odd} has rejected"))
     });
 }
@@ -225,7 +225,10 @@ fn every_command_names_the_engines_that_are_not_ready() {
     wait_for(&["top", "--once", "--interval", "0.2s"], &both);
     let listed = wait_for(&["workers"], &[both[0], "--engine-key-file", "has loaded"]);
     assert!(!listed.out.contains("kvindex register"), "{listed:?}");
-    let examined = wait_for(&["doctor"], &[both[0], both[1], "serve: 2 not ready"]);
+    let examined = wait_for(
+        &["doctor", "--listen=127.0.0.1:0"],
+        &[both[0], both[1], "serve: 2 not ready"],
+    );
     assert_eq!(examined.code, 1, "{examined:?}");
     assert!(
         !unwrapped(&examined.out).contains("kvindex register"),
@@ -233,7 +236,10 @@ fn every_command_names_the_engines_that_are_not_ready() {
     );
 
     serve_model(&engines[0], "loading");
-    let examined = wait_for(&["doctor"], &[both[0], "1 of 2 engines can serve"]);
+    let examined = wait_for(
+        &["doctor", "--listen=127.0.0.1:0"],
+        &[both[0], "1 of 2 engines can serve"],
+    );
     assert!(!unwrapped(&examined.out).contains(both[1]), "{examined:?}");
 }
 
@@ -358,7 +364,9 @@ fn register_takes_several_engines_and_goes_on_after_a_failure() {
 
     // The engine without events is a warning with the gain, and the advice has the whole command.
     let findings = wait::until_blocking("doctor names the flag", || {
-        let printed = node.run(&["doctor", "--output", "json"]).out;
+        let printed = node
+            .run(&["doctor", "--listen=127.0.0.1:0", "--output", "json"])
+            .out;
         let findings: Vec<Value> = serde_json::from_str(&printed).unwrap();
         printed
             .contains("publishes no KV events")

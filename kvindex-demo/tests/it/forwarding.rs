@@ -25,9 +25,9 @@ const PAIR: [&str; 2] = [
 
 /// Client headers that would select an engine, or that are hop-by-hop.
 const FORGED: [(&str, &str); 8] = [
-    ("x-openfuyao-prefill-pod-address-port", "10.0.0.1:1"),
-    ("x-openfuyao-decode-pod-address-port", "10.0.0.2:2"),
-    ("x-openfuyao-aggregate-pod-address-port", "10.0.0.3:3"),
+    ("x-openfuyao-prefill-pod-address-port", "127.0.0.1:1"),
+    ("x-openfuyao-decode-pod-address-port", "127.0.0.2:2"),
+    ("x-openfuyao-aggregate-pod-address-port", "127.0.0.3:3"),
     ("x-data-parallel-rank", "7"),
     (
         "connection",
@@ -69,10 +69,10 @@ async fn client_cannot_select_engines_or_ranks() {
     let stage = Testbed::start(&[], EngineOptions::default()).await.unwrap();
     stage.add("listens", &address).await.unwrap();
     let mut request = ids(&stage);
-    request["kv_transfer_params"] = json!({"do_remote_prefill": true, "remote_host": "10.0.0.4"});
+    request["kv_transfer_params"] = json!({"do_remote_prefill": true, "remote_host": "127.0.0.4"});
     request["ec_transfer_params"] =
-        json!({"picture": {"remote_host": "10.0.0.4", "remote_port": 1}});
-    request["bootstrap_host"] = json!("10.0.0.4");
+        json!({"picture": {"remote_host": "127.0.0.4", "remote_port": 1}});
+    request["bootstrap_host"] = json!("127.0.0.4");
     for field in [
         "bootstrap_port",
         "bootstrap_room",

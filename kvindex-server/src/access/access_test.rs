@@ -206,3 +206,28 @@ async fn expired_token_is_reported_on_the_first_poll() {
     let mut seen = access.changes();
     assert_eq!(access.changed(&caller, &mut seen).now_or_never(), Some(()));
 }
+
+/// Runs without a node, which would connect to the hosts that it accepts.
+#[test]
+fn token_may_register_the_engine_hosts_of_its_tenant() {
+    let tenants = "[[tenants]]\nname = \"a\"\nengines = [\"192.0.2.0/28\"]\n\
+                   [[tenants]]\nname = \"any\"\nengines = [\"*\"]\n";
+    let hosts = ["192.0.2.1", "192.0.2.16", "192.0.2.99", "169.254.169.254"];
+    for (token_tenant, worker_tenant, expected) in [
+        ("none", "none", &hosts[..0]),
+        ("a", "a", &hosts[..1]),
+        ("any", "any", &hosts[..3]),
+        ("*", "a", &hosts[..]),
+    ] {
+        let text = token(&format!("tenants = [{token_tenant:?}]")) + tenants;
+        let table = AccessTable::parse(&text, None).unwrap();
+        let token = table.find(&Digest::parse(DIGEST).unwrap()).unwrap();
+        let caller = Caller::unrestricted().with_token(token);
+        let is_allowed = |host: &&str| {
+            let host = kvindex_net::Host::parse(host).unwrap();
+            caller.check_engine_host(worker_tenant, &host).is_ok()
+        };
+        let allowed: Vec<&str> = hosts.into_iter().filter(is_allowed).collect();
+        assert_eq!(allowed, expected, "token for {token_tenant}");
+    }
+}

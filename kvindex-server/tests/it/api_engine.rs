@@ -120,7 +120,7 @@ async fn changing_the_address_keeps_the_stream() {
     engine.publish(&[one_block()]);
     wait_for_trust(&mut server, v1::TrustState::Live).await;
     let moved = v1::RegisterRequest {
-        address: Some("10.0.0.2:8000".into()),
+        address: Some("127.0.0.2:1".into()),
         replace: true,
         ..definition
     };
@@ -142,7 +142,7 @@ async fn changing_the_address_keeps_the_stream() {
             answer.workers[0].matched_blocks,
             answer.workers[0].address.as_deref()
         ),
-        (1, Some("10.0.0.2:8000"))
+        (1, Some("127.0.0.2:1"))
     );
 }
 

@@ -61,7 +61,7 @@ async fn answer_contains_worker_details_tiers_and_trust() {
     let mut server = TestNode::start().await;
     server
         .register_as(v1::RegisterRequest {
-            address: Some("10.0.0.1:8000".into()),
+            address: Some("127.0.0.1:1".into()),
             pod: Some(v1::Pod {
                 namespace: "ns".into(),
                 name: "p".into(),
@@ -94,7 +94,7 @@ async fn answer_contains_worker_details_tiers_and_trust() {
     );
     assert_eq!(
         (found.address.as_deref(), found.service.as_deref()),
-        (Some("10.0.0.1:8000"), Some("svc"))
+        (Some("127.0.0.1:1"), Some("svc"))
     );
     assert_eq!(
         (found.role.as_deref(), found.pd_group.as_deref()),
@@ -143,7 +143,7 @@ async fn filters_narrow_the_answer() {
         let role = Some(role.to_owned());
         let pd_group = Some(group.to_owned());
         let labels = [("n".to_owned(), id.to_owned())].into();
-        let address = Some(format!("{id}:8000"));
+        let address = Some(format!("{id}.invalid:1"));
         server
             .register_as(v1::RegisterRequest {
                 role,
@@ -171,7 +171,7 @@ async fn filters_narrow_the_answer() {
         ),
         (
             v1::MatchRequest {
-                candidates: vec!["p1:8000".into(), "p2".into()],
+                candidates: vec!["p1.invalid:1".into(), "p2".into()],
                 ..base.clone()
             },
             &["p2", "p1"],

@@ -12,7 +12,7 @@ async fn registering_the_same_definition_again_succeeds() {
     server.register("a").await;
     server.push("a", 0, vec![stored(1)]).await;
     let same = v1::RegisterRequest {
-        address: Some("10.0.0.1:8000".into()),
+        address: Some("127.0.0.1:1".into()),
         ..worker("a")
     };
     let again = server.ingest.register(same).await.unwrap().into_inner();
@@ -26,12 +26,12 @@ async fn changed_definition_needs_replace_and_error_names_differences() {
     server.register("a").await;
     server.push("a", 0, vec![stored(1)]).await;
     let moved = v1::RegisterRequest {
-        address: Some("10.0.0.2:8000".into()),
+        address: Some("127.0.0.2:1".into()),
         ..worker("a")
     };
     let status = server.ingest.register(moved.clone()).await.unwrap_err();
     assert_eq!(status.code(), Code::AlreadyExists);
-    for part in ["address", "10.0.0.1:8000", "10.0.0.2:8000"] {
+    for part in ["address", "127.0.0.1:1", "127.0.0.2:1"] {
         assert!(status.message().contains(part), "{status}");
     }
     let (code, _) = server
@@ -48,7 +48,7 @@ async fn changed_definition_needs_replace_and_error_names_differences() {
         .unwrap();
     assert_eq!(replaced.into_inner().outcome().name(), "replaced");
     let answer = server.find(prompt(tokens(16))).await;
-    assert_eq!(answer.workers[0].address.as_deref(), Some("10.0.0.2:8000"));
+    assert_eq!(answer.workers[0].address.as_deref(), Some("127.0.0.2:1"));
     assert_eq!(
         blocks(&answer),
         [("a", 1)],
@@ -124,8 +124,8 @@ async fn unregister_removes_blocks_and_is_idempotent() {
 async fn bad_definitions_are_refused_by_field() {
     let mut server = TestNode::start().await;
     let ranks = v1::RegisterRequest {
-        endpoint: "tcp://h:5557".into(),
-        replay_endpoint: "tcp://h:5558".into(),
+        endpoint: "tcp://127.0.0.1:1".into(),
+        replay_endpoint: "tcp://127.0.0.1:2".into(),
         data_parallel_size: 2,
         ..worker("a")
     };
@@ -155,7 +155,7 @@ async fn bad_definitions_are_refused_by_field() {
         (
             "endpoint: ",
             v1::RegisterRequest {
-                endpoint: "10.0.0.1:5557".into(),
+                endpoint: "127.0.0.1:1".into(),
                 ..worker("a")
             },
         ),

@@ -217,7 +217,7 @@ async fn engine_without_usable_events_is_registered_with_a_warning() {
             "--endpoint tcp://HOST:5557",
         ),
         (
-            |engine| engine.answer(SOURCES, r#"{"0": {"endpoint": "tcp://private.example:1"}}"#),
+            |engine| engine.answer(SOURCES, r#"{"0": {"endpoint": "tcp://private.invalid:1"}}"#),
             "or give the endpoints",
         ),
     ];

@@ -21,13 +21,13 @@ async fn filled(change: impl FnOnce(&mut Config)) -> TestNode {
     }))
     .await;
     for (id, model, address, blocks, medium) in [
-        ("a", "llama", "10.0.0.1:8000", 8, "GPU"),
-        ("b", "llama", "10.0.0.1:8001", 31, "GPU"),
-        ("c", "llama", "10.0.0.1:8002", 16, "GPU"),
-        ("d", "llama", "[fd00::2]:8000", 32, "GPU"),
-        ("e", "llama", "10.0.0.3:8000", 32, "CPU"),
-        ("f", "qwen", "10.0.0.4:8000", 16, "GPU"),
-        ("g", "llama", "10.0.0.5:8000", 32, "EXTERNAL"),
+        ("a", "llama", "127.0.0.1:1", 8, "GPU"),
+        ("b", "llama", "127.0.0.1:2", 31, "GPU"),
+        ("c", "llama", "127.0.0.1:3", 16, "GPU"),
+        ("d", "llama", "[::1]:1", 32, "GPU"),
+        ("e", "llama", "127.0.0.3:1", 32, "CPU"),
+        ("f", "qwen", "127.0.0.4:1", 16, "GPU"),
+        ("g", "llama", "127.0.0.5:1", 32, "EXTERNAL"),
     ] {
         server
             .register_as(v1::RegisterRequest {
@@ -62,11 +62,11 @@ async fn l1(server: &TestNode, request: &Value) -> Vec<f64> {
 async fn pods_are_answered_in_order_with_repeats_and_zeros_for_unknown_ones() {
     let server = filled(|_| {}).await;
     let pods = [
-        ("10.0.0.9", 0.0),
-        ("fd00:0::2", 1.0),
+        ("127.0.0.9", 0.0),
+        ("0:0::1", 1.0),
         ("not an address", 0.0),
-        ("10.0.0.1", 0.75),
-        ("fd00:0::2", 1.0),
+        ("127.0.0.1", 0.75),
+        ("0:0::1", 1.0),
     ];
     let scores =
         pods.map(|(ip, l1)| json!({"server_ip": ip, "l1_hit_ratio": l1, "l3_hit_ratio": 0.0}));
@@ -92,12 +92,12 @@ async fn ratio_counts_whole_blocks_of_the_router_on_the_best_device_of_a_pod() {
         (640, 0.6),
     ] {
         assert_eq!(
-            l1(&server, &request(&["10.0.0.1", "10.0.0.3"], length)).await,
+            l1(&server, &request(&["127.0.0.1", "127.0.0.3"], length)).await,
             [ratio, 0.0],
             "{length} tokens"
         );
     }
-    let mut other = request(&["10.0.0.1"], 512);
+    let mut other = request(&["127.0.0.1"], 512);
     other["body"]["cache_salt"] = "salt".into();
     assert_eq!(l1(&server, &other).await, [0.0]);
     other["body"]["token_ids"] = Value::Null;
@@ -106,7 +106,7 @@ async fn ratio_counts_whole_blocks_of_the_router_on_the_best_device_of_a_pod() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_pod_is_matched_with_its_own_model_unless_one_is_configured() {
-    let request = request(&["10.0.0.1", "10.0.0.4"], 512);
+    let request = request(&["127.0.0.1", "127.0.0.4"], 512);
     assert_eq!(l1(&filled(|_| {}).await, &request).await, [0.75, 0.5]);
     assert_eq!(
         l1(
@@ -212,7 +212,7 @@ async fn tokens_and_tenants_are_checked_as_in_native_calls() {
 #[tokio::test(flavor = "multi_thread")]
 async fn announced_pool_blocks_are_uncertain_and_not_l1() {
     let mut server = filled(|_| {}).await;
-    assert_eq!(l1(&server, &request(&["10.0.0.5"], 512)).await, [0.0]);
+    assert_eq!(l1(&server, &request(&["127.0.0.5"], 512)).await, [0.0]);
     for worker in server.find(prompt(tokens(512))).await.workers {
         assert_eq!(
             worker.doubt_names().contains(&"external_store".into()),
@@ -271,9 +271,9 @@ fn match_sort_request(pods: &[&str], role: &str) -> Value {
 async fn match_sort_has_an_engine_tokenize_and_lists_the_best_pod_first() {
     let mut server = filled(|_| {}).await;
     let _engine = add_tokenizing_engine(&mut server).await;
-    let request = match_sort_request(&["10.0.0.9", "10.0.0.1", "fd00::2", "10.0.0.3"], "user");
+    let request = match_sort_request(&["127.0.0.9", "127.0.0.1", "::1", "127.0.0.3"], "user");
     let scores =
-        json!([{"fd00::2": 1.0}, {"10.0.0.1": 31.0 / 32.0}, {"10.0.0.9": 0.0}, {"10.0.0.3": 0.0}]);
+        json!([{"::1": 1.0}, {"127.0.0.1": 31.0 / 32.0}, {"127.0.0.9": 0.0}, {"127.0.0.3": 0.0}]);
     let expected = json!({"server_score_list": scores, "message": "", "status": 0});
     assert_eq!(server.post("/match_sort", &request).await, (200, expected));
     assert!(has_counted(&server, "infernex_match_sort").await);
@@ -286,12 +286,12 @@ async fn match_sort_names_the_cause_of_an_error() {
     for (request, expected_status, message) in [
         (json!({"body": {}}), 400, "server_ip is required"),
         (
-            json!({"server_ip": ["10.0.0.1"], "body": {}}),
+            json!({"server_ip": ["127.0.0.1"], "body": {}}),
             400,
             "body.messages is required",
         ),
         (
-            match_sort_request(&["10.0.0.1"], "invalid"),
+            match_sort_request(&["127.0.0.1"], "invalid"),
             412,
             "cannot tokenize body.messages: ",
         ),

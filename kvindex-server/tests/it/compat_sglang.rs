@@ -35,8 +35,8 @@ async fn client(server: &TestNode) -> KvIndexerClient<Channel> {
 /// and a fourth in a pool; `one` holds one; `nowhere` has no address.
 async fn filled() -> TestNode {
     let mut server = TestNode::with(config(enable)).await;
-    register_at(&mut server, "one", "10.0.0.1:30000").await;
-    register_at(&mut server, "three", "10.0.0.3:30000").await;
+    register_at(&mut server, "one", "127.0.0.1:1").await;
+    register_at(&mut server, "three", "127.0.0.3:1").await;
     register_at(&mut server, "nowhere", "").await;
     let ids = tokens(4 * BLOCK);
     server
@@ -84,8 +84,8 @@ async fn matches_are_listed_by_url_longest_first() {
         .await
         .unwrap();
     let both = [
-        ("http://10.0.0.3:30000", 3, "three"),
-        ("http://10.0.0.1:30000", 1, "one"),
+        ("http://127.0.0.3:1", 3, "three"),
+        ("http://127.0.0.1:1", 1, "one"),
     ];
     assert_eq!(matches(&answer), both);
     assert_eq!((answer.best_prefix_blocks, answer.blocks_read), (3, 4));
@@ -117,7 +117,7 @@ async fn queries_accept_negative_and_thousands_of_hashes() {
     };
     server.push("one", 1, vec![negative]).await;
     let answer = match_prefix(&server, &[-7], 0).await.unwrap();
-    assert_eq!(matches(&answer), [("http://10.0.0.1:30000", 1, "one")]);
+    assert_eq!(matches(&answer), [("http://127.0.0.1:1", 1, "one")]);
     // More hashes than the limit of the calls that are not served; this call has no such limit.
     let many: Vec<i64> = (100..103).chain(1_000_000..1_020_000).collect();
     let answer = match_prefix(&server, &many, 0).await.unwrap();
@@ -128,9 +128,13 @@ async fn queries_accept_negative_and_thousands_of_hashes() {
 async fn workers_at_one_address_are_merged_and_url_labels_used() {
     let mut server = TestNode::with(config(enable)).await;
     let ids = tokens(3 * BLOCK);
-    register_at(&mut server, "rank0", "10.0.0.1:30000").await;
-    register_at(&mut server, "rank1", "10.0.0.1:30000").await;
-    let labels = [("kvindex.io/url".to_owned(), "grpc://far:1".to_owned())].into();
+    register_at(&mut server, "rank0", "127.0.0.1:1").await;
+    register_at(&mut server, "rank1", "127.0.0.1:1").await;
+    let labels = [(
+        "kvindex.io/url".to_owned(),
+        "grpc://far.invalid:1".to_owned(),
+    )]
+    .into();
     server
         .register_as(v1::RegisterRequest {
             labels,
@@ -150,8 +154,8 @@ async fn workers_at_one_address_are_merged_and_url_labels_used() {
     assert_eq!(
         matches(&answer),
         [
-            ("http://10.0.0.1:30000", 3, "rank1"),
-            ("grpc://far:1", 2, "far")
+            ("http://127.0.0.1:1", 3, "rank1"),
+            ("grpc://far.invalid:1", 2, "far")
         ]
     );
 }
@@ -329,7 +333,7 @@ async fn bytes_and_path_match_the_published_specification() {
     assert_eq!(status, "0");
     let one = |address: &[u8], id: &[u8]| {
         let inner = [
-            &[0x0a, 21][..],
+            &[0x0a, u8::try_from(address.len()).unwrap()][..],
             address,
             &[0x10, 1, 0x1a, u8::try_from(id.len()).unwrap()],
             id,
@@ -338,8 +342,8 @@ async fn bytes_and_path_match_the_published_specification() {
         [&[0x0a, u8::try_from(inner.len()).unwrap()][..], &inner].concat()
     };
     let expected = [
-        one(b"http://10.0.0.1:30000", b"one"),
-        one(b"http://10.0.0.3:30000", b"three"),
+        one(b"http://127.0.0.1:1", b"one"),
+        one(b"http://127.0.0.3:1", b"three"),
     ]
     .concat();
     assert_eq!(body[5..], [&expected[..], &[0x10, 1, 0x18, 1]].concat());
@@ -364,7 +368,7 @@ async fn only_the_dialects_hashes_recover_a_prefix() {
     let mut server = TestNode::with(config(enable)).await;
     let sglang = v1::RegisterRequest {
         engine: v1::EngineKind::Sglang.into(),
-        address: Some("10.0.0.1:30000".into()),
+        address: Some("127.0.0.1:1".into()),
         ..worker("a")
     };
     server.register_as(sglang).await;

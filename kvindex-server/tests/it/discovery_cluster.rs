@@ -5,13 +5,16 @@ use kvindex_kubernetes::DiscoveryConfig;
 use kvindex_testkit_node::TestCluster;
 use std::time::Duration;
 
-use crate::discovery_rig::{EnginePod, Kube, wait_for_pods};
+use crate::discovery_rig::{EVENT_PORT, EnginePod, Kube, wait_for_pods};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn next_leader_of_shard_0_continues_discovery() {
     let kube = Kube::start().await;
     for number in 0..3 {
-        kube.run(&EnginePod::new(&format!("vllm-{number}"), 5557 + number));
+        kube.run(&EnginePod::new(
+            &format!("vllm-{number}"),
+            EVENT_PORT + number,
+        ));
     }
     let mut rig = TestCluster::with_slots(3);
     let settings = DiscoveryConfig {
@@ -28,7 +31,7 @@ async fn next_leader_of_shard_0_continues_discovery() {
     rig.stop(leader).await;
     // The next node learns this change only from its initial list.
     kube.delete("vllm-0", 0);
-    kube.run(&EnginePod::new("vllm-3", 5557));
+    kube.run(&EnginePod::new("vllm-3", EVENT_PORT));
     for slot in rig.running_slots() {
         wait_for_pods(rig.running(slot), &["vllm-1", "vllm-2", "vllm-3"]).await;
     }

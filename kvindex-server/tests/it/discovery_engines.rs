@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 use crate::discovery_rig::{Kube, discovered, key};
 
-const EVENTS: &str = r#"--kv-events-config '{"enable_kv_cache_events":true,"publisher":"zmq"}'"#;
+/// Flags that enable events. The node connects to both ports, so they are not the engines' defaults.
+const PORTS: &str = r#"--port 1 --kv-events-config '{"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"tcp://*:300"}'"#;
 
 /// Returns a pod at 127.0.1.`host` that runs a script. Nothing listens there.
 fn pod(host: u8, script: &str) -> Value {
@@ -87,50 +88,47 @@ async fn every_rank_has_the_address_and_the_header_that_reach_it() {
     let second = |host, flags| {
         pod(
             host,
-            &format!("vllm serve m -dp 4 -dpl 2 -dpr 2 {flags} {EVENTS}"),
+            &format!("vllm serve m -dp 4 -dpl 2 -dpr 2 {flags} {PORTS}"),
         )
     };
     let mut rust = second(4, "-dph");
     rust["spec"]["containers"][0]["env"] =
         json!([{"name": "VLLM_USE_RUST_FRONTEND", "value": "1"}]);
-    let shifted = r#"FIRST=$((INDEX * 2)); vllm serve m -dp 4 -dpl 2 -dpr $FIRST \
-        --kv-events-config "{\"enable_kv_cache_events\":true,\"endpoint\":\"tcp://*:$((5557 - FIRST))\"}""#;
+    let shifted = r#"FIRST=$((INDEX * 2)); vllm serve m -dp 4 -dpl 2 -dpr $FIRST --port 1 \
+        --kv-events-config "{\"enable_kv_cache_events\":true,\"endpoint\":\"tcp://*:$((300 - FIRST))\"}""#;
     let mut shifted = in_group(pod(5, shifted), 0, 1);
-    shifted["spec"]["containers"][0]["ports"] = json!([{"name": "zmq-pub", "containerPort": 5557}]);
+    shifted["spec"]["containers"][0]["ports"] = json!([{"name": "zmq-pub", "containerPort": 300}]);
     let pods = [
         ("hybrid", second(1, "-dph")),
         ("ports", second(2, "-dpm")),
         (
             "external",
-            pod(3, &format!("vllm serve m -dp 4 -dpn 3 {EVENTS}")),
+            pod(3, &format!("vllm serve m -dp 4 -dpn 3 {PORTS}")),
         ),
         ("rust", rust),
         ("shifted", shifted),
-        ("no-events", pod(6, "vllm serve m -dp 4 -dpl 2 -dpr 2 -dph")),
+        (
+            "no-events",
+            pod(6, "vllm serve m -dp 4 -dpl 2 -dpr 2 -dph --port 1"),
+        ),
     ];
     let (_kube, mut server) = start(&pods).await;
     let workers = workers(&mut server, pods.len()).await;
     assert_eq!(
         routes(&workers["hybrid"]),
-        ["2 1:5559 1:8000 0", "3 1:5560 1:8000 1"]
+        ["2 1:302 1:1 0", "3 1:303 1:1 1"]
     );
     assert_eq!(
         routes(&workers["ports"]),
-        ["2 2:5559 2:8000 0", "3 2:5560 2:8001 0"]
+        ["2 2:302 2:1 0", "3 2:303 2:2 0"]
     );
-    assert_eq!(routes(&workers["external"]), ["3 3:5560 3:8000 0"]);
-    assert_eq!(
-        routes(&workers["rust"]),
-        ["2 4:5559 4:8000 2", "3 4:5560 4:8000 3"]
-    );
+    assert_eq!(routes(&workers["external"]), ["3 3:303 3:1 0"]);
+    assert_eq!(routes(&workers["rust"]), ["2 4:302 4:1 2", "3 4:303 4:1 3"]);
     assert_eq!(
         routes(&workers["shifted"]),
-        ["2 5:5557 5:8000 0", "3 5:5558 5:8000 1"]
+        ["2 5:300 5:1 0", "3 5:301 5:1 1"]
     );
-    assert_eq!(
-        routes(&workers["no-events"]),
-        ["2 - 6:8000 0", "3 - 6:8000 1"]
-    );
+    assert_eq!(routes(&workers["no-events"]), ["2 - 6:1 0", "3 - 6:1 1"]);
     server.stop().await;
 }
 
@@ -138,17 +136,17 @@ async fn every_rank_has_the_address_and_the_header_that_reach_it() {
 async fn followers_are_reached_through_their_own_leaders() {
     let template = format!(
         "if [ $INDEX -eq 0 ]; then MORE='--served-model-name m'; else MORE=\"--headless -dpr $INDEX\"; fi
-         vllm serve /weights -dp 2 -dpl 1 $MORE {EVENTS}"
+         vllm serve /weights -dp 2 -dpl 1 $MORE {PORTS}"
     );
     let sglang = |host, set: &str| {
         let nodes =
             format!("--nnodes 2 --node-rank ${{HOSTNAME##*-}} --dist-init-addr {set}-0.llm:20000");
         pod(
             host,
-            &format!("sglang serve s --attn-dp-size 2 {nodes} {EVENTS}"),
+            &format!("sglang serve s --attn-dp-size 2 {nodes} {PORTS}"),
         )
     };
-    let sharded = format!("vllm serve t -tp 16 --nnodes 2 --node-rank $INDEX {EVENTS} --headless");
+    let sharded = format!("vllm serve t -tp 16 --nnodes 2 --node-rank $INDEX {PORTS} --headless");
     let pods = [
         ("a", in_group(pod(1, &template), 0, 0)),
         ("a-1", in_group(pod(2, &template), 0, 1)),
@@ -157,12 +155,12 @@ async fn followers_are_reached_through_their_own_leaders() {
         ("s-0", sglang(5, "s")),
         ("s-1", sglang(6, "s")),
         ("orphan-1", sglang(7, "orphan")),
-        ("server", pod(8, "vllm serve v -dp 1 -dpl 0 --port 9000")),
+        ("server", pod(8, "vllm serve v -dp 1 -dpl 0 --port 4")),
         (
             "by-ip",
             pod(
                 9,
-                &format!("vllm serve v -dp 1 -dpl 1 --headless -dpa 127.0.1.8 {EVENTS}"),
+                &format!("vllm serve v -dp 1 -dpl 1 --headless -dpa 127.0.1.8 {PORTS}"),
             ),
         ),
         ("shard", in_group(pod(10, &sharded), 2, 1)),
@@ -170,16 +168,16 @@ async fn followers_are_reached_through_their_own_leaders() {
     ];
     let (kube, mut server) = start(&pods).await;
     let found = workers(&mut server, 8).await;
-    assert_eq!(routes(&found["a"]), ["0 1:5557 1:8000 0"]);
-    assert_eq!(routes(&found["a-1"]), ["1 2:5558 1:8000 1"]);
-    assert_eq!(routes(&found["b-1"]), ["1 4:5558 3:8000 1"]);
+    assert_eq!(routes(&found["a"]), ["0 1:300 1:1 0"]);
+    assert_eq!(routes(&found["a-1"]), ["1 2:301 1:1 1"]);
+    assert_eq!(routes(&found["b-1"]), ["1 4:301 3:1 1"]);
     assert_eq!(
         found["b-1"].model, "m",
         "only the leader has the served name"
     );
-    assert_eq!(routes(&found["s-1"]), ["1 6:5558 5:30000 1"]);
-    assert_eq!(routes(&found["orphan-1"]), ["1 7:5558 - 1"]);
-    assert_eq!(routes(&found["by-ip"]), ["0 9:5557 8:9000 0"]);
+    assert_eq!(routes(&found["s-1"]), ["1 6:301 5:1 1"]);
+    assert_eq!(routes(&found["orphan-1"]), ["1 7:301 - 1"]);
+    assert_eq!(routes(&found["by-ip"]), ["0 9:300 8:4 0"]);
     let survey = kvindex_kubernetes::survey(&kube.settings()).await.unwrap();
     let report = |pod: &str| {
         survey
@@ -216,11 +214,11 @@ async fn followers_are_reached_through_their_own_leaders() {
 #[tokio::test(flavor = "multi_thread")]
 async fn roles_of_platforms_and_https_are_recognized() {
     let labelled = |host, label: &str, value: &str| {
-        let mut pod = pod(host, &format!("vllm serve m {EVENTS}"));
+        let mut pod = pod(host, &format!("vllm serve m {PORTS}"));
         pod["metadata"]["labels"][label] = json!(value);
         pod
     };
-    let mut alone = pod(6, &format!("vllm serve other {EVENTS}"));
+    let mut alone = pod(6, &format!("vllm serve other {PORTS}"));
     alone["metadata"]["labels"]["llm-d.ai/role"] = json!("decode");
     let pods = [
         ("a", labelled(1, "llm-d.ai/role", "decode")),
@@ -232,7 +230,7 @@ async fn roles_of_platforms_and_https_are_recognized() {
             "tls",
             pod(
                 5,
-                &format!("vllm serve m --ssl-certfile /c --ssl-keyfile /k {EVENTS}"),
+                &format!("vllm serve m --ssl-certfile /c --ssl-keyfile /k {PORTS}"),
             ),
         ),
     ];
@@ -248,7 +246,7 @@ async fn roles_of_platforms_and_https_are_recognized() {
         "its model has no prefill pod"
     );
     assert_eq!((workers["a"].https, workers["tls"].https), (false, true));
-    assert_eq!(workers["tls"].address(), "127.0.1.5:8000");
+    assert_eq!(workers["tls"].address(), "127.0.1.5:1");
     server.stop().await;
 }
 
@@ -256,7 +254,7 @@ async fn roles_of_platforms_and_https_are_recognized() {
 /// rank on another host.
 fn described_engine(events: u16) -> ScriptedEngine {
     let source = |host: &str, port: u16| json!({"publisher": "zmq", "endpoint": format!("tcp://{host}:{port}")});
-    let sources = json!({"2": source("*", events), "3": source("127.0.0.1", events + 1), "4": source("elsewhere", 1)});
+    let sources = json!({"2": source("*", events), "3": source("127.0.0.1", events + 1), "4": source("elsewhere.invalid", 1)});
     let models = json!({"data": [{"id": "told", "owned_by": "vllm", "parent": null}]});
     let engine = ScriptedEngine::without_routes();
     engine.answer("/v1/models", Json(models));

@@ -7,7 +7,9 @@ use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
 use std::time::Duration;
 
-use crate::discovery_rig::{EnginePod, Kube, condition, discovered, pods, wait_for_pods};
+use crate::discovery_rig::{
+    EVENT_PORT, EnginePod, Kube, condition, discovered, pods, wait_for_pods,
+};
 use crate::ingest_rig::NEVER;
 
 async fn server(kube: &Kube) -> TestNode {
@@ -49,7 +51,7 @@ async fn denied_access_sets_a_condition_until_it_is_granted() {
         ),
     ] {
         let kube = Kube::start().await;
-        kube.run(&EnginePod::new("vllm-0", 5557));
+        kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
         kube.fake.allow(access);
         let server = server(&kube).await;
         server.wait_for_metric(&condition(name), 1).await;
@@ -69,7 +71,7 @@ async fn denied_access_sets_a_condition_until_it_is_granted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn rejections_within_the_grace_period_set_no_condition() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let mut settings = kube.settings();
     settings.timers.grace = NEVER;
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
@@ -84,7 +86,7 @@ async fn rejections_within_the_grace_period_set_no_condition() {
     wait_for_comparison_while_failing(&server).await;
     assert_eq!(server.metrics().await.count(&condition("forbidden")), 0);
     kube.fake.allow(Access::default());
-    kube.run(&EnginePod::new("vllm-1", 5558));
+    kube.run(&EnginePod::new("vllm-1", EVENT_PORT + 1));
     wait_for_pods(&server.running, &["vllm-0", "vllm-1"]).await;
     server.stop().await;
 }
@@ -99,7 +101,7 @@ async fn renewed_kubeconfig_is_reloaded() {
     };
     kube.write_kubeconfig(Some("first"));
     kube.fake.allow(only("first"));
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let mut settings = kube.settings();
     settings.resync = Duration::from_secs(1);
     let server = TestNode::with(config(|config| config.discovery = settings)).await;
@@ -107,7 +109,7 @@ async fn renewed_kubeconfig_is_reloaded() {
     // Renewed before the old token expires: discovery continues without a condition.
     kube.write_kubeconfig(Some("second"));
     kube.fake.allow(only("second"));
-    kube.run(&EnginePod::new("vllm-1", 5558));
+    kube.run(&EnginePod::new("vllm-1", EVENT_PORT + 1));
     wait::until("found with the second token", async || {
         wait::equal(pods(&server.running).len(), 2)
     })
@@ -117,7 +119,7 @@ async fn renewed_kubeconfig_is_reloaded() {
     kube.fake.allow(only("third"));
     server.wait_for_metric(&condition("unauthorized"), 1).await;
     kube.write_kubeconfig(Some("third"));
-    kube.run(&EnginePod::new("vllm-2", 5559));
+    kube.run(&EnginePod::new("vllm-2", EVENT_PORT + 2));
     wait::until("found with the third token", async || {
         wait::equal(pods(&server.running).len(), 3)
     })
@@ -125,7 +127,7 @@ async fn renewed_kubeconfig_is_reloaded() {
     server.wait_for_metric(&condition("unauthorized"), 0).await;
     // The API server has a new address.
     let other = Kube::start().await;
-    other.run(&EnginePod::new("moved", 5560));
+    other.run(&EnginePod::new("moved", EVENT_PORT + 3));
     kube.fake.stop();
     std::fs::copy(other.kubeconfig(), kube.kubeconfig()).unwrap();
     wait_for_pods(&server.running, &["moved"]).await;
@@ -135,7 +137,7 @@ async fn renewed_kubeconfig_is_reloaded() {
 #[tokio::test(flavor = "multi_thread")]
 async fn revoked_rights_remove_no_worker() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let server = server(&kube).await;
     wait_for_pods(&server.running, &["vllm-0"]).await;
     let forbidden = vec![("list", Resource::Pods), ("watch", Resource::Pods)];
@@ -160,12 +162,12 @@ async fn revoked_rights_remove_no_worker() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unreachable_api_server_removes_no_worker() {
     let mut kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let server = server(&kube).await;
     wait_for_pods(&server.running, &["vllm-0"]).await;
     kube.fake.stop();
     kube.delete("vllm-0", 0);
-    kube.run(&EnginePod::new("vllm-1", 5557));
+    kube.run(&EnginePod::new("vllm-1", EVENT_PORT));
     server.wait_for_metric(&condition("unreachable"), 1).await;
     assert_eq!(pods(&server.running), ["vllm-0"]);
     kube.fake.listen().await.unwrap();
@@ -180,7 +182,7 @@ async fn unreachable_api_server_removes_no_worker() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_list_removes_no_worker() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let server = server(&kube).await;
     wait_for_pods(&server.running, &["vllm-0"]).await;
     // The list and the watch.
@@ -192,7 +194,7 @@ async fn unfinished_list_removes_no_worker() {
     kube.fake.compact();
     kube.fake.expire_watches();
     kube.wait_for_requests(before + 1).await;
-    kube.run(&EnginePod::new("vllm-1", 5558));
+    kube.run(&EnginePod::new("vllm-1", EVENT_PORT + 1));
     wait::until("the list has reported the new pod", async || {
         let pods = pods(&server.running);
         assert_eq!(pods.first().map(String::as_str), Some("vllm-0"));
@@ -206,7 +208,7 @@ async fn unfinished_list_removes_no_worker() {
 #[tokio::test(flavor = "multi_thread")]
 async fn resync_requests_changes_instead_of_a_list() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     kube.service("inference", &json!({"app": "vllm"}));
     let mut settings = kube.settings();
     settings.service_selector = Some("svc=inference".parse().unwrap());
@@ -218,7 +220,7 @@ async fn resync_requests_changes_instead_of_a_list() {
     // Each of the three watches has begun, and was resumed at least once.
     kube.wait_for_requests(kube.fake.requests() + 6).await;
     kube.delete("vllm-0", 0);
-    kube.run(&EnginePod::new("vllm-1", 5557));
+    kube.run(&EnginePod::new("vllm-1", EVENT_PORT));
     wait_for_pods(&server.running, &["vllm-1"]).await;
     server.stop().await;
 }
@@ -226,7 +228,7 @@ async fn resync_requests_changes_instead_of_a_list() {
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_are_correct_after_every_kind_of_watch_failure() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let server = server(&kube).await;
     wait_for_pods(&server.running, &["vllm-0"]).await;
     let breaks: [(&str, &dyn Fn()); 5] = [
@@ -244,7 +246,7 @@ async fn workers_are_correct_after_every_kind_of_watch_failure() {
         let old = format!("vllm-{}", number - 1);
         let new = format!("vllm-{number}");
         kube.delete(&old, 0);
-        kube.run(&EnginePod::new(&new, 5557));
+        kube.run(&EnginePod::new(&new, EVENT_PORT));
         wait::until(what, async || {
             wait::equal(pods(&server.running), [new.as_str()])
         })
@@ -256,7 +258,7 @@ async fn workers_are_correct_after_every_kind_of_watch_failure() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unregistered_worker_is_discovered_again() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let server = server(&kube).await;
     wait_for_pods(&server.running, &["vllm-0"]).await;
     let id = discovered(&server.running)[0].definition.spec.id.clone();
@@ -275,7 +277,7 @@ async fn unregistered_worker_is_discovered_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn selector_without_a_match_reports_existing_labels() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let mut settings = kube.settings();
     settings.pod_selector = Some("app=vlm".parse().unwrap());
     let server = TestNode::with(config(|config| config.discovery = settings.clone())).await;
@@ -309,7 +311,7 @@ async fn missing_kubeconfig_sets_the_not_configured_condition() {
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_watch_right_sets_a_lasting_condition() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let forbidden = vec![("watch", Resource::Pods)];
     kube.fake.allow(Access {
         forbidden,
@@ -332,7 +334,7 @@ async fn missing_watch_right_sets_a_lasting_condition() {
     .await;
     kube.fake.allow(Access::default());
     // Only an event shows that the watch works, and a change before the next list is no event.
-    let mut pod = EnginePod::new("vllm-0", 5557);
+    let mut pod = EnginePod::new("vllm-0", EVENT_PORT);
     wait::until("the condition ends", async || {
         pod.ready = !pod.ready;
         kube.run(&pod);
@@ -346,7 +348,7 @@ async fn missing_watch_right_sets_a_lasting_condition() {
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_pod_is_removed_before_the_label_survey() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let server = server(&kube).await;
     wait_for_pods(&server.running, &["vllm-0"]).await;
     // The list and the watch. The next request is the survey's, which gets no answer.

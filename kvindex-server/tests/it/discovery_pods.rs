@@ -11,7 +11,9 @@ use kvindex_testkit_node::{TestNode, config};
 use serde_json::json;
 use std::time::Duration;
 
-use crate::discovery_rig::{EnginePod, Kube, condition, discovered, pods, wait_for_pods};
+use crate::discovery_rig::{
+    EVENT_PORT, EnginePod, Kube, condition, discovered, pods, wait_for_pods,
+};
 use crate::ingest_rig::NEVER;
 
 async fn server(kube: &Kube) -> TestNode {
@@ -70,7 +72,7 @@ async fn pod_is_followed_until_it_has_ended() {
     let found = &answer.workers[0];
     assert_eq!(
         (found.matched_blocks, found.address.as_deref()),
-        (1, Some("127.0.0.1:8000"))
+        (1, Some("127.0.0.1:1"))
     );
     assert_eq!(
         (
@@ -209,10 +211,10 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
     let mut proxy = EnginePod::new("proxy", 1);
     proxy.labels = json!({"app": "proxy"});
     let mut manifest = proxy.manifest();
-    manifest["spec"]["containers"][0]["ports"] = json!([{"name": "http", "containerPort": 8000}]);
+    manifest["spec"]["containers"][0]["ports"] = json!([{"name": "http", "containerPort": 1}]);
     kube.fake
         .run(&crate::discovery_rig::key("proxy"), &manifest);
-    kube.run(&EnginePod::new("prefill-0", 5557));
+    kube.run(&EnginePod::new("prefill-0", EVENT_PORT));
     kube.service("pd", &json!({"app": "proxy"}));
     let mut settings = kube.settings();
     settings.service_selector = Some("svc=pd".parse().unwrap());
@@ -245,8 +247,8 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
 #[tokio::test(flavor = "multi_thread")]
 async fn service_selector_finds_engines_by_endpoint_slices() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
-    let mut elsewhere = EnginePod::new("other", 5558);
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
+    let mut elsewhere = EnginePod::new("other", EVENT_PORT + 1);
     elsewhere.labels["app"] = json!("other");
     kube.run(&elsewhere);
     kube.service("engines", &json!({"app": "vllm"}));
@@ -269,8 +271,8 @@ async fn service_selector_finds_engines_by_endpoint_slices() {
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_that_change_take_effect_while_the_node_runs() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
-    let mut other = EnginePod::new("other-0", 5558);
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
+    let mut other = EnginePod::new("other-0", EVENT_PORT + 1);
     other.labels["app"] = json!("other");
     kube.run(&other);
     let mut now = config(|config| config.discovery = kube.settings());
@@ -313,7 +315,7 @@ async fn settings_that_change_take_effect_while_the_node_runs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_selector_removes_workers_only_after_a_resync() {
     let kube = Kube::start().await;
-    kube.run(&EnginePod::new("vllm-0", 5557));
+    kube.run(&EnginePod::new("vllm-0", EVENT_PORT));
     let mut now = config(|config| {
         config.discovery = kube.settings();
         config.discovery.resync = NEVER;
@@ -352,7 +354,7 @@ async fn wrong_selector_removes_workers_only_after_a_resync() {
     let before = discovered(&server.running);
     now.discovery.pod_selector = right;
     take(&now);
-    kube.run(&EnginePod::new("vllm-1", 5558));
+    kube.run(&EnginePod::new("vllm-1", EVENT_PORT + 1));
     wait_for_pods(&server.running, &["vllm-0", "vllm-1"]).await;
     assert_eq!(
         discovered(&server.running)[..1],

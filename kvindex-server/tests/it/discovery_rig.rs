@@ -103,6 +103,10 @@ pub(crate) fn key(pod: &str) -> Key {
     Key::new(Resource::Pods, NAMESPACE, pod)
 }
 
+/// First of the event ports of placeholder engines. Nodes connect to it, so it must not be the port
+/// of a real engine on this machine. Ports 300 to 307 are privileged and unassigned.
+pub(crate) const EVENT_PORT: u16 = 300;
+
 /// Pod of an engine.
 #[derive(Debug, Clone)]
 pub(crate) struct EnginePod {
@@ -131,7 +135,7 @@ impl EnginePod {
         json!({
             "metadata": {"labels": self.labels},
             "spec": {"containers": [{"name": "engine", "ports": [
-                {"name": "http", "containerPort": 8000},
+                {"name": "http", "containerPort": 1},
                 {"name": "zmq-pub", "containerPort": self.port},
             ]}]},
             "status": {

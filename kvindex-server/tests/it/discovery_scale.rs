@@ -5,7 +5,7 @@ use kvindex_server::RunningApp;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{TestNode, config};
 
-use crate::discovery_rig::{EnginePod, Kube, pods};
+use crate::discovery_rig::{EVENT_PORT, EnginePod, Kube, pods};
 
 const FLEET: u16 = 1000;
 
@@ -27,7 +27,7 @@ fn settings(kube: &Kube) -> DiscoveryConfig {
 fn run_fleet(kube: &Kube) {
     for number in 0..FLEET {
         let [high, low] = number.to_be_bytes();
-        let mut pod = EnginePod::new(&format!("vllm-{number:04}"), 5557);
+        let mut pod = EnginePod::new(&format!("vllm-{number:04}"), EVENT_PORT);
         pod.address = [127, 1, high, low].into();
         kube.run(&pod);
     }

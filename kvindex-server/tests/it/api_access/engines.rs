@@ -1,4 +1,7 @@
 //! Which engines a tenant's callers may make kvindex connect to.
+//!
+//! A node connects to every engine that it accepts, so these tests accept only loopback addresses
+//! and names that do not resolve. `access/access_test.rs` tests the acceptance of other addresses.
 
 use serde_json::{Value, json};
 
@@ -22,9 +25,12 @@ async fn tenant_tokens_can_register_only_allowed_engines() {
         .map(|name| token(name, ALL, name, ""))
         .concat();
     let node = Guarded::start(&[tenants, &tokens, &token("root", ALL, "*", "")].concat()).await;
-    let at = |host: &str| json!({"endpoint": format!("tcp://{host}:5557")});
-    let replayed =
-        json!({"endpoint": "tcp://192.0.2.1:5557", "replay_endpoint": "tcp://192.0.2.99:5558"});
+    let at = |host: &str| json!({"endpoint": format!("tcp://{host}:1")});
+    let replay_at = |host: &str| {
+        let replay = format!("tcp://{host}:2");
+        json!({"endpoint": "tcp://w0.a.invalid:1", "replay_endpoint": replay})
+    };
+    let each_field = |host: &str| [at(host), replay_at(host), json!({"peer_host": host})];
     for way in WAYS {
         let register = async |tenant: &str, more: Value| {
             node.call(way, tenant, "register", registration(tenant, &more))
@@ -34,22 +40,25 @@ async fn tenant_tokens_can_register_only_allowed_engines() {
                     refusal.message
                 })
         };
+        for tenant in ["a", "any"] {
+            register(tenant, at("w0.a.invalid")).await.unwrap();
+        }
         for host in ["192.0.2.1", "w0.a.invalid"] {
-            register("a", at(host)).await.unwrap();
             let refused = register("none", at(host)).await.unwrap_err();
             assert!(
                 refused.contains("tenant \"none\"") && refused.contains("`engines`"),
                 "{refused}"
             );
-            register("any", at(host)).await.unwrap();
         }
-        let peer = json!({"peer_host": "192.0.2.16"});
-        for more in [at("192.0.2.16"), at("w0.b.invalid"), replayed.clone(), peer] {
-            let refused = register("a", more.clone()).await.unwrap_err();
+        let unlisted = ["192.0.2.16", "192.0.2.99", "w0.b.invalid"];
+        for more in unlisted.into_iter().flat_map(each_field) {
+            let refused = register("a", more).await.unwrap_err();
             assert!(
                 refused.contains("not among the tenant's engines"),
                 "{refused}"
             );
+        }
+        for more in each_field("w0.b.invalid") {
             register("any", more).await.unwrap();
         }
         for host in ["127.0.0.1", "localhost", "[::1]", "169.254.169.254"] {
@@ -61,6 +70,8 @@ async fn tenant_tokens_can_register_only_allowed_engines() {
             register("any", json!({"model": "", "address": format!("{host}:1")}))
                 .await
                 .unwrap_err();
+        }
+        for host in ["127.0.0.1", "localhost", "[::1]"] {
             register("root", at(host)).await.unwrap();
         }
         for tenant in ["a", "any", "none"] {
@@ -75,7 +86,7 @@ async fn tenant_tokens_can_register_only_allowed_engines() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn address_is_checked_like_an_endpoint() {
-    let tenants = "[[tenants]]\nname = \"a\"\nengines = [\"192.0.2.0/28\"]\n";
+    let tenants = "[[tenants]]\nname = \"a\"\nengines = [\"192.0.2.0/28\", \"a.invalid\"]\n";
     let tokens = [token("a", ALL, "a", ""), token("root", ALL, "*", "")].concat();
     let node = Guarded::start(&[tenants, &tokens].concat()).await;
     for way in WAYS {
@@ -88,11 +99,11 @@ async fn address_is_checked_like_an_endpoint() {
             )
             .await
         };
-        register("a", "192.0.2.1:8000").await.unwrap();
+        register("a", "a.invalid:8000").await.unwrap();
         for address in [
             "192.0.2.16:8000",
-            "127.0.0.1:9",
-            "localhost:9",
+            "127.0.0.1:1",
+            "localhost:1",
             "169.254.169.254:80",
             "b.invalid:80",
         ] {
@@ -101,6 +112,8 @@ async fn address_is_checked_like_an_endpoint() {
                 "permission_denied",
                 "{address}"
             );
+        }
+        for address in ["127.0.0.1:1", "localhost:1", "b.invalid:80"] {
             register("root", address).await.unwrap();
         }
         for address in [

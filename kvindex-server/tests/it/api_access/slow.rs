@@ -368,8 +368,7 @@ async fn unread_responses_share_a_memory_limit() {
     })
     .await;
     for number in 0..150 {
-        let worker =
-            json!({"worker_id": format!("w{number}"), "model": "m", "address": "10.0.0.1:8000"});
+        let worker = json!({"worker_id": format!("w{number}"), "model": "m"});
         node.call(Way::Grpc, "root", "register", worker)
             .await
             .unwrap();

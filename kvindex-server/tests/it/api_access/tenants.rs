@@ -7,7 +7,7 @@ use super::rig::{ALL, Answer, Guarded, WAYS, Way, token, without_times};
 
 /// The address of every worker. It is reserved for documentation, because tenants may not register
 /// loopback.
-const ADDRESS: &str = "192.0.2.1:8000";
+const ADDRESS: &str = "engine.invalid:8000";
 
 fn tokens() -> String {
     [
@@ -17,7 +17,7 @@ fn tokens() -> String {
         token("a-and-b", ALL, "a b", ""),
         token("default-and-a", ALL, "default a", ""),
         ["a", "b", "default"]
-            .map(|name| format!("[[tenants]]\nname = {name:?}\nengines = [\"192.0.2.1\"]\n"))
+            .map(|name| format!("[[tenants]]\nname = {name:?}\nengines = [\"engine.invalid\"]\n"))
             .concat(),
     ]
     .concat()

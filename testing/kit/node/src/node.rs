@@ -184,7 +184,7 @@ impl TestNode {
     /// Registers a new [`worker`] with an address.
     pub async fn register(&mut self, worker_id: &str) {
         self.register_as(v1::RegisterRequest {
-            address: Some("10.0.0.1:8000".into()),
+            address: Some("127.0.0.1:1".into()),
             ..worker(worker_id)
         })
         .await;
