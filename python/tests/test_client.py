@@ -119,6 +119,21 @@ class WithANode(unittest.TestCase):
             )
             self.assertEqual(self.client.publish(stored(worker, blocks)).applied_seq, 0)
 
+    def test_proxy_variables_are_ignored(self) -> None:
+        async def match_async(settings: Settings) -> Any:
+            async with AsyncClient(settings) as client:
+                return await client.match_tokens("llama", range(BLOCK))
+
+        names = "http_proxy", "https_proxy", "grpc_proxy"
+        variables = dict.fromkeys(names, "http://127.0.0.1:1")
+        with mock.patch.dict(os.environ, variables, no_proxy=""):
+            for servers in self.node.address, [self.node.address, "127.0.0.1:2"]:
+                settings = Settings(servers, routing_timeout=SOON)
+                with Client(settings) as client:
+                    answer = client.match_tokens("llama", range(BLOCK))
+                self.assertIsInstance(answer, Known)
+                self.assertIsInstance(asyncio.run(match_async(settings)), Known)
+
     def test_both_clients_report_routes_from_their_second_query_on(self) -> None:
         async def route() -> None:
             async with AsyncClient(self.client.settings) as client:

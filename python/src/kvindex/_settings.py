@@ -86,6 +86,8 @@ class Settings:
         """Returns the options of the gRPC channel."""
         options: list[tuple[str, Any]] = [
             ("grpc.enable_retries", 1),
+            # Ignore `https_proxy` and its like. They are set for downloads, and `no_proxy` cannot exempt a list of nodes.
+            ("grpc.enable_http_proxy", 0),
             ("grpc.max_receive_message_length", self.max_answer_bytes),
             # Detect nodes that vanished without closing the connection.
             ("grpc.keepalive_time_ms", 10_000),

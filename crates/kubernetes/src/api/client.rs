@@ -3,19 +3,18 @@
 
 use futures_util::future::BoxFuture;
 use std::io;
-use std::path::Path;
 use std::time::Duration;
 
 use http::Response;
 use http_body_util::Limited;
 use kube::client::ClientBuilder;
-use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::core::NamespaceResourceScope;
 use kube::runtime::watcher;
 use kube::{Api, Client, Config, Resource};
 use tower::limit::RateLimitLayer;
 use tower::util::MapResponseLayer;
 
+use super::kubeconfig::{self, not_configured};
 use crate::condition::{Condition, DiscoveryFailure};
 use crate::config::DiscoveryConfig;
 
@@ -102,16 +101,7 @@ impl KubeClient {
 /// `discovery.namespace`, the namespace is that of the kubeconfig or the pod.
 pub fn connect(settings: &DiscoveryConfig) -> BoxFuture<'_, Result<KubeClient, DiscoveryFailure>> {
     Box::pin(async move {
-        let not_configured =
-            |message: String| DiscoveryFailure::new(Condition::NotConfigured, message);
-        let mut config = match &settings.kubeconfig {
-            Some(path) => from_file(path).await.map_err(|error| {
-                not_configured(format!("{} cannot be used: {error}", path.display()))
-            })?,
-            None => Config::infer().await.map_err(|error| {
-                not_configured(format!("no Kubernetes API server is configured: {error}"))
-            })?,
-        };
+        let mut config = kubeconfig::load(settings.kubeconfig.as_deref()).await?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         // Disable `kube`'s retries. The watches have their own retry loop, which reports failures.
         config.default_retry = false;
@@ -155,11 +145,6 @@ pub(super) fn endless_list(resource: &str) -> DiscoveryFailure {
         ),
         advice: "set discovery.namespace, or check the proxy in front of the API server",
     }
-}
-
-async fn from_file(path: &Path) -> Result<Config, KubeconfigError> {
-    Config::from_custom_kubeconfig(Kubeconfig::read_from(path)?, &KubeConfigOptions::default())
-        .await
 }
 
 /// Converts the error of a request into a condition with a remedy.

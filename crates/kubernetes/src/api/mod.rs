@@ -4,6 +4,7 @@ mod client;
 mod convert;
 #[cfg(test)]
 mod deployments_test;
+mod kubeconfig;
 mod model_files;
 mod survey;
 mod watch;

@@ -82,9 +82,10 @@ async fn changes_of_the_manifest_are_served() {
         format!("export KUBECONFIG={}", kubeconfig.display())
     );
     let read = Kubeconfig::read_from(&kubeconfig).unwrap();
-    let config = Config::from_custom_kubeconfig(read, &KubeConfigOptions::default())
+    let mut config = Config::from_custom_kubeconfig(read, &KubeConfigOptions::default())
         .await
         .unwrap();
+    config.proxy_url = None;
     let api: Api<Pod> = Api::default_namespaced(Client::try_from(config).unwrap());
     let before = pods(&api).await;
     assert_eq!(names(&before), ["a", "b"]);

@@ -50,6 +50,7 @@ impl Rig {
             .await
             .unwrap();
         config.default_retry = false;
+        config.proxy_url = None;
         let namespace = config.default_namespace.clone();
         let run = format!(
             "r{}-{}",
