@@ -41,6 +41,12 @@ use_tool() {
     PATH="$folder/bin:$PATH"
 }
 
+# Runs a command that needs only the crates, and fails if it tries to reach another machine.
+isolated() {
+    cargo fetch --locked
+    .ci/isolated "$@"
+}
+
 # Runs one step, and records its result and its time. Never call it in a condition: bash would then ignore `set -e`.
 run_step() {
     local name="$1"
@@ -112,6 +118,7 @@ report() {
     for name in "$@"; do
         cat "$results/$name.result"
     done
+    grep --text --no-filename --no-messages '^NOT CHECKED' "$results"/*.log
     if [ "${#failed[@]}" -eq 0 ]; then
         echo "All $# steps passed in $SECONDS s."
         exit 0

@@ -116,20 +116,20 @@ step_generated() {
 
 step_demo() {
     build_programs
-    target/debug/kvindex demo
+    isolated target/debug/kvindex demo
 }
 
 # A smoke test. Its numbers are meaningless.
 step_benchmarks() {
     build_programs
-    target/debug/kvindex-rejoin-bench --program target/debug/kvindex --entries 200000 --rounds 1 |
+    isolated target/debug/kvindex-rejoin-bench --program target/debug/kvindex --entries 200000 --rounds 1 |
         testing/e2e/python bench/report.py -
-    testing/e2e/python -m bench.node.cost --profile dev --smoke | testing/e2e/python bench/report.py -
+    isolated testing/e2e/python -m bench.node.cost --profile dev --smoke | testing/e2e/python bench/report.py -
 }
 
 # The README's test command, which covers the product's crates.
 step_tests() {
-    cargo test --locked --no-fail-fast
+    isolated cargo test --locked --no-fail-fast
     .ci/shared_builds
 }
 
@@ -139,7 +139,7 @@ step_other_tests() {
     use_tool nextest
     local products
     products="$(cargo tree --locked --depth 0 --prefix none | sed -n 's/^\([^ ]*\) .*/package(=\1)/p' | paste -sd '|')"
-    cargo nextest run --workspace --locked --no-fail-fast --filterset "not ($products)"
+    isolated cargo nextest run --workspace --locked --no-fail-fast --filterset "not ($products)"
 }
 
 # Formats all code and regenerates all generated files.

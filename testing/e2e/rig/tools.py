@@ -228,6 +228,7 @@ class Tool:
 
 BUF = Tool("buf", conda=("buf=1.66",))
 CARGO_DENY = Tool("cargo-deny", conda=("cargo-deny=0.19",))
+NETWORK = Tool("network", debian=("iproute2", "nftables"))
 NEXTEST = Tool("nextest", conda=("cargo-nextest=0.9",))
 CHROMIUM = Tool(
     "chromium",
