@@ -3,7 +3,7 @@
 use kvindex_demo::engine::EngineOptions;
 use kvindex_demo::testbed::{EngineSpec, Testbed};
 use kvindex_testkit::engine::{Json, ScriptedEngine, StatusCode};
-use kvindex_testkit_node::{Finished, Process};
+use kvindex_testkit_node::{Finished, Process, Signal};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -117,7 +117,7 @@ fn ctrl_c_ends_it_with_the_usual_code() {
     let engines = Engines::start();
     let mut bench = Process::start(&mut engines.command(&["--duration", "1h"]));
     while !bench.read_line().contains("stops.") {}
-    bench.signal("-INT");
+    bench.signal(Signal::INT);
     assert_eq!(bench.wait_for_exit().code(), Some(130));
 }
 

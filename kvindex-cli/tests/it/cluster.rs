@@ -3,7 +3,7 @@
 
 use kvindex_testkit::http::Request;
 use kvindex_testkit::wait;
-use kvindex_testkit_node::{Finished, ServerProcess};
+use kvindex_testkit_node::{Finished, ServerProcess, Signal};
 use serde_json::json;
 
 use crate::node::{Folder, KVINDEX, nowhere, run};
@@ -236,7 +236,7 @@ fn recover_needs_consent_and_a_stopped_node() {
         in_use.code == 1 && in_use.err.contains("stop the node"),
         "{in_use:?}"
     );
-    node.end("-KILL");
+    node.end(Signal::KILL);
 
     let identity = || std::fs::read(folder.file("data/node.json")).unwrap();
     let before = identity();

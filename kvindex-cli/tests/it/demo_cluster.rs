@@ -4,12 +4,15 @@
 use kvindex_testkit_node::Finished;
 use serde_json::Value;
 
-use crate::node::run;
+use crate::node::kvindex;
 
 #[test]
 #[ignore = "plays a whole recording on three processes"]
 fn nightly_answers_stay_equal_after_the_leader_is_killed() {
-    let Finished { code, out, err } = run(&["demo", "--nodes", "3", "--output", "json"]);
+    let mut demo = kvindex(&["demo", "--nodes", "3", "--output", "json"]);
+    // A node that inherited this setting would not start.
+    demo.env("KVINDEX_CONFIG", "no-such-file.toml");
+    let Finished { code, out, err } = Finished::run(&mut demo);
     assert_eq!(code, 0, "{out}\n{err}");
     let lines: Vec<Value> = out
         .lines()

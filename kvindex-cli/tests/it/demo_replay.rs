@@ -3,7 +3,7 @@
 
 use kvindex_emulator::recording::{Checkpoint, Recording, Truth};
 use kvindex_testkit::wait;
-use kvindex_testkit_node::{Finished, Process, ServerProcess};
+use kvindex_testkit_node::{Finished, Process, ServerProcess, Signal};
 use serde_json::Value;
 
 use crate::demo_cases::case;
@@ -140,7 +140,7 @@ fn dump_lists_all_entries_of_a_stopped_node() {
         .map(held)
         .sum();
     drop(engines);
-    assert!(node.end("-TERM").success());
+    assert!(node.end(Signal::TERM).success());
     let Finished { code, out, err } = run(&["dump", "--data-dir", &file, "--output", "json"]);
     assert_eq!((code, err.as_str()), (0, ""));
     let lines: Vec<Value> = out

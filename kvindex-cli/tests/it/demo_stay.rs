@@ -1,9 +1,7 @@
 //! Test of `kvindex demo --stay`: the printed commands work, and Ctrl-C stops it cleanly.
 
-use std::process::Command;
-
 use kvindex_testkit::wait;
-use kvindex_testkit_node::Process;
+use kvindex_testkit_node::{Process, Signal, command_without_settings};
 
 use crate::demo_cases::case;
 use crate::node::kvindex;
@@ -23,7 +21,7 @@ fn printed_commands_work_until_ctrl_c() {
     assert_eq!(pasted.len(), 4, "{printed:?}");
     let top = format!("{} --once --interval 0.2s", pasted[0]);
     wait::until_blocking("top shows all four figures", || {
-        let output = Command::new("sh")
+        let output = command_without_settings("sh")
             .args(["-c", top.as_str()])
             .output()
             .unwrap();
@@ -37,7 +35,7 @@ fn printed_commands_work_until_ctrl_c() {
         wait::satisfies(text, |text| notes.iter().all(|note| text.contains(note)))
     });
     for line in &pasted[1..] {
-        let output = Command::new("sh")
+        let output = command_without_settings("sh")
             .args(["-c", line.as_str()])
             .output()
             .unwrap();
@@ -60,7 +58,7 @@ fn printed_commands_work_until_ctrl_c() {
         .unwrap()
         .to_owned();
     assert!(std::path::Path::new(&file).exists());
-    demo.signal("-INT");
+    demo.signal(Signal::INT);
     assert!(demo.wait_for_exit().success());
     assert!(
         !std::path::Path::new(&file).exists(),

@@ -209,3 +209,36 @@ fn errors_name_the_cause_and_the_remedy() {
     assert_eq!(code, 2);
     assert!(err.contains(kube.kubeconfig.to_str().unwrap()), "{err}");
 }
+
+#[test]
+fn proxy_variables_are_ignored() {
+    let kube = Kube::start("discover-proxy-variables");
+    for variable in ["HTTPS_PROXY", "https_proxy", "http_proxy"] {
+        for proxy in ["http://127.0.0.1:1", r"http://domain\user:a b@127.0.0.1:1"] {
+            let mut command = kvindex(&["discover", "--discovery-pod-selector", "app=vllm"]);
+            command.env("KUBECONFIG", &kube.kubeconfig);
+            let Finished { code, err, .. } = Finished::run(command.env(variable, proxy));
+            assert_eq!(code, 0, "{variable}={proxy}: {err}");
+        }
+    }
+}
+
+#[test]
+fn proxy_url_is_an_error_only_in_the_current_cluster() {
+    let kube = Kube::start("discover-proxy-url");
+    let discover_with_proxy_in = |cluster: usize| {
+        let text = kube.fake.kubeconfig("ai-inference", None);
+        let mut config: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let clusters = config["clusters"].as_array_mut().unwrap();
+        clusters.push(clusters[0].clone());
+        clusters[0]["name"] = "other".into();
+        clusters[cluster]["cluster"]["proxy-url"] = "http://user:secret@127.0.0.1:1".into();
+        std::fs::write(&kube.kubeconfig, config.to_string()).unwrap();
+        kube.discover(&["--discovery-pod-selector", "app=vllm"])
+    };
+    assert_eq!(discover_with_proxy_in(0).code, 0);
+    let Finished { code, err, .. } = discover_with_proxy_in(1);
+    assert_eq!(code, 2, "{err}");
+    assert!(err.contains("remove proxy-url"), "{err}");
+    assert!(!err.contains("secret"), "{err}");
+}

@@ -9,7 +9,7 @@ use serde_json::Value;
 use kubefake::{Access, Resource};
 use kvindex_testkit::engine::{EventSocket, ScriptedEngine};
 use kvindex_testkit::{ReservedPort, wait};
-use kvindex_testkit_node::Finished;
+use kvindex_testkit_node::{Finished, Signal, command_without_settings};
 
 use crate::discover::Kube;
 use crate::node::{Folder, KVINDEX, kvindex};
@@ -161,15 +161,13 @@ fn correct_setup_has_no_failed_checks() {
         "{found:#?}"
     );
     assert_eq!(code, 0);
-    for check in [
-        "configuration",
-        "open files",
-        "memory",
-        "disk",
-        "server.listen",
-        "node",
-        "clock",
-    ] {
+    // These checks may warn about this machine. `preflight/machine.rs` tests their thresholds.
+    for check in ["open files", "disk"] {
+        let has_run =
+            |finding: &Value| finding["check"] == check && finding["verdict"] != "skipped";
+        assert!(found.iter().any(has_run), "{check}: {found:#?}");
+    }
+    for check in ["configuration", "memory", "server.listen", "node", "clock"] {
         let well = |finding: &&Value| finding["check"] == check && finding["verdict"] == "ok";
         assert!(
             found.iter().any(|finding| well(&finding)),
@@ -237,7 +235,7 @@ fn configuration_and_machine_faults_are_reported() {
 
     // The program raises the soft limit to the hard one.
     let few = |command: Command| {
-        let mut limited = Command::new("sh");
+        let mut limited = command_without_settings("sh");
         limited
             .args(["-c", "ulimit -n 64 && ulimit -Sn 32 && exec \"$@\"", "sh"])
             .arg(command.get_program());
@@ -538,5 +536,5 @@ fn data_directory_that_has_gone_fails() {
         &wrong(examination, "cluster"),
         &["the data directory has gone", &data, "restart the node"],
     );
-    assert!(node.end("-TERM").success());
+    assert!(node.end(Signal::TERM).success());
 }

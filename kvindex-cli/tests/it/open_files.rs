@@ -1,12 +1,13 @@
 //! Tests of a node whose limit of open files is low.
 
 use std::net::TcpStream;
-use std::process::Command;
 
 use kvindex_net::metric_value;
 use kvindex_testkit::http::{Request, Response};
 use kvindex_testkit::{ReservedPort, wait};
-use kvindex_testkit_node::{ServerProcess, raise_open_file_limit};
+use kvindex_testkit_node::{
+    ServerProcess, Signal, command_without_settings, raise_open_file_limit,
+};
 use serde_json::{Value, json};
 
 use crate::node::{Folder, KVINDEX};
@@ -16,7 +17,7 @@ const LOW_LIMIT: usize = 512;
 
 fn serve_with_limit(limit: usize, flags: &[&str]) -> ServerProcess {
     let serve = KVINDEX.command(&["serve", "--listen", "127.0.0.1:0", "--log-filter", "error"]);
-    let mut limited = Command::new("sh");
+    let mut limited = command_without_settings("sh");
     limited.args(["-c", &format!("ulimit -n {limit} && exec \"$@\""), "sh"]);
     limited
         .arg(serve.get_program())
@@ -143,7 +144,7 @@ fn node_that_restarts_with_a_lower_limit_follows_the_streams_that_fit() {
     let node = serve_with_limit(2_048, &flags);
     assert_eq!(register(&node, &with_ranks("a", 100)).status, 200);
     assert_eq!(register(&node, &with_ranks("b", 5)).status, 200);
-    assert!(node.end("-TERM").success());
+    assert!(node.end(Signal::TERM).success());
 
     let node = serve_with_limit(LOW_LIMIT, &flags);
     wait::until_blocking(

@@ -3,7 +3,7 @@
 use kvindex_emulator::recording::Recording;
 use kvindex_testkit::engine::{Event, ScriptedEngine};
 use kvindex_testkit::wait;
-use kvindex_testkit_node::{Finished, Process};
+use kvindex_testkit_node::{Finished, Process, Signal};
 use std::path::Path;
 
 use crate::node::{Folder, KVINDEX, kvindex, run};
@@ -57,19 +57,19 @@ fn recording_stops_at_its_size_limit_and_replays_into_a_node() {
 fn ctrl_c_leaves_a_valid_file_which_is_never_overwritten() {
     let engine = ScriptedEngine::start();
     let folder = Folder::new("record-interrupted");
-    for signal in ["-INT", "-TERM", "-HUP"] {
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         // A new engine for each recorder, whose subscription is then the first.
         let engine = ScriptedEngine::start();
-        let case = folder.file(signal);
+        let case = folder.file(&signal.as_raw().to_string());
         let recorder = start_recording(&engine, &case, &[]);
         engine.events().publish(&[Event::cleared()]);
         recorder.signal(signal);
-        assert!(recorder.wait_for_exit().success(), "{signal}");
+        assert!(recorder.wait_for_exit().success(), "{signal:?}");
         let recording = Recording::open(Path::new(&case)).unwrap();
         assert_eq!(recording.header.version.to_string(), "0.34.0");
     }
 
-    let case = folder.file("-INT");
+    let case = folder.file(&Signal::INT.as_raw().to_string());
     let address = engine.address().to_string();
     let Finished { code, err, .. } = run(&["record", &address, "--file", &case]);
     assert!(code == 2 && err.contains("choose another --file"), "{err}");

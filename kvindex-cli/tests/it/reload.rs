@@ -1,7 +1,7 @@
 //! Tests of configuration changes at runtime: applied, pending and rejected ones.
 
 use kvindex_testkit::wait;
-use kvindex_testkit_node::ServerProcess;
+use kvindex_testkit_node::{ServerProcess, Signal};
 
 use crate::node::{Folder, KVINDEX};
 
@@ -64,9 +64,9 @@ fn valid_changes_apply_and_invalid_files_are_rejected() {
     assert_eq!(worker_ids(&node), ["b", "c"]);
 
     // A signal reloads the file even if it is unchanged.
-    node.process.signal("-HUP");
+    node.process.signal(Signal::HUP);
     wait_for_metric(&node, "kvindex_config_reloads_total{result=\"refused\"} 2");
-    assert!(node.end("-TERM").success());
+    assert!(node.end(Signal::TERM).success());
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn log_filter_changes_at_runtime() {
     replace(&path, "server.log_filter = \"info\"\n");
     wait_for_metric(&node, "kvindex_config_reloads_total{result=\"taken\"} 1");
     node.ok(&[&register[..], &["loud"]].concat());
-    assert!(node.end("-TERM").success());
+    assert!(node.end(Signal::TERM).success());
     let log = std::fs::read_to_string(&log).unwrap();
     assert!(!log.contains("quiet") && log.contains("loud"), "{log}");
 }

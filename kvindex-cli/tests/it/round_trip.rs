@@ -179,11 +179,15 @@ fn tables_show_the_main_fields() {
     for part in ["llama", "default", "vllm", "pushed", "generation", "lag ms"] {
         assert!(out.contains(part), "{part}: {out}");
     }
-    let before = run(&["--output", "json", "workers", "--server", &node.url]).out;
-    assert_eq!(
-        serde_json::from_str::<serde_json::Value>(&before).unwrap(),
-        node.json(&["workers"])
-    );
+}
+
+#[test]
+fn output_flag_may_precede_the_command() {
+    let node = filled(&[]);
+    let out = run(&["--output", "json", "workers", "--server", &node.url]).out;
+    let listed: v1::ListWorkersResponse = serde_json::from_str(&out).unwrap();
+    let ids = listed.workers.iter().map(|worker| &worker.worker_id);
+    assert_eq!(ids.collect::<Vec<_>>(), ["a", "b"]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use kvindex_testkit::certificates::{Authority, Files};
 use kvindex_testkit::http::Request;
 use kvindex_testkit::{ReservedPort, wait};
-use kvindex_testkit_node::ServerProcess;
+use kvindex_testkit_node::{ServerProcess, Signal};
 
 use crate::node::{KVINDEX, kvindex};
 
@@ -45,7 +45,7 @@ async fn terminate_during(
     // Returns when the headers have arrived, so the response is open at the signal.
     let response = chat(&router, stage, tokens).open().await.unwrap();
     assert_eq!(response.status(), 200);
-    router.process.signal("-TERM");
+    router.process.signal(Signal::TERM);
     let response = wait::within_timeout("the response ends", read_body(response, usize::MAX)).await;
     let body = response
         .ok()

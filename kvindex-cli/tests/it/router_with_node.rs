@@ -4,7 +4,7 @@ use kvindex_testkit::certificates::Authority;
 use kvindex_testkit::engine::{Json, ScriptedEngine, StatusCode};
 use kvindex_testkit::http::Request;
 use kvindex_testkit::{ReservedPort, wait};
-use kvindex_testkit_node::ServerProcess;
+use kvindex_testkit_node::{ServerProcess, Signal};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::process::Command;
@@ -102,7 +102,7 @@ fn router_serves_engines_as_they_are_and_as_they_become_ready() {
     let table = run(&["workers", "--server", &node]).out;
     assert!(table.contains("no events"), "{table}");
 
-    assert!(router.end("-TERM").success());
+    assert!(router.end(Signal::TERM).success());
     let log = std::fs::read_to_string(log).unwrap();
     assert!(log.contains("listed twice"), "{log}");
     assert!(log.contains("engines are not ready"), "{log}");
@@ -151,7 +151,7 @@ fn router_serves_and_stops_while_nothing_reads_its_log() {
     for _ in 0..500 {
         assert_eq!(completion(&router, "m").send_blocking().status, 200);
     }
-    assert!(router.end("-TERM").success());
+    assert!(router.end(Signal::TERM).success());
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn node_inside_gets_the_key_and_the_file_and_ignores_the_variable() {
         addresses[1]
     );
     std::fs::write(&config, renamed).unwrap();
-    router.process.signal("-HUP");
+    router.process.signal(Signal::HUP);
     wait_for_ids(json!([addresses[0], "renamed"]));
 }
 

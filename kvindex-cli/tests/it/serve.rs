@@ -2,18 +2,18 @@
 
 use std::net::TcpListener;
 
-use kvindex_testkit_node::Finished;
+use kvindex_testkit_node::{Finished, Signal};
 
 use crate::node::{Folder, KVINDEX, kvindex, run};
 use crate::round_trip::filled;
 
 #[test]
 fn next_start_has_the_index_after_any_signal() {
-    for signal in ["-INT", "-TERM", "-KILL"] {
-        let folder = Folder::new(&format!("restart{signal}"));
+    for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
+        let folder = Folder::new("restart");
         let path = folder.file("data");
         let node = filled(&["--data-dir", &path]);
-        assert_eq!(node.end(signal).success(), signal != "-KILL");
+        assert_eq!(node.end(signal).success(), signal != Signal::KILL);
         let again = KVINDEX.serve(&["--data-dir", &path]);
         let answer = again.json(&[
             "match",
@@ -208,7 +208,12 @@ fn data_directory_is_created_or_the_node_does_not_start() {
         crate::node::unwrapped(&finished.out)
     };
     assert!(!doctor(&path).contains("cannot be written"));
-    assert!(KVINDEX.serve(&["--data-dir", &path]).end("-TERM").success());
+    assert!(
+        KVINDEX
+            .serve(&["--data-dir", &path])
+            .end(Signal::TERM)
+            .success()
+    );
     assert!(std::path::Path::new(&path).join("node.json").is_file());
 
     let below_a_file = format!("{path}/node.json/data");

@@ -1,6 +1,6 @@
 //! Tests of a node with TLS.
 
-use kvindex_testkit_node::Finished;
+use kvindex_testkit_node::{Finished, Signal};
 
 use crate::node::{Folder, KVINDEX, kvindex, run};
 
@@ -56,7 +56,7 @@ fn commands_use_tls_with_a_client_certificate() {
     let plain = node.url.replace("https://", "http://");
     let Finished { code, err, .. } = run(&["workers", "--server", &plain]);
     assert!(code == 3 && err.contains("use https://"), "{code}: {err}");
-    assert!(node.end("-TERM").success());
+    assert!(node.end(Signal::TERM).success());
 }
 
 #[test]

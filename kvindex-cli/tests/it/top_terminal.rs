@@ -1,12 +1,15 @@
-//! Tests of `kvindex top` on a pseudo-terminal, which `script` of util-linux creates. A terminal
-//! emulator interprets the output.
+//! Tests of `kvindex top` on a pseudo-terminal. A terminal emulator interprets the output.
 
+use std::fs::File;
 use std::io::{Read, Write};
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::os::fd::OwnedFd;
+use std::process::Child;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kvindex_testkit::{ReservedPort, wait};
+use kvindex_testkit_node::{Signal, command_without_settings};
+use rustix::process::{Pid, kill_process};
 
 use crate::node::{Folder, KVINDEX, kvindex};
 use crate::round_trip::filled;
@@ -28,10 +31,17 @@ const PICTURE_SIZE: Size = Size {
     columns: 138,
 };
 
-/// A shell on a terminal that runs `top` and then prints the terminal's state.
+/// Runs its arguments as a command, and then prints the exit code and the terminal's state.
+const SCRIPT: &str = r#"
+    sh -c 'echo $$ > "$PROCESS_FILE"; exec "$@"' sh "$@"
+    echo "ended with $?"
+    stty -a
+"#;
+
+/// A shell on a terminal that runs `top` with [`SCRIPT`].
 struct Terminal {
     child: Child,
-    keys: ChildStdin,
+    keys: File,
     seen: Arc<Mutex<Vec<u8>>>,
     size: Size,
     process_file: String,
@@ -48,34 +58,18 @@ impl Terminal {
         let folder = Folder::new(name);
         let process_file = folder.file("process");
         let top = kvindex(&["top", "--interval", "0.5s", "--server", server]);
-        let program = top.get_program().to_str().unwrap();
-        let arguments: Vec<&str> = top
-            .get_args()
-            .map(|argument| argument.to_str().unwrap())
-            .collect();
-        let arguments = arguments.join(" ");
-        let shell = format!(
-            "stty rows {rows} cols {columns}; sh -c 'echo $$ > {process_file}; exec {program} {arguments}'; \
-             echo \"ended with $?\"; stty -a"
-        );
-        let mut command = Command::new("script");
-        command.args(["--quiet", "--flush", "--command", &shell, "/dev/null"]);
-        command
-            .env("TERM", "xterm-256color")
-            .env("SHELL", "/bin/sh")
-            .env_remove("NO_COLOR");
-        for (variable, _) in std::env::vars_os() {
-            if variable.to_string_lossy().starts_with("KVINDEX_") {
-                command.env_remove(variable);
-            }
-        }
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
+        let mut shell = command_without_settings("sh");
+        shell.args(["-c", SCRIPT, "sh"]);
+        shell.arg(top.get_program()).args(top.get_args());
+        shell.env("TERM", "xterm-256color");
+        shell.env("PROCESS_FILE", &process_file);
+        let (pty, child_side) = pty_process::blocking::open().unwrap();
+        pty.resize(pty_process::Size::new(rows, columns)).unwrap();
+        let shell = pty_process::blocking::Command::from(shell);
+        let child = shell.spawn(child_side).unwrap();
+        let keys = File::from(OwnedFd::from(pty));
+        let mut out = keys.try_clone().unwrap();
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let mut out = child.stdout.take().unwrap();
         let into = Arc::clone(&seen);
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
@@ -83,7 +77,6 @@ impl Terminal {
                 into.lock().unwrap().extend_from_slice(&buffer[..read]);
             }
         });
-        let keys = child.stdin.take().unwrap();
         Self {
             child,
             keys,
@@ -195,17 +188,16 @@ fn picture_of_top() {
 #[test]
 fn terminal_is_restored_after_signals() {
     let node = KVINDEX.serve(&[]);
-    for (signal, code) in [("-TERM", "143"), ("-INT", "130"), ("-HUP", "143")] {
+    for (signal, code) in [
+        (Signal::TERM, "143"),
+        (Signal::INT, "130"),
+        (Signal::HUP, "143"),
+    ] {
         let terminal = Terminal::start("top-signals", &node.url);
         terminal.until_seen("0 engines");
         let process = std::fs::read_to_string(&terminal.process_file).unwrap();
-        assert!(
-            Command::new("kill")
-                .args([signal, process.trim()])
-                .status()
-                .unwrap()
-                .success()
-        );
+        let process = Pid::from_raw(process.trim().parse().unwrap()).unwrap();
+        kill_process(process, signal).unwrap();
         terminal.ended(code);
     }
 }
@@ -220,7 +212,7 @@ fn top_reconnects_after_a_node_restart() {
     }
     let mut terminal = Terminal::start("top-gone", &node.url);
     terminal.until_seen("2 engines");
-    node.end("-KILL");
+    node.end(Signal::KILL);
     let text = terminal.until_seen("no response from the node");
     assert!(
         text.contains("retrying") && text.contains("2 engines"),

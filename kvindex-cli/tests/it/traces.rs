@@ -2,6 +2,7 @@
 //! of a prompt.
 
 use kvindex_demo::engine::{Engine, EngineOptions};
+use kvindex_testkit_node::Signal;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
@@ -99,7 +100,7 @@ fn trace_runs_from_the_router_to_the_node() {
             .json(&json!({"model": "simulated", "prompt": [1]}));
         wait::equal(request.send_blocking().status, 200)
     });
-    assert!(router.end("-TERM").success() && node.end("-TERM").success());
+    assert!(router.end(Signal::TERM).success() && node.end(Signal::TERM).success());
     let spans: Vec<Span> = taken.try_iter().collect();
     let schedule = spans.iter().find(|span| span.name == "schedule").unwrap();
     let route = spans
@@ -128,7 +129,7 @@ fn call_is_a_span_of_the_callers_trace() {
         200
     );
     // Queued spans are sent at shutdown.
-    assert!(node.end("-TERM").success());
+    assert!(node.end(Signal::TERM).success());
     let spans: Vec<Span> = taken.try_iter().collect();
     assert_eq!(spans.len(), 1, "{spans:?}");
     let span = &spans[0];

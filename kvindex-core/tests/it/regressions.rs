@@ -513,3 +513,23 @@ fn engine_hash_in_two_namespaces_keeps_its_position() {
         }
     }
 }
+
+#[test]
+fn unproven_hashes_are_not_missing_if_the_real_prefix_is_known() {
+    let mut rig = worker(|_| {});
+    // The parent of block `ab` was never announced, so that block has no position.
+    rig.send("a", vec![store(b"xy", 0), store(b"ab", 1)]);
+    let child = StoredChain::new(
+        BLOCK,
+        vec![EngineBlockHash(1)].into(),
+        vec![LocalBlockHash(1)].into(),
+    );
+    let unproven = EngineBlockHash(77);
+    let missing_before = |path: &[u8]| {
+        let prefix = [unproven, engine_hash("a", path)];
+        let index = rig.index.internal();
+        index.missing_engine_hashes(&stream("a"), &child, &prefix)
+    };
+    assert_eq!(missing_before(b"xy"), []);
+    assert_eq!(missing_before(b"ab"), [unproven]);
+}

@@ -71,7 +71,15 @@ impl Processes {
         let data = self.folder.path().join(format!("node-{}", number + 1));
         let node = self.nodes.get_mut(number).context("no such node")?;
         let program = std::env::current_exe().context("cannot find the path of this program")?;
-        let child = Command::new(program)
+        let mut command = Command::new(program);
+        // The user's settings are meant for a real node. Its metrics port, for example, would make
+        // these nodes collide.
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("KVINDEX_") {
+                command.env_remove(name);
+            }
+        }
+        let child = command
             .args([
                 "serve",
                 "--listen",

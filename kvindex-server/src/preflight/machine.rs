@@ -111,57 +111,52 @@ fn disk(folder: &Path) -> Vec<Finding> {
         .find(|folder| folder.exists())
         .unwrap_or(Path::new("."));
     let name = folder.display();
-    let mut findings = Vec::new();
-    match median_flush_time(existing) {
-        Ok(median) if median > SLOW_FLUSH => {
-            let what = format!(
-                "{name}: a flush takes {} ms (median of {FLUSHES})",
-                median.as_millis()
-            );
-            findings.push(Finding::warning(
-                "disk",
-                what,
-                "use a faster disk for server.data_dir",
-            ));
-        }
-        Ok(median) => {
-            let state = if existing == folder {
-                "is writable"
-            } else {
-                "is missing, and the node can create it"
-            };
-            let what = format!("{name} {state}; a flush takes {} µs", median.as_micros());
-            findings.push(Finding::ok("disk", what));
-        }
+    let median = match median_flush_time(existing) {
+        Ok(median) => median,
         Err(error) => {
+            let what = format!("server.data_dir = {name} cannot be written: {error}");
             let next = "set server.data_dir to a folder that the node's user can write to";
-            findings.push(Finding::failed(
-                "disk",
-                format!("server.data_dir = {name} cannot be written: {error}"),
-                next,
-            ));
-            return findings;
+            return vec![Finding::failed("disk", what, next)];
         }
-    }
+    };
+    let mut findings = vec![flush_time(folder, median)];
     if let Ok(disk) = rustix::fs::statvfs(existing) {
         let free = disk.f_bavail * disk.f_frsize;
         let total = disk.f_blocks * disk.f_frsize;
-        let what = format!("{name}: {} MiB of {} are free", free >> 20, total >> 20);
-        findings.push(match free {
-            free if free < MIN_FREE_BYTES => Finding::failed(
-                "free space",
-                what,
-                "free some space: a node stops if the disk is full",
-            ),
-            free if free < total / 100 * LOW_FREE_PERCENT => Finding::warning(
-                "free space",
-                what,
-                "free some space, or monitor kvindex_data_dir_free_bytes",
-            ),
-            _ => Finding::ok("free space", what),
-        });
+        findings.push(free_space(folder, free, total));
     }
     findings
+}
+
+fn flush_time(folder: &Path, median: Duration) -> Finding {
+    let name = folder.display();
+    if median > SLOW_FLUSH {
+        let millis = median.as_millis();
+        let what = format!("{name}: a flush takes {millis} ms (median of {FLUSHES})");
+        return Finding::warning("disk", what, "use a faster disk for server.data_dir");
+    }
+    let state = if folder.exists() {
+        "is writable"
+    } else {
+        "is missing, and the node can create it"
+    };
+    let what = format!("{name} {state}; a flush takes {} µs", median.as_micros());
+    Finding::ok("disk", what)
+}
+
+/// Judges a disk by its free and total bytes.
+fn free_space(folder: &Path, free: u64, total: u64) -> Finding {
+    let name = folder.display();
+    let what = format!("{name}: {} MiB of {} are free", free >> 20, total >> 20);
+    if free < MIN_FREE_BYTES {
+        let next = "free some space: a node stops if the disk is full";
+        Finding::failed("free space", what, next)
+    } else if free < total / 100 * LOW_FREE_PERCENT {
+        let next = "free some space, or monitor kvindex_data_dir_free_bytes";
+        Finding::warning("free space", what, next)
+    } else {
+        Finding::ok("free space", what)
+    }
 }
 
 fn median_flush_time(folder: &Path) -> std::io::Result<Duration> {
@@ -179,4 +174,47 @@ fn median_flush_time(folder: &Path) -> std::io::Result<Duration> {
     removed?;
     timed.sort();
     Ok(timed.get(FLUSHES / 2).copied().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::finding::CheckStatus;
+    use super::*;
+
+    #[test]
+    fn flush_of_more_than_20_ms_is_a_warning() {
+        for (millis, expected) in [(20, CheckStatus::Ok), (21, CheckStatus::Warning)] {
+            let finding = flush_time(Path::new("data"), Duration::from_millis(millis));
+            assert_eq!(finding.verdict, expected, "{millis} ms");
+        }
+    }
+
+    #[test]
+    fn free_space_warns_below_a_tenth_and_fails_below_one_gib() {
+        const GIB: u64 = 1 << 30;
+        for (free, expected) in [
+            (10 * GIB, CheckStatus::Ok),
+            (10 * GIB - 1, CheckStatus::Warning),
+            (GIB, CheckStatus::Warning),
+            (GIB - 1, CheckStatus::Failed),
+        ] {
+            let finding = free_space(Path::new("data"), free, 100 * GIB);
+            assert_eq!(finding.verdict, expected, "{free} bytes");
+        }
+    }
+
+    #[test]
+    fn open_files_warn_if_connections_do_not_fit_and_fail_if_no_stream_does() {
+        for (limit, expected) in [
+            (20_000, CheckStatus::Ok),
+            (16_384, CheckStatus::Warning),
+            (64, CheckStatus::Failed),
+        ] {
+            let mut config = Config::defaults();
+            config.limits.open_files = limit;
+            let mut findings = Vec::new();
+            files(&config, &mut findings);
+            assert_eq!(findings[0].verdict, expected, "{limit} files");
+        }
+    }
 }

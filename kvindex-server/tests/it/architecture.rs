@@ -395,3 +395,27 @@ fn background_tasks_are_supervised() {
         "start background tasks with `Tasks::spawn`"
     );
 }
+
+/// Asserts that each file below `saved` has a file with property tests below `sources`.
+fn assert_regressions_have_tests(saved: &Path, sources: &Path) {
+    for entry in std::fs::read_dir(saved).into_iter().flatten() {
+        let path = entry.unwrap().path();
+        let source = sources.join(path.file_name().unwrap());
+        if path.is_dir() {
+            assert_regressions_have_tests(&path, &source);
+            continue;
+        }
+        let code = std::fs::read_to_string(source.with_extension("rs")).unwrap_or_default();
+        assert!(code.contains("proptest!"), "move {path:?} with its test");
+    }
+}
+
+/// proptest finds saved failures by the path of the test's file, and ignores all others silently.
+#[test]
+fn saved_proptest_regressions_belong_to_a_test() {
+    for source in product_sources() {
+        assert_regressions_have_tests(&source.with_file_name("proptest-regressions"), &source);
+        let tests = source.with_file_name("tests");
+        assert_regressions_have_tests(&tests.join("proptest-regressions"), &tests.join("it"));
+    }
+}

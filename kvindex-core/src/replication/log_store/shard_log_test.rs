@@ -399,6 +399,34 @@ async fn damaged_records_are_reported_with_their_index() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn log_does_not_open_if_entries_after_its_purge_position_are_missing() {
+    for &kind in BackendKind::VARIANTS {
+        let storage = Storage::new(kind);
+        let store = storage.open();
+        let shard = ShardId(5);
+        let mut log = store.shard_log(shard).await.unwrap();
+        let entries = (0..6).map(|index| commands(1, index, 100));
+        append(&mut log, entries.collect()).await;
+        log.purge(LogId::new_term_index(1, 1)).await.unwrap();
+        let loss = LogChange::Remove {
+            shard,
+            first: 0,
+            last: 2,
+        };
+        store.write(vec![loss], WriteMode::Flushed).await.unwrap();
+        drop(log);
+        drop(store);
+
+        let reopened = storage.open_once_free().await;
+        let error = reopened.shard_log(shard).await.err();
+        assert!(
+            matches!(error, Some(LogError::Hole { missing: 2, .. })),
+            "{kind}: {error:?}"
+        );
+    }
+}
+
 async fn damage(
     storage: &Storage,
     backend: &Arc<dyn LogBackend>,

@@ -363,13 +363,14 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// Removes times and the version of a list, which differ between runs.
-pub(super) fn without_times(mut answer: Value) -> Value {
+/// Removes the fields that depend on the clock, or on the node's last poll of an engine.
+pub(super) fn stable_fields(mut answer: Value) -> Value {
     match &mut answer {
         Value::Object(fields) => {
             for gone in [
                 "timing",
                 "list_version",
+                "problems",
                 "at_ms",
                 "lag_ms",
                 "share",
@@ -379,12 +380,12 @@ pub(super) fn without_times(mut answer: Value) -> Value {
                 fields.remove(gone);
             }
             for value in fields.values_mut() {
-                *value = without_times(value.take());
+                *value = stable_fields(value.take());
             }
         }
         Value::Array(values) => {
             for value in values {
-                *value = without_times(value.take());
+                *value = stable_fields(value.take());
             }
         }
         _ => {}

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-use super::rig::{ALL, Answer, Guarded, WAYS, Way, token, without_times};
+use super::rig::{ALL, Answer, Guarded, WAYS, Way, stable_fields, token};
 
 /// The address of every worker. It is reserved for documentation, because tenants may not register
 /// loopback.
@@ -162,24 +162,11 @@ fn attempts() -> Vec<(&'static str, Value)> {
     ]
 }
 
-/// Waits until the node has failed to ask the engine of tenant a, because that changes the list of
-/// workers.
-async fn until_engine_was_asked(node: &Guarded) {
-    kvindex_testkit::wait::until("the worker has a problem", async || {
-        let listed = node.call(Way::Grpc, "a", "list_workers", json!({})).await;
-        listed.unwrap()["workers"][0]["problems"][0].is_object()
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn other_tenants_do_not_change_answers() {
     for way in WAYS {
         let with_b = node_with_a_and_b().await;
         let without_b = node_with_a().await;
-        for node in [&with_b, &without_b] {
-            until_engine_was_asked(node).await;
-        }
         for (call, request) in attempts() {
             let actual = node_answer(&with_b, way, call, &request).await;
             let expected = node_answer(&without_b, way, call, &request).await;
@@ -255,7 +242,7 @@ async fn tenants_see_and_change_only_their_own_hit_rate() {
 async fn node_answer(node: &Guarded, way: Way, call: &str, request: &Value) -> Answer {
     node.call(way, "a", call, request.clone())
         .await
-        .map(without_times)
+        .map(stable_fields)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -29,4 +29,5 @@ pub use blocking::BlockingNode;
 pub use cluster::{SHARDS, TestCluster};
 pub use metrics::MetricsPage;
 pub use node::{TestNode, config, raise_open_file_limit, until_available};
-pub use process::{Binary, Finished, Process, ServerProcess};
+pub use process::{Binary, Finished, Process, ServerProcess, command_without_settings};
+pub use rustix::process::Signal;

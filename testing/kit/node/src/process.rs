@@ -7,7 +7,23 @@ use std::process::{Child, ChildStdout, Command, ExitStatus, Output, Stdio};
 
 use kvindex_testkit::http::Request;
 use kvindex_testkit::wait;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+
+/// Returns a command that does not inherit the user's `KVINDEX_*` settings or terminal preferences.
+/// Use it also for a shell that starts `kvindex`.
+pub fn command_without_settings(program: &str) -> Command {
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("KVINDEX_") {
+            command.env_remove(name);
+        }
+    }
+    for name in ["COLUMNS", "LINES", "NO_COLOR", "CLICOLOR_FORCE"] {
+        command.env_remove(name);
+    }
+    command
+}
 
 /// The `kvindex` binary at a path. Cargo tells the path only to the tests of the package that
 /// builds the binary.
@@ -22,14 +38,9 @@ impl Binary {
         Self { path }
     }
 
-    /// Returns a command without the `KVINDEX_` variables of this process.
+    /// Returns a [`command_without_settings`] for this binary.
     pub fn command(self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(self.path);
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("KVINDEX_") {
-                command.env_remove(name);
-            }
-        }
+        let mut command = command_without_settings(self.path);
         command.args(arguments);
         command
     }
@@ -161,16 +172,9 @@ impl Process {
         self.child.id()
     }
 
-    /// Sends a signal, named as for `kill`: for example `-TERM`.
-    pub fn signal(&self, signal: &str) {
-        let id = self.id().to_string();
-        assert!(
-            Command::new("kill")
-                .args([signal, &id])
-                .status()
-                .unwrap()
-                .success()
-        );
+    /// Sends a signal.
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
     /// Waits until the process has ended.
@@ -233,7 +237,7 @@ impl ServerProcess {
     }
 
     /// Sends a signal, and waits until the server has ended.
-    pub fn end(self, signal: &str) -> ExitStatus {
+    pub fn end(self, signal: Signal) -> ExitStatus {
         self.process.signal(signal);
         self.process.wait_for_exit()
     }
