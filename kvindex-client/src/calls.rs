@@ -38,6 +38,9 @@ pub(crate) enum CallForm {
     Unary,
     /// A unary call that returns once all shards have applied a membership change.
     MemberChange,
+    /// A unary call for which the node waits for an engine. Its timeout is no evidence against the
+    /// node, so a probe decides.
+    ThroughEngine,
     Stream,
 }
 
@@ -264,6 +267,22 @@ impl Client {
             .map(|(answer, _)| answer)
     }
 
+    /// Makes a call on the request path for which the node waits for an engine.
+    pub(crate) async fn engine_call<T, F>(
+        &self,
+        call: impl Fn(CallChannel) -> F,
+    ) -> Result<T, CallError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let balancer = self.balancer();
+        if balancer.are_all_down() {
+            return Err(balancer.no_usable_endpoint());
+        }
+        let answered = self.admin_at(RetryRule::Always, CallForm::ThroughEngine, call);
+        answered.await.map(|(answer, _)| answer)
+    }
+
     /// Makes an admin call that only reads. If the answer is stale, tries the healthy endpoints for
     /// a fresh one, within the same timeout.
     pub(crate) async fn admin_read<T, F>(
@@ -308,7 +327,9 @@ impl Client {
     {
         let balancer = self.balancer();
         let time_limit = match form {
-            CallForm::Unary | CallForm::Stream => self.config.admin_timeout,
+            CallForm::Unary | CallForm::Stream | CallForm::ThroughEngine => {
+                self.config.admin_timeout
+            }
             CallForm::MemberChange => self.config.admin_timeout + MEMBER_CHANGE_TIME,
         };
         let deadline = Instant::now() + time_limit;
@@ -329,7 +350,14 @@ impl Client {
                     return Ok((answer, endpoint));
                 }
                 Err((error, verdict)) => {
-                    attempt.end(&verdict);
+                    if form == CallForm::ThroughEngine
+                        && matches!(error, CallError::TimedOut { .. })
+                    {
+                        attempt.end(&CallVerdict::cancelled());
+                        endpoint.request_probe();
+                    } else {
+                        attempt.end(&verdict);
+                    }
                     let again =
                         verdict.unsent || (retry == RetryRule::Always && error.is_retryable());
                     last = Some(error);

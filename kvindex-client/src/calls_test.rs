@@ -183,3 +183,25 @@ async fn timeout_of_a_match_grows_with_its_prompt() {
         assert_eq!(began.elapsed(), timeout_ms * MS, "{tokens} tokens");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn tokenize_sends_nothing_while_all_nodes_are_down() {
+    let client = default_client();
+    while !client.balancer().are_all_down() {
+        let call = client.routing_call(SHORT_PROMPT, |_| std::future::pending(), fresh);
+        call.await.unwrap_err();
+    }
+    let result = futures_util::FutureExt::now_or_never(client.tokenize("{}"));
+    let error = result.expect("the call does not wait").unwrap_err();
+    assert!(error.to_string().contains("no usable node"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_engines_exclude_no_node() {
+    let client = default_client();
+    for _ in 0..30 {
+        let call = client.engine_call::<(), _>(|_| std::future::pending());
+        call.await.unwrap_err();
+        assert_ne!(client.stats().endpoints[0].state, EndpointState::Broken);
+    }
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvindex_proto::v1;
 
 use crate::answer::Answer;
-use crate::calls::{RetryRule, query_client};
+use crate::calls::query_client;
 use crate::error::CallError;
 use crate::limits::CallLimits;
 
@@ -107,8 +107,8 @@ impl Client {
     ///
     /// The call takes one round trip to a node, which waits for the engine, and ends within the
     /// [admin timeout](crate::ClientConfig::with_admin_timeout). A node runs 32 such calls of one
-    /// client at once, and lets 128 more wait. The engine later tokenizes the request again, so a
-    /// router with heavy traffic should bring its own token ids.
+    /// client at once, and lets 128 more wait for up to 1 s. The engine later tokenizes the request
+    /// again, so a router with heavy traffic should bring its own token ids.
     ///
     /// ```no_run
     /// # async fn example(client: kvindex_client::Client) {
@@ -122,6 +122,7 @@ impl Client {
     ///
     /// # Errors
     /// If no node is reachable, the model is unknown, or its engines do not render the request.
+    /// Fails at once while all nodes are known to be down.
     pub async fn tokenize(
         &self,
         request: impl Into<v1::TokenizeRequest>,
@@ -132,7 +133,7 @@ impl Client {
             let request = request.clone();
             async move { query_client(channel, max_bytes).tokenize(request).await }
         };
-        self.admin(RetryRule::Always, call).await
+        self.engine_call(call).await
     }
 
     /// Returns the registered workers with their event streams.

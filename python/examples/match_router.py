@@ -22,13 +22,14 @@ class MatchRouter:
         self.index = index
         self.engines = [Engine(address) for address in args.engines]
         self.last_turns = OrderedDict()
+        # The addresses of the engines that have served no request since a status 5xx.
+        self.suspects = set()
 
     async def route(self, request):
         answer = await self.match(request.prompt)
         conversation = conversation_key(request)
         last_turn = self.last_turns.get(conversation)
-        untried = [one for one in self.engines if one.address not in request.tried]
-        engine = choose(untried, answer, request.tokens, last_turn)
+        engine = choose(self.candidates(request), answer, request.tokens, last_turn)
 
         worker = answer.worker(engine.address) if answer else None
         matched = worker.matched_tokens if worker else 0
@@ -36,14 +37,36 @@ class MatchRouter:
         engine.in_flight += 1
         try:
             return await request.forward(engine.address)
+        except aiohttp.ClientResponseError:
+            # The request itself may be the cause of a 5xx, so the cooldown waits for its retry.
+            self.suspects.add(engine.address)
+            raise
         except aiohttp.ClientError:
-            engine.cooldown_until = time.monotonic() + COOLDOWN_SECONDS
+            self.start_cooldown([engine.address])
             raise
         finally:
             engine.in_flight -= 1
             if request.was_accepted:
+                self.suspects.discard(engine.address)
+                self.start_cooldown(request.tried[:-1])
                 self.remember(conversation, Turn(engine.address, request.tokens))
             self.index.served(worker, request.cached_tokens)  # for `kvindex hits`
+
+    def candidates(self, request):
+        """A retry avoids suspects. Two broken engines would otherwise get both attempts of each request."""
+        if not request.tried:
+            return self.engines
+        untried = [one for one in self.engines if one.address not in request.tried]
+        now = time.monotonic()
+        usable = [
+            one for one in untried if not one.drained and one.cooldown_until <= now
+        ]
+        return [one for one in usable if one.address not in self.suspects] or untried
+
+    def start_cooldown(self, addresses):
+        for engine in self.engines:
+            if engine.address in addresses:
+                engine.cooldown_until = time.monotonic() + COOLDOWN_SECONDS
 
     async def match(self, prompt):
         try:

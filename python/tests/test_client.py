@@ -119,6 +119,21 @@ class WithANode(unittest.TestCase):
             )
             self.assertEqual(self.client.publish(stored(worker, blocks)).applied_seq, 0)
 
+    def test_a_client_whose_health_watch_is_refused_gets_answers(self) -> None:
+        node = Node("--max-connections", "32")
+        self.addCleanup(node.stop)
+        channel = grpc.insecure_channel(node.address, [("grpc.enable_http_proxy", 0)])
+        self.addCleanup(channel.close)
+        watch: Any = channel.unary_stream("/grpc.health.v1.Health/Watch")
+        watches = [watch(b"") for _ in range(17)]
+        with self.assertRaisesRegex(grpc.RpcError, "health watches"):
+            for responses in watches:
+                next(responses)
+        with Client(node.address, routing_timeout=SOON, admin_timeout=SOON) as client:
+            client.register(v1.RegisterRequest(worker_id="a", model="llama"))
+            for _ in range(20):
+                self.assertIsInstance(client.match_tokens("llama", [1]), Known)
+
     def test_proxy_variables_are_ignored(self) -> None:
         async def match_async(settings: Settings) -> Any:
             async with AsyncClient(settings) as client:

@@ -69,11 +69,38 @@ def test_only_a_long_match_attracts_requests_and_only_until_a_drain(node, langua
     until("the drain decides", lambda: choices(TOKENS) == {second.address})
 
 
-def test_a_failing_engine_costs_no_request(node):
+def test_a_failing_engine_costs_no_request_and_is_avoided(node):
     failing, healthy = engines = echo_engines(node, TOKENS, [7] * 16)
     failing.fault = 500
-    assert route(MatchRouter([node], engines, *PATIENT), TOKENS) == healthy.address
-    assert COMPLETIONS in failing.failed_paths
+    router = MatchRouter([node], engines, *PATIENT)
+    assert {route(router, TOKENS) for _ in range(20)} == {healthy.address}
+    assert 0 < failing.failed_paths.count(COMPLETIONS) < 20
+
+
+def send_failing_request(router):
+    body = {"model": MODEL, "prompt": TOKENS}
+    with web.send(router.address, COMPLETIONS, body) as response:
+        assert response.status == 502
+
+
+def test_a_request_that_fails_everywhere_moves_no_other_request(node):
+    engines = echo_engines(node, TOKENS, [7] * 16, [8] * 16)
+    router = MatchRouter([node], engines, *PATIENT)
+    for engine in engines:
+        engine.fault = 500
+    send_failing_request(router)
+    for engine in engines:
+        engine.fault = None
+    assert route(router, TOKENS) == engines[0].address
+
+
+def test_two_failing_engines_do_not_excuse_each_other(node):
+    *failing, healthy = engines = echo_engines(node, TOKENS, TOKENS, [7] * 16)
+    router = MatchRouter([node], engines, *PATIENT)
+    for engine in failing:
+        engine.fault = 500
+    send_failing_request(router)
+    assert {route(router, TOKENS) for _ in range(10)} == {healthy.address}
 
 
 def test_a_hot_prompt_spills_over_to_an_idle_engine(node):
@@ -152,7 +179,7 @@ def start_cluster_behind(relays):
 
 
 def dialect_answers(node, engine):
-    """Returns, for each dialect, whether it reports a hit for `TOKENS`, and whether the connection closes."""
+    """Returns whether the answers of two dialects have a match."""
     infernex = {
         "server_ip": [engine.host],
         "body": {"token_ids": TOKENS, "block_size": 16},
@@ -164,7 +191,7 @@ def dialect_answers(node, engine):
     ) as second:
         instances = json.load(second)["instances"].values()
     has_hit = any(instance["longest_matched"] for instance in instances)
-    return {(score["l1_hit_ratio"] > 0, first.will_close), (has_hit, second.will_close)}
+    return {score["l1_hit_ratio"] > 0, has_hit}
 
 
 def replace_index(nodes):
@@ -197,9 +224,7 @@ def test_routes_survive_failing_nodes_a_drain_and_a_late_join(record):
 
     bad_node = nodes[2]
     web.call(engines[0].address, COMPLETIONS, {"model": MODEL, "prompt": TOKENS})
-    until(
-        "dialects hit", lambda: dialect_answers(bad_node, engines[0]) == {(True, False)}
-    )
+    until("dialects hit", lambda: dialect_answers(bad_node, engines[0]) == {True})
     bad_node.process.send_signal(signal.SIGSTOP)
     wait_for_fresh_answers(router, engines)
 
@@ -208,7 +233,7 @@ def test_routes_survive_failing_nodes_a_drain_and_a_late_join(record):
     bad_node.process.send_signal(signal.SIGCONT)
     until(
         "dialects miss",
-        lambda: dialect_answers(bad_node, engines[0]) == {(False, True)},
+        lambda: dialect_answers(bad_node, engines[0]) == {False},
     )
     wait_for_fresh_answers(router, engines)
     assert "cut off" in bad_node.command("watch", check=False).stderr
@@ -273,7 +298,7 @@ def test_a_node_that_has_not_joined_says_so():
         done = node.command(*command, check=False)
         assert done.returncode != 0, command
         assert "has not joined" in done.stdout + done.stderr, command
-    assert dialect_answers(node, EchoEngine()) == {(False, True)}
+    assert dialect_answers(node, EchoEngine()) == {False}
     older_call = {"server_ip": ["10.0.0.7"], "body": {"model": MODEL, "messages": "Hi"}}
     assert node.call("/match_sort", older_call)["server_score_list"] == [
         {"10.0.0.7": 0}

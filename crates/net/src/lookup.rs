@@ -6,6 +6,8 @@
 //! Names that resolved slowly last time may use half of each limit. Together with names that were
 //! not looked up before, they may use three quarters. So a name that resolved quickly last time
 //! does not wait behind lookups that hang.
+//!
+//! Background lookups have a second set of limits, so they never delay the others.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -19,6 +21,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 const LOOKUPS_PER_TENANT: usize = 4;
 /// Maximum concurrent lookups for all tenants together.
 const LOOKUPS_OF_TENANTS: usize = 32;
+/// Maximum concurrent background lookups for all tenants together.
+const BACKGROUND_LOOKUPS_OF_TENANTS: usize = 8;
 /// Maximum concurrent lookups for the process itself. Tenants cannot delay these.
 const LOOKUPS_OF_PROCESS: usize = 8;
 /// Duration from which a lookup counts as slow.
@@ -53,6 +57,15 @@ pub async fn look_up(name: &str, owner: &NameOwner) -> io::Result<Vec<SocketAddr
         Ok(ip) => Ok(vec![SocketAddr::new(ip, 0)]),
         Err(_) => RESOLVER.look_up(name, owner).await,
     }
+}
+
+/// Like [`look_up`], for periodic checks. These wait only for each other, so any number of them
+/// cannot delay a connection.
+///
+/// # Errors
+/// If the name is unknown, or the name server fails.
+pub async fn look_up_in_background(name: &str, owner: &NameOwner) -> io::Result<Vec<SocketAddr>> {
+    RESOLVER.look_up_in_background(name, owner).await
 }
 
 type BlockingLookup = Box<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
@@ -94,14 +107,45 @@ impl LookupLimit {
     }
 }
 
+/// The lookup limits of the process and of each tenant.
+struct OwnerLimits {
+    process: LookupLimit,
+    all_tenants: LookupLimit,
+    tenants: Mutex<HashMap<String, LookupLimit>>,
+}
+
+impl OwnerLimits {
+    fn new(lookups_of_tenants: usize) -> Self {
+        Self {
+            process: LookupLimit::new(LOOKUPS_OF_PROCESS),
+            all_tenants: LookupLimit::new(lookups_of_tenants),
+            tenants: Mutex::default(),
+        }
+    }
+
+    /// Returns the semaphores that a lookup for `owner` must acquire, most restrictive first.
+    fn parts(&self, owner: &NameOwner, speed: NameSpeed) -> Vec<Arc<Semaphore>> {
+        let NameOwner::Tenant(tenant) = owner else {
+            return self.process.parts(speed);
+        };
+        let mut tenants = self.tenants.lock();
+        if !tenants.contains_key(tenant) {
+            tenants.retain(|_, limit| Arc::strong_count(&limit.all) > 1);
+        }
+        let limit = tenants
+            .entry(tenant.clone())
+            .or_insert_with(|| LookupLimit::new(LOOKUPS_PER_TENANT));
+        [limit.parts(speed), self.all_tenants.parts(speed)].concat()
+    }
+}
+
 struct Resolver {
     system: BlockingLookup,
     slow_lookup: Duration,
     running: Mutex<HashMap<String, PendingAnswer>>,
     speeds: Mutex<HashMap<String, NameSpeed>>,
-    process: LookupLimit,
-    all_tenants: LookupLimit,
-    tenants: Mutex<HashMap<String, LookupLimit>>,
+    foreground: OwnerLimits,
+    background: OwnerLimits,
 }
 
 impl Resolver {
@@ -111,9 +155,8 @@ impl Resolver {
             slow_lookup,
             running: Mutex::default(),
             speeds: Mutex::default(),
-            process: LookupLimit::new(LOOKUPS_OF_PROCESS),
-            all_tenants: LookupLimit::new(LOOKUPS_OF_TENANTS),
-            tenants: Mutex::default(),
+            foreground: OwnerLimits::new(LOOKUPS_OF_TENANTS),
+            background: OwnerLimits::new(BACKGROUND_LOOKUPS_OF_TENANTS),
         })
     }
 
@@ -122,12 +165,29 @@ impl Resolver {
         name: &str,
         owner: &NameOwner,
     ) -> io::Result<Vec<SocketAddr>> {
+        self.look_up_within(&self.foreground, name, owner).await
+    }
+
+    async fn look_up_in_background(
+        self: &Arc<Self>,
+        name: &str,
+        owner: &NameOwner,
+    ) -> io::Result<Vec<SocketAddr>> {
+        self.look_up_within(&self.background, name, owner).await
+    }
+
+    async fn look_up_within(
+        self: &Arc<Self>,
+        limits: &OwnerLimits,
+        name: &str,
+        owner: &NameOwner,
+    ) -> io::Result<Vec<SocketAddr>> {
         let running = self.running.lock().get(name).cloned();
         let mut pending = match running {
             Some(pending) => pending,
             None => {
                 let mut permits = Vec::new();
-                for limit in self.limits_for(name, owner) {
+                for limit in limits.parts(owner, self.speed(name)) {
                     permits.push(limit.acquire_owned().await.map_err(io::Error::other)?);
                 }
                 self.start(name, permits)?
@@ -140,22 +200,9 @@ impl Resolver {
             .map_err(io::Error::other)
     }
 
-    /// Returns the semaphores that a lookup of `name` for `owner` must acquire, most restrictive
-    /// first.
-    fn limits_for(&self, name: &str, owner: &NameOwner) -> Vec<Arc<Semaphore>> {
+    fn speed(&self, name: &str) -> NameSpeed {
         let known = self.speeds.lock().get(name).copied();
-        let speed = known.unwrap_or(NameSpeed::Unknown);
-        let NameOwner::Tenant(tenant) = owner else {
-            return self.process.parts(speed);
-        };
-        let mut tenants = self.tenants.lock();
-        if !tenants.contains_key(tenant) {
-            tenants.retain(|_, limit| Arc::strong_count(&limit.all) > 1);
-        }
-        let limit = tenants
-            .entry(tenant.clone())
-            .or_insert_with(|| LookupLimit::new(LOOKUPS_PER_TENANT));
-        [limit.parts(speed), self.all_tenants.parts(speed)].concat()
+        known.unwrap_or(NameSpeed::Unknown)
     }
 
     fn record_speed(&self, name: &str, took: Duration) {
@@ -278,6 +325,22 @@ mod tests {
             assert_found(&resolver, &owner).await;
             drop(release);
         }
+    }
+
+    #[tokio::test]
+    async fn background_lookups_delay_no_other_lookup() {
+        let SlowNames { resolver, release } = slow_names();
+        let owner = tenant("a");
+        for number in 0..100 {
+            let name = format!("slow-{number}");
+            resolver.record_speed(&name, Duration::ZERO);
+            let check = tokio::task::unconstrained(resolver.look_up_in_background(&name, &owner));
+            assert!(check.now_or_never().is_none());
+        }
+        assert_eq!(resolver.running.lock().len(), LOOKUPS_PER_TENANT);
+        resolver.record_speed("fast", Duration::MAX);
+        assert_found(&resolver, &owner).await;
+        drop(release);
     }
 
     #[tokio::test]

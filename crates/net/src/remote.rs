@@ -11,10 +11,26 @@ const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(30);
 /// Interval between TCP keep-alive probes.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Number of unanswered TCP keep-alive probes after which the kernel closes a connection.
+const KEEP_ALIVE_PROBES: u32 = 3;
+
 /// Maximum number of unsent bytes that the kernel buffers for a peer link. Heartbeats queue behind
 /// these bytes: while eight 1 MiB parts were being sent on a 1 Gbit/s link, the median heartbeat
 /// took 45 ms without this limit and 8 ms with it.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
+
+/// Makes the kernel close a TCP connection one minute after its peer's machine has vanished. The
+/// peer's kernel answers the probes, so a slow or idle process keeps its connection.
+///
+/// # Errors
+/// If the socket is not a TCP socket.
+pub fn enable_keepalive(socket: &SockRef<'_>) -> io::Result<()> {
+    let probes = TcpKeepalive::new()
+        .with_time(KEEP_ALIVE_IDLE)
+        .with_interval(KEEP_ALIVE_INTERVAL)
+        .with_retries(KEEP_ALIVE_PROBES);
+    socket.set_tcp_keepalive(&probes)
+}
 
 /// The other end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,10 +105,7 @@ impl Remote {
     pub(crate) fn tune(self, socket: &SockRef<'_>) -> io::Result<()> {
         // Send small responses without delay.
         socket.set_tcp_nodelay(true)?;
-        let keep_alive = TcpKeepalive::new()
-            .with_time(KEEP_ALIVE_IDLE)
-            .with_interval(KEEP_ALIVE_INTERVAL);
-        socket.set_tcp_keepalive(&keep_alive)?;
+        enable_keepalive(socket)?;
         kvindex_os::set_ack_timeout(socket, self.ack_timeout())?;
         if self == Self::Peer {
             kvindex_os::limit_unsent_bytes(socket, MAX_UNSENT_BYTES)?;

@@ -27,6 +27,7 @@ const CONNECTION: ConnectionInfo = ConnectionInfo {
     client: std::net::IpAddr::V4(Ipv4Addr::LOCALHOST),
     is_loopback: true,
     is_tls: false,
+    age: std::time::Duration::ZERO,
 };
 
 /// Returns a client whose calls go to `node`. Needs a tokio runtime.

@@ -33,13 +33,6 @@ use crate::subscription::Subscription;
 const MIN_RECONNECT_MS: i32 = 100;
 /// Longest pause between attempts to connect, in milliseconds.
 const MAX_RECONNECT_MS: i32 = 5_000;
-/// Idle seconds before the first TCP keep-alive probe. Together with the next two constants, this
-/// detects a dead host within a minute.
-const KEEPALIVE_IDLE_S: i32 = 30;
-/// Seconds between two keep-alive probes.
-const KEEPALIVE_INTERVAL_S: i32 = 10;
-/// Unanswered keep-alive probes after which the connection is closed.
-const KEEPALIVE_PROBES: i32 = 3;
 /// Longest wait for a bound port to be released, which normally takes one thread switch.
 const UNBIND_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -398,10 +391,6 @@ fn configure(subscription: &zmq::Socket, topic: &str) -> zmq::Result<()> {
     subscription.set_maxmsgsize(MAX_FRAME_BYTES)?;
     subscription.set_reconnect_ivl(MIN_RECONNECT_MS)?;
     subscription.set_reconnect_ivl_max(MAX_RECONNECT_MS)?;
-    subscription.set_tcp_keepalive(1)?;
-    subscription.set_tcp_keepalive_idle(KEEPALIVE_IDLE_S)?;
-    subscription.set_tcp_keepalive_intvl(KEEPALIVE_INTERVAL_S)?;
-    subscription.set_tcp_keepalive_cnt(KEEPALIVE_PROBES)?;
     subscription.set_subscribe(topic.as_bytes())
 }
 
@@ -461,12 +450,63 @@ mod tests {
         }
     }
 
+    /// Returns the seconds until the first keepalive probe, for each established connection on
+    /// `port` that has the kernel's keepalive timer. The format is that of `proc_net_tcp(5)`.
+    #[cfg(target_os = "linux")]
+    fn keepalive_timers(port: u16) -> Vec<u64> {
+        let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+        let table = read("/proc/net/tcp") + &read("/proc/net/tcp6");
+        let port = format!(":{port:04X} ");
+        let timer = |row: &str| {
+            let ticks = row.split_whitespace().nth(5)?.strip_prefix("02:")?;
+            Some(u64::from_str_radix(ticks, 16).unwrap() / 100)
+        };
+        let rows = table.lines().filter(|row| row.contains(&port));
+        rows.filter_map(timer).collect()
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn kernel_probes_connected_accepted_and_renewed_connections() {
+        let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();
+        let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
+        for scheme in ["tcp", "bind+tcp"] {
+            let port = kvindex_testkit::ReservedPort::new().unwrap();
+            let source = Subscription::new(&worker, format!("{scheme}://{}", port.address()));
+            let mut link = zeromq.open(&source).unwrap();
+            for start in 1..=2 {
+                let publisher = zmq::Context::new().socket(zmq::PUB).unwrap();
+                publisher.set_linger(0).unwrap();
+                let endpoint = format!("tcp://{}", port.address());
+                if link.binds() {
+                    publisher.connect(&endpoint).unwrap();
+                } else {
+                    publisher.bind(&endpoint).unwrap();
+                }
+                wait::within_timeout("the publisher joins", joined(&mut *link)).await;
+                wait::until(
+                    format!("{scheme} has a timer after start {start}"),
+                    async || {
+                        let timers = keepalive_timers(port.port());
+                        wait::satisfies(timers, |timers| matches!(timers[..], [0..=30]))
+                    },
+                )
+                .await;
+                drop(publisher);
+                wait::until("the publisher leaves", async || {
+                    link.take_events(0).unwrap().contains(&LinkEvent::Left(0))
+                })
+                .await;
+            }
+        }
+    }
+
     #[tokio::test]
     async fn slow_lookup_is_not_replaced_by_a_later_one() {
         let zeromq = ZeroMq::start(tokio::runtime::Handle::current(), 0, Arc::default()).unwrap();
         let source = Subscription::new(
             &WorkerSpec::new(WorkerId::new("w").unwrap(), "m"),
-            "tcp://engine:1",
+            "tcp://engine.invalid:1",
         );
         let context = zeromq.contexts.lock().acquire().unwrap();
         let endpoint = Endpoint::parse(&source.endpoint).unwrap();
@@ -486,7 +526,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
-        let source = Subscription::new(&worker, "tcp://engine:1")
+        let source = Subscription::new(&worker, "tcp://engine.invalid:1")
             .with_replay(format!("tcp://localhost:{port}"));
         let context = zeromq.contexts.lock().acquire().unwrap();
         let endpoint = Endpoint::parse(&source.endpoint).unwrap();

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use kvindex_net::{NameOwner, look_up};
+use kvindex_net::{NameOwner, look_up_in_background};
 use tokio::time::sleep;
 
 use crate::link::Misdirection;
@@ -27,7 +27,9 @@ pub(super) async fn until_name_leads_elsewhere(
 ) -> Misdirection {
     let mut check = NameCheck::new(connected);
     loop {
-        let answer = look_up(&name, &owner).await.unwrap_or_default();
+        let answer = look_up_in_background(&name, &owner)
+            .await
+            .unwrap_or_default();
         let pause = check.record(answer.iter().map(|address| address.ip().to_canonical()));
         if let Some(misdirection) = check.result() {
             return misdirection;

@@ -38,7 +38,7 @@ pub(crate) enum Account {
     Tenant(Arc<str>),
     /// A token with access to several tenants, or to all.
     Token(Arc<str>),
-    /// One client address, on a node that has no access file and so requires no tokens.
+    /// One client address, on a node that has no access file, or for a health watch.
     Address(IpAddr),
     /// All clients without a token, on a node with an access file.
     Anonymous,
@@ -62,6 +62,8 @@ pub(crate) enum Resource {
     Calls,
     /// Open watch streams.
     Streams,
+    /// Open watches of gRPC's health service.
+    HealthWatches,
     /// Calls to engines' tokenizers.
     TokenizeCalls,
     /// Calls that wait to become one of the `TokenizeCalls`.
@@ -86,7 +88,8 @@ impl Resource {
     fn held_per_free(self) -> usize {
         match self {
             Self::Calls | Self::Streams => 9,
-            Self::TokenizeCalls
+            Self::HealthWatches
+            | Self::TokenizeCalls
             | Self::WaitingTokenizeCalls
             | Self::RequestBytes
             | Self::AnswerBytes => 1,
@@ -105,6 +108,10 @@ impl Resource {
         match self {
             Self::Calls => ("open calls", "retry later"),
             Self::Streams => ("open streams", "close a stream first"),
+            Self::HealthWatches => (
+                "health watches (set by limits.max_connections)",
+                "close a watch first, or call Check",
+            ),
             Self::TokenizeCalls => (
                 "concurrent tokenize calls",
                 "retry later, or send token ids",
@@ -174,6 +181,7 @@ impl Capacity {
         let limits = per_resource(|resource| match resource {
             Resource::Calls => config.access.open_calls,
             Resource::Streams => config.limits.streams,
+            Resource::HealthWatches => config.net.max_connections,
             Resource::TokenizeCalls => MAX_TOKENIZE_CALLS,
             Resource::WaitingTokenizeCalls => MAX_WAITING_TOKENIZE_CALLS,
             Resource::RequestBytes | Resource::AnswerBytes => config.access.held_bytes,

@@ -111,15 +111,6 @@ impl WaitLimit {
         }
     }
 
-    /// Returns when to give up another wait of the call, which may last up to `max_wait`.
-    pub(crate) fn end_of_wait(&self, max_wait: Duration) -> Instant {
-        let end = Instant::now() + max_wait;
-        match self.deadline {
-            Some(_) => end.min(self.latest_start),
-            None => end,
-        }
-    }
-
     fn check_deadline(&self, now: Instant) -> Result<(), NoSlot> {
         match self.deadline {
             Some(deadline) if now >= deadline => Err(NoSlot::DeadlinePassed),

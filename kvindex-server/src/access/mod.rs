@@ -110,6 +110,16 @@ impl Access {
         Caller::anonymous(account, client, &self.capacity)
     }
 
+    /// Counts a health watch of a client address until the returned budget is dropped.
+    ///
+    /// # Errors
+    /// Returns an error if the address would exceed its share.
+    pub(crate) fn open_health_watch(&self, client: IpAddr) -> Result<CallBudget, ShareExceeded> {
+        let budget = CallBudget::new(&self.capacity, Account::Address(client));
+        budget.take(Resource::HealthWatches, 1)?;
+        Ok(budget)
+    }
+
     /// Checks where a request comes from, see [`origin`].
     ///
     /// # Errors

@@ -5,7 +5,9 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use futures_core::Stream;
+use futures_util::StreamExt;
 use http_body_util::Limited;
+use kvindex_net::ConnectionInfo;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,10 +48,25 @@ pub(super) async fn check(api: Arc<Api>, request: Request) -> Response {
 pub(super) async fn watch(api: Arc<Api>, request: Request) -> Response {
     let mut server = grpc_server(&api).max_decoding_message_size(MAX_REQUEST_BYTES);
     let answer = move |request: tonic::Request<HealthCheckRequest>| {
-        let changes = status_changes(Arc::clone(&api), request.into_inner().service);
-        ready(Ok(tonic::Response::new(changes)))
+        ready(open_watch(Arc::clone(&api), request).map(tonic::Response::new))
     };
     with_timeout(server.server_streaming(service_fn(answer), with_size_limit(request))).await
+}
+
+/// Returns the stream of a watch, which counts against its client's address while it is open.
+fn open_watch(
+    api: Arc<Api>,
+    request: tonic::Request<HealthCheckRequest>,
+) -> Result<impl Stream<Item = Result<HealthCheckResponse, Status>>, Status> {
+    let Some(connection) = request.extensions().get::<ConnectionInfo>() else {
+        return Err(Status::internal("the request has no connection"));
+    };
+    let budget = api.access.open_health_watch(connection.client);
+    let budget = budget.map_err(|error| Status::resource_exhausted(error.to_string()))?;
+    let changes = status_changes(api, request.into_inner().service);
+    Ok(changes.inspect(move |_| {
+        let _held_by_the_stream = &budget;
+    }))
 }
 
 fn status(api: &Api, service: &str) -> ServingStatus {

@@ -10,8 +10,9 @@ use axum::http::{self, HeaderMap, HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
 use futures_util::future::BoxFuture;
-use kvindex_net::RequestHandler;
+use kvindex_net::{ConnectionInfo, RequestHandler};
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::Status;
 use tonic::codegen::Service;
 
@@ -23,6 +24,10 @@ use super::guard::guard;
 use super::observe::observe;
 use super::table::CALLS;
 use super::wire_scanner::with_message_limits;
+
+/// Age from which an outdated node closes the connection of a dialect's caller. Concurrent calls can
+/// fail in the caller's client at each close, and without a quorum every node is outdated.
+const MIN_AGE_TO_CLOSE: Duration = Duration::from_secs(30);
 
 /// The routes of one port.
 pub(crate) struct Routes {
@@ -147,9 +152,11 @@ impl Routes {
             )
             .await;
         }
+        let connection = request.extensions().get::<ConnectionInfo>();
+        let may_close = connection.is_some_and(|connection| connection.age >= MIN_AGE_TO_CLOSE);
         // Box the HTTP router's future, so that it does not enlarge the future of every call.
         let Ok(mut response) = Box::pin(self.http.clone().call(request)).await;
-        if method.is_dialect && self.api.is_outdated() {
+        if method.is_dialect && may_close && self.api.is_outdated() {
             // A load balancer may lead the caller's next connection to another node.
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);

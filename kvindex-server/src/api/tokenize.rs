@@ -1,7 +1,7 @@
 //! Implements the `Tokenize` call, which converts an inference request to a query prompt in the
-//! same steps as the endpoint picker. Used by the command line, the status page and InferNex's
-//! `/match_sort`. To *render* a request is to have an engine or a render service compute its token
-//! ids.
+//! same steps as the endpoint picker. Routers call it for each request, directly or through
+//! InferNex's `/match_sort`. To *render* a request is to have an engine or a render service compute
+//! its token ids.
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use strum::VariantArray;
+use tokio::time::Instant;
 
 use super::Api;
 use super::arrived::Arrived;
@@ -28,8 +29,8 @@ use crate::access::{Caller, Resource, Right};
 /// attempts fit into a client's default timeout, unless the prompt is long.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 2;
-/// Longest wait of a call beyond its account's share: as long as both attempts of an earlier call.
-const MAX_WAIT: Duration = Duration::from_secs(4);
+/// Longest wait of a call beyond its account's share.
+const MAX_WAIT: Duration = Duration::from_secs(1);
 /// Additional timeout per request byte. An idle engine needs less than half of this.
 const MICROS_PER_BYTE: u64 = 2;
 /// Additional timeout per image, for up to `MAX_TIMED_MEDIA` images. An idle engine needs up to
@@ -65,6 +66,7 @@ struct RenderingEngine {
     worker: WorkerId,
     model: EngineModel,
     by_tenant: bool,
+    answered_last_poll: bool,
     /// The engine's address, and the headers to send to it.
     target: Option<(EngineAddress, HeaderMap)>,
 }
@@ -99,7 +101,7 @@ impl Api {
         let mebibytes =
             (request.text.len() + request.request.len()).min(MAX_MEDIA_REQUEST_BYTES) >> 20;
         self.charge_tenant(caller, tenant, 1 + mebibytes)?;
-        let until = arrived.wait_limit().end_of_wait(MAX_WAIT);
+        let until = Instant::now() + queue_timeout(arrived.time_left());
         let permit = caller.budget().tokenize_permit(until).await;
         let _permit = permit.inspect_err(|_| self.record_overload())?;
         caller.budget().continue_long().await;
@@ -179,7 +181,8 @@ impl Api {
         })
     }
 
-    /// Returns the tenant's workers that serve the model `name`, in random order.
+    /// Returns the tenant's workers that serve the model `name`, best first. Equally good workers
+    /// are in random order.
     fn select_engines(
         &self,
         tenant: &str,
@@ -202,20 +205,23 @@ impl Api {
                     worker: worker.spec.id.clone(),
                     model,
                     by_tenant: worker.by_tenant,
+                    answered_last_poll: false,
                     target,
                 });
             }
         });
         for engine in &mut engines {
-            engine.model.served = self
-                .node
-                .reports()
-                .get(&engine.worker)
-                .and_then(|report| report.models.clone());
+            if let Some(report) = self.node.reports().get(&engine.worker) {
+                engine.model.served.clone_from(&report.models);
+                engine.answered_last_poll = report.is_described;
+            }
         }
         fastrand::shuffle(&mut engines);
-        // Prefer engines that have reported their models to this node.
-        engines.sort_by_key(|engine| engine.model.served.is_none());
+        engines.sort_by_cached_key(|engine| {
+            let is_drained = self.node.is_drained(&engine.worker);
+            let has_never_answered = engine.model.served.is_none();
+            (!engine.answered_last_poll, is_drained, has_never_answered)
+        });
         select_model(engines, name, |engine| &engine.model)
             .map_err(|_| self.model_error(tenant, name))
     }
@@ -403,6 +409,12 @@ impl TokenizedPrompt {
     }
 }
 
+/// Returns how long a call may wait in the queue. Under overload every call waits that long, so
+/// most of its time must remain for the engine.
+fn queue_timeout(time_left: Option<Duration>) -> Duration {
+    time_left.map_or(MAX_WAIT, |left| MAX_WAIT.min(left / 4))
+}
+
 fn item_message(item: MediaItem) -> v1::PromptItem {
     v1::PromptItem {
         identifier: item.identifier,
@@ -517,5 +529,18 @@ fn estimate_reason(part: PartialPrompt) -> &'static str {
             "only the text before the request's first image or other media is matched"
         }
         PartialPrompt::FirstOfBatch => "only the first of the request's prompts is matched",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn call_waits_for_a_quarter_of_its_deadline_and_at_most_a_second() {
+        for (left_ms, expected_ms) in [(Some(1000), 250), (Some(5000), 1000), (None, 1000)] {
+            let timeout = queue_timeout(left_ms.map(Duration::from_millis));
+            assert_eq!(timeout.as_millis(), expected_ms);
+        }
     }
 }

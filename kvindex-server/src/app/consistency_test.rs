@@ -44,6 +44,7 @@ impl Api {
             client: Ipv4Addr::LOCALHOST.into(),
             is_loopback: true,
             is_tls: false,
+            age: 30 * SECOND,
         };
         let request = request.header("host", "localhost").extension(connection);
         self.handler.handle(request.body(body).unwrap()).await

@@ -53,6 +53,8 @@ mod delays_test;
 mod formats_test;
 #[cfg(test)]
 pub(crate) mod rig_test;
+#[cfg(test)]
+mod slow_links_test;
 
 use bytes::Bytes;
 use futures_util::FutureExt;

@@ -78,6 +78,8 @@ pub(crate) struct Rig {
     pub(crate) nodes: Mutex<BTreeMap<String, Arc<Cluster>>>,
     /// Address of a node, and the shard of which it receives no requests.
     pub(crate) lagging: Mutex<Option<(String, ShardId)>>,
+    /// The delay of the messages from one node's address to another's.
+    pub(crate) delays: Mutex<BTreeMap<(String, String), Duration>>,
     /// Whether all requests for the copy of a shard are lost.
     pub(crate) loses_copies: AtomicBool,
     /// Replaces the usual time between two checkpoints, for nodes that start from now on.
@@ -114,6 +116,47 @@ impl Transport for Rig {
                 .ok_or(unreachable)?
                 .handle(request, &NoApplication)
                 .await)
+        })
+    }
+}
+
+/// One node's access to the network, with [`Rig::delays`].
+#[derive(Debug)]
+struct RigLink {
+    rig: Arc<Rig>,
+    from: String,
+}
+
+impl Transport for RigLink {
+    fn call<'a>(
+        &'a self,
+        address: &'a str,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Bytes, TransportError>> {
+        let delays = self.rig.delays.lock();
+        if delays.is_empty() {
+            return self.rig.call(address, request, timeout);
+        }
+        let delay = |from: &str, to: &str| delays.get(&(from.into(), to.into())).copied();
+        let outbound = delay(&self.from, address).unwrap_or_default();
+        let inbound = delay(address, &self.from).unwrap_or_default();
+        let rig = Arc::clone(&self.rig);
+        let target = address.to_owned();
+        // A late request arrives even if its sender has given up.
+        let delivery = tokio::spawn(async move {
+            sleep(outbound).await;
+            let response = rig.call(&target, request, timeout).await;
+            sleep(inbound).await;
+            response
+        });
+        Box::pin(async move {
+            let timed_out = TransportError::Timeout {
+                address: address.into(),
+                after: timeout,
+            };
+            let response = tokio::time::timeout(timeout, delivery).await;
+            response.map_or(Err(timed_out), Result::unwrap)
         })
     }
 }
@@ -190,7 +233,10 @@ impl Rig {
             },
             node: Arc::new(Node::new(&Config::defaults(), Metrics::new())),
             storage: Arc::new(disk),
-            transport: Arc::clone(self) as _,
+            transport: Arc::new(RigLink {
+                rig: Arc::clone(self),
+                from: address(number).peer,
+            }),
             streams,
             observer: None,
             process_nonce: number.into(),

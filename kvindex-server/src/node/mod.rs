@@ -378,6 +378,11 @@ impl Node {
         claim.check(&self.registry.read(), pending)
     }
 
+    /// Returns true if the worker is drained, or its pod is terminating.
+    pub(crate) fn is_drained(&self, worker: &WorkerId) -> bool {
+        self.registry.read().is_drained(worker)
+    }
+
     /// Returns a registered worker.
     #[must_use]
     pub fn registered_worker(&self, worker: &WorkerId) -> Option<RegisteredWorker> {

@@ -233,3 +233,35 @@ async fn metrics_show_calls_index_and_streams() {
         "an unregistered worker must have no metric series:\n{text}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_watches_are_limited_for_each_address_and_in_total() {
+    use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+
+    let config = kvindex_testkit_node::config(|config| config.net.max_connections = 32);
+    let server = TestNode::with(config).await;
+    let client_at = |host: u8| {
+        let endpoint = tonic::transport::Channel::from_shared(server.url()).unwrap();
+        let source = Some([127, 0, 0, host].into());
+        HealthClient::new(endpoint.local_address(source).connect_lazy())
+    };
+    let mut open = Vec::new();
+    let mut totals = Vec::new();
+    for mut client in (1..=7).map(client_at) {
+        for _ in 0..20 {
+            match client.watch(HealthCheckRequest::default()).await {
+                Ok(watch) => open.push(watch),
+                Err(status) => assert_eq!(status.code(), Code::ResourceExhausted),
+            }
+        }
+        totals.push(open.len());
+        client.check(HealthCheckRequest::default()).await.unwrap();
+    }
+    assert_eq!(totals, [16, 24, 28, 30, 31, 32, 32]);
+    drop(open);
+    let mut client = client_at(1);
+    kvindex_testkit::wait::until("a watch is accepted again", async || {
+        client.watch(HealthCheckRequest::default()).await
+    })
+    .await;
+}

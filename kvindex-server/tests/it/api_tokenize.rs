@@ -379,3 +379,54 @@ async fn burst_of_100_chats_is_answered_and_blocks_no_query() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engines_that_answer_are_preferred_and_then_those_that_are_not_drained() {
+    const RENDER: &str = "/v1/chat/completions/render";
+    let mut server = TestNode::start().await;
+    let ids = ["healthy", "drained", "hung", "dead"];
+    let engines = ids.map(|_| ScriptedEngine::start());
+    for (number, engine) in engines.iter().enumerate() {
+        engine.answer(RENDER, json!({"token_ids": [number]}).to_string());
+        let address = Some(engine.address().to_string());
+        server
+            .register_as(v1::RegisterRequest {
+                address,
+                ..worker(ids[number])
+            })
+            .await;
+    }
+    let until_answering = async |expected: &[&str]| {
+        wait::until("the node has polled the engines", async || {
+            let request = v1::ListWorkersRequest::default();
+            let listed = server.query.clone().list_workers(request).await.unwrap();
+            let answering = listed
+                .into_inner()
+                .workers
+                .into_iter()
+                .filter(|worker| worker.described);
+            let ids: Vec<_> = answering.map(|worker| worker.worker_id).collect();
+            wait::satisfies(ids, |ids| ids == expected)
+        })
+        .await;
+    };
+    let assert_rendered_by = async |number: usize| {
+        for _ in 0..20 {
+            let (_, answer) = tokenize(&server, r#"{"model": "llama", "messages": []}"#, "").await;
+            assert_eq!(answer["prompt"]["token_ids"], json!([number]), "{answer}");
+        }
+    };
+    until_answering(&["dead", "drained", "healthy", "hung"]).await;
+    let [mut healthy, _drained, hung, mut dead] = engines;
+    server
+        .post("/v1/drain", &json!({"worker_id": "drained"}))
+        .await;
+    hung.hang("/v1/models");
+    dead.stop_http();
+    until_answering(&["drained", "healthy"]).await;
+    assert_rendered_by(0).await;
+
+    healthy.stop_http();
+    until_answering(&["drained"]).await;
+    assert_rendered_by(1).await;
+}

@@ -11,9 +11,10 @@ use kvindex_proto::internal::dialects::sglang::{
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
 use kvindex_testkit::engine::{Batch, Event};
+use kvindex_testkit::test_clock::without_timeouts;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{BLOCK, batch, tokens, worker};
-use kvindex_testkit_node::{TestNode, config};
+use kvindex_testkit_node::{TestCluster, TestNode, config};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
@@ -401,6 +402,56 @@ async fn only_the_dialects_hashes_recover_a_prefix() {
             .unwrap()
             .best_prefix_blocks
             == 2
+    })
+    .await;
+}
+
+/// Starts a TCP relay to a node. Returns its URL, and the number of connections that it accepted.
+async fn counting_relay(server: &TestNode) -> (String, tokio::sync::watch::Receiver<u32>) {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let target = server.address();
+    let (counter, connections) = tokio::sync::watch::channel(0);
+    tokio::spawn(async move {
+        while let Ok((mut caller, _)) = listener.accept().await {
+            counter.send_modify(|count| *count += 1);
+            let mut node = tokio::net::TcpStream::connect(target).await.unwrap();
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut caller, &mut node).await },
+            );
+        }
+    });
+    (url, connections)
+}
+
+/// SGLang's router sends concurrent calls on one plain channel, and fails a request on most errors.
+#[tokio::test]
+async fn node_without_a_quorum_closes_a_connection_only_after_30_seconds() {
+    let mut cluster = TestCluster::with_slots(3);
+    cluster.start_as(0, enable).await.unwrap();
+    let (url, connections) = counting_relay(cluster.node(0)).await;
+    without_timeouts(async {
+        let client = KvIndexerClient::connect(url).await.unwrap();
+        let call = async || {
+            let request = MatchExternalKvPrefixRequest {
+                hashes: vec![100],
+                ..Default::default()
+            };
+            client.clone().match_external_kv_prefix(request).await
+        };
+        for _ in 0..6 {
+            let answers = futures_util::future::try_join_all((0..32).map(|_| call()));
+            answers.await.unwrap();
+            assert_eq!(*connections.borrow(), 1);
+            tokio::time::advance(std::time::Duration::from_secs(5)).await;
+        }
+        for _ in 0..1000 {
+            // A call may race with the close.
+            if call().await.is_ok() && *connections.borrow() == 2 {
+                return;
+            }
+        }
+        panic!("the old connection stays open");
     })
     .await;
 }

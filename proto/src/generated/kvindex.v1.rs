@@ -2917,7 +2917,7 @@ pub mod query_service_client {
         }
         /// Converts a request or a text to the prompt for a query, by having one of the model's engines render it. The call
         /// waits for that engine, so a node runs at most 64 at once, and 32 for one client. Up to 128 more calls of a client wait
-        /// for at most 4 s, within their deadline. A router with much traffic should ask the engines itself.
+        /// for at most 1 s, or a quarter of their deadline. A router with much traffic should ask the engines itself.
         pub async fn tokenize(
             &mut self,
             request: impl tonic::IntoRequest<super::TokenizeRequest>,

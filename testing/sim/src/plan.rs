@@ -20,6 +20,11 @@ const FIRST_FAULT_MS: u64 = 1_500;
 /// then.
 const OPERATOR_RUNS_PERCENT: u32 = 15;
 
+/// Share of the runs in which a slow node is the only fault.
+const SLOW_NODE_RUNS_PERCENT: u32 = 10;
+/// Duration of that fault. Load balancing has time to return a shard to the node twice.
+const SLOW_NODE_MS: u64 = 25_000;
+
 /// Maximum number of nodes in a run.
 pub(crate) const MAX_NODES: u64 = 7;
 /// Range of the lowest memory cap in bytes. Workers alone take about 10 KiB, the engines' blocks as
@@ -144,7 +149,10 @@ impl Plan {
         let keep_entries = rng.within(0..20);
         let clients = rng.within(1..4);
         let disk_latency = [0..1, 0..3, 1..8].map(Latency::from_millis)[rng.below(3)];
-        let faults_during_bootstrap = rng.percent(20);
+        let has_slow_node = only == [Kind::SlowNode]
+            || ((only.is_empty() || only.contains(&Kind::SlowNode))
+                && Rng::from_seed(seed, "slow node").percent(SLOW_NODE_RUNS_PERCENT));
+        let faults_during_bootstrap = rng.percent(20) && !has_slow_node;
         let first_fault_ms = if faults_during_bootstrap {
             0
         } else {
@@ -156,7 +164,16 @@ impl Plan {
         } else {
             only
         };
-        let faults = faults(&mut rng, only, first_fault_ms);
+        let faults = if has_slow_node {
+            vec![PlannedFault {
+                kind: Kind::SlowNode,
+                at_ms: first_fault_ms + rng.within(0..10_000),
+                duration_ms: SLOW_NODE_MS,
+                seed: rng.next(),
+            }]
+        } else {
+            faults(&mut rng, only, first_fault_ms)
+        };
         let faults_end_ms = faults
             .iter()
             .map(|fault| fault.at_ms + fault.duration_ms)
@@ -190,7 +207,12 @@ impl Plan {
 
     /// Returns the time until which the faults that have begun by `now_ms` may hold a message back.
     pub(crate) fn delays_end_ms(&self, now_ms: u64) -> u64 {
-        let delays = |kind| matches!(kind, Kind::Pause | Kind::SlowLink | Kind::Overtaking);
+        let delays = |kind| {
+            matches!(
+                kind,
+                Kind::Pause | Kind::SlowLink | Kind::SlowNode | Kind::Overtaking
+            )
+        };
         let faults = self.faults.iter();
         let begun = faults.filter(|fault| delays(fault.kind) && fault.at_ms <= now_ms);
         let ends = begun.map(|fault| fault.at_ms + fault.duration_ms + LONGEST_DELAY_MS);
@@ -280,10 +302,11 @@ fn engines(rng: &mut Rng) -> Vec<EnginePlan> {
 }
 
 fn faults(rng: &mut Rng, only: &[Kind], first_fault_ms: u64) -> Vec<PlannedFault> {
-    let kinds: Vec<Kind> = match only {
+    let mut kinds: Vec<Kind> = match only {
         [] => Kind::VARIANTS.to_vec(),
         only => only.to_vec(),
     };
+    kinds.retain(|kind| *kind != Kind::SlowNode);
     let mut faults = Vec::new();
     for _ in 0..1 + rng.below(8) {
         let Some(kind) = rng.pick(&kinds).copied() else {

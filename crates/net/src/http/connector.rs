@@ -199,6 +199,8 @@ impl Service<Uri> for CountingConnector {
         let connecting = self.0.call(server);
         let counted = async move {
             let socket = connecting.await?.into_inner();
+            // A streamed response has no deadline that would end it if its server vanished.
+            crate::remote::enable_keepalive(&(&socket).into())?;
             let allowance = Allowance::default();
             Ok::<_, ConnectError>(TokioIo::new(CountedSocket { socket, allowance }))
         };

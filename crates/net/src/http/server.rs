@@ -56,6 +56,8 @@ pub struct ConnectionInfo {
     pub is_loopback: bool,
     /// Whether the connection is encrypted.
     pub is_tls: bool,
+    /// Time from the end of the handshake to the arrival of the request.
+    pub age: Duration,
 }
 
 impl ConnectionInfo {
@@ -67,6 +69,7 @@ impl ConnectionInfo {
             client: counted_address(from),
             is_loopback: from.is_loopback() && to.is_loopback(),
             is_tls: !matches!(tls_mode, TlsMode::Plaintext),
+            age: Duration::ZERO,
         }
     }
 }
@@ -300,6 +303,7 @@ impl ClientConnection {
     ) {
         let from = self.from;
         let info = self.info;
+        let opened_at = tokio::time::Instant::now();
         let version = match self.remote {
             Remote::Client => version,
             Remote::Peer => HttpVersion::Http2,
@@ -317,7 +321,10 @@ impl ClientConnection {
             service_has_request.store(true, Ordering::Relaxed);
             request.extensions_mut().insert(Arc::clone(&activity));
             let call = OpenCall::begin(Arc::clone(&activity));
-            request.extensions_mut().insert(info);
+            let age = opened_at.elapsed();
+            request
+                .extensions_mut()
+                .insert(ConnectionInfo { age, ..info });
             let handler = Arc::clone(&handler);
             let stalls = Arc::clone(&service_stalls);
             let closing = Arc::clone(&service_closing);

@@ -4,12 +4,14 @@
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
+use parking_lot::Mutex;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::agreement::{Agreement, Standing};
 use super::lag_tracker::{LagTracker, ShardLag};
+use super::quorum_loss::QuorumLoss;
 use crate::ids::WorkerId;
 use crate::replication::placement::worker_shard;
 use crate::replication::raft::Raft;
@@ -90,6 +92,7 @@ pub(crate) struct LeaderLease(Arc<OnceLock<LeaseSource>>);
 struct LeaseSource {
     metrics: WatchReceiverOf<Raft, openraft::RaftMetrics<Raft>>,
     duration: Duration,
+    latest_loss: Mutex<Option<QuorumLoss>>,
 }
 
 impl LeaderLease {
@@ -99,7 +102,37 @@ impl LeaderLease {
         metrics: WatchReceiverOf<Raft, openraft::RaftMetrics<Raft>>,
         duration: Duration,
     ) {
-        self.0.get_or_init(|| LeaseSource { metrics, duration });
+        self.0.get_or_init(|| LeaseSource {
+            metrics,
+            duration,
+            latest_loss: Mutex::default(),
+        });
+    }
+
+    /// Returns true if the leader must not send an append now; see [`super::quorum_loss`]. Call it
+    /// before each append.
+    pub(crate) fn requires_silence(&self) -> bool {
+        let Some(source) = self.0.get() else {
+            return false;
+        };
+        let metrics = source.metrics.borrow_watched();
+        let term = metrics.current_term;
+        let last_ack = metrics.last_quorum_acked.map(|at| *at);
+        let is_alone = metrics.membership_config.voter_ids().count() == 1;
+        let is_valid =
+            last_ack.is_some_and(|at| openraft::Instant::elapsed(&at) <= source.duration);
+        if is_alone || is_valid {
+            return false;
+        }
+        let mut loss = source.latest_loss.lock();
+        loss.take_if(|loss| loss.term != term || loss.last_ack != last_ack);
+        let began = tokio::time::Instant::now();
+        let loss = loss.get_or_insert(QuorumLoss {
+            term,
+            last_ack,
+            began,
+        });
+        loss.requires_silence(source.duration)
     }
 
     pub(crate) fn state(&self) -> LeaseState {

@@ -6,3 +6,4 @@
 pub(crate) mod agreement;
 pub(super) mod lag_tracker;
 pub(crate) mod lags;
+mod quorum_loss;

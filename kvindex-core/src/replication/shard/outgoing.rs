@@ -34,11 +34,16 @@ pub(super) const SNAPSHOT_PART: u64 = 1 << 20;
 /// resend the same entries forever.
 const FLUSH_HEARTBEATS: u32 = 10;
 
+/// Timeout of an empty append, in heartbeat intervals. A node gives a vote the same time, so a voter
+/// that can win an election can also renew its lease. A longer timeout would delay the next
+/// heartbeat.
+const RESPONSE_HEARTBEATS: u32 = 2;
+
 /// Returns the timeout for an append with `bytes` bytes of entries. Assumes a transfer rate of at
 /// least 1 MB/s.
 fn append_timeout(heartbeat: Duration, bytes: usize) -> Duration {
     match bytes {
-        0 => heartbeat,
+        0 => heartbeat * RESPONSE_HEARTBEATS,
         _ => heartbeat * FLUSH_HEARTBEATS + Duration::from_micros(bytes as u64),
     }
 }
@@ -118,6 +123,8 @@ pub(crate) enum CallError {
     LogLoss(LogId),
     #[error("the replica differs from the others, and must copy the shard first")]
     Diverged,
+    #[error("no quorum responds in time; pausing appends so that another leader can be elected")]
+    NoQuorum,
 }
 
 /// Connection to the replica of a shard on another node.
@@ -240,6 +247,11 @@ impl RaftNetworkV2<Raft> for PeerLink {
         rpc: AppendEntriesRequest<Raft>,
         option: RPCOption,
     ) -> Result<AppendResult<Raft>, RPCError<Raft>> {
+        if self.network.lease.requires_silence() {
+            return Err(RPCError::Unreachable(Unreachable::new(
+                &CallError::NoQuorum,
+            )));
+        }
         let vote = rpc.vote;
         let previous = rpc.prev_log_id;
         // Read the acknowledged position before sending. A later value could include entries that

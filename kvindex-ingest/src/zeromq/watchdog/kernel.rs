@@ -1,4 +1,4 @@
-//! Reads the kernel's counters for libzmq's connections and threads. Only Linux has them; elsewhere
+//! Direct access to libzmq's connections and threads. Only Linux has counters for them; elsewhere
 //! nothing is counted.
 
 use kvindex_os::{ReadCounter, ThreadMemory};
@@ -20,8 +20,8 @@ impl Descriptor {
     #[allow(unsafe_code)] // libzmq owns the descriptor, and reports only its number.
     pub(super) fn new(fd: RawFd) -> Option<Self> {
         // SAFETY: the descriptor number is not -1. If libzmq has closed it, the calls here fail or
-        // read the counters of another file, which the inode check detects. Before `reset` changes
-        // anything, it duplicates the descriptor and checks the duplicate's inode.
+        // read the counters of another file, which the inode check detects. `change` duplicates the
+        // descriptor and checks the duplicate's inode before it changes anything.
         let fd = (fd >= 0).then(|| unsafe { BorrowedFd::borrow_raw(fd) })?;
         Some(Self {
             fd,
@@ -44,14 +44,29 @@ impl Descriptor {
     /// Ends the connection. libzmq sees a network error, frees an incomplete message and closes the
     /// descriptor.
     pub(super) fn reset(&self) {
+        self.change(|fd| {
+            kvindex_os::abort_tcp(fd);
+            let _ = socket2::SockRef::from(&fd).shutdown(Shutdown::Both); // fails if it has ended
+        });
+    }
+
+    /// Enables TCP keepalive. The bundled libzmq accepts its own keepalive options, but ignores
+    /// them, because it is compiled without `ZMQ_HAVE_SO_KEEPALIVE`.
+    pub(super) fn enable_keepalive(&self) {
+        self.change(|fd| {
+            let _ = kvindex_net::enable_keepalive(&(&fd).into()); // fails for `ipc://`
+        });
+    }
+
+    /// Calls `change`, unless libzmq has closed the connection.
+    fn change(&self, change: impl FnOnce(BorrowedFd<'_>)) {
         // Duplicate the descriptor, so that its number cannot be reused after the inode check. If
-        // that fails, use the original, so that a peer cannot avoid the reset by exhausting
+        // that fails, use the original, so that a peer cannot avoid a reset by exhausting
         // descriptors.
         let copy = self.fd.try_clone_to_owned();
         let fd = copy.as_ref().map_or(self.fd, AsFd::as_fd);
         if inode(fd) == Some(self.inode) {
-            kvindex_os::abort_tcp(fd);
-            let _ = socket2::SockRef::from(&fd).shutdown(Shutdown::Both); // fails if it has ended
+            change(fd);
         }
     }
 }

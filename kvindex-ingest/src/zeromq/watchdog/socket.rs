@@ -296,6 +296,7 @@ impl Meter {
     /// disconnect before it closes the descriptor, so the same call also reads that disconnect and
     /// removes the connection.
     fn read_monitor(&mut self) -> zmq::Result<()> {
+        let began_at = self.clock;
         while self.events.len() < MAX_EVENTS
             && let Some((frames, _)) = receive(&self.monitor)?
         {
@@ -330,6 +331,13 @@ impl Meter {
             }
             if self.wanted.contains(&event) {
                 self.events.push((event, value));
+            }
+        }
+        // Change new connections only now, because a later event may have shown that a descriptor
+        // was closed, and its number reused.
+        for connection in &self.connections {
+            if connection.opened_at > began_at {
+                connection.descriptor.enable_keepalive();
             }
         }
         Ok(())

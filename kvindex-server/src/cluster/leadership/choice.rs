@@ -14,6 +14,8 @@
 //! | connections | a voter with more settled streams than the leader receives |
 //! | balance | the preferred voter, if each stream that the leader receives, or has recently received, is settled there |
 //!
+//! A *slow* voter would lose its quorum, so only the first rule can choose one, as a last resort.
+//!
 //! For example, suppose the leader receives the stream of engine A. It keeps the shard if another
 //! voter, even the preferred one, receives only B. It transfers the shard to a voter that receives
 //! B and C. Only the first rule can lower the number of received streams, so leadership stabilizes
@@ -37,8 +39,11 @@ pub(crate) const MIN_CONNECTION_AGE: Duration = Duration::from_secs(5);
 /// with [`MIN_CONNECTION_AGE`], this exceeds the maximum reconnect delay, so an engine restart
 /// moves no shard.
 const MIN_ADVANTAGE: Duration = Duration::from_secs(5);
-/// Minimum time that a leader keeps a shard before transferring it for load balancing.
-const MIN_TENURE: Duration = Duration::from_secs(5);
+/// How long the preferred voter must have answered one leader promptly before it gets the shard for
+/// load balancing. One fast answer proves little on a congested link.
+const MIN_PROMPT_TIME: Duration = Duration::from_secs(5);
+/// Minimum time between two balancing transfers that fail. Each costs an election.
+const FAILED_BALANCE_COOLDOWN: Duration = Duration::from_secs(60);
 /// A balancing transfer is blocked by any stream that the leader receives but that is not settled
 /// at the preferred voter. This is how long it stays blocked after the leader stops receiving that
 /// stream too. Long enough to cover an engine restart.
@@ -72,6 +77,9 @@ pub(super) struct OtherVoter {
     /// Whether the voter holds nearly all log entries. During a transfer, the shard accepts no
     /// changes until its next leader holds them all.
     pub(super) is_caught_up: bool,
+    /// Whether the voter answered more than a heartbeat interval after the fastest voter. The
+    /// measure is relative, so that shards still move if the whole network is slow.
+    pub(super) is_slow: bool,
     /// Last entry that the voter is known to hold.
     pub(super) matched: Option<u64>,
 }
@@ -102,6 +110,22 @@ pub(super) struct Transfer {
     pub(super) cause: TransferCause,
 }
 
+/// A balancing transfer whose target has not become the leader yet.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PendingBalance {
+    pub(super) to: NodeId,
+    pub(super) term: u64,
+    pub(super) at: Instant,
+}
+
+impl PendingBalance {
+    /// Returns true if the leader of `term` must not try again yet. The target has lost its
+    /// election, perhaps because it reaches this node but no quorum.
+    pub(super) fn blocks_retry(&self, term: u64, now: Instant) -> bool {
+        term > self.term && now < self.at + FAILED_BALANCE_COOLDOWN
+    }
+}
+
 /// Whether a leader already proposes the events of its shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LeaderStage {
@@ -122,7 +146,13 @@ impl Voters {
         let best = eligible.clone().max_by_key(|voter| {
             let settled = self.settled(&voter.candidacy).len();
             let is_preferred = Some(voter.node) == self.preferred;
-            (voter.is_caught_up, settled, voter.matched, is_preferred)
+            (
+                voter.is_caught_up,
+                !voter.is_slow,
+                settled,
+                voter.matched,
+                is_preferred,
+            )
         })?;
         let to_best = |cause| Transfer {
             to: best.node,
@@ -131,7 +161,7 @@ impl Voters {
         if self.leader.obstacle.is_some() {
             return Some(to_best(TransferCause::Obstacle));
         }
-        if !best.is_caught_up {
+        if !best.is_caught_up || best.is_slow {
             return None;
         }
         let most_settled = self.settled(&best.candidacy).len();
@@ -145,6 +175,7 @@ impl Voters {
         }
         let preferred = eligible.find(|voter| Some(voter.node) == self.preferred)?;
         let loses_nothing = preferred.is_caught_up
+            && !preferred.is_slow
             && !preferred.candidacy.has_yielded
             && self.settled(&preferred.candidacy).is_superset(&received);
         loses_nothing.then_some(Transfer {
@@ -164,6 +195,12 @@ impl Voters {
             own.silence() > MAX_DELAY && self.connections_to(stream).any(has_other_batch)
         });
         missed.map(|(stream, _)| stream)
+    }
+
+    /// Returns the preferred voter, unless it is the leader or has not answered.
+    fn preferred_voter(&self) -> Option<&OtherVoter> {
+        let mut others = self.others.iter();
+        others.find(|voter| Some(voter.node) == self.preferred)
     }
 
     /// Returns the connections of all voters to a stream's engine.
@@ -196,7 +233,8 @@ impl Voters {
 #[derive(Debug)]
 pub(super) struct Tenure {
     pub(super) term: u64,
-    began: Instant,
+    /// Start of the term, or the last time since at which the preferred voter was slow or silent.
+    prompt_since: Instant,
     /// Start of the current period in which another voter has better connections.
     outdone_since: Option<Instant>,
     /// The streams that are not settled at the preferred voter, and when the leader last received
@@ -208,7 +246,7 @@ impl Tenure {
     pub(super) fn begin(term: u64, now: Instant) -> Self {
         Self {
             term,
-            began: now,
+            prompt_since: now,
             outdone_since: None,
             unreached: BTreeMap::new(),
         }
@@ -217,12 +255,14 @@ impl Tenure {
     /// Records the voters' current engine connections, and returns the transfer that is due.
     pub(super) fn next_transfer(&mut self, voters: &Voters, now: Instant) -> Option<Transfer> {
         self.record_unreached(voters, now);
+        if voters.preferred_voter().is_none_or(|voter| voter.is_slow) {
+            self.prompt_since = now;
+        }
         self.due(voters.choose(LeaderStage::Established), now)
     }
 
     fn record_unreached(&mut self, voters: &Voters, now: Instant) {
-        let mut others = voters.others.iter();
-        let Some(preferred) = others.find(|voter| Some(voter.node) == voters.preferred) else {
+        let Some(preferred) = voters.preferred_voter() else {
             return;
         };
         let settled = voters.settled(&preferred.candidacy);
@@ -244,7 +284,9 @@ impl Tenure {
                 self.outdone_since = Some(outdone_since);
                 now - outdone_since >= MIN_ADVANTAGE
             }
-            TransferCause::Balance => now - self.began >= MIN_TENURE && self.unreached.is_empty(),
+            TransferCause::Balance => {
+                now - self.prompt_since >= MIN_PROMPT_TIME && self.unreached.is_empty()
+            }
         };
         is_due.then_some(transfer)
     }

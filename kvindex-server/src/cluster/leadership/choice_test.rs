@@ -71,6 +71,7 @@ impl Shard {
             node: NodeId(node as u64),
             candidacy: self.nodes[node].clone(),
             is_caught_up: self.lagging != Some(node),
+            is_slow: false,
             matched: None,
         };
         Voters {
@@ -229,4 +230,31 @@ fn engine_that_is_down_does_not_move_its_shard_to_a_voter_that_never_reached_it(
     assert_eq!(after_repair, balance);
     let long_after = 60 * SECOND + UNREACHED_RETENTION;
     assert_eq!(next(&mut during_restart(), Down, Down, long_after), balance);
+}
+
+#[test]
+fn slow_voter_gets_a_shard_only_as_a_last_resort() {
+    let mut voters = Shard::with_links(&[&[Down], &[Old], &[Down]]).voters();
+    voters.others[0].is_slow = true;
+    for stage in [LeaderStage::Elected, LeaderStage::Established] {
+        assert_eq!(voters.choose(stage), None);
+    }
+    voters.leader.obstacle = Some("it is stopping".into());
+    let target = |voters: &Voters| voters.choose(LeaderStage::Established).unwrap().to;
+    assert_eq!(target(&voters), NodeId(2));
+    voters.others.pop();
+    assert_eq!(target(&voters), NodeId(1));
+}
+
+#[test]
+fn voter_that_is_slow_now_and_then_gets_no_shard_for_balance() {
+    let mut voters = Shard::with_links(&[&[Old], &[Old], &[Old]]).voters();
+    let start = Instant::now();
+    let mut tenure = Tenure::begin(1, start);
+    let first_transfer = (0..60).find(|second| {
+        voters.others[0].is_slow = *second <= 40 && second % 4 == 0;
+        let now = start + *second * SECOND;
+        tenure.next_transfer(&voters, now).is_some()
+    });
+    assert_eq!(first_transfer, Some(45));
 }

@@ -14,7 +14,8 @@ use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardId, Sh
 use parking_lot::Mutex;
 
 use super::choice::{
-    LeaderStage, MIN_CONNECTION_AGE, OtherVoter, Tenure, Transfer, TransferCause, Voters,
+    LeaderStage, MIN_CONNECTION_AGE, OtherVoter, PendingBalance, Tenure, Transfer, TransferCause,
+    Voters,
 };
 use super::missed_streams::MissedStreams;
 use crate::cluster::Cluster;
@@ -192,18 +193,21 @@ async fn survey(
     }
     let mut requests = Vec::new();
     for address in addresses.values() {
-        requests.push(candidacies_at(cluster, address, shards.clone(), timeout));
+        let request = candidacies_at(cluster, address, shards.clone(), timeout);
+        requests.push(async move { Some((request.await.ok()?, Instant::now())) });
     }
     let mut own = own_candidacies(cluster, replica, &shards);
     let answers = join_all(requests).await;
-    let answers = answers.into_iter().map(Result::unwrap_or_default);
+    let first_answer_at = answers.iter().flatten().map(|(_, at)| *at).min();
     let mut answers: BTreeMap<NodeId, _> = addresses.keys().copied().zip(answers).collect();
 
     let mut surveyed = Vec::new();
     for status in led {
         let others = voter_ids(&status).filter_map(|node| {
-            let candidacy = answers.get_mut(&node)?.remove(&status.shard)?;
-            Some(other_voter(&status, node, candidacy))
+            let (candidacies, answered_at) = answers.get_mut(&node)?.as_mut()?;
+            let candidacy = candidacies.remove(&status.shard)?;
+            let delay = *answered_at - first_answer_at?;
+            Some(other_voter(cluster, &status, node, candidacy, delay))
         });
         let voters = Voters {
             others: others.collect(),
@@ -215,13 +219,21 @@ async fn survey(
     surveyed
 }
 
-fn other_voter(status: &ShardStatus, node: NodeId, candidacy: Candidacy) -> OtherVoter {
+/// Describes a voter that has answered `delay` after the fastest one.
+fn other_voter(
+    cluster: &Cluster,
+    status: &ShardStatus,
+    node: NodeId,
+    candidacy: Candidacy,
+    delay: Duration,
+) -> OtherVoter {
     let matched = status.members.get(&node).and_then(|member| member.matched);
     OtherVoter {
         node,
         // Also use the position that the voter reports itself, because a newly elected leader does
         // not know yet which entries the others hold.
         is_caught_up: is_caught_up(status, node) || is_near_end(status, candidacy.applied),
+        is_slow: delay > cluster.settings.raft.heartbeat,
         matched: matched.max(candidacy.applied),
         candidacy,
     }
@@ -251,8 +263,11 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
         return;
     };
     let mut tenures: BTreeMap<ShardId, Tenure> = BTreeMap::new();
+    let mut pending: BTreeMap<ShardId, PendingBalance> = BTreeMap::new();
     loop {
         sleep(PERIOD).await;
+        let leader = |shard| replica.shard_status(shard)?.leader;
+        pending.retain(|shard, balance| leader(*shard) != Some(balance.to));
         let led = transferable_shards(replica);
         let surveyed = survey(&cluster, replica, led, SURVEY_TIMEOUT).await;
         for (status, voters) in &surveyed {
@@ -273,8 +288,25 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
             if tenure.term != status.term {
                 *tenure = begin();
             }
-            if let Some(transfer) = tenure.next_transfer(&voters, now) {
-                start_transfer(&cluster, replica, &status, transfer).await;
+            let Some(transfer) = tenure.next_transfer(&voters, now) else {
+                continue;
+            };
+            let is_balance = transfer.cause == TransferCause::Balance;
+            let last = pending
+                .get(&status.shard)
+                .filter(|last| last.to == transfer.to);
+            if is_balance && last.is_some_and(|last| last.blocks_retry(status.term, now)) {
+                continue;
+            }
+            if start_transfer(&cluster, replica, &status, transfer).await && is_balance {
+                pending.insert(
+                    status.shard,
+                    PendingBalance {
+                        to: transfer.to,
+                        term: status.term,
+                        at: now,
+                    },
+                );
             }
         }
     }

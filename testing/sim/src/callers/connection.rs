@@ -183,6 +183,7 @@ async fn answer(
         client: Ipv4Addr::new(10, 0, 0, u8::try_from(machine).ok()?).into(),
         is_loopback: false,
         is_tls: false,
+        age: std::time::Duration::ZERO,
     });
     let (head, body) = running.api.handle(request).await.into_parts();
     let whole = body.collect().await.ok()?;

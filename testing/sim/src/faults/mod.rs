@@ -18,6 +18,7 @@ mod power_loss;
 mod registry;
 mod slow_disk;
 mod slow_link;
+mod slow_node;
 mod snapshot_now;
 mod wiped_disk;
 
@@ -60,6 +61,9 @@ pub enum Kind {
     FullDisk,
     /// Messages are slow.
     SlowLink,
+    /// One node's messages stay slow in one direction, and the other nodes must make progress
+    /// meanwhile. It is the only fault of its run.
+    SlowNode,
     /// Messages are reordered, duplicated or lost.
     Overtaking,
     /// Wall clocks jump.
@@ -171,6 +175,7 @@ pub(crate) async fn inject(world: Arc<World>, planned: PlannedFault) {
         Kind::SlowDisk => slow_disk::inject(fault).await,
         Kind::FullDisk => full_disk::inject(fault).await,
         Kind::SlowLink => slow_link::inject(fault).await,
+        Kind::SlowNode => slow_node::inject(fault).await,
         Kind::Overtaking => overtaking::inject(fault).await,
         Kind::ClockJump => clock_jump::inject(fault).await,
         Kind::Pause => pause::inject(fault).await,
