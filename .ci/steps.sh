@@ -17,9 +17,9 @@ lints=(format dependencies clippy rustdoc api packages)
 rust=(build generated demo benchmarks tests other_tests)
 # These files start vLLM and SGLang. They take longest, so they start before the other files.
 engines=(e2e-engines e2e-late_join e2e-readme e2e-fleets e2e-stores)
-# These files need a second build or many engines, which does not fit into a run on two slow cores. They run if they are
-# named, if .ci/check selects them, and in .ci/nightly.
-long=(e2e-fronts e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade)
+# These files need a second build, many engines or long waits, which do not fit into a run on two slow cores. They run
+# if they are named, if .ci/check selects them, and in .ci/nightly.
+long=(e2e-game_day e2e-fronts e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade e2e-growth)
 e2e=()
 for file in testing/e2e/test_*.py; do
     name="e2e-$(basename "${file#*test_}" .py)"

@@ -84,9 +84,9 @@ tests:
   - name: nearly all matches take between 10 and 25 ms
     interval: 1m
     input_series:
-      - series: 'kvindex_api_call_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="match",transport="grpc",le="0.01"}'
+      - series: 'kvindex_api_call_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="match",transport="grpc",le="0.1"}'
         values: '0+1x60'
-      - series: 'kvindex_api_call_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="match",transport="grpc",le="0.025"}'
+      - series: 'kvindex_api_call_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="match",transport="grpc",le="0.5"}'
         values: '0+600x60'
       - series: 'kvindex_api_call_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="match",transport="grpc",le="+Inf"}'
         values: '0+600x60'
@@ -100,9 +100,9 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'By default, clients stop waiting after 20 to 500 ms and route without the index.'
+              description: 'Routers then go without matches: that of SGLang after 100 ms, and the clients of kvindex after 20 to 500 ms, by prompt length.'
               runbook_url: 'docs/runbook.md#kvindexmatchslow'
-              summary: 'Match takes 24.85ms at 10.0.0.1:9590 (p99)'
+              summary: 'Match takes 496ms at 10.0.0.1:9590 (p99)'
   - name: one connection per second is refused
     interval: 1m
     input_series:
@@ -444,22 +444,132 @@ tests:
   - name: a new certificate is rejected
     interval: 1m
     input_series:
-      - series: 'kvindex_tls_reloads_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",listener="peer",result="refused"}'
-        values: '0x20 1x40'
+      - series: 'kvindex_file_refused{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",file="peer_certificate"}'
+        values: '_x5 1x55'
     alert_rule_test:
       - eval_time: 25m
         alertname: KvindexConfigRefused
         exp_alerts:
           - exp_labels:
               cause: 'certificate'
+              file: 'peer_certificate'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
-              listener: 'peer'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
               runbook_url: 'docs/runbook.md#kvindexconfigrefused'
               summary: '10.0.0.1:9590 has rejected a changed file: certificate'
+  - name: the index has no worker
+    interval: 1m
+    input_series:
+      - series: 'kvindex_index_workers{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
+        values: '0x60'
+    alert_rule_test:
+      - eval_time: 50m
+        alertname: KvindexEnginesMissing
+        exp_alerts:
+          - exp_labels:
+              cause: 'no_workers'
+              job: 'kvindex-peers'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              runbook_url: 'docs/runbook.md#kvindexenginesmissing'
+              summary: 'The list of workers may lack engines: no_workers'
+  - name: one stream stays suspect
+    interval: 1m
+    input_series:
+      - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="a",dp_rank="0",state="suspect"}'
+        values: '1x60'
+    alert_rule_test:
+      - eval_time: 50m
+        alertname: KvindexEventsMissing
+        exp_alerts:
+          - exp_labels:
+              cause: 'suspect'
+              dp_rank: '0'
+              job: 'kvindex-peers'
+              namespace: 'ai-inference'
+              severity: 'warning'
+              worker: 'a'
+            exp_annotations:
+              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              summary: 'The events of some engines do not arrive: suspect'
+  - name: the self-check finds events_stalled
+    interval: 1m
+    input_series:
+      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="m",cause="events_stalled"}'
+        values: '1x60'
+    alert_rule_test:
+      - eval_time: 50m
+        alertname: KvindexEventsMissing
+        exp_alerts:
+          - exp_labels:
+              cause: 'events_stalled'
+              job: 'kvindex-peers'
+              model: 'm'
+              namespace: 'ai-inference'
+              severity: 'warning'
+              tenant: 'default'
+            exp_annotations:
+              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              summary: 'The events of some engines do not arrive: events_stalled'
+  - name: the self-check finds events_stopped
+    interval: 1m
+    input_series:
+      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="m",cause="events_stopped"}'
+        values: '1x60'
+    alert_rule_test:
+      - eval_time: 50m
+        alertname: KvindexEventsMissing
+        exp_alerts:
+          - exp_labels:
+              cause: 'events_stopped'
+              job: 'kvindex-peers'
+              model: 'm'
+              namespace: 'ai-inference'
+              severity: 'warning'
+              tenant: 'default'
+            exp_annotations:
+              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              summary: 'The events of some engines do not arrive: events_stopped'
+  - name: the self-check finds prompt_mismatch
+    interval: 1m
+    input_series:
+      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="m",cause="prompt_mismatch"}'
+        values: '1x60'
+    alert_rule_test:
+      - eval_time: 50m
+        alertname: KvindexPromptsDoNotMatch
+        exp_alerts:
+          - exp_labels:
+              cause: 'prompt_mismatch'
+              job: 'kvindex-peers'
+              model: 'm'
+              namespace: 'ai-inference'
+              severity: 'warning'
+              tenant: 'default'
+            exp_annotations:
+              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              summary: 'Queries miss prompts that engines have cached: prompt_mismatch'
+  - name: the self-check finds unknown_model
+    interval: 1m
+    input_series:
+      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",cause="unknown_model"}'
+        values: '1x60'
+    alert_rule_test:
+      - eval_time: 50m
+        alertname: KvindexPromptsDoNotMatch
+        exp_alerts:
+          - exp_labels:
+              cause: 'unknown_model'
+              job: 'kvindex-peers'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              summary: 'Queries miss prompts that engines have cached: unknown_model'
   - name: a peer is blocked
     interval: 1m
     input_series:
@@ -482,14 +592,15 @@ tests:
   - name: a changed configuration file is rejected
     interval: 1m
     input_series:
-      - series: 'kvindex_config_reloads_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",result="refused"}'
-        values: '0x20 1x40'
+      - series: 'kvindex_file_refused{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",file="configuration"}'
+        values: '_x5 1x55'
     alert_rule_test:
       - eval_time: 25m
         alertname: KvindexConfigRefused
         exp_alerts:
           - exp_labels:
               cause: 'configuration'
+              file: 'configuration'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
@@ -539,7 +650,7 @@ tests:
             exp_annotations:
               description: 'Changes for its workers cannot be committed, and local answers become outdated. After 30 s, dialects answer without matches.'
               runbook_url: 'docs/runbook.md#kvindexshardwithoutleader'
-              summary: 'Shard 3 has no leader'
+              summary: 'Shard 3 has no leader with a quorum'
   - name: one of two nodes receives no entries
     interval: 1m
     input_series:
@@ -760,14 +871,15 @@ tests:
   - name: a changed access file is rejected
     interval: 1m
     input_series:
-      - series: 'kvindex_access_reloads_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",result="refused"}'
-        values: '0x20 1x40'
+      - series: 'kvindex_file_refused{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",file="access_file"}'
+        values: '_x5 1x55'
     alert_rule_test:
       - eval_time: 25m
         alertname: KvindexConfigRefused
         exp_alerts:
           - exp_labels:
               cause: 'access_file'
+              file: 'access_file'
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
@@ -775,23 +887,23 @@ tests:
             exp_annotations:
               runbook_url: 'docs/runbook.md#kvindexconfigrefused'
               summary: '10.0.0.1:9590 has rejected a changed file: access_file'
-  - name: two calls per second without a valid token
+  - name: the token of the only router lacks a right
     interval: 1m
     input_series:
-      - series: 'kvindex_api_refused_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",reason="unauthenticated"}'
+      - series: 'kvindex_api_calls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="match",code="permission_denied"}'
         values: '0+120x60'
     alert_rule_test:
       - eval_time: 30m
         alertname: KvindexCallsRefused
         exp_alerts:
           - exp_labels:
-              cause: 'no_token'
+              cause: 'token'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
               runbook_url: 'docs/runbook.md#kvindexcallsrefused'
-              summary: 'Nodes refuse their clients: no_token'
+              summary: 'Nodes refuse their clients: token'
   - name: 20 % of the picks are blind for two reasons; images are not counted
     interval: 1m
     input_series:
@@ -1128,14 +1240,14 @@ tests:
         values: '5x150'
       - series: 'kvindex_tls_certificate_expiry_seconds{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",listener="public"}'
         values: '7776000x150'
-      - series: 'kvindex_tls_reloads_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",listener="public",result="taken"}'
-        values: '0+1x150'
+      - series: 'kvindex_file_refused{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",file="peer_certificate"}'
+        values: '1x135 0x15'
       - series: 'kvindex_degrade_state_current{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",peer="10.0.0.2:9591"}'
-        values: '1x150'
+        values: '0x136 1x3 0x10'
       - series: 'kvindex_config_waiting_keys{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '0x150'
-      - series: 'kvindex_config_reloads_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",result="taken"}'
-        values: '0+1x150'
+      - series: 'kvindex_file_refused{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",file="configuration"}'
+        values: '1x135 0x15'
       - series: 'kvindex_shard_has_leader{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",shard="0"}'
         values: '1x150'
       - series: 'kvindex_shard_has_leader{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.2:9590",shard="0"}'
@@ -1152,7 +1264,7 @@ tests:
         values: '3x150'
       - series: 'kvindex_cluster_size{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '3x150'
-      - series: 'kvindex_log_commit_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",le="0.01"}'
+      - series: 'kvindex_log_commit_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",le="0.1"}'
         values: '0+600x150'
       - series: 'kvindex_log_commit_seconds_bucket{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",le="+Inf"}'
         values: '0+600x150'
@@ -1182,10 +1294,8 @@ tests:
         values: '0x150'
       - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="decode-0",dp_rank="0",state="pending"}'
         values: '1x150'
-      - series: 'kvindex_access_reloads_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",result="taken"}'
-        values: '0+1x150'
-      - series: 'kvindex_api_refused_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",reason="unauthenticated"}'
-        values: '0+6x150'
+      - series: 'kvindex_file_refused{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",file="access_file"}'
+        values: '1x135 0x15'
     alert_rule_test:
       - {eval_time: 140m, alertname: KvindexInstanceDown, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexAllDown, exp_alerts: []}

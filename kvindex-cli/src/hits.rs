@@ -56,7 +56,8 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
         let schedules = client.schedule_status(selection).await.unwrap_or_default();
         Ok((hits, schedules.models))
     })?;
-    if response.models.is_empty() && is_selective {
+    let is_empty = response.models.is_empty() && response.findings.is_empty();
+    if is_empty && is_selective {
         anyhow::bail!(
             "no such model or tenant is registered; `kvindex workers` lists those that are"
         );
@@ -66,16 +67,17 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
     }
     match format {
         Output::Json => output::json_line(&response)?,
-        Output::Table if response.models.is_empty() => {
+        Output::Table if is_empty => {
             output::line("no model found; `kvindex workers` lists the registered ones")?;
         }
         Output::Table => {
             let width = OutputStyle::for_stdout().width.min(100);
-            let sections: Vec<_> = response
+            let findings = response.findings.iter().map(|found| finding(found, width));
+            let models = response
                 .models
                 .iter()
-                .map(|hits| section(hits, &schedules, minutes, width))
-                .collect();
+                .map(|hits| section(hits, &schedules, minutes, width));
+            let sections: Vec<_> = findings.chain(models).collect();
             output::line(&sections.join("\n\n\n"))?;
         }
     }
@@ -94,6 +96,23 @@ pub(crate) fn model_label(tenant: &str, model: &str) -> String {
         format!(" of tenant {tenant}")
     };
     printable::name(&format!("model {model}{tenant_suffix}")).into_owned()
+}
+
+/// Says why the self-check could not compare a model's queries.
+pub(crate) fn not_checked(hits: &v1::ModelHits) -> String {
+    format!(
+        "Matches were not checked against the engines. {}",
+        hits.not_checked
+    )
+}
+
+fn finding(found: &v1::HitFinding, width: usize) -> String {
+    let level = if found.alarm { "ALARM" } else { "cause" };
+    let text = format!(
+        "{level} {}: {} {}",
+        found.cause, found.message, found.remedy
+    );
+    wrap(&text, width)
 }
 
 /// Returns a model's report: the hit rate, the causes of lost hits, and then the details.
@@ -117,18 +136,14 @@ fn section(
             width,
         ));
     }
-    let finding = |level: &str, found: &v1::HitFinding| {
-        let text = format!(
-            "{level} {}: {} {}",
-            found.cause, found.message, found.remedy
-        );
-        wrap(&text, width)
-    };
     let (alarms, causes): (Vec<_>, Vec<_>) = hits.findings.iter().partition(|found| found.alarm);
-    parts.extend(alarms.into_iter().map(|found| finding("ALARM", found)));
+    parts.extend(alarms.into_iter().map(|found| finding(found, width)));
+    if !hits.not_checked.is_empty() {
+        parts.push(wrap(&not_checked(hits), width));
+    }
     parts.extend(losses::section(hits, width));
     let others = causes.into_iter().filter(|found| !found.repeats_loss);
-    parts.extend(others.map(|found| finding("cause", found)));
+    parts.extend(others.map(|found| finding(found, width)));
     if hits.prompt_tokens > 0 {
         parts.push(wrap(&details_title(hits), width));
         let tables = [bins(hits), requests(hits), breaks(hits), curve(hits)];

@@ -82,7 +82,9 @@ fn describe_rustls_error(error: &rustls::Error) -> String {
         ) => format!("the node's certificate expired ({error})"),
         rustls::Error::InvalidCertificate(
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-        ) => format!("the node's certificate is for another name ({error})"),
+        ) => format!(
+            "the node's certificate is for another name ({error}); give one of its names as the server name (--server-name)"
+        ),
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the node does not speak TLS there: use http://".into()
         }

@@ -16,8 +16,8 @@ ATTEMPTS = 2
 BYTES_PER_TOKEN = 4
 # An image or a sound, whose size says nothing about its tokens.
 BASE64 = re.compile(rb"[A-Za-z0-9+/]{256,}")
-# No limit for the whole request, because a long answer takes minutes.
-ENGINE_TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=2)
+# No limit for the whole request, because a long answer takes minutes. Ten minutes of silence end it.
+ENGINE_TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=2, sock_read=600)
 
 log = logging.getLogger("router")
 

@@ -5,50 +5,19 @@ import json
 import re
 import socket
 import ssl
-import sys
-from pathlib import Path
 
 import pytest
 
-from rig import KVINDEX, chart, processes, tools
+from rig import KVINDEX, ROOT, chart, processes, tools
+from rig.certificates import issue
 from rig.node import Node
 from rig.processes import ports, until
+from rig.prometheus import Prometheus
 
 pytestmark = pytest.mark.needs(tools.HELM)
 
-# Installed with the tests' Python.
-OPENSSL = Path(sys.executable).with_name("openssl")
 PUBLIC_HOST = f"kvindex.{chart.NAMESPACE}.svc"
 PEERS_HOST = f"kvindex-peers.{chart.NAMESPACE}.svc"
-
-
-def issue(secret, *hosts):
-    """Writes tls.crt, tls.key and ca.crt into a folder, as cert-manager does. Each folder has its own authority."""
-    secret.mkdir(parents=True, exist_ok=True)
-    new = [
-        OPENSSL,
-        *"req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30".split(),
-    ]
-    if not (secret / "ca.crt").exists():
-        processes.run(
-            *new,
-            "-subj",
-            f"/CN={secret.name}-ca",
-            "-keyout",
-            "ca.key",
-            "-out",
-            "ca.crt",
-            cwd=secret,
-        )
-    names = ",".join(f"DNS:{host}" for host in hosts)
-    for extension in (
-        f"subjectAltName={names}",
-        "extendedKeyUsage=serverAuth,clientAuth",
-        "basicConstraints=CA:FALSE",
-    ):
-        new += ["-addext", extension]
-    files = "-CA ca.crt -CAkey ca.key -keyout tls.key -out tls.crt".split()
-    processes.run(*new, "-subj", f"/CN={secret.name}", *files, cwd=secret)
 
 
 class TlsCluster:
@@ -96,6 +65,7 @@ class TlsCluster:
                 process=node.process,
             )
         self.address = nodes[0].address
+        self.node = nodes[0]
         self.peer_port = peers[0]
         self.metrics_port = metrics[0]
 
@@ -135,14 +105,51 @@ def tls(module_scope):
     return TlsCluster(module_scope.folder)
 
 
-def test_prometheus_needs_no_client_certificate(tls):
-    status, text = tls.probe(
-        tls.metrics_port,
-        "/metrics",
-        {"authorization": f"Bearer {tls.token.read_text()}"},
+@pytest.mark.needs(tools.PROMETHEUS)
+def test_prometheus_scrapes_with_the_settings_of_the_service_monitor(tls):
+    monitor = chart.objects(chart.rendered("tls"))["ServiceMonitor", "kvindex"]
+    (endpoint,) = monitor["spec"]["endpoints"]
+    secret = endpoint["authorization"]["credentials"]
+    created = f"create secret generic {secret['name']} --from-file={secret['key']}="
+    assert created in (ROOT / "docs/kubernetes.md").read_text()
+    ca = tls.secrets / "public" / endpoint["tlsConfig"]["ca"]["secret"]["key"]
+    prometheus = Prometheus(
+        {"kvindex": [f"127.0.0.1:{tls.metrics_port}"]},
+        scheme=endpoint["scheme"],
+        tls_config={
+            "server_name": endpoint["tlsConfig"]["serverName"],
+            "ca_file": str(ca),
+        },
+        authorization={"credentials_file": str(tls.token)},
     )
-    assert status == 200
-    assert "\nkvindex_tls_certificate_expiry_seconds" in text
+    until(
+        "the node is scraped",
+        lambda: prometheus.query("kvindex_tls_certificate_expiry_seconds"),
+    )
+
+
+def test_first_commands_of_the_runbook_work(tls):
+    runbook = (ROOT / "docs/runbook.md").read_text().replace("\\\n", "")
+    remote = re.search(r"^kvindex (doctor --server .*)", runbook, re.M)[1]
+    own = {
+        "https://127.0.0.1:9590": f"https://{tls.address}",
+        "ca.crt": tls.secrets / "public/ca.crt",
+        "admin.token": tls.token,
+        "client.crt": tls.secrets / "clients/tls.crt",
+        "client.key": tls.secrets / "clients/tls.key",
+    }
+    words = [own.get(word, word) for word in remote.split()]
+    until(
+        "doctor sees the cluster",
+        lambda: (
+            "all nodes respond"
+            in processes.run(KVINDEX, *words, "--all", check=False).stdout
+        ),
+    )
+
+    in_pod = re.search(r"exec kvindex-0 -- kvindex (doctor --offline)", runbook)[1]
+    settings = tls.node.process.args[2:]
+    processes.run(KVINDEX, *in_pod.split(), *settings)
 
 
 def test_clients_need_tls_a_certificate_and_a_token(tls):

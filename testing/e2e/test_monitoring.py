@@ -3,7 +3,6 @@
 import contextlib
 import json
 import re
-from urllib.parse import urlencode
 
 import pytest
 import yaml
@@ -13,11 +12,11 @@ from rig.endpoints import EchoEngine, SimulatedEngine
 from rig.gateway import PATIENT, Envoy, Picker, Router
 from rig.kubefake import Kubefake
 from rig.node import start_cluster
-from rig.processes import ports, until
+from rig.processes import until
+from rig.prometheus import ALERTS_FILE, Prometheus
 from rig.reference import registered_metrics
 
 PROMTOOL = tools.PROMETHEUS / "usr/bin/promtool"
-ALERTS_FILE = chart.CHART / "files/alerts.yaml"
 TESTS_FILE = ROOT / "deploy/monitoring/alerts_test.yaml"
 ALERTS = {
     rule["alert"]: rule
@@ -142,15 +141,14 @@ def test_each_panel_has_its_own_id_and_a_description():
         ] == []
 
 
-def test_the_first_dashboard_is_short_and_begins_with_the_four_figures():
+def test_the_first_dashboard_is_short_and_begins_with_the_index():
     top_row = [panel for panel in OVERVIEW.panels if panel["gridPos"]["y"] == 0]
     assert [panel["title"] for panel in top_row] == [
+        "Matched share",
         "Hit rate",
-        "Time to first token",
-        "Errors",
-        "Waiting requests",
+        "Quorum",
     ]
-    assert len(OVERVIEW.panels) <= 10
+    assert len(OVERVIEW.panels) <= 13
 
 
 def test_conditional_metrics_are_used_and_registered():
@@ -180,58 +178,8 @@ def test_alerts_name_only_reasons_that_exist():
     assert [reason for reason in reasons if reason not in known] == []
 
 
-class Prometheus:
-    """Scrapes the addresses of these jobs, and evaluates the alerts."""
-
-    def __init__(self, jobs):
-        self.address = f"127.0.0.1:{next(ports)}"
-        scrapes = [
-            {
-                "job_name": job,
-                "static_configs": [
-                    {"targets": addresses, "labels": {"namespace": "test"}}
-                ],
-            }
-            for job, addresses in jobs.items()
-        ]
-        intervals = {"scrape_interval": "1s", "evaluation_interval": "1s"}
-        config = processes.folder() / "prometheus.json"
-        config.write_text(
-            json.dumps(
-                {
-                    "global": intervals,
-                    "rule_files": [str(ALERTS_FILE)],
-                    "scrape_configs": scrapes,
-                }
-            )
-        )
-        flags = [
-            f"--config.file={config}",
-            "--storage.tsdb.path=tsdb",
-            f"--web.listen-address={self.address}",
-        ]
-        process = processes.start(
-            "prometheus", tools.PROMETHEUS / "usr/bin/prometheus", *flags
-        )
-        until(
-            "Prometheus is ready",
-            lambda: web.call(self.address, "/-/ready"),
-            process=process,
-        )
-        self.jobs = jobs
-
-    def get(self, path, **parameters):
-        return json.loads(
-            web.call(self.address, f"/api/v1/{path}?{urlencode(parameters)}")
-        )["data"]
-
-    def query(self, expression):
-        return self.get("query", query=expression)["result"]
-
-    def rules(self):
-        return [
-            rule for group in self.get("rules")["groups"] for rule in group["rules"]
-        ]
+class DashboardPrometheus(Prometheus):
+    """Also evaluates the panels of the dashboards."""
 
     def expand(self, dashboard, expression, **selected):
         """Replaces a dashboard's variables as Grafana does. Those that are not `selected` have the value `All`."""
@@ -334,7 +282,7 @@ def prometheus():
     nodes = start_cluster(*discovery, env={"KUBECONFIG": Kubefake([]).kubeconfig})
     picker = Picker(nodes[0], "--plaintext", *PATIENT)
     router = Router(nodes[0], *PATIENT)
-    prometheus = Prometheus(
+    prometheus = DashboardPrometheus(
         {
             "kvindex-peers": [node.address for node in nodes],
             "kvindex-picker": [picker.admin],
@@ -407,9 +355,9 @@ class TestLive:
         assert prometheus.overview_value("Errors", "simulated") == 0
         assert prometheus.overview_value("Errors", "demo-model") is None
 
-    def test_the_first_dashboard_offers_the_models_with_requests(self, prometheus):
+    def test_the_first_dashboard_offers_all_models(self, prometheus):
         models = prometheus.choices(OVERVIEW, OVERVIEW.variables[-1])
-        assert models == {"plain", "simulated"}
+        assert models == {"demo-model", "plain", "simulated"}
 
     def test_routers_and_pickers_do_not_count_as_nodes(self, prometheus):
         counts = {"Reachable nodes": "3", "Reachable routers and pickers": "2"}

@@ -53,7 +53,9 @@ pub(crate) const OFFLOADING_SERIES: &str = "vllm:kv_offload_total_bytes_total";
 /// A metric with one series for each tier of the `OffloadingConnector`.
 pub(crate) const TIER_SERIES: &str = "vllm:kv_offload_config_info";
 /// The counters that [`prompt_counters`] reads.
-const PROMPTS: [&str; 7] = [
+const PROMPTS: [&str; 9] = [
+    "vllm:time_to_first_token_seconds_count",
+    "sglang:num_requests_total",
     "vllm:prompt_tokens_total",
     "vllm:prompt_tokens_cached_total",
     "vllm:prefix_cache_queries_total",
@@ -212,6 +214,10 @@ pub struct PromptCounters {
     /// Prompt tokens that the engine found in any of its caches, or whose KV it received from
     /// another engine.
     pub cached: u64,
+    /// The part of `cached` that did not come from the device's cache.
+    pub external: u64,
+    /// The number of these prompts, if the engine reports it.
+    pub requests: Option<u64>,
 }
 
 /// The state of an engine with all its data-parallel ranks. A value is `None` if the engine does
@@ -364,12 +370,25 @@ fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
             .map(|sample| sample_value(sample) as u64)
             .reduce(u64::saturating_add)
     };
+    let is_external = |sample: &&MetricSample<'_>| match sample.name {
+        "vllm:external_prefix_cache_hits_total" => true,
+        // Releases without the breakdown have no label, or the value `total`.
+        "sglang:cached_tokens_total" => !matches!(
+            sample.label("cache_source"),
+            None | Some("device" | "total")
+        ),
+        _ => false,
+    };
+    let external = samples
+        .iter()
+        .filter(is_external)
+        .map(|sample| sample_value(sample) as u64)
+        .fold(0, u64::saturating_add);
     let (tokens, cached) = if let Some(cached) = sum("vllm:prompt_tokens_cached_total") {
         (sum("vllm:prompt_tokens_total")?, cached)
     } else if let Some(local) = sum("vllm:prefix_cache_hits_total") {
         // Older vLLM releases have no counter of cached prompt tokens, so use the prefix cache's
         // queries and hits.
-        let external = sum("vllm:external_prefix_cache_hits_total").unwrap_or(0);
         (
             sum("vllm:prefix_cache_queries_total")?,
             local.saturating_add(external),
@@ -386,7 +405,15 @@ fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
     } else {
         return None;
     };
-    Some(PromptCounters { tokens, cached })
+    // vLLM counts a prompt's tokens at its first output token, and SGLang at its end.
+    let requests =
+        sum("vllm:time_to_first_token_seconds_count").or_else(|| sum("sglang:num_requests_total"));
+    Some(PromptCounters {
+        tokens,
+        cached,
+        external,
+        requests,
+    })
 }
 
 /// The label value that identifies a data-parallel rank in a scrape.
@@ -633,5 +660,20 @@ vllm:kv_offload_tiering_promotion_latency_seconds_sum{engine="0",result="failure
             ),
             (true, false)
         );
+    }
+
+    #[test]
+    fn requests_and_hits_outside_the_device_are_counted() {
+        for page in [
+            "vllm:prompt_tokens_total 90\nvllm:prompt_tokens_cached_total 30\n\
+             vllm:external_prefix_cache_hits_total 10\nvllm:time_to_first_token_seconds_count 3",
+            "sglang:num_requests_total 3\nsglang:cached_tokens_total{cache_source=\"device\"} 20\n\
+             sglang:cached_tokens_total{cache_source=\"host\"} 10",
+        ] {
+            let samples: Vec<_> = kvindex_net::metric_samples(page).collect();
+            let counters = prompt_counters(&samples).unwrap();
+            assert_eq!((counters.cached, counters.external), (30, 10), "{page}");
+            assert_eq!(counters.requests, Some(3), "{page}");
+        }
     }
 }

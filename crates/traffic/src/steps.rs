@@ -51,7 +51,8 @@ impl Window {
         self.first.0 * STEP_MS
     }
 
-    pub(crate) fn steps(self) -> impl Iterator<Item = TimeStep> {
+    /// Returns the steps, oldest first.
+    pub fn steps(self) -> impl DoubleEndedIterator<Item = TimeStep> {
         (self.first.0..=self.last.0).map(TimeStep)
     }
 
@@ -62,12 +63,12 @@ impl Window {
 
 /// A sparse map from recent time steps to their values.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct StepRing<T>(BTreeMap<TimeStep, T>);
+pub struct StepRing<T>(BTreeMap<TimeStep, T>);
 
 impl<T: Default> StepRing<T> {
     /// Returns the value of a step, inserting a default if needed. An insertion evicts distant
     /// steps, including future ones, because the clock may be set back.
-    pub(crate) fn at(&mut self, step: TimeStep) -> &mut T {
+    pub fn at(&mut self, step: TimeStep) -> &mut T {
         if !self.0.contains_key(&step) {
             self.0
                 .retain(|kept, _| kept.0.abs_diff(step.0) < KEPT_STEPS);
@@ -75,12 +76,13 @@ impl<T: Default> StepRing<T> {
         self.0.entry(step).or_default()
     }
 
-    pub(crate) fn get(&self, step: TimeStep) -> Option<&T> {
+    /// Returns a step's value, if it has one.
+    pub fn get(&self, step: TimeStep) -> Option<&T> {
         self.0.get(&step)
     }
 
     /// Returns the values within a window, oldest first.
-    pub(crate) fn within(&self, window: Window) -> impl Iterator<Item = (TimeStep, &T)> {
+    pub fn within(&self, window: Window) -> impl Iterator<Item = (TimeStep, &T)> {
         let values = self.0.iter().map(|(step, value)| (*step, value));
         values.filter(move |(step, _)| window.contains(*step))
     }

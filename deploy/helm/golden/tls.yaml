@@ -563,3 +563,7 @@ spec:
           secret:
             name: kvindex-public-tls
             key: ca.crt
+      authorization:
+        credentials:
+          key: token
+          name: kvindex-metrics

@@ -322,6 +322,7 @@ mod tests {
             warning: String::new(),
             disk_faults: Vec::new(),
             expired_certificates: Vec::new(),
+            refused_files: Vec::new(),
         };
         ClusterView::new(
             status(1),

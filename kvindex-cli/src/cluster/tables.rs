@@ -172,6 +172,7 @@ mod tests {
             warning: "node 4 is down".into(),
             disk_faults: Vec::new(),
             expired_certificates: Vec::new(),
+            refused_files: Vec::new(),
         };
         let expected = "\
 cluster c1, 2 shards, as node 1 sees it

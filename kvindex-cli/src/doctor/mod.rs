@@ -28,6 +28,8 @@ use report::Detail;
 const NODE_CHECK: &str = "node";
 /// Name of the check that some engine can serve requests.
 const SERVING_CHECK: &str = "serving";
+/// Name of the node's comparison of queries with the engines' counters.
+const SELF_CHECK: &str = "self-check";
 /// Name of the check that a model's engines pull prefixes from each other.
 const PULLS_CHECK: &str = "pulls";
 /// Name of the check for models whose routers hold conversations back until they fit into a KV

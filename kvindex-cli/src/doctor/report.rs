@@ -4,7 +4,7 @@
 use kvindex_server::preflight::{CheckStatus, Finding};
 use std::collections::HashMap;
 
-use super::{ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SERVING_CHECK};
+use super::{ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SELF_CHECK, SERVING_CHECK};
 use crate::printable;
 use crate::wrap::wrapped;
 
@@ -20,7 +20,7 @@ const MAX_ALIKE: usize = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Detail {
     /// Show failures, warnings and whether engines can serve. Also show the state of prefix pulls
-    /// between engines and of admission control, if these are enabled.
+    /// between engines and of admission control, if these are enabled, and a skipped self-check.
     Problems,
     All,
 }
@@ -59,7 +59,8 @@ pub(super) fn text(findings: &[Finding], detail: Detail, width: usize) -> String
 fn is_always_shown(finding: &Finding) -> bool {
     let is_about_option = [PULLS_CHECK, ADMISSION_CHECK].contains(&finding.check);
     let is_option_on = is_about_option && finding.verdict == CheckStatus::Ok;
-    is_headline(finding) || is_problem(finding) || is_option_on
+    let is_unchecked = finding.check == SELF_CHECK && finding.verdict == CheckStatus::Skipped;
+    is_headline(finding) || is_problem(finding) || is_option_on || is_unchecked
 }
 
 /// Returns true if the finding reports whether requests can be served.

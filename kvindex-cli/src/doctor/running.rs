@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime};
 use tonic::Code;
 
 use super::{
-    ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SERVING_CHECK, capacity, has_failed, pulls, serving,
-    shared_endpoints, stores, tokenizer,
+    ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SELF_CHECK, SERVING_CHECK, capacity, has_failed,
+    pulls, serving, shared_endpoints, stores, tokenizer,
 };
 use crate::connect::{self, ServerArgs};
 use crate::failure::{self, Failure};
@@ -177,6 +177,14 @@ async fn cluster(
             let next = "replace the files of the certificate on every node; the nodes load them without a restart";
             findings.push(Finding::failed("tls", what, next));
         }
+        for file in &status.refused_files {
+            let file = file.replace('_', " ");
+            let what = format!(
+                "the node has refused its changed {file}; the previous one stays in effect, and a restart would fail"
+            );
+            let next = "correct the file; the node's log has the error, and so has `kvindex doctor --offline` on its machine";
+            findings.push(Finding::failed("files", what, next));
+        }
         for fault in &status.disk_faults {
             let next = "check the disk, or mount the data directory again; the node then continues by itself";
             findings.push(Finding::failed("disk", fault, next));
@@ -190,17 +198,15 @@ async fn cluster(
         Ok(status) if status.warning.is_empty() => {
             findings.push(Finding::ok("cluster", "all nodes respond"));
         }
+        Ok(status) if crate::cluster::lacks_quorum(&status) => {
+            let next = "restart the missing nodes with their data, or repair the network; if their data is lost, \
+                        stop this node and run `kvindex cluster recover` on its data directory";
+            findings.push(Finding::failed("cluster", status.warning, next));
+        }
         Ok(status) => {
-            let finding = if crate::cluster::lacks_quorum(&status) {
-                Finding::failed
-            } else {
-                Finding::warning
-            };
-            findings.push(finding(
-                "cluster",
-                status.warning,
-                "restart the node, or remove it with `kvindex cluster remove` and start a new one",
-            ));
+            let next =
+                "restart the node, or remove it with `kvindex cluster remove` and start a new one";
+            findings.push(Finding::warning("cluster", status.warning, next));
         }
         Err(error) => findings.push(match http_get(server, "/readyz").await {
             Some(response) if response.status().is_server_error() => {
@@ -243,13 +249,26 @@ async fn http_get(server: &ServerArgs, path: &str) -> Option<Response<String>> {
 }
 
 async fn hits(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Finding>) {
-    let models = match client.hits(v1::HitsRequest::default()).await {
-        Ok(response) => response.models,
-        Err(error) => return findings.push(Finding::skipped("hit rate", error.to_string())),
+    let response = match client.hits(v1::HitsRequest::default()).await {
+        Ok(response) => response,
+        Err(error) => return findings.push(Finding::skipped(SELF_CHECK, error.to_string())),
     };
+    for found in response.findings {
+        let finding = if found.alarm {
+            Finding::failed
+        } else {
+            Finding::warning
+        };
+        findings.push(finding(SELF_CHECK, found.message, found.remedy));
+    }
+    let models = response.models;
     findings.extend(tokenizer::check(client, &models, workers).await);
     for hits in models {
         let subject = crate::hits::model_name(&hits);
+        if !hits.not_checked.is_empty() {
+            let message = format!("{subject}: {}", crate::hits::not_checked(&hits));
+            findings.push(Finding::skipped(SELF_CHECK, message));
+        }
         if hits.hit_rate.is_some() {
             let message = format!("{subject}: {}", hits.headline);
             findings.push(Finding::ok("hit rate", message));

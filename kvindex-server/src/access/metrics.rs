@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use strum::VariantArray;
 
+use kvindex_net::RefusedFiles;
 use parking_lot::Mutex;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -34,6 +35,7 @@ pub(crate) struct AccessMetrics {
     calls: Family<TokenLabels, Counter>,
     refused: Family<RefusalLabels, Counter>,
     reloads: Family<AccessReloadLabels, Counter>,
+    refused_files: RefusedFiles,
     in_flight: Gauge,
     /// Names of the tokens in the access file. Only these tokens have metric series.
     names: Arc<Mutex<BTreeSet<String>>>,
@@ -49,6 +51,13 @@ pub(crate) enum TokenOutcome {
 }
 
 impl AccessMetrics {
+    pub(crate) fn new(refused_files: RefusedFiles) -> Self {
+        Self {
+            refused_files,
+            ..Self::default()
+        }
+    }
+
     /// Counts a call, if its token is still in the access file.
     pub(crate) fn record_call(&self, token: &str, outcome: TokenOutcome) {
         // Hold the lock until the call is counted. Otherwise a call that ends after its token was
@@ -71,10 +80,12 @@ impl AccessMetrics {
     }
 
     pub(super) fn record_accepted_reload(&self) {
+        self.refused_files.remove("access_file");
         self.record_reload("taken");
     }
 
     pub(super) fn record_refused_reload(&self) {
+        self.refused_files.insert("access_file");
         self.record_reload("refused");
     }
 

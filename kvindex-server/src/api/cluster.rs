@@ -205,6 +205,7 @@ impl Api {
             node_id: identity.map_or(0, |identity| identity.node.0),
             warning: outage_warning(&nodes),
             disk_faults,
+            refused_files: self.node.metrics().net().refused_files().names(),
             expired_certificates: expired.into_iter().map(str::to_owned).collect(),
             nodes,
             shards: shards

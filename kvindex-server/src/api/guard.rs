@@ -15,6 +15,7 @@ use super::call::{CallKind, Method};
 use super::error::{ApiError, ApiErrorKind};
 use super::long_calls::run_call;
 use crate::access::{AuthError, Caller, NoSlot, RateLimited, Resource, TokenOutcome};
+use crate::hits::QueryFailure;
 use kvindex_net::{ConnectionInfo, mark_authorized};
 
 /// Adds the caller to the request and passes it on, or refuses the call.
@@ -44,6 +45,9 @@ pub(super) async fn guard<F: Future<Output = Response>>(
         Ok(caller) => caller,
         Err(auth_error) => {
             api.access.metrics().record_refusal("unauthenticated");
+            if method.spec.kind.is_query() {
+                api.node.record_failed_query(QueryFailure::Unauthenticated);
+            }
             return refusal(method, auth_error.into());
         }
     };
@@ -55,7 +59,7 @@ pub(super) async fn guard<F: Future<Output = Response>>(
         mark_authorized(request.extensions());
     }
     if let Err(error) = verdict {
-        api.record_refused(&caller, &error);
+        api.record_refused(&caller, method, &error);
         discard(request.into_body(), api.limits.body_bytes, api.body_timeout);
         return refusal(method, error);
     }
@@ -64,7 +68,7 @@ pub(super) async fn guard<F: Future<Output = Response>>(
     let request = request.map(|body| limiter.wrap(body));
     let call = pin!(async { api.count_answer(&caller, method, next(request).await) });
     let response = run_call(caller.budget(), call).await;
-    api.record_outcome(&caller, &response);
+    api.record_outcome(&caller, method, &response);
     response
 }
 
@@ -187,9 +191,9 @@ impl Api {
 
     /// Counts a call that the guard refused. Of the reasons for a refusal, only denied access is
     /// counted here; the others, such as overload, are counted where they are detected.
-    fn record_refused(&self, caller: &Caller, error: &ApiError) {
+    fn record_refused(&self, caller: &Caller, method: Method, error: &ApiError) {
         if error.is_denied() {
-            self.access.metrics().record_refusal("denied");
+            self.record_denied(caller, method);
         }
         if let Some(name) = caller.name() {
             self.access.metrics().record_call(
@@ -203,7 +207,18 @@ impl Api {
         }
     }
 
-    fn record_outcome(&self, caller: &Caller, response: &Response) {
+    fn record_denied(&self, caller: &Caller, method: Method) {
+        self.access.metrics().record_refusal("denied");
+        if method.spec.kind.is_query()
+            && let Some(token) = caller.name()
+        {
+            self.node.record_failed_query(QueryFailure::Denied {
+                token: token.into(),
+            });
+        }
+    }
+
+    fn record_outcome(&self, caller: &Caller, method: Method, response: &Response) {
         let code = response
             .headers()
             .get("grpc-status")
@@ -211,7 +226,7 @@ impl Api {
         let is =
             |grpc: tonic::Code, http: u16| code == Some(grpc) || response.status().as_u16() == http;
         let outcome = if is(tonic::Code::PermissionDenied, 403) {
-            self.access.metrics().record_refusal("denied");
+            self.record_denied(caller, method);
             TokenOutcome::Denied
         } else if response.headers().contains_key(header::RETRY_AFTER) {
             TokenOutcome::Limited

@@ -11,10 +11,10 @@ use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::peers::statistics::hits_of_peers;
 use crate::hits::{
-    self, Bin, HitCounts, HitRate, ModelTimeline, QueryContext, QueryScope, RETENTION_MS,
-    RateSource, Timeline,
+    self, Bin, HitCounts, HitRate, ModelTimeline, ModelVerdict, QueryContext, QueryScope,
+    RETENTION_MS, RateSource, Timeline,
 };
-use crate::node::EngineProblem;
+use crate::node::{EngineProblem, TrafficKey};
 
 /// Default time window of the statistics, in minutes. Equals the window of the `Traffic` call, so
 /// that both calls cover the same period.
@@ -92,7 +92,17 @@ impl Api {
         let mut models = self.node.hits().timelines(&names, window_ms);
         let mut missing_nodes = Vec::new();
         drop(slot);
-        for answer in hits_of_peers(&self.cluster, names, window_ms).await {
+        let of_peers = hits_of_peers(&self.cluster, names, window_ms);
+        let (of_peers, mut check) = tokio::join!(of_peers, self.self_check());
+        check
+            .failures
+            .retain(|(failure, _)| match failure.tenant() {
+                Some(tenant) => {
+                    caller.can_access(tenant) && named.is_none_or(|named| named == tenant)
+                }
+                None => caller.has_all_tenants(),
+            });
+        for answer in of_peers {
             missing_nodes.extend(answer.as_ref().err().map(|node| node.0));
             for other in answer.unwrap_or_default() {
                 if let Some(own) = models
@@ -109,7 +119,12 @@ impl Api {
                 .map(|model| {
                     let cached_blocks = self.node.hits().cached_blocks(&model.tenant, &model.model);
                     let unplaced = self.node.unplaced_streams(&model.tenant, &model.model);
+                    let key = TrafficKey::for_model(&model.tenant, &model.model);
                     let mut described = model_hits(&cached_blocks, model);
+                    add_verdict(
+                        &mut described,
+                        check.models.remove(&key).unwrap_or_default(),
+                    );
                     add_unplaced_streams(&mut described, &unplaced);
                     described
                 })
@@ -117,6 +132,11 @@ impl Api {
             minutes,
             period_ms: Timeline::period_ms(window_ms),
             missing_nodes,
+            findings: check
+                .failures
+                .into_iter()
+                .map(|(_, found)| found.into())
+                .collect(),
         })
     }
 }
@@ -148,11 +168,8 @@ fn model_hits(
     };
     let repeated = total.losses.supported(rate).repeated_findings();
     let finding = |found: hits::HitFinding| v1::HitFinding {
-        cause: found.cause.into(),
-        alarm: found.is_alarm,
-        message: found.message,
-        remedy: found.remedy.into(),
         repeats_loss: repeated.contains(&found.cause),
+        ..found.into()
     };
     let mut described = v1::ModelHits {
         tenant,
@@ -162,6 +179,7 @@ fn model_hits(
             .into_iter()
             .map(finding)
             .collect(),
+        not_checked: String::new(),
         headline: hits::headline(&total),
         hit_rate: rate.share,
         hit_rate_source: v1::HitRateSource::from(rate.source).into(),
@@ -210,6 +228,25 @@ fn model_hits(
         set_eviction_remedy(&mut described, &remedy);
     }
     described
+}
+
+/// Adds the result of the self-check. Route reports may have raised the same alarm, with the position
+/// of the difference, so that one is kept.
+fn add_verdict(hits: &mut v1::ModelHits, verdict: ModelVerdict) {
+    hits.not_checked = verdict.not_checked.unwrap_or_default().into();
+    for finding in verdict.findings {
+        if finding.is_alarm {
+            hits.summary = format!("{}{}", hits.headline, hits::UNRELIABLE);
+        }
+        if hits
+            .findings
+            .iter()
+            .all(|known| known.cause != finding.cause)
+        {
+            let after_alarms = hits.findings.partition_point(|known| known.alarm);
+            hits.findings.insert(after_alarms, finding.into());
+        }
+    }
 }
 
 /// Adds an alarm if some streams store blocks that the index cannot match. The statistics count the
@@ -282,6 +319,18 @@ fn request_group(scope: &QueryScope, requests: f64, tokens: f64) -> v1::RequestG
         reason: scope.reason().into(),
         requests: requests.round() as u64,
         tokens: tokens.round() as u64,
+    }
+}
+
+impl From<hits::HitFinding> for v1::HitFinding {
+    fn from(finding: hits::HitFinding) -> Self {
+        Self {
+            cause: finding.cause.into(),
+            alarm: finding.is_alarm,
+            message: finding.message,
+            remedy: finding.remedy.into(),
+            repeats_loss: false,
+        }
     }
 }
 

@@ -23,6 +23,7 @@ mod openapi;
 mod reports;
 mod routes;
 mod schedule;
+mod self_check;
 mod stream;
 mod table;
 mod tokenize;
@@ -74,6 +75,7 @@ pub(crate) struct Api {
     limiter: ConcurrencyLimiter,
     /// Lock held while rendering metrics, so that concurrent scrapes use only one thread.
     scrape: tokio::sync::Mutex<()>,
+    last_self_check: parking_lot::Mutex<self_check::SelfCheck>,
     descriptions: convert::DescriptionCache,
     /// Time limit for receiving a request's body.
     body_timeout: Duration,
@@ -110,6 +112,7 @@ impl Api {
             render_services: config.render_services.clone(),
             limiter: ConcurrencyLimiter::new(config.access.running_queries),
             scrape: tokio::sync::Mutex::default(),
+            last_self_check: Default::default(),
             descriptions: convert::DescriptionCache::default(),
             body_timeout: config.access.body_timeout,
             limits: config.limits,
@@ -164,7 +167,9 @@ impl Api {
     /// more than one thread.
     async fn render_metrics(&self) -> String {
         let _one_at_a_time = self.scrape.lock().await;
+        let self_check = self.last_self_check.lock().registry();
         let others = [
+            self_check,
             metrics::process::registry(),
             self.pools.registry(),
             self.node.hits().metrics(),

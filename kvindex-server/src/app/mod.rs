@@ -232,6 +232,7 @@ impl App {
             Arc::clone(&node),
             Arc::clone(schedulers),
         );
+        tasks.spawn("self-check", Arc::clone(&services.api).repeat_self_check());
         tasks.spawn("connections between peers", opener.run());
         for (name, task) in services.scheduling_tasks() {
             tasks.spawn(name, task);

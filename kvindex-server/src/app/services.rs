@@ -38,7 +38,7 @@ impl Services {
         engine_trust: ServerTrust,
         tasks: &mut Tasks,
     ) -> Result<Self, StartError> {
-        let counters = AccessMetrics::default();
+        let counters = AccessMetrics::new(node.metrics().net().refused_files().clone());
         node.metrics()
             .register_module(|registry| counters.register(registry));
         let access = Arc::new(Access::open(config, counters)?);

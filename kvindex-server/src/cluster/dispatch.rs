@@ -112,6 +112,9 @@ async fn handle_member_request(
             NodeResponse::Done
         }
         MemberRequest::Carried(call) => NodeResponse::Carried(application.handle(call).await),
+        MemberRequest::RecentQueries(window) => {
+            NodeResponse::RecentQueries(cluster.node.recent_queries(window))
+        }
         MemberRequest::Traffic(selection) => {
             NodeResponse::Traffic(cluster.node.traffic().counts(&selection))
         }

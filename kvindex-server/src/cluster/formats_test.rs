@@ -281,6 +281,7 @@ fn member_requests_version_1() {
                 "source": "Caller", "engine_hashes": [1], "local_hashes": [],
             }],
         }))),
+        MemberRequest::RecentQueries(Window::ending_with(step(), 10)),
     ];
     check_messages("member-requests-v1.bin", &requests);
 }
@@ -362,6 +363,18 @@ fn node_responses_version_1() {
         NodeResponse::StreamsClaimed(Err(too_many_streams)),
         NodeResponse::Scrapes(vec![scrape()]),
         NodeResponse::Traffic(vec![(TrafficKey::for_model("T", "M"), traffic_counts())]),
+        NodeResponse::RecentQueries(shaped_like(&json!({
+            "models": [{
+                "key": {"tenant": "T", "model": "M"},
+                "steps": [[1, {"queries": 2, "tokens": {"prompt": 4, "cached": 3}}]],
+                "has_reports": true,
+            }],
+            "failed": [
+                [{"UnknownModel": {"tenant": "T", "model": "N"}}, 5],
+                [{"Denied": {"token": "K"}}, 6],
+                ["Unauthenticated", 7],
+            ],
+        }))),
     ];
     check_messages("node-responses-v1.bin", &responses);
 }

@@ -169,6 +169,7 @@ mod tests {
             prompts: Some(PromptCounters {
                 tokens: 100,
                 cached: 80,
+                ..PromptCounters::default()
             }),
             ..EngineMetrics::default()
         };

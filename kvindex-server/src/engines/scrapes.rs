@@ -6,6 +6,7 @@
 //! because even the first request must avoid a sleeping engine. Each new scrape is passed to the
 //! model's scheduler and to the hit statistics.
 
+use arc_swap::ArcSwap;
 use axum::http::StatusCode;
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};
@@ -24,7 +25,7 @@ use super::frozen::{FreezeWatch, SignsOfWork};
 use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
 use crate::cluster::peers::statistics::fetch_scrapes;
-use crate::hits::EngineCounters;
+use crate::hits::{EngineCounters, EventProgress};
 use crate::node::{Node, ScrapeOutcome, ScrapeTarget, TargetScrape};
 use crate::schedule::{ModelKey, Schedulers};
 
@@ -51,6 +52,8 @@ pub(crate) struct MetricsReader {
     node: Arc<Node>,
     cluster: Arc<Cluster>,
     schedulers: Arc<Schedulers>,
+    /// The workers at each target, as of the last worker change.
+    targets: ArcSwap<BTreeMap<ScrapeTarget, TargetWorkers>>,
 }
 
 /// The workers at a target's address.
@@ -58,6 +61,7 @@ pub(crate) struct MetricsReader {
 struct TargetWorkers {
     /// The first worker at the address. Its definition determines how the engine is called.
     worker: WorkerId,
+    all: Vec<WorkerId>,
     ranks: usize,
 }
 
@@ -81,6 +85,7 @@ impl MetricsReader {
             node,
             cluster,
             schedulers,
+            targets: ArcSwap::default(),
         }
     }
 
@@ -96,6 +101,7 @@ impl MetricsReader {
             for target in scrapes.expire(|target| sources.contains_key(target)) {
                 self.update_scheduler(&target, None);
             }
+            self.targets.store(Arc::new(sources.clone()));
             let duties = self.duties(sources);
             for (_, handle) in handles.extract_if(|duty, _| !duties.contains(duty)) {
                 handle.abort();
@@ -198,7 +204,7 @@ impl MetricsReader {
                 let was_frozen = watch.is_frozen();
                 watch.record(SignsOfWork {
                     progress: metrics.progress,
-                    events: self.event_mark(target, source),
+                    events: self.event_progress(target).map_or(0, |events| events.mark),
                 });
                 if watch.is_frozen() {
                     metrics.load = ScrapedLoad::default();
@@ -231,22 +237,10 @@ impl MetricsReader {
         }
     }
 
-    /// Returns a value that changes with each batch of events from the ranks behind a target.
-    fn event_mark(&self, target: &ScrapeTarget, source: &TargetWorkers) -> u64 {
-        let Some(worker) = self.node.registered_worker(&source.worker) else {
-            return 0;
-        };
-        let Some(indexed) = self.node.index().worker_streams(&source.worker) else {
-            return 0;
-        };
-        let mut mark = 0_u64;
-        for (rank, stamp, _) in &indexed.streams {
-            let own_port = worker.definition.rank_address(*rank);
-            if own_port.is_none_or(|address| address == target.address) {
-                mark = mark.wrapping_add(stamp.applied_at_ms);
-            }
-        }
-        mark
+    fn event_progress(&self, target: &ScrapeTarget) -> Option<EventProgress> {
+        let targets = self.targets.load();
+        self.node
+            .event_progress(&targets.get(target)?.all, &target.address)
     }
 
     async fn read(
@@ -322,6 +316,9 @@ impl MetricsReader {
         let counters = EngineCounters {
             prompts,
             pulls: metrics.pulls.unwrap_or_default(),
+            events: self
+                .event_progress(&scrape.target)
+                .filter(|events| events.is_followed),
         };
         let hits = self.node.hits();
         hits.record_prompt_counters(&scrape.worker, &scrape.target.address, counters);
@@ -360,8 +357,12 @@ fn add_ranks(
 ) {
     let source = sources.entry(target).or_insert_with(|| TargetWorkers {
         worker: worker.clone(),
+        all: Vec::new(),
         ranks: 0,
     });
+    if source.all.last() != Some(worker) {
+        source.all.push(worker.clone());
+    }
     source.ranks += ranks;
 }
 

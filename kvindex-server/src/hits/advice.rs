@@ -47,6 +47,8 @@ const MIN_NEVER_SEEN_SHARE: f64 = 0.5;
 pub(crate) const UNRELIABLE: &str =
     " The bins and the curve are unreliable while there is an alarm.";
 
+/// Name of the alarm about queries that miss what engines have cached.
+pub(super) const PROMPT_MISMATCH: &str = "prompt_mismatch";
 /// Name of the finding about tokens that another worker had cached.
 pub(super) const ROUTED_PAST: &str = "routed_past";
 /// Evictions are attributed to the cache size only if quadrupling the caches would raise the hit
@@ -628,7 +630,7 @@ fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
         .zip(counts.mismatched.positions.sorted().first())
     {
         add(
-            "prompt_mismatch",
+            PROMPT_MISMATCH,
             format!(
                 "The prompt that the router asks about differs from the one that the engine sees, from token {token} on ({evidence})."
             ),

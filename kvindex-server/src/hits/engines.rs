@@ -4,11 +4,40 @@
 use foldhash::{HashMap, HashSet};
 use kvindex_core::WorkerId;
 use kvindex_engines::{PromptCounters, PullCounters};
-use kvindex_traffic::TokenSums;
+use kvindex_traffic::{StepRing, TimeStep, TokenSums};
+use std::time::{Duration, UNIX_EPOCH};
+
+use super::RETENTION_MS;
+use super::self_check::{EngineEvidence, StallWatch};
 
 /// Maximum gap between two scrapes for the counter increase to count. An increase is attributed to
 /// the minute of its scrape, but after a longer gap most of it belongs to other minutes.
 const MAX_SCRAPE_GAP_MS: u64 = 300_000;
+
+/// Age from which a scrape is no evidence for the self-check.
+const MAX_EVIDENCE_AGE_MS: u64 = 60_000;
+/// Time in which queries recover the prefixes of an engine whose events were missed. The self-check
+/// expects no matches at that engine meanwhile.
+const RECOVERY_MS: u64 = 180_000;
+
+/// The state of an engine's event streams, if the index follows all of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct EventProgress {
+    /// A value that changes with each applied batch.
+    pub(crate) mark: u64,
+    /// Whether the index has missed no event.
+    pub(crate) is_complete: bool,
+    /// Whether every rank has a stream that is `live` or `partial`.
+    pub(crate) is_followed: bool,
+}
+
+/// What a model's events and queries reveal about its prompts.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PromptShape {
+    pub(super) block_size: Option<u32>,
+    /// Mean length of the queried prompts. Estimates the requests of an engine that counts none.
+    pub(super) mean_tokens: Option<f64>,
+}
 
 /// The counters in a scrape of an engine's metrics.
 #[derive(Debug, Clone, Copy, Default)]
@@ -17,6 +46,8 @@ pub(crate) struct EngineCounters {
     /// Counters of the blocks that the engine pulled (fetched) from other engines' caches; all 0 if
     /// it is not configured to pull.
     pub(crate) pulls: PullCounters,
+    /// The engine's streams at the time of the scrape; `None` if one is absent or `suspect`.
+    pub(crate) events: Option<EventProgress>,
 }
 
 /// Increase of an engine's counters between two scrapes.
@@ -33,6 +64,77 @@ struct CounterScrape {
     worker: WorkerId,
     counters: EngineCounters,
     at_ms: u64,
+    /// Start of the period in which the streams have been followed, with the same completeness.
+    steady_since_ms: u64,
+    stall: StallWatch,
+    /// External hits that are not among the cached tokens yet. vLLM counts the former when it admits
+    /// a request, and the latter at its first token.
+    early_external: u64,
+}
+
+impl CounterScrape {
+    /// Moves on to a later scrape, and returns the increase of the prompt and pull counters.
+    fn advance(
+        &mut self,
+        new: EngineCounters,
+        shape: PromptShape,
+        now_ms: u64,
+    ) -> (PromptCounters, PullCounters) {
+        let mut old = std::mem::replace(&mut self.counters, new);
+        self.at_ms = now_ms;
+        let has_restarted =
+            new.prompts.tokens < old.prompts.tokens || new.prompts.cached < old.prompts.cached;
+        if has_restarted {
+            old = EngineCounters::default();
+        }
+        let earlier_requests = old.prompts.requests.unwrap_or(0);
+        let increase = PromptCounters {
+            tokens: new.prompts.tokens - old.prompts.tokens,
+            cached: new.prompts.cached - old.prompts.cached,
+            external: new.prompts.external.saturating_sub(old.prompts.external),
+            requests: new
+                .prompts
+                .requests
+                .map(|requests| requests.saturating_sub(earlier_requests)),
+        };
+        let completeness =
+            |counters: EngineCounters| counters.events.map(|events| events.is_complete);
+        if completeness(new) != completeness(old) {
+            self.steady_since_ms = now_ms;
+        }
+        if new.events.is_some() && new.events == old.events {
+            self.record_silence(increase, shape);
+        } else {
+            self.stall = StallWatch::default();
+        }
+        (increase, new.pulls.since(old.pulls))
+    }
+
+    /// Records the work that the engine has done without an event.
+    fn record_silence(&mut self, increase: PromptCounters, shape: PromptShape) {
+        let estimate = shape.mean_tokens.map(|mean| increase.tokens as f64 / mean);
+        let requests = increase.requests.map(|count| count as f64).or(estimate);
+        if let Some((requests, block_size)) = requests.zip(shape.block_size) {
+            let computed = increase.tokens.saturating_sub(increase.cached);
+            self.stall.record(
+                computed as f64 / f64::from(block_size),
+                requests,
+                self.at_ms,
+            );
+        }
+    }
+
+    /// Returns true if the index should know the blocks on the engine's device.
+    fn is_indexed(&self) -> bool {
+        let has_recovered = self.at_ms >= self.steady_since_ms + RECOVERY_MS;
+        self.counters
+            .events
+            .is_some_and(|events| events.is_complete || has_recovered)
+    }
+}
+
+pub(super) fn step_at(unix_ms: u64) -> TimeStep {
+    TimeStep::at(UNIX_EPOCH + Duration::from_millis(unix_ms))
 }
 
 /// Whether a worker is expected to publish events to the index.
@@ -50,6 +152,9 @@ pub(super) struct KnownEngines {
     since_ms: HashMap<WorkerId, u64>,
     without_events: HashSet<WorkerId>,
     scrapes: HashMap<String, CounterScrape>,
+    /// See [`EngineEvidence::tokens`].
+    tokens: StepRing<TokenSums>,
+    last_event_ms: Option<u64>,
 }
 
 impl KnownEngines {
@@ -92,6 +197,7 @@ impl KnownEngines {
         worker: &WorkerId,
         address: &str,
         new: EngineCounters,
+        shape: PromptShape,
         now_ms: u64,
     ) -> Option<CounterIncrease> {
         let is_recent = |scrape: &CounterScrape| now_ms.abs_diff(scrape.at_ms) <= MAX_SCRAPE_GAP_MS;
@@ -99,26 +205,57 @@ impl KnownEngines {
             worker: worker.clone(),
             counters: new,
             at_ms: now_ms,
+            steady_since_ms: now_ms,
+            stall: StallWatch::default(),
+            early_external: 0,
         };
         let Some(last) = self.scrapes.get_mut(address).filter(|last| is_recent(last)) else {
             self.scrapes.retain(|_, scrape| is_recent(scrape));
             self.scrapes.insert(address.to_owned(), scrape);
             return None;
         };
-        let old = std::mem::replace(last, scrape).counters;
-        let has_restarted =
-            new.prompts.tokens < old.prompts.tokens || new.prompts.cached < old.prompts.cached;
-        let old = if has_restarted {
-            EngineCounters::default()
-        } else {
-            old
-        };
+        last.worker = scrape.worker;
+        let (prompts, pulls) = last.advance(new, shape, now_ms);
+        // Count only hits on the device, because another tier may publish no events.
+        let external = last.early_external.saturating_add(prompts.external);
+        let on_device = prompts.cached.saturating_sub(external);
+        last.early_external = external.saturating_sub(prompts.cached);
+        self.tokens.at(step_at(now_ms)).merge(TokenSums {
+            prompt: prompts.tokens,
+            cached: if last.is_indexed() { on_device } else { 0 },
+        });
         Some(CounterIncrease {
             tokens: TokenSums {
-                prompt: new.prompts.tokens - old.prompts.tokens,
-                cached: new.prompts.cached - old.prompts.cached,
+                prompt: prompts.tokens,
+                cached: prompts.cached,
             },
-            pulled_tokens: new.pulls.since(old.pulls).tokens,
+            pulled_tokens: pulls.tokens,
         })
+    }
+
+    /// Records that a worker has published events.
+    pub(super) fn record_events(&mut self, now_ms: u64) {
+        self.last_event_ms = Some(now_ms);
+    }
+
+    /// Returns the evidence for the self-check. O(addresses).
+    pub(super) fn evidence(&self, now_ms: u64) -> EngineEvidence {
+        let is_recent =
+            |scrape: &&CounterScrape| now_ms.abs_diff(scrape.at_ms) <= MAX_EVIDENCE_AGE_MS;
+        let mut recent = self.scrapes.values().filter(is_recent);
+        let stalled = recent.clone().filter(|scrape| scrape.stall.is_stalled());
+        let mut stalled: Vec<_> = stalled.map(|scrape| scrape.worker.clone()).collect();
+        stalled.sort();
+        stalled.dedup();
+        EngineEvidence {
+            tokens: self.tokens.clone(),
+            has_counters: recent.clone().next().is_some(),
+            is_any_indexed: recent.any(CounterScrape::is_indexed),
+            stalled,
+            lacks_events: self.all_lack_events(),
+            had_events: self
+                .last_event_ms
+                .is_some_and(|at_ms| now_ms < at_ms + RETENTION_MS),
+        }
     }
 }

@@ -643,9 +643,11 @@ fn pulled_tokens_by_the_engines_count_once_and_not_at_a_decode_worker() {
     for name in ["prefill", "decode"] {
         for step in 1..3 {
             let counters = EngineCounters {
+                events: None,
                 prompts: PromptCounters {
                     tokens: 1000 * step,
                     cached: 800 * step,
+                    ..PromptCounters::default()
                 },
                 pulls: PullCounters {
                     tokens: 300 * step,
@@ -762,10 +764,16 @@ fn with_scrapes(name: &str, scrapes: &[(u64, u64, u64)]) -> ModelHits {
         // Two pods of the engine have the same address.
         for pod in [name, "follower"] {
             let counters = EngineCounters {
-                prompts: PromptCounters { tokens, cached },
+                events: None,
+                prompts: PromptCounters {
+                    tokens,
+                    cached,
+                    ..PromptCounters::default()
+                },
                 pulls: PullCounters::default(),
             };
-            hits.read_counters(&worker(pod), address, counters, now_ms);
+            let pod = worker(pod).with_role(Some(name.into()));
+            hits.read_counters(&pod, address, counters, now_ms);
         }
     }
     hits

@@ -8,6 +8,7 @@
 //! follows the engines' own counters. `losses.rs` sums what gateways report about turns that have
 //! lost their prefix. `counts.rs` adds up the results, `curve.rs` extends them to other cache
 //! sizes, and `rate.rs` decides which hit rate is shown. `advice.rs` puts all that into words.
+//! `self_check/` compares queries and events with the engines' counters.
 //!
 //! Every node sees all events, but only its own queries. So the bins of a cluster (its prompt
 //! tokens by cache outcome) are the sum of its nodes' bins. This module reads no clock: `now_ms` is
@@ -26,6 +27,7 @@ mod rate;
 mod repeats;
 mod requests;
 mod sampler;
+mod self_check;
 
 use foldhash::HashMap;
 use parking_lot::RwLock;
@@ -37,7 +39,7 @@ pub use advice::{HitFinding, findings, summary};
 pub(crate) use advice::{UNRELIABLE, headline, remedy_for_small_caches, with_uneven_caches};
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;
-pub(crate) use engines::{EngineCounters, EventSupply};
+pub(crate) use engines::{EngineCounters, EventProgress, EventSupply};
 pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
 pub(crate) use losses::ReportedLoss;
@@ -46,6 +48,9 @@ pub use model::{ModelHits, QueryContext, RouteReport, StoredPrefix};
 pub use prefixes::{HotPrefix, HotTenant};
 pub(crate) use rate::{HitRate, RateSource};
 pub(crate) use requests::{CountedEnds, QueryScope, UnmatchedRequest};
+pub(crate) use self_check::{
+    EngineEvidence, FailedQueries, ModelVerdict, QueryFailure, RouterEvidence,
+};
 
 /// How long removed blocks and counts are kept.
 pub const RETENTION_MS: u64 = 24 * 3_600_000;

@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use super::counts::{Bin, HitCounts, Timeline};
 use super::curve::CurveSums;
-use super::engines::{EngineCounters, EventSupply, KnownEngines};
+use super::engines::{EngineCounters, EventSupply, KnownEngines, PromptShape};
 use super::history::{
     BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
 };
@@ -34,6 +34,7 @@ use super::prefixes::{HotPrefix, SampledQuery, Sketch};
 use super::repeats::{RepeatCause, RepeatDetector, SEARCHED_TOKENS};
 use super::requests::{CountedEnds, NO_EVENTS, QueryScope, UnmatchedRequest};
 use super::sampler::{QuerySampler, SamplingWindow};
+use super::self_check::EngineEvidence;
 
 /// How long a sample waits for its reports.
 const REPORT_TIMEOUT_MS: u64 = 300_000;
@@ -312,6 +313,9 @@ impl ModelHits {
         let state = &mut *self.state.lock();
         let computed = state.history.apply(changes, now_ms);
         self.threshold.store(state.history.threshold, Relaxed);
+        if changes.events_ms.is_some() {
+            state.engines.record_events(now_ms);
+        }
         let is_history = |at_ms| state.engines.is_history(&changes.worker.id, at_ms);
         if computed.blocks > 0 && !changes.events_ms.is_some_and(is_history) {
             state.timeline.at(now_ms).computed.merge(computed);
@@ -342,16 +346,28 @@ impl ModelHits {
         // Reset the sampling rate here if the model is idle, because scrapes arrive even without
         // requests. Otherwise the low rate of a past busy period would apply to the next requests.
         self.sampler.reset_if_idle(&mut state.window, now_ms);
-        let increase = state.engines.read(&worker.id, address, counters, now_ms)?;
         // Skip decode workers. The prefill worker has already counted each prompt, and they would
         // count it again as cached.
         if is_decoder(worker) {
             return None;
         }
         let counts = state.timeline.at(now_ms);
+        let shape = PromptShape {
+            block_size: state.history.hashing.map(|(block_size, _)| block_size),
+            mean_tokens: (counts.prompts >= 1.0)
+                .then(|| counts.prompt_tokens() as f64 / counts.prompts),
+        };
+        let increase = state
+            .engines
+            .read(&worker.id, address, counters, shape, now_ms)?;
         counts.engines.merge(increase.tokens);
         counts.engines_pulled = counts.engines_pulled.saturating_add(increase.pulled_tokens);
         Some(increase.tokens)
+    }
+
+    /// Returns what this node has seen of the engines, for the self-check.
+    pub(crate) fn evidence(&self, now_ms: u64) -> EngineEvidence {
+        self.state.lock().engines.evidence(now_ms)
     }
 
     /// Counts a request that had no query. Routers report all such requests, so each has weight 1.

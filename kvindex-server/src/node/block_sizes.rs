@@ -25,6 +25,14 @@ impl BlockSizes {
         *sizes.entry(worker.labelled_block_size()).or_default() += 1;
     }
 
+    /// Returns the names of a tenant's models, in order.
+    pub(super) fn models(&self, tenant: &str) -> impl Iterator<Item = &String> {
+        self.tenants
+            .get(tenant)
+            .into_iter()
+            .flat_map(BTreeMap::keys)
+    }
+
     /// Removes a worker, and its tenant and model if it was their last one.
     pub(super) fn remove(&mut self, worker: &WorkerDefinition) {
         let tenant = &worker.spec.tenant;

@@ -21,6 +21,7 @@ mod pushed_streams;
 mod query;
 mod registry;
 mod scrapes;
+mod self_check;
 mod served;
 mod stream_budget;
 mod stream_costs;
@@ -45,7 +46,7 @@ use kvindex_ingest::Subscription;
 use kvindex_ingest::internal::{PrefixRecovery, StreamStatuses};
 
 use crate::config::{Config, DEFAULT_SHARDS, DescriptorBudget};
-use crate::hits::HitTracker;
+use crate::hits::{FailedQueries, HitTracker};
 pub(crate) use awaited::AwaitedWorker;
 use awaited::AwaitedWorkers;
 pub(crate) use change::AppliedEntry;
@@ -83,6 +84,7 @@ use delays::Delays;
 use feed::Feed;
 use hits::NodeHits;
 use registry::Registry;
+pub(crate) use self_check::RecentQueries;
 use stream_budget::StreamBudget;
 use traffic::{NodeTraffic, TrafficTable};
 
@@ -106,6 +108,7 @@ pub struct Node {
     streams: Arc<StreamStatuses>,
     prefix_recovery: Arc<PrefixRecovery>,
     hits: HitTracker,
+    failed_queries: parking_lot::Mutex<FailedQueries>,
     traffic: TrafficTable,
     /// Returns milliseconds since the Unix epoch, for hit statistics and for the log entries that
     /// record a time.
@@ -147,6 +150,7 @@ impl Node {
             streams: Arc::default(),
             prefix_recovery: Arc::default(),
             hits: HitTracker::default(),
+            failed_queries: Default::default(),
             traffic: TrafficTable::default(),
             clock,
             started_ms: clock(),

@@ -25,7 +25,7 @@ use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
 use super::trust::{StreamHealth, count_states};
 use super::{Node, Trust};
-use crate::hits::QueryContext;
+use crate::hits::{QueryContext, QueryFailure};
 use kvindex_engines::workers::{
     NoPulls, PairCheck, PairFault, PullKey, StreamSource, WorkerDefinition,
 };
@@ -252,7 +252,9 @@ impl Node {
             self.metrics.record_no_match(reason);
         }
         let is_unknown_model = matches!(no_match, Some(NoMatch::UnknownModel { .. }));
-        if counted.is_some() && !is_unknown_model {
+        if counted.is_some() && is_unknown_model {
+            self.record_failed_query(QueryFailure::unknown_model(query.tenant, query.model));
+        } else if counted.is_some() {
             let tokens = TokenSums {
                 prompt: matches.prompt_tokens as u64,
                 cached: best as u64,

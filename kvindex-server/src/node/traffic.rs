@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::Node;
+use super::self_check::ModelQueries;
 use crate::hits::CountedEnds;
 
 /// Maximum number of models that keep their counts after their last worker leaves. The counts are
@@ -190,6 +191,19 @@ impl NodeTraffic<'_> {
         let step = TimeStep::at(SystemTime::now());
         let logs = self.node.traffic.logs(&key);
         logs.lock().log.add_query(step, tokens, time);
+    }
+
+    /// Returns each model's queries within a window.
+    pub(super) fn queries(self, window: Window) -> Vec<ModelQueries> {
+        let summarize = |(key, logs): (TrafficKey, SharedLogs)| {
+            let log = &logs.lock().log;
+            ModelQueries {
+                key,
+                steps: log.queries(window).collect(),
+                has_reports: log.has_requests(window),
+            }
+        };
+        self.node.traffic.all().into_iter().map(summarize).collect()
     }
 
     /// Adds the increase of an engine's own counters.

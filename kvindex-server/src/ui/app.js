@@ -169,7 +169,7 @@ function drawSelectedModels() {
   if (workers !== undefined) drawEngines(workers, models);
   drawPulls(data.schedule?.models.filter(isSelected) ?? []);
   if (hits !== undefined) {
-    drawLosses(hits);
+    drawLosses(hits, data.schedule);
     drawHits(hits);
   }
 }

@@ -18,7 +18,7 @@ export function drawNotices(data, readiness, problems) {
     ...problems,
     ...readinessNotices(readiness),
     ...awaitedNotices(data.awaitedWorkers),
-    ...hitAlarms(data.hits),
+    ...hitNotices(data.hits),
     ...clusterNotices(data.cluster),
     ...streamNotices(data.streams),
     ...hashNotices(data.streams),
@@ -44,11 +44,23 @@ function awaitedNotices(workers) {
   });
 }
 
-function hitAlarms(hits) {
-  return (hits?.models ?? []).flatMap((model) => {
-    const alarms = model.findings.filter((finding) => finding.alarm);
-    return alarms.map(({ message, remedy }) => ({ level: "bad", text: `Model ${modelName(model)}: ${message}`, details: remedy }));
-  });
+/** Returns true if a finding is about the index itself. The others are advice about the hit rate. */
+export function isFault(finding) {
+  return finding.alarm || finding.cause === "events_stalled";
+}
+
+function hitNotices(hits) {
+  if (hits === undefined) return [];
+  const notice = (subject, { alarm, message, remedy }) => ({ level: alarm ? "bad" : "warn", text: subject + message, details: remedy });
+  const unchecked = Map.groupBy(hits.models.filter((model) => model.not_checked !== ""), (model) => model.not_checked);
+  return [
+    ...hits.findings.map((finding) => notice("", finding)),
+    ...hits.models.flatMap((model) => model.findings.filter(isFault).map((finding) => notice(`Model ${modelName(model)}: `, finding))),
+    ...[...unchecked].map(([reason, models]) => {
+      const names = someNames(models.map(modelName), MAX_NAMES);
+      return { level: "", text: `Matches of ${names} were not checked against the engines.`, details: reason };
+    }),
+  ];
 }
 
 function clusterNotices(cluster) {
@@ -60,6 +72,9 @@ function clusterNotices(cluster) {
   };
   if (cluster.warning !== "") notices.push({ level: "bad", text: `Cluster: ${cluster.warning}` });
   if (cluster.waits_for !== "") notices.push({ level: "bad", text: `This node is not ready: ${cluster.waits_for}` });
+  for (const file of cluster.refused_files) {
+    notices.push({ level: "bad", text: `This node has refused its changed ${file.replace("_", " ")}.`, details: "Its log has the error." });
+  }
   report("bad", cluster.shards.filter((shard) => shard.stopped !== ""), "stopped on this node");
   report("bad", cluster.shards.filter((shard) => shard.stopped === "" && shard.leader === 0), "without a known leader");
   report("warn", cluster.shards.filter(isOutdated), "outdated on this node");

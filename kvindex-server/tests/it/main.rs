@@ -73,4 +73,5 @@ mod late_join;
 mod net_listeners;
 mod pulls;
 mod recorded_engines;
+mod self_check;
 mod static_workers;

@@ -1079,6 +1079,10 @@ pub struct HitsResponse {
     /// Nodes that did not respond. Their queries are missing.
     #[prost(uint64, repeated, tag = "4")]
     pub missing_nodes: ::prost::alloc::vec::Vec<u64>,
+    /// Current findings about queries that reach no model: `unknown_model` for the caller's tenants, and `queries_refused`
+    /// if it has all tenants.
+    #[prost(message, repeated, tag = "5")]
+    pub findings: ::prost::alloc::vec::Vec<HitFinding>,
 }
 /// The hit rate of one tenant's model.
 #[cfg_attr(
@@ -1160,6 +1164,9 @@ pub struct ModelHits {
     /// pickers and routers, not samples.
     #[prost(message, repeated, tag = "21")]
     pub losses: ::prost::alloc::vec::Vec<CacheLoss>,
+    /// Why the self-check could not compare the latest queries with the engines' counters, in sentences; otherwise empty.
+    #[prost(string, tag = "22")]
+    pub not_checked: ::prost::alloc::string::String,
 }
 /// The tokens that were computed again for one cause.
 #[cfg_attr(
@@ -1331,11 +1338,11 @@ pub struct EngineHits {
 )]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HitFinding {
-    /// `prompt_mismatch`, `stale_stream`, `no_blocks`, `engines_differ`, `unmatched`, `changing_salt`, `changing_prefix`,
-    /// `short_prompts`, `routed_past`, `evicted`, `cleared`, `unused` or `pull_failed`. Later versions may add causes.
+    /// A name such as `prompt_mismatch`, `events_stalled`, `changing_prefix` or `evicted`. The reference of `kvindex hits`
+    /// lists all. Later versions may add causes.
     #[prost(string, tag = "1")]
     pub cause: ::prost::alloc::string::String,
-    /// True for the first three causes, with which the router gets wrong matches.
+    /// True if the router gets wrong matches, or none.
     #[prost(bool, tag = "2")]
     pub alarm: bool,
     /// What was found.
@@ -5515,6 +5522,10 @@ pub struct ClusterStatusResponse {
     /// The listeners of the queried node whose certificate has expired: `public` or `peer`. New connections to them fail.
     #[prost(string, repeated, tag = "8")]
     pub expired_certificates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The files on this node's disk that it has refused to load: `configuration`, `access_file`, `public_certificate` or
+    /// `peer_certificate`. The previous content stays in effect, and a restart would fail.
+    #[prost(string, repeated, tag = "9")]
+    pub refused_files: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A node of the cluster.
 #[cfg_attr(

@@ -96,7 +96,10 @@ def start(name, *command, env=None, **options):
             "cwd": owner.folder,
         } | options
         process = subprocess.Popen(
-            map(str, command), env=environment(env), start_new_session=True, **options
+            list(map(str, command)),
+            env=environment(env),
+            start_new_session=True,
+            **options,
         )
     process.log = path
     owner.processes.append(process)

@@ -9,6 +9,7 @@ use prometheus_client::registry::Registry;
 use std::time::{SystemTime, UNIX_EPOCH};
 use strum::VariantArray;
 
+use super::refused_files::RefusedFiles;
 use crate::path::PathState;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -43,6 +44,7 @@ pub struct NetMetrics {
     accept_failures: Family<ListenerLabels, Counter>,
     expiry: Family<ListenerLabels, Gauge>,
     reloads: Family<ReloadLabels, Counter>,
+    refused_files: RefusedFiles,
     paths: Family<PeerLabels, Gauge>,
     transitions: Family<TransitionLabels, Counter>,
 }
@@ -95,6 +97,13 @@ impl NetMetrics {
             "New certificates, by result: taken or refused",
             self.reloads.clone(),
         );
+        self.refused_files.register(registry);
+    }
+
+    /// Returns the refused certificates. A process adds the other files that it reloads.
+    #[must_use]
+    pub fn refused_files(&self) -> &RefusedFiles {
+        &self.refused_files
     }
 
     /// Returns the listeners, `public` and `peer`, whose certificate in use has expired at `now`.

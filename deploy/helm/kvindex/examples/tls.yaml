@@ -16,4 +16,6 @@ networkPolicy:
   monitoring:
     - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
 monitoring:
-  serviceMonitor: {enabled: true}
+  serviceMonitor:
+    enabled: true
+    bearerTokenSecret: {name: kvindex-metrics, key: token}   # a token with the right `metrics`

@@ -55,8 +55,10 @@ groups:
             "cause", "connections", "", ""
           )
           or label_replace(
-            sum by (namespace, job) (rate(kvindex_api_refused_total{reason="unauthenticated"}[5m])) > 1,
-            "cause", "no_token", "", ""
+            sum by (namespace, job) (rate(kvindex_api_calls_total{code=~"unauthenticated|permission_denied", method!~"readyz|healthz|metrics"}[5m]))
+              / sum by (namespace, job) (rate(kvindex_api_calls_total{method!~"readyz|healthz|metrics"}[5m])) > 0.05
+              or max by (namespace, job) (kvindex_self_check_finding{cause="queries_refused"}),
+            "cause", "token", "", ""
           )
         for: 10m
         labels:
@@ -66,20 +68,24 @@ groups:
           runbook_url: docs/runbook.md#kvindexcallsrefused
       - alert: KvindexMatchSlow
         expr: |
-          histogram_quantile(0.99, sum by (namespace, job, instance, le) (rate(kvindex_api_call_seconds_bucket{method=~"match|schedule"}[5m]))) > 0.01
+          histogram_quantile(0.99, sum by (namespace, job, instance, le) (rate(kvindex_api_call_seconds_bucket{method=~"match|schedule"}[5m]))) > 0.1
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "Match takes {{ $value | humanizeDuration }} at {{ $labels.instance }} (p99)"
-          description: "By default, clients stop waiting after 20 to 500 ms and route without the index."
+          description: "Routers then go without matches: that of SGLang after 100 ms, and the clients of kvindex after 20 to 500 ms, by prompt length."
           runbook_url: docs/runbook.md#kvindexmatchslow
       - alert: KvindexEnginesMissing
         expr: |
           label_replace(
-            max by (namespace, job) (kvindex_index_workers)
+            (max by (namespace, job) (kvindex_index_workers) > 0)
               < 0.5 * max by (namespace, job) (max_over_time(kvindex_index_workers[30m])),
             "cause", "count_dropped", "", ""
+          )
+          or label_replace(
+            max by (namespace, job) (kvindex_index_workers) == 0,
+            "cause", "no_workers", "", ""
           )
           or label_replace(
             max by (namespace, job, condition) (kvindex_discovery_condition) == 1,
@@ -109,6 +115,18 @@ groups:
           or label_replace(
             sum by (namespace, job, instance) (kvindex_workers_waiting) > 0,
             "cause", "static_workers", "", ""
+          )
+          or label_replace(
+            min by (namespace, job, worker, dp_rank) (kvindex_stream_state{state="suspect"}) == 1,
+            "cause", "suspect", "", ""
+          )
+          or label_replace(
+            max by (namespace, job, tenant, model) (kvindex_self_check_finding{cause="events_stalled"}) == 1,
+            "cause", "events_stalled", "", ""
+          )
+          or label_replace(
+            max by (namespace, job, tenant, model) (kvindex_self_check_finding{cause="events_stopped"}) == 1,
+            "cause", "events_stopped", "", ""
           )
         for: 30m
         labels:
@@ -175,6 +193,14 @@ groups:
             "cause", "unplaced_blocks", "", ""
           )
           or label_replace(
+            max by (namespace, job, tenant, model) (kvindex_self_check_finding{cause="unknown_model"}) == 1,
+            "cause", "unknown_model", "", ""
+          )
+          or label_replace(
+            max by (namespace, job, tenant, model) (kvindex_self_check_finding{cause="prompt_mismatch"}) == 1,
+            "cause", "prompt_mismatch", "", ""
+          )
+          or label_replace(
             (sum by (namespace, job, tenant, model) (increase(kvindex_prompt_checks_total{result="prompt_mismatch"}[15m])) >= 5)
               / sum by (namespace, job, tenant, model) (increase(kvindex_prompt_checks_total[15m])) >= 0.05,
             "cause", "prompt_mismatch", "", ""
@@ -194,14 +220,16 @@ groups:
         annotations:
           summary: "Queries miss prompts that engines have cached: {{ $labels.cause }}"
           runbook_url: docs/runbook.md#kvindexpromptsdonotmatch
+      # Without a quorum, a running node keeps its last leader, but its data ages. A restarted node has neither.
       - alert: KvindexShardWithoutLeader
         expr: |
-          max by (namespace, job, shard) (kvindex_shard_has_leader) == 0
+          min by (namespace, job, shard) (kvindex_shard_age_ms) > 10000
+            or max by (namespace, job, shard) (kvindex_shard_has_leader) == 0
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "Shard {{ $labels.shard }} has no leader"
+          summary: "Shard {{ $labels.shard }} has no leader with a quorum"
           description: "Changes for its workers cannot be committed, and local answers become outdated. After 30 s, dialects answer without matches."
           runbook_url: docs/runbook.md#kvindexshardwithoutleader
       - alert: KvindexQuorumAtRisk
@@ -211,7 +239,7 @@ groups:
             "cause", "voters_missing", "", ""
           )
           or label_replace(
-            max by (namespace, job, instance, peer) (kvindex_degrade_state_current) == 2,
+            max by (namespace, job, instance, peer) (kvindex_degrade_state_current) > 0,
             "cause", "peer_unreachable", "", ""
           )
           or label_replace(
@@ -283,17 +311,18 @@ groups:
       - alert: KvindexConfigRefused
         expr: |
           label_replace(
-            sum by (namespace, job, instance) (increase(kvindex_config_reloads_total{result="refused"}[15m])) > 0,
+            kvindex_file_refused{file="configuration"} == 1,
             "cause", "configuration", "", ""
           )
           or label_replace(
-            sum by (namespace, job, instance) (increase(kvindex_access_reloads_total{result="refused"}[15m])) > 0,
+            kvindex_file_refused{file="access_file"} == 1,
             "cause", "access_file", "", ""
           )
           or label_replace(
-            sum by (namespace, job, instance, listener) (increase(kvindex_tls_reloads_total{result="refused"}[15m])) > 0,
+            kvindex_file_refused{file=~".*_certificate"} == 1,
             "cause", "certificate", "", ""
           )
+        for: 1m
         labels:
           severity: warning
         annotations:

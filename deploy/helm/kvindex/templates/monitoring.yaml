@@ -29,6 +29,9 @@ spec:
             name: {{ include "kvindex.publicSecret" . }}
             key: ca.crt
       {{- end }}
+      {{- if and .Values.access.secretName (not $monitor.bearerTokenSecret) }}
+      {{- fail "with access.secretName, Prometheus needs a token with the right `metrics`: set monitoring.serviceMonitor.bearerTokenSecret to {name: SECRET, key: KEY}" }}
+      {{- end }}
       {{- with $monitor.bearerTokenSecret }}
       authorization:
         credentials:

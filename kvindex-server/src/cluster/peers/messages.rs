@@ -16,7 +16,8 @@ use kvindex_ingest::internal::SampledChains;
 use crate::cluster::state::directory::{KnownNode, MemberCommand};
 use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::{
-    AgedScrape, StreamClaim, StreamLimitError, TrafficCounts, TrafficKey, TrafficSelection,
+    AgedScrape, RecentQueries, StreamClaim, StreamLimitError, TrafficCounts, TrafficKey,
+    TrafficSelection,
 };
 
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version
@@ -110,6 +111,8 @@ pub(crate) enum MemberRequest {
     Scrapes { last_id: Option<u64> },
     /// Asks for the receiver's recent traffic counts.
     Traffic(TrafficSelection),
+    /// Asks for the queries that the node has received, for the self-check.
+    RecentQueries(kvindex_traffic::Window),
     /// Forwards the block hashes of a query that the sender sampled for prefix recovery, which
     /// restores blocks that are missing from the index.
     SampledChains(SampledChains),
@@ -155,6 +158,7 @@ pub(crate) enum NodeResponse {
     StreamsClaimed(Result<u64, StreamLimitError>),
     Scrapes(Vec<AgedScrape>),
     Traffic(Vec<(TrafficKey, TrafficCounts)>),
+    RecentQueries(RecentQueries),
 }
 
 impl NodeResponse {

@@ -4,12 +4,13 @@
 
 use futures_util::future::join_all;
 use kvindex_core::replication::NodeId;
+use kvindex_traffic::Window;
 use std::time::Duration;
 
 use super::messages::{MemberRequest, NodeResponse};
 use crate::cluster::Cluster;
 use crate::hits::{ModelTimeline, RouteReport};
-use crate::node::{AgedScrape, TrafficCounts, TrafficKey, TrafficSelection};
+use crate::node::{AgedScrape, RecentQueries, TrafficCounts, TrafficKey, TrafficSelection};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for fetching another node's scrapes of engine metrics. A later reply would be of little
@@ -50,6 +51,16 @@ pub(crate) async fn traffic_of_peers(
         _ => None,
     })
     .await
+}
+
+/// Returns the recent queries of each other node that responds.
+pub(crate) async fn queries_of_peers(cluster: &Cluster, window: Window) -> Vec<RecentQueries> {
+    let request = MemberRequest::RecentQueries(window);
+    let answers = ask_peers(cluster, request, |response| match response {
+        NodeResponse::RecentQueries(queries) => Some(queries),
+        _ => None,
+    });
+    answers.await.into_iter().flatten().collect()
 }
 
 /// Fetches a node's engine scrapes that are newer than `last_id`. Returns an empty list if the node

@@ -279,6 +279,14 @@ async fn match_pods(
                 .insert(spec.id.to_string(), host);
         }
     });
+    if models.is_empty() && !addresses.is_empty() {
+        let named = (!prompt.model.is_empty()).then(|| prompt.model.clone());
+        let model = named
+            .or_else(|| api.only_model(&prompt.tenant))
+            .unwrap_or_default();
+        let tokens = prompt.token_ids.len() + prompt.token_ids_le.len() / size_of::<u32>();
+        api.record_skipped_query(&prompt.tenant, &model, tokens);
+    }
     let query = |model: &String| {
         let prompt = v1::Prompt {
             model: model.clone(),

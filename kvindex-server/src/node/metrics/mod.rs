@@ -193,11 +193,13 @@ impl Metrics {
 
     /// Counts a reload of the configuration that took effect.
     pub fn config_accepted(&self) {
+        self.net().refused_files().remove("configuration");
         self.count_config_reload("taken");
     }
 
     /// Counts a reload of the configuration that was rejected.
     pub fn config_refused(&self) {
+        self.net().refused_files().insert("configuration");
         self.count_config_reload("refused");
     }
 
@@ -418,6 +420,10 @@ impl MetricsInner {
         let mut registry = self.registry.lock();
         let r = &mut *registry;
         self.net.register(r);
+        // Alerts take the rate of these series, which would miss a first value above 0.
+        for effect in ["evicted", "refused"] {
+            drop(self.effects.get_or_create(&EffectLabels { effect }));
+        }
         r.register(
             "api_calls",
             "Finished calls by method, transport and code",

@@ -436,3 +436,31 @@ async fn tenants_report_and_see_only_their_own_traffic() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_queries_are_shown_only_to_their_tenant_and_the_operator() {
+    let node = node_with_a_and_b().await;
+    for _ in 0..10 {
+        let unknown = json!({"prompt": prompt(&json!({"model": "secret"}))});
+        do_as(&node, "b", "match", unknown).await;
+        let foreign = json!({"prompt": prompt(&json!({"tenant": "a"}))});
+        node.call(Way::Grpc, "b", "match", foreign)
+            .await
+            .unwrap_err();
+    }
+    for (reader, expected) in [
+        ("a", &[][..]),
+        ("b", &["unknown_model"]),
+        ("root", &["unknown_model", "queries_refused"]),
+    ] {
+        let hits = node
+            .call(Way::Grpc, reader, "hits", json!({}))
+            .await
+            .unwrap();
+        let findings = hits["findings"].as_array().unwrap().iter();
+        let causes: Vec<_> = findings
+            .map(|found| found["cause"].as_str().unwrap())
+            .collect();
+        assert_eq!(causes, expected, "{reader}");
+    }
+}

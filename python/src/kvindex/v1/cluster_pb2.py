@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18kvindex/v1/cluster.proto\x12\nkvindex.v1\"6\n\x14\x43lusterStatusRequest\x12\x0f\n\x07\x64igests\x18\x01 \x01(\x08\x12\r\n\x05probe\x18\x02 \x01(\x08\"\xe3\x01\n\x15\x43lusterStatusResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\x12&\n\x05nodes\x18\x03 \x03(\x0b\x32\x17.kvindex.v1.ClusterNode\x12&\n\x06shards\x18\x04 \x03(\x0b\x32\x16.kvindex.v1.ShardState\x12\x11\n\twaits_for\x18\x05 \x01(\t\x12\x0f\n\x07warning\x18\x06 \x01(\t\x12\x13\n\x0b\x64isk_faults\x18\x07 \x03(\t\x12\x1c\n\x14\x65xpired_certificates\x18\x08 \x03(\t\"b\n\x0b\x43lusterNode\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x14\n\x0cpeer_address\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\r\n\x05voter\x18\x04 \x01(\x08\x12\x0c\n\x04\x64own\x18\x05 \x01(\x08\"\xf7\x02\n\nShardState\x12\r\n\x05shard\x18\x01 \x01(\r\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.kvindex.v1.ShardRole\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x14\n\x07\x61pplied\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\x0e\x65ntries_behind\x18\x06 \x01(\x04\x12\x13\n\x06\x61ge_ms\x18\x07 \x01(\x04H\x01\x88\x01\x01\x12\x11\n\x04last\x18\x08 \x01(\x04H\x02\x88\x01\x01\x12\x15\n\x08snapshot\x18\t \x01(\x04H\x03\x88\x01\x01\x12(\n\x07members\x18\n \x03(\x0b\x32\x17.kvindex.v1.ShardMember\x12\x10\n\x08\x63hanging\x18\x0b \x01(\x08\x12\x0f\n\x07stopped\x18\x0c \x01(\t\x12\x13\n\x06\x64igest\x18\r \x01(\x06H\x04\x88\x01\x01\x12\x10\n\x08\x64iverged\x18\x0e \x01(\x08\x42\n\n\x08_appliedB\t\n\x07_age_msB\x07\n\x05_lastB\x0b\n\t_snapshotB\t\n\x07_digest\"O\n\x0bShardMember\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\r\n\x05voter\x18\x02 \x01(\x08\x12\x14\n\x07matched\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\n\n\x08_matched\"$\n\x11RemoveNodeRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\"1\n\x0fSetVoterRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\r\n\x05voter\x18\x02 \x01(\x08\";\n\x19TransferLeadershipRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\"\x14\n\x12RemoveNodeResponse\"\x12\n\x10SetVoterResponse\"\x1c\n\x1aTransferLeadershipResponse*\xa1\x01\n\tShardRole\x12\x1a\n\x16SHARD_ROLE_UNSPECIFIED\x10\x00\x12\x15\n\x11SHARD_ROLE_LEADER\x10\x01\x12\x17\n\x13SHARD_ROLE_FOLLOWER\x10\x02\x12\x18\n\x14SHARD_ROLE_CANDIDATE\x10\x03\x12\x16\n\x12SHARD_ROLE_LEARNER\x10\x04\x12\x16\n\x12SHARD_ROLE_STOPPED\x10\x05\x32\xdf\x02\n\x0e\x43lusterService\x12T\n\rClusterStatus\x12 .kvindex.v1.ClusterStatusRequest\x1a!.kvindex.v1.ClusterStatusResponse\x12K\n\nRemoveNode\x12\x1d.kvindex.v1.RemoveNodeRequest\x1a\x1e.kvindex.v1.RemoveNodeResponse\x12\x45\n\x08SetVoter\x12\x1b.kvindex.v1.SetVoterRequest\x1a\x1c.kvindex.v1.SetVoterResponse\x12\x63\n\x12TransferLeadership\x12%.kvindex.v1.TransferLeadershipRequest\x1a&.kvindex.v1.TransferLeadershipResponseB%Z#kvindex.io/api/kvindex/v1;kvindexv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18kvindex/v1/cluster.proto\x12\nkvindex.v1\"6\n\x14\x43lusterStatusRequest\x12\x0f\n\x07\x64igests\x18\x01 \x01(\x08\x12\r\n\x05probe\x18\x02 \x01(\x08\"\xfa\x01\n\x15\x43lusterStatusResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\x12&\n\x05nodes\x18\x03 \x03(\x0b\x32\x17.kvindex.v1.ClusterNode\x12&\n\x06shards\x18\x04 \x03(\x0b\x32\x16.kvindex.v1.ShardState\x12\x11\n\twaits_for\x18\x05 \x01(\t\x12\x0f\n\x07warning\x18\x06 \x01(\t\x12\x13\n\x0b\x64isk_faults\x18\x07 \x03(\t\x12\x1c\n\x14\x65xpired_certificates\x18\x08 \x03(\t\x12\x15\n\rrefused_files\x18\t \x03(\t\"b\n\x0b\x43lusterNode\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x14\n\x0cpeer_address\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\r\n\x05voter\x18\x04 \x01(\x08\x12\x0c\n\x04\x64own\x18\x05 \x01(\x08\"\xf7\x02\n\nShardState\x12\r\n\x05shard\x18\x01 \x01(\r\x12#\n\x04role\x18\x02 \x01(\x0e\x32\x15.kvindex.v1.ShardRole\x12\x0e\n\x06leader\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x14\n\x07\x61pplied\x18\x05 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\x0e\x65ntries_behind\x18\x06 \x01(\x04\x12\x13\n\x06\x61ge_ms\x18\x07 \x01(\x04H\x01\x88\x01\x01\x12\x11\n\x04last\x18\x08 \x01(\x04H\x02\x88\x01\x01\x12\x15\n\x08snapshot\x18\t \x01(\x04H\x03\x88\x01\x01\x12(\n\x07members\x18\n \x03(\x0b\x32\x17.kvindex.v1.ShardMember\x12\x10\n\x08\x63hanging\x18\x0b \x01(\x08\x12\x0f\n\x07stopped\x18\x0c \x01(\t\x12\x13\n\x06\x64igest\x18\r \x01(\x06H\x04\x88\x01\x01\x12\x10\n\x08\x64iverged\x18\x0e \x01(\x08\x42\n\n\x08_appliedB\t\n\x07_age_msB\x07\n\x05_lastB\x0b\n\t_snapshotB\t\n\x07_digest\"O\n\x0bShardMember\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\r\n\x05voter\x18\x02 \x01(\x08\x12\x14\n\x07matched\x18\x03 \x01(\x04H\x00\x88\x01\x01\x42\n\n\x08_matched\"$\n\x11RemoveNodeRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\"1\n\x0fSetVoterRequest\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\r\n\x05voter\x18\x02 \x01(\x08\";\n\x19TransferLeadershipRequest\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\"\x14\n\x12RemoveNodeResponse\"\x12\n\x10SetVoterResponse\"\x1c\n\x1aTransferLeadershipResponse*\xa1\x01\n\tShardRole\x12\x1a\n\x16SHARD_ROLE_UNSPECIFIED\x10\x00\x12\x15\n\x11SHARD_ROLE_LEADER\x10\x01\x12\x17\n\x13SHARD_ROLE_FOLLOWER\x10\x02\x12\x18\n\x14SHARD_ROLE_CANDIDATE\x10\x03\x12\x16\n\x12SHARD_ROLE_LEARNER\x10\x04\x12\x16\n\x12SHARD_ROLE_STOPPED\x10\x05\x32\xdf\x02\n\x0e\x43lusterService\x12T\n\rClusterStatus\x12 .kvindex.v1.ClusterStatusRequest\x1a!.kvindex.v1.ClusterStatusResponse\x12K\n\nRemoveNode\x12\x1d.kvindex.v1.RemoveNodeRequest\x1a\x1e.kvindex.v1.RemoveNodeResponse\x12\x45\n\x08SetVoter\x12\x1b.kvindex.v1.SetVoterRequest\x1a\x1c.kvindex.v1.SetVoterResponse\x12\x63\n\x12TransferLeadership\x12%.kvindex.v1.TransferLeadershipRequest\x1a&.kvindex.v1.TransferLeadershipResponseB%Z#kvindex.io/api/kvindex/v1;kvindexv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -22,30 +22,30 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvindex.v1.cluster_pb2', _g
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z#kvindex.io/api/kvindex/v1;kvindexv1'
-  _globals['_SHARDROLE']._serialized_start=1108
-  _globals['_SHARDROLE']._serialized_end=1269
+  _globals['_SHARDROLE']._serialized_start=1131
+  _globals['_SHARDROLE']._serialized_end=1292
   _globals['_CLUSTERSTATUSREQUEST']._serialized_start=40
   _globals['_CLUSTERSTATUSREQUEST']._serialized_end=94
   _globals['_CLUSTERSTATUSRESPONSE']._serialized_start=97
-  _globals['_CLUSTERSTATUSRESPONSE']._serialized_end=324
-  _globals['_CLUSTERNODE']._serialized_start=326
-  _globals['_CLUSTERNODE']._serialized_end=424
-  _globals['_SHARDSTATE']._serialized_start=427
-  _globals['_SHARDSTATE']._serialized_end=802
-  _globals['_SHARDMEMBER']._serialized_start=804
-  _globals['_SHARDMEMBER']._serialized_end=883
-  _globals['_REMOVENODEREQUEST']._serialized_start=885
-  _globals['_REMOVENODEREQUEST']._serialized_end=921
-  _globals['_SETVOTERREQUEST']._serialized_start=923
-  _globals['_SETVOTERREQUEST']._serialized_end=972
-  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_start=974
-  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_end=1033
-  _globals['_REMOVENODERESPONSE']._serialized_start=1035
-  _globals['_REMOVENODERESPONSE']._serialized_end=1055
-  _globals['_SETVOTERRESPONSE']._serialized_start=1057
-  _globals['_SETVOTERRESPONSE']._serialized_end=1075
-  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_start=1077
-  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_end=1105
-  _globals['_CLUSTERSERVICE']._serialized_start=1272
-  _globals['_CLUSTERSERVICE']._serialized_end=1623
+  _globals['_CLUSTERSTATUSRESPONSE']._serialized_end=347
+  _globals['_CLUSTERNODE']._serialized_start=349
+  _globals['_CLUSTERNODE']._serialized_end=447
+  _globals['_SHARDSTATE']._serialized_start=450
+  _globals['_SHARDSTATE']._serialized_end=825
+  _globals['_SHARDMEMBER']._serialized_start=827
+  _globals['_SHARDMEMBER']._serialized_end=906
+  _globals['_REMOVENODEREQUEST']._serialized_start=908
+  _globals['_REMOVENODEREQUEST']._serialized_end=944
+  _globals['_SETVOTERREQUEST']._serialized_start=946
+  _globals['_SETVOTERREQUEST']._serialized_end=995
+  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_start=997
+  _globals['_TRANSFERLEADERSHIPREQUEST']._serialized_end=1056
+  _globals['_REMOVENODERESPONSE']._serialized_start=1058
+  _globals['_REMOVENODERESPONSE']._serialized_end=1078
+  _globals['_SETVOTERRESPONSE']._serialized_start=1080
+  _globals['_SETVOTERRESPONSE']._serialized_end=1098
+  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_start=1100
+  _globals['_TRANSFERLEADERSHIPRESPONSE']._serialized_end=1128
+  _globals['_CLUSTERSERVICE']._serialized_start=1295
+  _globals['_CLUSTERSERVICE']._serialized_end=1646
 # @@protoc_insertion_point(module_scope)

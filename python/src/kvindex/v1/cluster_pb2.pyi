@@ -30,7 +30,7 @@ class ClusterStatusRequest(_message.Message):
     def __init__(self, digests: bool = ..., probe: bool = ...) -> None: ...
 
 class ClusterStatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "node_id", "nodes", "shards", "waits_for", "warning", "disk_faults", "expired_certificates")
+    __slots__ = ("cluster_id", "node_id", "nodes", "shards", "waits_for", "warning", "disk_faults", "expired_certificates", "refused_files")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +39,7 @@ class ClusterStatusResponse(_message.Message):
     WARNING_FIELD_NUMBER: _ClassVar[int]
     DISK_FAULTS_FIELD_NUMBER: _ClassVar[int]
     EXPIRED_CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_FILES_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     node_id: int
     nodes: _containers.RepeatedCompositeFieldContainer[ClusterNode]
@@ -47,7 +48,8 @@ class ClusterStatusResponse(_message.Message):
     warning: str
     disk_faults: _containers.RepeatedScalarFieldContainer[str]
     expired_certificates: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardState, _Mapping]]] = ..., waits_for: _Optional[str] = ..., warning: _Optional[str] = ..., disk_faults: _Optional[_Iterable[str]] = ..., expired_certificates: _Optional[_Iterable[str]] = ...) -> None: ...
+    refused_files: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardState, _Mapping]]] = ..., waits_for: _Optional[str] = ..., warning: _Optional[str] = ..., disk_faults: _Optional[_Iterable[str]] = ..., expired_certificates: _Optional[_Iterable[str]] = ..., refused_files: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
     __slots__ = ("node_id", "peer_address", "address", "voter", "down")

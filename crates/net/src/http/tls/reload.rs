@@ -38,9 +38,11 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
             // Last error that was logged, so that it is not logged again at each read of the files,
             // every two seconds.
             let mut last_error = None;
+            let file = format!("{listener}_certificate");
             loop {
                 let found = watcher.changed().await;
                 if found.as_ref() == Ok(&in_use) {
+                    metrics.refused_files().remove(&file);
                     last_error = None;
                     continue;
                 }
@@ -48,6 +50,7 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
                     Ok(((configs, expires_at), contents)) => {
                         shared.0.store(Arc::new(configs));
                         metrics.set_certificate_expiry(listener, expires_at);
+                        metrics.refused_files().remove(&file);
                         metrics.reload_taken(listener);
                         tracing::info!(listener, "new certificate loaded");
                         in_use = contents;
@@ -58,6 +61,7 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
                         // may begin later.
                         watcher.invalidate();
                         if last_error.as_ref() != Some(&error) {
+                            metrics.refused_files().insert(&file);
                             metrics.reload_refused(listener);
                             tracing::error!(listener, %error, "new certificate rejected; keeping the old one");
                             last_error = Some(error);
