@@ -28,6 +28,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod anchors;
 mod answers;
 mod api;
 mod blind_reason;
@@ -69,6 +70,7 @@ mod transfer_report;
 mod usage;
 pub mod workers;
 
+pub use anchors::AnchorHasher;
 pub use api::Api;
 pub use blind_reason::BlindReason;
 pub use body::{BodyError, MAX_MODEL_BYTES, RequestBody, TRANSFER};
@@ -90,7 +92,7 @@ pub use models::{
     EngineModel, ModelSelection, NameListing, ServedModels, UnknownModel, select_model,
 };
 pub use outline::{Outline, PrefixKey};
-pub use parts::{Edit, PartChange, PartKind, PartPath, RequestPart, Section, changes};
+pub use parts::{CauseText, Edit, PartChange, PartKind, PartPath, RequestPart, Section, changes};
 pub use peer_connection::{ConnectingRequest, SIDECAR_SOURCE_HEADER, pull_params};
 pub use prompt::{
     HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, TOO_SHORT,

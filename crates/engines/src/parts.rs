@@ -179,6 +179,40 @@ impl FromStr for PartPath {
     }
 }
 
+/// The words for a cause of lost cache hits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CauseText {
+    /// Description of the event, to which a count such as "in 2 requests" is appended.
+    pub event: &'static str,
+    /// Recommended action, in sentences.
+    pub remedy: &'static str,
+}
+
+impl Section {
+    /// Returns the words for a change in this section.
+    #[must_use]
+    pub fn change_text(self) -> CauseText {
+        match self {
+            Self::Tools => CauseText {
+                event: "The tools changed",
+                remedy: "Send the same tools in the same order in every turn. To restrict them, say so in a new message.",
+            },
+            Self::System => CauseText {
+                event: "The system prompt changed",
+                remedy: "Keep it the same in every turn. Put a date, a mode or other changing text into a new message.",
+            },
+            Self::Messages => CauseText {
+                event: "An earlier message changed",
+                remedy: "Only append messages. If the history must shrink, shrink it rarely, and by much.",
+            },
+            Self::Settings => CauseText {
+                event: "A setting changed",
+                remedy: "The chat template prints this setting. Keep it the same in every turn.",
+            },
+        }
+    }
+}
+
 impl PartKind {
     /// Returns the list in which such a part is compared.
     #[must_use]

@@ -25,9 +25,14 @@ const MAX_NAME_CHARS: usize = 64;
 pub(super) struct ComparedRequest {
     body: RequestBody,
     /// The request's parts as vLLM reads them.
-    parts: Arc<[RequestPart]>,
+    pub(super) parts: Arc<[RequestPart]>,
     /// The request's parts as SGLang reads them, including Claude Code's billing line.
     parts_with_billing: Arc<[RequestPart]>,
+    /// Hash of the whole request.
+    pub(super) hash: u64,
+    /// The `hash` that the conversation's previous request had, if the client only appends. `None`
+    /// in a first turn.
+    pub(super) previous_turn: Option<u64>,
 }
 
 /// The first difference in the settings, the tools, the system prompt or the messages.
@@ -35,9 +40,12 @@ pub(super) struct ComparedRequest {
 pub(super) struct FieldChange {
     /// Path of the field in the current request, or in the previous request if the field was
     /// removed.
-    field: String,
+    pub(super) field: String,
     /// `changed`, `added`, `removed` or `reordered`.
-    edit: &'static str,
+    pub(super) edit: &'static str,
+    /// The change of the part that contains the field.
+    #[serde(skip)]
+    pub(super) part: PartChange,
     /// Name of the tool that contains the field.
     tool: Option<String>,
     /// The text that precedes the difference in both requests.
@@ -49,7 +57,7 @@ pub(super) struct FieldChange {
     /// field.
     now: Option<String>,
     /// An explanation, if the change affects only some engines.
-    note: Option<&'static str>,
+    pub(super) note: Option<&'static str>,
 }
 
 /// The previous and current values of a field.
@@ -64,15 +72,16 @@ impl ComparedRequest {
     pub(super) fn read(json: &str, api: Option<Api>) -> anyhow::Result<Self> {
         // Normalize the JSON, because the two files may differ in whitespace and escapes.
         let json = Json::parse(json).map_err(|error| anyhow!("is not valid JSON: {error}"))?;
-        let body = RequestBody::parse(&json.to_string().into())?;
+        let body = RequestBody::parse(&bytes::Bytes::copy_from_slice(json.to_string().as_bytes()))?;
         let api = api
             .or_else(|| Api::from_body(&body))
             .ok_or_else(|| anyhow!("has no prompt; expected messages, prompt, input or text"))?;
-        let parts_for =
-            |kind| PromptRequest::read(api, &body, kind).map(|request| request.outline.parts);
-        let parts = parts_for(EngineKind::Vllm)?;
-        let parts_with_billing =
-            parts_for(EngineKind::Sglang).unwrap_or_else(|_| Arc::clone(&parts));
+        let outline_for =
+            |kind| PromptRequest::read(api, &body, kind).map(|request| request.outline);
+        let mut outline = outline_for(EngineKind::Vllm)?;
+        let parts = Arc::clone(&outline.parts);
+        outline = outline_for(EngineKind::Sglang).unwrap_or(outline);
+        let parts_with_billing = outline.parts;
         if parts.is_empty() {
             return Err(anyhow!("has no tools and messages, or too many to compare"));
         }
@@ -80,6 +89,8 @@ impl ComparedRequest {
             body,
             parts,
             parts_with_billing,
+            hash: outline.end.hash,
+            previous_turn: outline.has_history.then_some(outline.previous_turn.hash),
         })
     }
 
@@ -148,6 +159,7 @@ impl FieldChange {
         Self {
             field: difference.path,
             edit: edit.name(),
+            part: *change,
             tool,
             before: quote::ending(before, CONTEXT_CHARS),
             previous: previous.as_deref().map(rest),

@@ -5,17 +5,15 @@ mod bar;
 mod changes;
 mod excerpt;
 mod json;
+mod log;
 mod marks;
 mod previous;
 mod quote;
-mod summary;
 mod tree;
 
-use anyhow::Context;
 use clap::Args;
 use kvindex_client::{Client, v1};
 use serde::Serialize;
-use std::io::BufRead;
 use std::process::ExitCode;
 
 use crate::connect::{ServerArgs, with_client};
@@ -27,7 +25,6 @@ use crate::prompt::{
 use crate::wrap::wrapped;
 use crate::{failure, output, printable, tables};
 use excerpt::Excerpt;
-use summary::Summary;
 
 /// Maximum width of wrapped text. Longer lines are hard to read, even on a wide terminal.
 const MAX_TEXT_WIDTH: usize = 100;
@@ -46,10 +43,10 @@ pub(crate) struct ExplainArgs {
     /// tokens are lost. If none is, shows whether an engine had evicted the prefix.
     #[arg(long, value_name = "PATH", requires = "request", conflicts_with_all = ["table", "prompts"])]
     previous: Option<String>,
-    /// Summarize the prompts in this file, one per line
+    /// Rank what breaks the cache in this log of requests; - for standard input
     ///
-    /// Each line is JSON: an array of token IDs, a string, or a request as for --request. - for
-    /// standard input.
+    /// Each line is JSON: a request as for --request, an object with one under `body` or `request`,
+    /// a string, or an array of token IDs. The lines must be in the order of their requests.
     #[arg(long, value_name = "PATH", group = "by", conflicts_with = "table")]
     prompts: Option<String>,
     #[command(flatten)]
@@ -74,7 +71,7 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
     }
     if let Some(path) = &args.prompts {
         return with_client(&args.server, async |client| {
-            summarize(args, path, &client, format).await
+            log::run(args, path, &client, format).await
         });
     }
     let input = args.prompt.input()?;
@@ -221,45 +218,6 @@ fn missing_block_text(block: &Excerpt, response: &v1::ExplainResponse) -> String
 
 fn text_width() -> usize {
     OutputStyle::for_stdout().width.min(MAX_TEXT_WIDTH)
-}
-
-async fn summarize(
-    args: &ExplainArgs,
-    path: &str,
-    client: &Client,
-    format: Output,
-) -> anyhow::Result<ExitCode> {
-    let lines = prompt::open("--prompts", path)?.lines();
-    let converter = args.prompt.converter(client, &args.server);
-    let mut summary = Summary::default();
-    let mut no_match = None;
-    for (number, line) in (1u64..).zip(lines) {
-        let place = || format!("--prompts: {path}, line {number}");
-        let line = line.with_context(place)?;
-        if !line.trim().is_empty() {
-            let input = PromptInput::from_json(&line).with_context(place)?;
-            let QueryPrompt { prompt, estimate } =
-                converter.message(input).await.with_context(place)?;
-            if let Some(reason) = estimate {
-                eprintln!("warning: line {number} is an estimate: {reason}");
-            }
-            let response = explain(args, client, prompt.clone())
-                .await
-                .with_context(place)?;
-            summary.add(number, &prompt, &response);
-            no_match = response.no_match;
-        }
-    }
-    if summary.prompts == 0 {
-        return Err(failure::usage(format!("--prompts: {path} is empty")));
-    }
-    let no_match = no_match.filter(|_| summary.no_match == summary.prompts);
-    match format {
-        Output::Json => output::json_line(&summary)?,
-        Output::Table if no_match.is_some() => {}
-        Output::Table => output::line(&summary.text())?,
-    }
-    failure::check_no_match(no_match)
 }
 
 async fn explain(

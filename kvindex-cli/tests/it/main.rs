@@ -25,6 +25,7 @@ mod picture;
 mod prefixes;
 mod record;
 mod reload;
+mod request_log;
 mod restore;
 mod round_trip;
 mod router;

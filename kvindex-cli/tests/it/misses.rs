@@ -77,63 +77,6 @@ fn query_that_cannot_match_says_why_and_is_counted() {
     }
 }
 
-fn summary(server: &str, prompts: &str) -> Value {
-    let Finished { code, out, err } = run_with_input(
-        &[
-            "explain",
-            "--prompts",
-            "-",
-            "--output",
-            "json",
-            "--server",
-            server,
-        ],
-        prompts,
-    );
-    assert_eq!(code, 0, "{err}");
-    serde_json::from_str(&out).unwrap()
-}
-
-#[test]
-fn summary_counts_each_token_once() {
-    let node = filled(&[]);
-    push(&node, "a", 1, removed(102));
-    let prompts = format!(
-        "[{}]\n\n{{\"prompt\": [7,{}]}}\n[1,2,3]\n",
-        tokens(4),
-        tokens(1)
-    );
-    let missing = json!({"removed": 32, "never_stored": 16, "partial_block": 1, "short_prompt": 3});
-    let expected = json!({"prompts": 3, "no_match": 1, "tokens": 84, "cached_tokens": 32,
-        "repeated_tokens": 0, "missing_tokens": missing});
-    assert_eq!(summary(&node.url, &prompts), expected);
-    let Finished { code, err, .. } = run_with_input(
-        &["explain", "--prompts", "-", "--server", &node.url],
-        "[1]\n{}\n",
-    );
-    assert!(
-        code == 2 && err.contains("line 2: request: has no prompt"),
-        "{err}"
-    );
-}
-
-#[test]
-fn summary_finds_a_token_that_changes_with_each_prompt() {
-    let node = filled(&[]);
-    let prompts: String = (0..4)
-        .map(|time| format!("[{},{time},{}]\n", tokens(2), tokens(4)))
-        .collect();
-    let Finished { out, .. } = run_with_input(
-        &["explain", "--prompts", "-", "--server", &node.url],
-        &prompts,
-    );
-    assert!(
-        out.contains("24 % of the tokens repeat") && out.contains("3 prompts differ"),
-        "{out}"
-    );
-    assert!(out.contains("at token 32; compare lines 3 and 4"), "{out}");
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_tokenizes_text_and_chats() {
     let testbed = Testbed::start(&[EngineSpec::new("one")], EngineOptions::default())
@@ -148,15 +91,6 @@ async fn an_engine_tokenizes_text_and_chats() {
         .unwrap();
     // A second engine that is down does not matter.
     testbed.add("down", "127.0.0.1:9").await.unwrap();
-    // The text has no chat template, so it misses.
-    let found = summary(
-        &testbed.index_url().unwrap(),
-        &format!("{chat}\n\"{text}\"\n").repeat(4),
-    );
-    assert_eq!(
-        (&found["tokens"], &found["cached_tokens"]),
-        (&json!(4 * (72 + 50)), &json!(4 * 64))
-    );
     let server = testbed.index_url().unwrap();
     for command in ["match", "explain"] {
         let Finished { err, .. } = KVINDEX.run(&[command, "--text", &text, "--server", &server]);

@@ -18,8 +18,11 @@ const MIN_SAMPLES: f64 = 20.0;
 const MIN_COMPUTED_BLOCKS: u64 = 100;
 /// Minimum share of the tokens for a bin to be reported as a cause.
 const MIN_TOKEN_SHARE: f64 = 0.1;
-/// Minimum share of the prompts for a prompt pattern to be reported as a cause.
-const MIN_PROMPT_SHARE: f64 = 0.3;
+/// Minimum share of the prompts for a prompt pattern to be reported as a cause. One application
+/// of four must reach it, although its first prompts repeat nothing.
+const MIN_PROMPT_SHARE: f64 = 0.1;
+/// The same for short prompts. A few are normal, for example as health checks.
+const MIN_SHORT_SHARE: f64 = 0.3;
 /// Minimum number of failed checks for an alarm. A check fails if the index lacks a sampled prompt
 /// at the engine that served it. The Helm chart's alerts use the same number and shares.
 const MIN_FAILED_CHECKS: f64 = 5.0;
@@ -262,21 +265,22 @@ fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
         });
     };
     let has_samples = counts.samples >= MIN_SAMPLES;
-    let prompt_share = |prompts| {
+    let prompt_share = |prompts, min_share| {
         ratio(prompts, counts.prompts)
-            .filter(|share| has_samples && *share >= MIN_PROMPT_SHARE)
+            .filter(|share| has_samples && *share >= min_share)
             .map(percent)
     };
 
-    if let Some(share) = prompt_share(counts.resalted_prompts) {
+    if let Some(share) = prompt_share(counts.resalted_prompts, MIN_PROMPT_SHARE) {
         add(
             "changing_salt",
             format!("{share} of the prompts repeat a known text with a new cache salt."),
-            "Use one cache_salt for all requests that may share their cache.",
+            "Use one cache_salt for all requests that may share their cache. With a log of requests, \
+             `kvindex explain --prompts FILE` shows what the salts cost.",
         );
     }
     if let Some((start, prompts)) = counts.repeats.sorted().first()
-        && let Some(share) = prompt_share(*prompts)
+        && let Some(share) = prompt_share(*prompts, MIN_PROMPT_SHARE)
     {
         let last = start + counts.block_size.saturating_sub(1);
         add(
@@ -285,10 +289,11 @@ fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
                 "{share} of the prompts diverge within tokens {start} to {last}, and then continue with a known text."
             ),
             "Look for a timestamp, an id or a header there, and move it to the end of the prompt. If retrieved \
-             documents (RAG) begin there, put them into a fixed order.",
+             documents (RAG) begin there, put them into a fixed order. With a log of requests, \
+             `kvindex explain --prompts FILE` names the field.",
         );
     }
-    if let Some(share) = prompt_share(counts.short_prompts) {
+    if let Some(share) = prompt_share(counts.short_prompts, MIN_SHORT_SHARE) {
         add(
             "short_prompts",
             format!(

@@ -6,7 +6,7 @@
 //! name. Clients choose their names freely, so the number of sources is unbounded, and each cause
 //! keeps only its largest ones.
 
-use kvindex_engines::{ClientName, PartPath};
+use kvindex_engines::{CauseText, ClientName, PartPath, Section};
 use kvindex_proto::v1::{self, LossCause, PartEdit};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -76,13 +76,6 @@ struct CauseSum {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Losses(BTreeMap<i32, CauseSum>);
 
-/// User-facing text for a loss cause.
-struct CauseText {
-    /// Description of the event, to which a count such as "in 2 requests" is appended.
-    event: &'static str,
-    remedy: &'static str,
-}
-
 /// Returns true if the cause is a change of the request, which its client can avoid.
 fn is_change(cause: LossCause) -> bool {
     matches!(
@@ -96,22 +89,10 @@ fn is_change(cause: LossCause) -> bool {
 
 fn cause_text(cause: LossCause) -> CauseText {
     match cause {
-        LossCause::ToolsChanged => CauseText {
-            event: "The tools changed",
-            remedy: "Send the same tools in the same order in every turn. To restrict them, say so in a new message.",
-        },
-        LossCause::SystemChanged => CauseText {
-            event: "The system prompt changed",
-            remedy: "Keep it the same in every turn. Put a date, a mode or other changing text into a new message.",
-        },
-        LossCause::MessageChanged => CauseText {
-            event: "An earlier message changed",
-            remedy: "Only append messages. If the history must shrink, shrink it rarely, and by much.",
-        },
-        LossCause::SettingChanged => CauseText {
-            event: "A setting changed",
-            remedy: "The chat template prints this setting. Keep it the same in every turn.",
-        },
+        LossCause::ToolsChanged => Section::Tools.change_text(),
+        LossCause::SystemChanged => Section::System.change_text(),
+        LossCause::MessageChanged => Section::Messages.change_text(),
+        LossCause::SettingChanged => Section::Settings.change_text(),
         LossCause::Evicted => CauseText {
             event: "The previous turn was no longer cached",
             remedy: EVICTION_REMEDY,

@@ -1,18 +1,16 @@
 //! Detects text that repeats after different prefixes. This distinguishes a timestamp in a system
 //! prompt, which prevents reuse of the rest of that prompt, from the end of the system prompt,
 //! where requests differ anyway.
-//!
-//! An *anchor* is the hash of 16 consecutive tokens. Only one in eight is kept, selected by its
-//! hash value, so a text has the same anchors at any position.
+//! Texts are compared by their anchors; see [`AnchorHasher`].
 
 use kvindex_core::SequenceHash;
+use kvindex_engines::AnchorHasher;
 
 /// Number of tokens to search after the point where a prompt diverges.
 pub(super) const SEARCHED_TOKENS: usize = 512;
 const TABLE_SLOTS: usize = 4096;
 /// Minimum number of repeated anchors for a text to count as repeated: about 64 tokens.
 const MIN_REPEATED_ANCHORS: usize = 8;
-const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The difference between a repeated text's current and previous occurrence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,12 +40,10 @@ impl RepeatDetector {
         salt: u32,
     ) -> Option<RepeatCause> {
         self.0.resize(TABLE_SLOTS, Anchor::default());
-        let mut rolling = 0_u64;
+        let mut hasher = AnchorHasher::default();
         let mut anchors = Vec::new();
         for (token, block) in tokens {
-            rolling = (rolling << 4).wrapping_add((u64::from(token) + 1).wrapping_mul(MULTIPLIER));
-            let text = ((rolling ^ (rolling >> 32)).wrapping_mul(MULTIPLIER) >> 32) as u32;
-            if text >> 29 == 1 {
+            if let Some(text) = hasher.push(token) {
                 anchors.push(Anchor {
                     text,
                     block: block.0 as u32,

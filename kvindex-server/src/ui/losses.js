@@ -31,6 +31,7 @@ export function drawLosses(hits, schedule) {
   const isCut = losses.length > MAX_LOSSES || findings.length > MAX_FINDINGS;
   const notes = [
     losses.length === 0 && (isScheduled ? NONE_REPORTED : NOT_COMPARED),
+    losses.length === 0 && "`kvindex explain --prompts FILE` ranks the causes in a log of requests.",
     isCut && "`kvindex hits` shows further causes.",
     ...hits.missing_nodes.map((node) => `Node ${node} did not respond, so its requests are missing.`),
   ];
