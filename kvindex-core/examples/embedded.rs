@@ -17,12 +17,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     index.register(WorkerSpec::new(worker.clone(), "llama"))?;
     let stream = StreamId::new(worker, DpRank(0));
 
-    // The engine caches two blocks of four tokens, with the engine hashes 11 and 12. Like vLLM
-    // since 0.17, it reports any salts and images in its events, so the index can treat the match
-    // as exact.
+    // The engine caches two blocks of four tokens, with the engine hashes 11 and 12. This event says
+    // nothing about salts and images, so the index does not call the match exact.
     let prompt: Vec<u32> = (100..112).collect();
     let hashes = vec![EngineBlockHash(11), EngineBlockHash(12)];
-    let stored = BlockStored::new(hashes, prompt[..8].to_vec(), 4).with_carries_extra_keys(true);
+    let stored = BlockStored::new(hashes, prompt[..8].to_vec(), 4);
     let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
     index.apply_batch(&stream, BatchSeq(0), &batch)?;
 

@@ -36,7 +36,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let spec = WorkerSpec::new(worker.clone(), "llama");
     index.register(spec).await?;
     let hashes = vec![EngineBlockHash(11), EngineBlockHash(12)];
-    let stored = BlockStored::new(hashes, (1..=8).collect(), 4).with_carries_extra_keys(true);
+    let stored = BlockStored::new(hashes, (1..=8).collect(), 4);
     let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
     let stream = StreamId::new(worker, DpRank(0));
     index.apply_batch(&stream, BatchSeq(0), &batch).await?;
@@ -56,7 +56,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             "{node}: {} has {} tokens",
             best.worker.id, best.matched_tokens
         );
-        assert!(best.matched_tokens == 8 && best.is_exact_as_of_last_batch());
+        assert_eq!(best.matched_tokens, 8);
     }
     for index in nodes.values() {
         index.shutdown().await;

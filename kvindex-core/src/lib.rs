@@ -27,8 +27,6 @@
 //! // The engine's first batch of events: it has cached two blocks of four tokens.
 //! let hashes = vec![EngineBlockHash(11), EngineBlockHash(12)];
 //! let stored = BlockStored::new(hashes, vec![1, 2, 3, 4, 5, 6, 7, 8], 4);
-//! // The event would show a salt or an image. Without this statement, matches have a doubt.
-//! let stored = stored.with_carries_extra_keys(true);
 //! let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
 //! index.apply_batch(&StreamId::new(worker, DpRank(0)), BatchSeq(0), &batch)?;
 //!
@@ -36,7 +34,6 @@
 //! let best = &matches.workers[0];
 //! assert_eq!(best.worker.id.as_str(), "vllm-0");
 //! assert_eq!(best.matched_tokens, 8);
-//! assert!(best.is_exact_as_of_last_batch());
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!

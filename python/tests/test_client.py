@@ -134,6 +134,32 @@ class WithANode(unittest.TestCase):
             for _ in range(20):
                 self.assertIsInstance(client.match_tokens("llama", [1]), Known)
 
+    def test_async_client_works_in_every_event_loop(self) -> None:
+        client = AsyncClient(self.node.address, routing_timeout=SOON)
+
+        def match_in_new_loop() -> Any:
+            return asyncio.run(client.match_tokens("llama", range(BLOCK)))
+
+        async def match_beside_another_thread() -> list[Any]:
+            return [
+                await client.match_tokens("llama", range(BLOCK)),
+                await asyncio.to_thread(match_in_new_loop),
+                await client.match_tokens("llama", range(BLOCK)),
+            ]
+
+        for answer in match_in_new_loop(), *asyncio.run(match_beside_another_thread()):
+            self.assertIsInstance(answer, Known)
+        asyncio.run(client.close())
+        self.assertFalse(match_in_new_loop())
+
+    def test_async_client_rejects_bad_settings_before_its_first_call(self) -> None:
+        for settings in Settings([]), Settings(server_name="index.test"):
+            self.assertRaises(ValueError, AsyncClient, settings)
+
+    def test_repr_shows_no_secret(self) -> None:
+        settings = Settings(token="secret", client_certificate=(b"public", b"secret"))
+        self.assertNotIn("secret", repr(settings))
+
     def test_proxy_variables_are_ignored(self) -> None:
         async def match_async(settings: Settings) -> Any:
             async with AsyncClient(settings) as client:
@@ -227,7 +253,9 @@ class WithANode(unittest.TestCase):
             self.assertEqual(first, {"remote_host": "10.0.0.7", "remote_port": 5711})
 
     def status(self) -> v1.ModelSchedule:
-        with grpc.insecure_channel(self.node.address) as channel:
+        with grpc.insecure_channel(
+            self.node.address, [("grpc.enable_http_proxy", 0)]
+        ) as channel:
             call = channel.unary_unary(
                 "/kvindex.v1.ScheduleService/ScheduleStatus",
                 v1.ScheduleStatusRequest.SerializeToString,

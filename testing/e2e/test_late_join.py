@@ -260,15 +260,7 @@ def ask_as_sglangs_router(node, prompt):
 def test_the_call_of_sglangs_router_recovers_the_system_prompt(engine, record):
     system = tokens(128)
     serve(engine, system + tokens(20))
-    dialect = (
-        "--compat-dialects",
-        "sglang",
-        "--compat-model",
-        MODEL,
-        "--compat-block-size",
-        BLOCK_SIZE,
-    )
-    nodes = start_cluster(*dialect)
+    nodes = start_cluster("--compat-dialects", "sglang")
     join_late(engine, nodes[0])
     observer = Observer(engine, nodes[1])
     observer.catch_up()

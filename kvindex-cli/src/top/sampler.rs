@@ -46,8 +46,8 @@ pub(super) enum MissingData {
     Metrics(String),
 }
 
-/// Takes samples of a node.
-#[derive(Debug, Clone)]
+/// Takes samples of a node. Not `Debug`, because it holds a token.
+#[derive(Clone)]
 pub(super) struct Sampler {
     client: Client,
     server: String,

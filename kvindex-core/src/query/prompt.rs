@@ -236,20 +236,6 @@ pub(crate) struct BlockHashing {
 /// assert_eq!(index.find(&with_adapter)?.workers[0].matched_tokens, 0);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-///
-/// # Cache salt
-///
-/// A request's `cache_salt` is part of the [`Prompt`]. `kvindex-ingest` re-exports this crate as
-/// `kvindex_ingest::kvindex_core`.
-///
-/// ```
-/// use kvindex_core::query::Tokens;
-/// use kvindex_core::{Prompt, Query};
-///
-/// let prompt = Prompt::tokens(Tokens::Ids(&[1, 2, 3, 4]), Some("customer-7"), &[]);
-/// let query = Query::new("llama", prompt);
-/// assert_eq!(query.prompt_tokens(), 4);
-/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Query<'a> {
@@ -279,7 +265,7 @@ impl<'a> Query<'a> {
     /// Creates a query for all workers of a model, in the default tenant. `model` must equal the
     /// name that they were [registered](crate::WorkerSpec::new) with.
     ///
-    /// Use it for a prompt with a salt or images, or one that is given as hashes. [`Prompt`] has
+    /// Use it for a prompt with images, or one that is given as hashes. [`Prompt`] has
     /// examples.
     #[must_use]
     pub fn new(model: &'a str, prompt: Prompt<'a>) -> Self {
@@ -299,7 +285,7 @@ impl<'a> Query<'a> {
     /// Like [`new`](Self::new), for the usual prompt: token ids, without a cache salt or images.
     ///
     /// The ids must be those that the engine will compute with, so they include the chat template.
-    /// For a request with a salt, see [this example](Self#cache-salt).
+    /// Add a salt with [`with_salt`](Self::with_salt).
     #[must_use]
     pub fn tokens(model: &'a str, tokens: &'a [u32]) -> Self {
         Self::new(
@@ -310,6 +296,26 @@ impl<'a> Query<'a> {
                 items: &[],
             },
         )
+    }
+
+    /// Sets the request's `cache_salt`. It has no effect on a prompt of hashes, which already cover
+    /// the salt.
+    ///
+    /// ```
+    /// use kvindex_core::Query;
+    ///
+    #[doc = include_str!("two_workers.txt")]
+    /// // `vllm-0` has cached these tokens for a request without a salt, so they do not match.
+    /// let query = Query::tokens("llama", &[1, 2, 3, 4]).with_salt(Some("customer-7"));
+    /// assert_eq!(index.find(&query)?.workers[0].matched_tokens, 0);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn with_salt(mut self, cache_salt: Option<&'a str>) -> Self {
+        if let Prompt::Tokens { salt, .. } = &mut self.prompt {
+            *salt = cache_salt;
+        }
+        self
     }
 
     builder_methods! {

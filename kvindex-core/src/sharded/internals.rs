@@ -9,6 +9,7 @@ use super::{KvIndex, placement};
 use crate::command::Command;
 use crate::ids::{Registration, Tier, WorkerId};
 use crate::index::checksum::RunningSum;
+use crate::index::namespaces::NamespaceKey;
 use crate::index::outcome::{ChangeEvent, Outcome};
 use crate::index::snapshot::{Snapshot, SnapshotError};
 use crate::index::usage::{self, TenantUsage, Usage};
@@ -133,6 +134,29 @@ impl<'a> IndexInternals<'a> {
                 .count();
         }
         count
+    }
+
+    /// Returns the block sizes that a model's engines use for requests without an adapter.
+    /// O(shards).
+    #[must_use]
+    pub fn announced_block_sizes(self, tenant: &str, model: &str) -> BTreeSet<u32> {
+        let key = NamespaceKey {
+            tenant,
+            model,
+            lora: None,
+        };
+        let mut sizes = BTreeSet::new();
+        for shard in &self.index.shards {
+            let index = shard.read();
+            let namespaces = index.blocks.namespaces();
+            sizes.extend(
+                namespaces
+                    .with_key(key)
+                    .iter()
+                    .map(|id| namespaces[*id].block_size),
+            );
+        }
+        sizes
     }
 
     /// Returns the namespaces that are in use. O(namespaces × log namespaces).

@@ -58,12 +58,23 @@ impl Api {
     /// Like [`find`](Self::find), and samples the query's engine hashes for prefix recovery. The
     /// caller can thereby add invented blocks to its tenant's index, so only SGLang's dialect,
     /// whose router has nothing but hashes, may use this (decision 0085).
+    ///
+    /// The query's block size is replaced by the engines', if that is known.
     pub(crate) async fn find_and_sample_hashes(
         &self,
         caller: &Caller,
-        request: &v1::MatchRequest,
+        mut request: v1::MatchRequest,
         arrived: Arrived,
     ) -> Result<v1::MatchResponse, ApiError> {
+        let block_size = {
+            let validated = ValidatedQuery::from_match(&request, &self.limits, caller)?;
+            self.node
+                .infer_block_size(&validated.with_model_name(&self.node).query())
+        };
+        if let Some((prompt, block_size)) = request.prompt.as_mut().zip(block_size) {
+            prompt.block_size = block_size;
+        }
+        let request = &request;
         let found = self.find(caller, request, arrived).await?;
         let longest = found.workers.first().map_or(0, |best| best.matched_tokens);
         let validated =

@@ -12,10 +12,11 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use super::named;
+use crate::access::Right;
 use crate::api::{
     Api, ApiError, CallKind, CallSpec, DialectCall, GRPC, RequestContext, with_message_limits,
 };
-use crate::config::{ApiLimits, DialectsConfig};
+use crate::config::ApiLimits;
 
 /// Routes of SGLang's indexer API.
 pub(super) const ROUTES: [DialectCall; 4] = [
@@ -89,15 +90,25 @@ impl KvIndexer for SglangIndexer {
             caller, arrived, ..
         } = RequestContext::from_extensions(&self.api, request.extensions())?;
         let config = self.api.dialects();
-        let model = named::model(request.metadata().as_ref(), config)?;
-        let query = to_match_request(request.into_inner(), model, config)?;
-        let hashes = query
-            .prompt
-            .as_ref()
-            .map_or(0, |prompt| prompt.engine_block_hashes.len());
+        let tenant = caller
+            .tenant(Right::Read, &config.tenant)
+            .map_err(ApiError::from)?;
+        let named = named::model(request.metadata().as_ref(), config)?;
+        let model = if named.is_empty() {
+            self.api.only_model(tenant)
+        } else {
+            Some(named)
+        };
+        let block_hashes = block_hashes(request.into_inner())?;
+        let hashes = block_hashes.len();
+        let Some(model) = model else {
+            self.api.record_skipped_query(tenant, "", 0);
+            return Ok(Response::new(answer(&[], hashes)));
+        };
+        let query = to_match_request(tenant, model, block_hashes);
         let found = self
             .api
-            .find_and_sample_hashes(&caller, &query, arrived)
+            .find_and_sample_hashes(&caller, query, arrived)
             .await
             .map_err(status)?;
         if self.api.is_outdated() {
@@ -135,12 +146,8 @@ impl KvIndexer for SglangIndexer {
     }
 }
 
-/// Converts a request into a native query.
-fn to_match_request(
-    request: wire::MatchExternalKvPrefixRequest,
-    model: String,
-    config: &DialectsConfig,
-) -> Result<v1::MatchRequest, Status> {
+/// Returns the hashes of the blocks that a request asks about.
+fn block_hashes(request: wire::MatchExternalKvPrefixRequest) -> Result<Vec<u64>, Status> {
     let mut hashes = request.hashes;
     if hashes.is_empty() {
         return Err(Status::invalid_argument("hashes must not be empty"));
@@ -148,18 +155,27 @@ fn to_match_request(
     if request.max_blocks > 0 {
         hashes.truncate(request.max_blocks as usize);
     }
+    // Signed and unsigned hashes have the same 64 bits.
+    Ok(hashes.into_iter().map(i64::cast_unsigned).collect())
+}
+
+/// Builds a native query. Its block size is a placeholder, because the router sends none.
+fn to_match_request(
+    tenant: &str,
+    model: String,
+    engine_block_hashes: Vec<u64>,
+) -> v1::MatchRequest {
     let prompt = v1::Prompt {
         model,
-        tenant: config.tenant.clone(),
-        block_size: config.block_size,
-        // Signed and unsigned hashes have the same 64 bits.
-        engine_block_hashes: hashes.into_iter().map(i64::cast_unsigned).collect(),
+        tenant: tenant.to_owned(),
+        block_size: 1,
+        engine_block_hashes,
         ..v1::Prompt::default()
     };
-    Ok(v1::MatchRequest {
+    v1::MatchRequest {
         min_matched_blocks: 1,
         ..v1::MatchRequest::from(prompt).with_all_details()
-    })
+    }
 }
 
 /// Converts the result into an answer with one entry per worker URL. If several ranks share a URL,

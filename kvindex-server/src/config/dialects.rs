@@ -1,10 +1,9 @@
 //! Keys for the APIs of other indexers on the public port. All are off by default.
 
-use kvindex_core::limits::MAX_BLOCK_SIZE;
 use strum::VariantArray;
 
 use super::ConfigError;
-use super::forms::{Count, LIST, OneOf, Text, ValueSyntax};
+use super::forms::{LIST, OneOf, Text, ValueSyntax};
 use super::keys::{Key, Section, Shown, section};
 use super::load::Reader;
 use crate::config::InvalidValue;
@@ -14,20 +13,18 @@ section! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct DialectsConfig {
         /// APIs of other indexers to serve, separated by commas: dynamo, infernex, kv_conductor,
-        /// mooncake and sglang (needs model and block_size).
+        /// mooncake and sglang.
         pub served: Dialects = "compat.dialects", "", DialectList;
         /// What InferNex's l3_hit_ratio counts: pool (the prefix in the whole pool) or segment
         /// (only in the pod's own part of it, as in InferNex).
         pub infernex_l3: L3Source =
             "compat.infernex_l3", "pool", OneOf(L3Source::VARIANTS);
-        /// Model for dialect requests that name none.
+        /// Model for dialect requests that name none. SGLang's dialect needs it only if the tenant
+        /// has several models.
         pub model: String = "compat.model", "", Text;
         /// Tenant for dialect requests that name none. Without a value: the token's only tenant, or
         /// default.
         pub tenant: String = "compat.tenant", "", Text;
-        /// Block size in tokens for dialect requests that name none, used for SGLang's hashes; 0
-        /// for any.
-        pub block_size: u32 = "compat.block_size", "0", Count(0..=MAX_BLOCK_SIZE as u64);
     }
 }
 
@@ -104,17 +101,6 @@ impl ValueSyntax<Dialects> for DialectList {
     }
 }
 
-impl DialectsConfig {
-    /// Rejects a dialect whose requests would all fail because another key is missing.
-    pub(super) fn check(&self, from: &Reader) -> Result<(), ConfigError> {
-        if self.served.sglang && (self.model.is_empty() || self.block_size == 0) {
-            let reason = "sglang needs compat.model and compat.block_size, because its requests contain neither";
-            return Err(from.invalid("compat.dialects", &DialectList.print(&self.served), reason));
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -123,14 +109,6 @@ mod tests {
     #[test]
     fn dialects_that_cannot_work_are_refused() {
         for (text, expected) in [
-            (
-                "dialects = 'sglang'\nblock_size = 4",
-                "compat.dialects = sglang (text): sglang needs compat.model",
-            ),
-            (
-                "dialects = ['dynamo', 'sglang']\nmodel = 'm'",
-                "compat.block_size",
-            ),
             ("dialects = 'mooncake, kv_conductor'", "keep one"),
             ("dialects = 'llmd'", "llmd must be one of dynamo, "),
         ] {

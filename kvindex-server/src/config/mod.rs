@@ -98,7 +98,6 @@ impl Config {
     fn checked(from: &Reader) -> Result<Self, ConfigError> {
         let mut config = Self::read(from)?;
         config.access.derive_held_bytes(config.limits.body_bytes);
-        config.dialects.check(from)?;
         config.cluster.check(&config, from)?;
         if config.workers.len() > config.limits.workers {
             let reason = format!("limits.max_workers is {}", config.limits.workers);

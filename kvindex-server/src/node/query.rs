@@ -11,7 +11,9 @@ use kvindex_core::internal::{Namespace, PreparedQuery, QueryCost, StreamRef};
 use kvindex_core::query::{NoMatch, WorkerExplanation};
 use kvindex_core::replication::ShardId;
 use kvindex_core::state::StreamStamp;
-use kvindex_core::{DpRank, KvIndex, Query, QueryError, SequenceHash, StreamId, WorkerMatch};
+use kvindex_core::{
+    DpRank, KvIndex, Prompt, Query, QueryError, SequenceHash, StreamId, WorkerMatch,
+};
 
 use kvindex_proto::v1;
 use kvindex_traffic::TokenSums;
@@ -277,6 +279,31 @@ impl Node {
             hash_us,
             search_us: micros_since(started).saturating_sub(hash_us),
         })
+    }
+
+    /// Returns the block size behind a query by engine hashes; `None` if no engine of the model has
+    /// announced a block. Among several sizes, it is that of an engine that holds the first block,
+    /// or else the smallest. This lookup is not counted as a query.
+    pub(crate) fn infer_block_size(&self, query: &Query<'_>) -> Option<u32> {
+        let Prompt::EngineHashes(hashes) = query.prompt else {
+            return None;
+        };
+        let index = self.index.load();
+        let sizes = index
+            .internal()
+            .announced_block_sizes(query.tenant, query.model);
+        let first_block = Prompt::EngineHashes(hashes.get(..1)?);
+        let holds_first_block = |size: &u32| {
+            let probe = query
+                .clone()
+                .with_prompt(first_block)
+                .with_block_size(Some(*size));
+            let found = index.find(&probe.with_min_blocks(1).with_top_k(1));
+            found.is_ok_and(|found| !found.workers.is_empty())
+        };
+        let mut ascending = sizes.into_iter();
+        let smallest = ascending.next();
+        ascending.find(holds_first_block).or(smallest)
     }
 
     /// Returns where the match of each worker ends, and why.

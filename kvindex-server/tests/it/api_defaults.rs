@@ -80,7 +80,6 @@ async fn infernex_and_sglang_get_every_worker() {
         config.dialects.served.infernex = true;
         config.dialects.served.sglang = true;
         config.dialects.model = "llama".into();
-        config.dialects.block_size = BLOCK;
     };
     let node = fill(TestNode::with(config(enable)).await).await;
 

@@ -20,10 +20,12 @@ use tonic::{Code, Request, Status};
 
 use crate::compat_workers::{Guarded, has_counted, register_at, stored_blocks};
 
+/// Applies the configuration that the guide shows.
 fn enable(config: &mut Config) {
-    config.dialects.served.sglang = true;
-    config.dialects.model = "llama".into();
-    config.dialects.block_size = BLOCK;
+    let guide = include_str!("../../../docs/how-to/sglang-router.md");
+    let (_, rest) = guide.split_once("```toml").unwrap();
+    let (toml, _) = rest.split_once("```").unwrap();
+    config.dialects = Config::from_toml(toml).unwrap().dialects;
 }
 
 async fn client(server: &TestNode) -> KvIndexerClient<Channel> {
@@ -110,6 +112,94 @@ async fn matches_are_listed_by_url_longest_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn hashes_match_whatever_the_page_size_of_their_engine() {
+    let mut server = filled().await;
+    for (worker_id, block_size, hash) in [("small", 4, 200), ("large", 64, 300)] {
+        register_at(&mut server, worker_id, &format!("127.0.0.{block_size}:1")).await;
+        let event = v1::PublishEvent {
+            block_hashes: vec![hash, hash + 1],
+            token_ids: tokens(2 * block_size),
+            block_size,
+            ..stored_blocks(&tokens(BLOCK), 0, 1, "GPU")
+        };
+        server.push(worker_id, 0, vec![event]).await;
+    }
+    for (worker_id, hash) in [("three", 100), ("small", 200), ("large", 300)] {
+        let answer = match_prefix(&server, &[hash, hash + 1], 0).await.unwrap();
+        let (_, blocks, best) = matches(&answer)[0];
+        assert_eq!((best, blocks), (worker_id, 2));
+    }
+}
+
+/// Sends queries that must succeed without matches, until a finding contains `reason`.
+async fn assert_no_matches_because(server: &TestNode, reason: &str) {
+    wait::until(reason, async || {
+        assert_eq!(match_prefix(server, &[100], 0).await.unwrap().matches, []);
+        let hits = server.query.clone().hits(v1::HitsRequest::default()).await;
+        let hits = hits.unwrap().into_inner();
+        let of_models = hits.models.iter().flat_map(|model| &model.findings);
+        of_models
+            .chain(&hits.findings)
+            .any(|finding| finding.message.contains(reason))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_model_or_page_size_gives_no_matches_and_a_finding() {
+    let mut server = TestNode::with(config(enable)).await;
+    assert_no_matches_because(&server, "It has no workers").await;
+
+    register_at(&mut server, "one", "127.0.0.1:1").await;
+    assert_no_matches_because(&server, "No engine has announced a block").await;
+
+    server
+        .push("one", 0, vec![stored_blocks(&tokens(BLOCK), 0, 1, "GPU")])
+        .await;
+    assert_eq!(
+        match_prefix(&server, &[100], 0)
+            .await
+            .unwrap()
+            .best_prefix_blocks,
+        1
+    );
+
+    server
+        .register_as(v1::RegisterRequest {
+            model: "qwen".into(),
+            ..worker("two")
+        })
+        .await;
+    assert_no_matches_because(&server, "Its models are: llama, qwen").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn configured_model_decides_among_several() {
+    let mut server = TestNode::with(config(|config| {
+        enable(config);
+        config.dialects.model = "llama".into();
+    }))
+    .await;
+    register_at(&mut server, "one", "127.0.0.1:1").await;
+    server
+        .push("one", 0, vec![stored_blocks(&tokens(BLOCK), 0, 1, "GPU")])
+        .await;
+    server
+        .register_as(v1::RegisterRequest {
+            model: "gemma".into(),
+            ..worker("two")
+        })
+        .await;
+    assert_eq!(
+        match_prefix(&server, &[100], 0)
+            .await
+            .unwrap()
+            .best_prefix_blocks,
+        1
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn queries_accept_negative_and_thousands_of_hashes() {
     let mut server = filled().await;
     let negative = v1::PublishEvent {
@@ -169,12 +259,16 @@ async fn empty_queries_are_invalid_and_long_ones_out_of_range() {
         (empty.code(), empty.message()),
         (Code::InvalidArgument, "hashes must not be empty")
     );
-    let small = TestNode::with(config(|config| {
+    let mut small = TestNode::with(config(|config| {
         enable(config);
         config.limits.body_bytes = 4096;
         config.limits.prompt_tokens = 64;
     }))
     .await;
+    register_at(&mut small, "one", "").await;
+    small
+        .push("one", 0, vec![stored_blocks(&tokens(BLOCK), 0, 1, "GPU")])
+        .await;
     let long = match_prefix(&small, &[1, 2, 3, 4, 5], 0).await.unwrap_err();
     assert_eq!(long.code(), Code::OutOfRange, "{long}");
     assert!(

@@ -2207,7 +2207,7 @@ pub struct Worker {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// How repeated `stored` events are counted: `count` or `set`. See `RegisterRequest.copies`.
+    /// `RegisterRequest.copies` as registered: `count`, `set`, or unspecified for the engine's default.
     #[prost(enumeration = "CopyPolicy", tag = "12")]
     #[cfg_attr(
         feature = "server",
@@ -4807,8 +4807,8 @@ pub struct RegisterRequest {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// How repeated `stored` events of a block are counted. `count` (default): each adds a copy, and each removal takes
-    /// one away. `set`: a block is either present or not.
+    /// How repeated `stored` events of a block are counted. `count`: each adds a copy, and each removal takes
+    /// one away. `set`: a block is either present or not. The default is `set` for SGLang, and otherwise `count`.
     #[prost(enumeration = "CopyPolicy", tag = "12")]
     #[cfg_attr(
         feature = "server",

@@ -43,7 +43,7 @@ from ._schedule import Candidates, Reservation, ScheduleCall
 
 
 class AsyncClient(BaseClient):
-    """A client of one node or of several nodes of a cluster. Create one per event loop and share it there."""
+    """A client of one node or of several nodes of a cluster. Create one anywhere, also at import time, and share it."""
 
     def _open_channel(self) -> None:
         self._channel = AsyncChannel(self.settings, self._token)

@@ -6,6 +6,7 @@ all can still answer. So each channel has a plain twin as its fallback. The two 
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from typing import Any, AsyncGenerator, Iterator
@@ -71,14 +72,42 @@ class Channel:
 
 
 class AsyncChannel:
+    """A channel of `grpc.aio` works only in the event loop that created it, so each loop gets its own at its first call."""
+
     def __init__(self, settings: Settings, token: Token) -> None:
+        # Reject bad settings now. In a routing call, they would look like an absent node.
+        settings.target()
+        settings.credentials()
+        self._settings = settings
         self._token = token
-        self._fresh = _open(grpc.aio, settings, _FRESH_NODES)
-        self._fallback = _open(grpc.aio, settings, _ANY_NODE)
+        self._by_loop: dict[asyncio.AbstractEventLoop, tuple[Any, Any]] = {}
+
+    def is_open(self) -> bool:
+        """Returns whether the running loop has made a call."""
+        return asyncio.get_running_loop() in self._by_loop
+
+    async def _channels(self) -> tuple[Any, Any]:
+        """Returns the running loop's channel to fresh nodes, and its fallback."""
+        running = asyncio.get_running_loop()
+        channels = self._by_loop.get(running)
+        if channels is None:
+            channels = self._by_loop[running] = (
+                _open(grpc.aio, self._settings, _FRESH_NODES),
+                _open(grpc.aio, self._settings, _ANY_NODE),
+            )
+            for loop in list(self._by_loop):
+                if loop.is_closed():
+                    await self._close_channels(loop)
+        return channels
+
+    async def _close_channels(self, loop: asyncio.AbstractEventLoop) -> None:
+        for channel in self._by_loop.pop(loop, ()):
+            await channel.close(None)
 
     async def call(self, call: Call, request: Any, timeout: float) -> Any:
         deadline = time.monotonic() + timeout
-        for channel in self._fresh, self._fallback:
+        fresh, fallback = await self._channels()
+        for channel in fresh, fallback:
             send = channel.unary_unary(call.path, call.serialize, call.parse)
             left = max(deadline - time.monotonic(), 0.0)
             try:
@@ -86,11 +115,12 @@ class AsyncChannel:
                     request, timeout=left, metadata=self._token.metadata()
                 )
             except grpc.RpcError as error:
-                if channel is self._fallback or not _found_no_node(error):
+                if channel is fallback or not _found_no_node(error):
                     raise
 
     async def stream(self, call: Call, request: Any) -> AsyncGenerator[Any, None]:
-        for channel in self._fresh, self._fallback:
+        fresh, fallback = await self._channels()
+        for channel in fresh, fallback:
             send = channel.unary_stream(call.path, call.serialize, call.parse)
             responses = send(request, metadata=self._token.metadata())
             try:
@@ -98,11 +128,14 @@ class AsyncChannel:
                     yield response
                 return
             except grpc.RpcError as error:
-                if channel is self._fallback or not _found_no_node(error):
+                if channel is fallback or not _found_no_node(error):
                     raise
             finally:
                 responses.cancel()
 
     async def close(self) -> None:
-        await self._fresh.close(None)
-        await self._fallback.close(None)
+        for loop in list(self._by_loop):
+            if loop.is_running() and loop is not asyncio.get_running_loop():
+                asyncio.run_coroutine_threadsafe(self._close_channels(loop), loop)
+            else:
+                await self._close_channels(loop)

@@ -10,7 +10,7 @@ import re
 import socket
 import threading
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Optional, Sequence, Union
 
 import grpc
@@ -24,7 +24,8 @@ class Settings:
     """Addresses, timeouts and credentials of a client."""
 
     #: One address (`host`, `host:9590` or `http://host:9590`), or several as a list or with commas. A single host name
-    #: stands for all its addresses, and follows their changes. The names in a list are looked up once. `https://` needs `ca`.
+    #: stands for all its addresses, and is resolved again when a connection ends. The names in a list are resolved
+    #: once. `https://` needs `ca`.
     servers: Union[str, Sequence[str]] = "127.0.0.1:9590"
     #: Shortest timeout of `match` and `schedule` in seconds; a long prompt gets up to 0.5. It includes the time for which
     #: other work holds the caller's event loop. A new client's calls get one more second, in which it connects.
@@ -32,13 +33,13 @@ class Settings:
     #: Timeout of admin calls in seconds.
     admin_timeout: float = 5.0
     #: Access token, sent with every call.
-    token: Optional[str] = None
+    token: Optional[str] = field(default=None, repr=False)
     #: File with the access token. Read again every few seconds, so that the token can be replaced.
     token_file: Optional[str] = None
     #: The CA that signed the nodes' certificates, as PEM. Enables TLS.
     ca: Optional[bytes] = None
     #: Client certificate and private key, as PEM.
-    client_certificate: Optional[tuple[bytes, bytes]] = None
+    client_certificate: Optional[tuple[bytes, bytes]] = field(default=None, repr=False)
     #: The name in the nodes' certificates. Needed for several addresses.
     server_name: Optional[str] = None
     #: Maximum size of a response in bytes. Responses list every worker.
