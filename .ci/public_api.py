@@ -51,7 +51,6 @@ LIBRARIES = [
         reexports=["DpRank", "EngineKind", "Query", "WorkerId", "WorkerSpec"],
         foreign={"futures-util": ["BoxFuture"], "tokio": ["Handle"]},
     ),
-    Library("kvindex_scheduler", foreign={"serde": ["Serialize", "Deserialize"]}),
     Library(
         "kvindex_client",
         siblings=["kvindex_proto"],

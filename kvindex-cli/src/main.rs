@@ -58,6 +58,10 @@ use command::{Cli, Command};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    // A release sets this flag only for this crate, so `kvindex-os` cannot check it.
+    if cfg!(target_feature = "crt-static") {
+        kvindex_os::use_builtin_name_sources();
+    }
     // `Cli::parse` would print the help without the examples.
     let cli = help::command()
         .try_get_matches_from(tips::with_server_after_command(

@@ -36,7 +36,7 @@
 //! | know each engine's prefix match | [`match_prompt`](Client::match_prompt), [`match_batch`](Client::match_batch) | | 20 to 500 ms, by the prompt's length | [`Answer::Unknown`] |
 //! | get a request's prompt, or the engines | [`tokenize`](Client::tokenize), [`list_workers`](Client::list_workers) | | 5 s | [`CallError`] |
 //! | report your choice for `kvindex hits` | [`served`](Client::served), [`report`](Client::report) | | returns at once | logs a warning |
-//! | let kvindex choose the engine, by caches and the load of all routers | `schedule`, `schedule_with` | `schedule` | 20 to 500 ms, and up to 30 s in the queue | `ScheduleError` |
+//! | let kvindex choose the engine, by caches and the load of all routers (**experimental**) | `schedule`, `schedule_with` | `schedule` | 20 to 500 ms, and up to 30 s in the queue | `ScheduleError` |
 //! | know why a prompt misses | `explain`, `hits` | `admin` | 5 s | [`CallError`] |
 //! | manage engines and nodes | `register`, `drain`, `publish`, `cluster_status` | `admin` | 5 s | [`CallError`] |
 //! | receive the index's changes | `follow` | `admin` | none | continues at another node |

@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import platform
+import re
 import sys
 import tarfile
 import zipfile
@@ -14,6 +15,11 @@ from rig import ROOT, chart, pages, processes, release, tools, web
 from rig.processes import ports, until
 
 pytestmark = pytest.mark.needs(*release.TOOLS)
+
+CRANE = tools.PUBLISHING / "bin/crane"
+SOURCE = f"https://github.com/{release.REPOSITORY}"
+# The exit code of a command that reaches no node.
+NO_NODE = 3
 
 
 def only(folder, pattern):
@@ -37,7 +43,7 @@ def venv(release_files):
     processes.run(sys.executable, "-m", "venv", folder)
     wheels = [
         only(release_files, pattern)
-        for pattern in (f"kvindex-*{platform.machine()}.whl", "kvindex_client-*")
+        for pattern in (f"kvindex_cli-*{platform.machine()}.whl", "kvindex_client-*")
     ]
     processes.run(folder / "bin/pip", "install", *wheels, env=release.OFFLINE_PIP)
     return folder / "bin"
@@ -172,12 +178,118 @@ def test_the_wheel_runs_the_demo_in_an_empty_folder(venv, folder):
     processes.run(venv / "kvindex", "demo", cwd=folder)
 
 
-def test_the_packaged_chart_renders(release_files):
-    flags = ["--kube-version", "1.33.0", "--set", "image.repository=example/kvindex"]
+@pytest.mark.needs(tools.NAME_SOURCES)
+@pytest.mark.parametrize(
+    "sources",
+    ["files dns", "files dns myhostname", "files mdns4_minimal [NOTFOUND=return] dns"],
+)
+def test_name_lookups_load_no_library_of_the_host(unpacked, folder, sources):
+    (folder / "nsswitch.conf").write_text(f"hosts: {sources}\n")
+    isolated = ["unshare", "--map-root-user", "--net", "--mount", "--uts", "sh", "-ec"]
+    script = (
+        'hostname node.test; mount --bind nsswitch.conf /etc/nsswitch.conf; exec "$@"'
+    )
+    libraries = {
+        str(path.parent) for path in tools.NAME_SOURCES.folder.rglob("libnss_*")
+    }
+    env = {"LD_LIBRARY_PATH": ":".join(libraries)}
+
+    def exit_code(host):
+        command = [
+            unpacked / "kvindex",
+            "workers",
+            "--timeout=1s",
+            f"--server={host}:1",
+        ]
+        return processes.run(
+            *isolated, script, "-", *command, env=env, cwd=folder, check=False
+        ).returncode
+
+    for name in "localhost", "node.test", "engine.invalid":
+        assert exit_code(name) == NO_NODE, name
+
+
+@pytest.mark.needs(tools.PUBLISHING)
+def test_the_workflows_pass_actionlint():
+    processes.run(
+        tools.PUBLISHING / "bin/actionlint", *ROOT.glob(".github/workflows/*")
+    )
+
+
+@pytest.mark.needs(tools.PUBLISHING)
+def test_wheels_and_notes_can_be_read_outside_the_repository(release_files):
+    texts = [only(release_files, "*-notes.md").read_text()]
+    for path in release_files.glob("*.whl"):
+        processes.run(tools.PUBLISHING / "bin/twine", "check", "--strict", path)
+        (info,) = (
+            entry
+            for entry in zipfile.Path(path).iterdir()
+            if entry.name.endswith(".dist-info")
+        )
+        assert (info / "licenses/LICENSE").exists()
+        texts.append((info / "METADATA").read_text())
+        assert f"Project-URL: Repository, {SOURCE}\n" in texts[-1]
+    for link in re.findall(r"\]\(([^)#]+)", "".join(texts)):
+        assert link.startswith("https://")
+        if in_source := re.fullmatch(f"{SOURCE}/blob/[^/]+/(.*)", link):
+            assert (ROOT / in_source[1]).exists(), link
+
+
+@pytest.fixture(scope="module")
+def published(release_files):
+    """The image's name in a registry on loopback, to which image and chart were published twice."""
+    address = f"127.0.0.1:{next(ports)}"
+    process = processes.start(
+        "registry", CRANE, "registry", "serve", "--address", address
+    )
+    until(
+        "the registry is ready",
+        lambda: web.call(address, "/v2/_catalog"),
+        process=process,
+    )
+    env = {
+        "GITHUB_REPOSITORY": release.REPOSITORY,
+        "REGISTRY": address,
+        "PATH": f"{CRANE.parent}:{chart.HELM.parent}:{os.environ['PATH']}",
+    }
+    for part in ["image", "chart"] * 2:
+        processes.run(ROOT / "deploy/publish", part, release_files, env=env)
+    return f"{address}/{release.REPOSITORY.lower()}"
+
+
+@pytest.mark.needs(tools.PUBLISHING)
+def test_the_published_image_has_the_binary_of_each_architecture(
+    release_files, published, folder
+):
+    for path in release_files.glob("*-linux-*.tar.gz"):
+        name = path.name.removesuffix(".tar.gz")
+        version, arch = name.removeprefix("kvindex-").split("-linux-")
+        pulled = folder / f"{arch}.tar"
+        processes.run(
+            CRANE,
+            "export",
+            f"--platform=linux/{arch}",
+            f"{published}:{version}",
+            pulled,
+        )
+        with tarfile.open(pulled) as image, tarfile.open(path) as archive:
+            binary = archive.extractfile(f"{name}/kvindex").read()
+            assert image.extractfile("usr/local/bin/kvindex").read() == binary
+
+
+@pytest.mark.needs(tools.PUBLISHING)
+def test_the_published_chart_knows_its_image_and_its_runbook(published):
+    flags = [
+        "--plain-http",
+        "--kube-version=1.33.0",
+        "--set=monitoring.prometheusRule.enabled=true",
+    ]
     rendered = processes.run(
-        chart.HELM, "template", "kvindex", only(release_files, "kvindex-*.tgz"), *flags
+        chart.HELM, "template", "kvindex", f"oci://{published}/charts/kvindex", *flags
     ).stdout
-    assert ("StatefulSet", "kvindex") in chart.objects(rendered)
+    assert f"ghcr.io/{release.REPOSITORY.lower()}:" in rendered
+    runbooks = re.findall(r"runbook_url: (.*)", rendered)
+    assert runbooks and all(url.startswith(f"{SOURCE}/blob/") for url in runbooks)
 
 
 def test_the_python_example(venv, server):

@@ -17,6 +17,7 @@
 //! | [`control_group_limit`] | the default size of the index | the physical memory counts |
 //! | `process_usage`, with the feature `process-usage` | the metrics `process_*` | they are left out |
 //! | [`raise_open_file_limit`] | many engines and clients | raised to at most 65,536 |
+//! | [`use_builtin_name_sources`] | name lookups in the static binary | not needed |
 //!
 //! Flushing a single file needs nothing from here. On macOS, `File::sync_all` and `File::sync_data`
 //! use `F_FULLFSYNC`, which also empties the disk's cache.
@@ -74,6 +75,24 @@ pub fn physical_memory() -> u64 {
     let pages = unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) };
     let page_bytes = rustix::param::page_size() as u64;
     u64::try_from(pages).unwrap_or(0).saturating_mul(page_bytes)
+}
+
+/// Makes glibc resolve host names with only the hosts file and DNS, whatever `nsswitch.conf` says.
+/// Has no effect with another C library. Call it before the first lookup.
+///
+/// Any other source is a shared library, such as `myhostname`, and loading one can crash a
+/// statically linked program.
+#[allow(unsafe_code)] // The crate libc does not declare this function of <nss.h>.
+pub fn use_builtin_name_sources() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        use std::ffi::{c_char, c_int};
+        unsafe extern "C" {
+            fn __nss_configure_lookup(database: *const c_char, sources: *const c_char) -> c_int;
+        }
+        // SAFETY: both arguments are static C strings.
+        unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
+    }
 }
 
 #[cfg(all(test, target_os = "linux"))]

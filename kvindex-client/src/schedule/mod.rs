@@ -148,6 +148,9 @@ impl Client {
     /// # Cancel safety
     /// Dropping the future gives up the request's queue position, and cancels whatever a node has
     /// reserved for it.
+    ///
+    /// # Stability
+    /// Experimental: everything behind the feature `schedule` may change in any release.
     pub async fn schedule(
         &self,
         request: impl Into<v1::ScheduleRequest>,

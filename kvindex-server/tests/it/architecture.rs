@@ -1,4 +1,4 @@
-//! ARCHITECTURE.md names files that exist, types have distinct names, and the modules of each crate
+//! The code maps name files that exist, types have distinct names, and the modules of each crate
 //! depend on each other in one direction.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,9 +67,16 @@ fn named_files(page: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn every_file_in_architecture_md_exists() {
+fn every_file_in_the_code_maps_exists() {
     let root = root();
-    let files = named_files(&std::fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap());
+    let pages = [
+        "ARCHITECTURE.md",
+        "kvindex-gateway/README.md",
+        "kvindex-scheduler/README.md",
+    ];
+    let files = pages
+        .map(|page| named_files(&std::fs::read_to_string(root.join(page)).unwrap()))
+        .concat();
     let missing: Vec<_> = files
         .iter()
         .filter(|file| !root.join(file).exists())

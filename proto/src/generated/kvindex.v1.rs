@@ -1080,7 +1080,7 @@ pub struct HitsResponse {
     #[prost(uint64, repeated, tag = "4")]
     pub missing_nodes: ::prost::alloc::vec::Vec<u64>,
     /// Current findings about queries that reach no model: `unknown_model` for the caller's tenants, and `queries_refused`
-    /// if it has all tenants.
+    /// and `queries_unauthenticated` if it has all tenants.
     #[prost(message, repeated, tag = "5")]
     pub findings: ::prost::alloc::vec::Vec<HitFinding>,
 }
@@ -2207,7 +2207,7 @@ pub struct Worker {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// `RegisterRequest.copies` as registered: `count`, `set`, or unspecified for the engine's default.
+    /// How repeated `stored` events are counted: `count` or `set`. See `RegisterRequest.copies`.
     #[prost(enumeration = "CopyPolicy", tag = "12")]
     #[cfg_attr(
         feature = "server",
@@ -4181,6 +4181,8 @@ pub mod schedule_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// One node schedules each model, from memory. Any node accepts the calls.
+    ///
+    /// Experimental: scheduling may change in any release. Reporting the route of a `Match` is not affected.
     #[derive(Debug, Clone)]
     pub struct ScheduleServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4261,6 +4263,7 @@ pub mod schedule_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Experimental.
         /// Matches a prompt, plans which engines do what, and reserves them. If the request has to wait in the queue, a call
         /// with a `client_id` returns at once, and `PollDecisions` brings the decision; any other call blocks until then.
         /// Repeating the call with the same `request_id` reserves nothing more.
@@ -4807,8 +4810,8 @@ pub struct RegisterRequest {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// How repeated `stored` events of a block are counted. `count`: each adds a copy, and each removal takes
-    /// one away. `set`: a block is either present or not. The default is `set` for SGLang, and otherwise `count`.
+    /// How repeated `stored` events of a block are counted. `count` (default): each adds a copy, and each removal takes
+    /// one away. `set`: a block is either present or not.
     #[prost(enumeration = "CopyPolicy", tag = "12")]
     #[cfg_attr(
         feature = "server",

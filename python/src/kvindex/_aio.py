@@ -23,6 +23,7 @@ from ._answer import (
 )
 from ._base import BaseClient
 from ._channels import AsyncChannel
+from ._deadlines import Deadlines
 from ._enums import enum_constant, enum_name
 from ._requests import (
     Api,
@@ -236,6 +237,8 @@ class AsyncClient(BaseClient):
     ) -> Reservation:
         """Chooses and reserves an engine. Waits while the request is in the queue.
 
+        Experimental: this call and `Reservation` may change in any release.
+
         The reservation is false if no node answers in time. Only a mistake in the call raises. Each option is the
         field of that name in the API reference's `ScheduleRequest`. These are the usual ones:
 
@@ -424,6 +427,9 @@ class AsyncClient(BaseClient):
     async def _call(self, call: _calls.Call, request: Any, timeout: float) -> Any:
         if self._closed:
             raise closed()
+        if not self._channel.is_open():
+            # The first call in each event loop has to connect.
+            self._deadlines = Deadlines()
         with self._deadlines.for_call(timeout) as until:
             attempt = 1
             self._retries.earn()

@@ -83,7 +83,7 @@ class BaseClient(abc.ABC):
         unmatched: str = "",
         sample_id: int = 0,
     ) -> Reservation:
-        """Reports to the scheduler a request whose engine the caller has chosen. Does not wait.
+        """Reports to the scheduler a request whose engine the caller has chosen. Does not wait. Experimental.
 
         For a P/D pair, `worker_id` is the decode engine, and `prefill` has the other's worker id and rank. The further
         options are the fields of the API reference's `RoutedRequest`.

@@ -235,6 +235,8 @@ class Client(BaseClient):
     ) -> Reservation:
         """Chooses and reserves an engine. Waits while the request is in the queue.
 
+        Experimental: this call and `Reservation` may change in any release.
+
         The reservation is false if no node answers in time. Only a mistake in the call raises. Each option is the
         field of that name in the API reference's `ScheduleRequest`. These are the usual ones:
 

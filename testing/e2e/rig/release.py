@@ -7,6 +7,8 @@ import sys
 from rig import ROOT, builds, processes, tools
 
 ARCH = {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
+# The release workflow sets this variable to the repository of its files.
+REPOSITORY = os.environ.get("GITHUB_REPOSITORY", "Example/kvindex")
 TOOLS = (tools.HELM, tools.WHEELHOUSE)
 OFFLINE_PIP = {"PIP_NO_INDEX": 1, "PIP_FIND_LINKS": tools.WHEELHOUSE.folder}
 
@@ -20,7 +22,7 @@ def files():
         "CARGO_NET_OFFLINE": "true",
         "PATH": f"{tools.HELM / 'bin'}:{os.environ['PATH']}",
     }
-    recipe = [sys.executable, ROOT / "deploy/release"]
+    recipe = [sys.executable, ROOT / "deploy/release", "--repository", REPOSITORY]
     processes.run(
         *recipe, "--arch", ARCH, "--binary", builds.static(), "--out", out, env=env
     )

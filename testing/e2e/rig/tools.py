@@ -313,6 +313,8 @@ NIXL = Tool(
     without=("nixl-cu13", "numpy", "torch"),
 )
 PROMETHEUS = Tool("prometheus", debian=("prometheus",))
+NAME_SOURCES = Tool("name-sources", debian=("libnss-myhostname", "libnss-mdns"))
+PUBLISHING = Tool("publishing", conda=("actionlint", "crane", "twine"))
 SCHEMATHESIS = Tool(
     "schemathesis",
     wheels=("schemathesis==4.32.5", "hypothesis==6.179.0", "jsonschema-rs==0.60.3"),
