@@ -241,7 +241,7 @@ impl Ingest {
     /// let index = Arc::new(KvIndex::default());
     /// let ingest = Ingest::new(IngestConfig::default())?;
     /// let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
-    /// let subscription = Subscription::new(&worker, "tcp://127.0.0.1:5557");
+    /// let subscription = Subscription::new(&worker, "tcp://vllm.test:5557");
     ///
     /// // The index must know the worker first.
     /// let refused = ingest.follow(subscription.clone(), Arc::clone(&index));
@@ -326,7 +326,7 @@ impl Ingest {
     /// # let ingest = Ingest::new(IngestConfig::default())?;
     /// # let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
     /// # index.register(worker.clone())?;
-    /// let subscription = Subscription::new(&worker, "tcp://127.0.0.1:5557");
+    /// let subscription = Subscription::new(&worker, "tcp://vllm.test:5557");
     /// let stream = subscription.stream.clone();
     /// ingest.follow(subscription, Arc::clone(&index))?;
     ///
@@ -373,7 +373,7 @@ impl Ingest {
     /// # let ingest = Ingest::new(IngestConfig::default())?;
     /// # let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
     /// # index.register(worker.clone())?;
-    /// let subscription = Subscription::new(&worker, "tcp://127.0.0.1:5557");
+    /// let subscription = Subscription::new(&worker, "tcp://vllm.test:5557");
     /// ingest.follow(subscription.clone(), Arc::clone(&index))?;
     ///
     /// ingest.shutdown().await;

@@ -76,7 +76,7 @@ pub struct Rejected;
 /// sink.index.register(worker.clone())?;
 ///
 /// let ingest = Ingest::new(IngestConfig::default())?;
-/// ingest.follow(Subscription::new(&worker, "tcp://127.0.0.1:5557"), Arc::clone(&sink))?;
+/// ingest.follow(Subscription::new(&worker, "tcp://vllm.test:5557"), Arc::clone(&sink))?;
 /// assert_eq!(sink.restarts.load(Ordering::Relaxed), 0);
 /// # Ok(())
 /// # }

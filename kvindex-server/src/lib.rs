@@ -28,7 +28,7 @@
 //!     let engine = v1::RegisterRequest {
 //!         worker_id: "vllm-0".into(),
 //!         model: "qwen".into(),
-//!         endpoint: "tcp://127.0.0.1:5557".into(),
+//!         endpoint: "tcp://vllm.test:5557".into(),
 //!         ..Default::default()
 //!     };
 //!     client.register(engine).await?;
