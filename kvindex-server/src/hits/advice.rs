@@ -21,7 +21,7 @@ const MIN_TOKEN_SHARE: f64 = 0.1;
 /// Minimum share of the prompts for a prompt pattern to be reported as a cause. One application
 /// of four must reach it, although its first prompts repeat nothing.
 const MIN_PROMPT_SHARE: f64 = 0.1;
-/// The same for short prompts. A few are normal, for example as health checks.
+/// Minimum share of short prompts for a finding. A few are normal, for example as health checks.
 const MIN_SHORT_SHARE: f64 = 0.3;
 /// Minimum number of failed checks for an alarm. A check fails if the index lacks a sampled prompt
 /// at the engine that served it. The Helm chart's alerts use the same number and shares.

@@ -24,8 +24,9 @@ pub(super) struct Reuse {
     pub(super) tokens: usize,
     /// Length of the longest known prefix.
     pub(super) prefix: usize,
-    /// The same if salts were ignored, and the first prompt with that prefix.
+    /// Length of the longest known prefix if salts are ignored.
     pub(super) unsalted_prefix: usize,
+    /// The first prompt that had the unsalted prefix.
     pub(super) unsalted_partner: usize,
     /// The known text after `unsalted_prefix`, in order.
     pub(super) repeats: Vec<RepeatedText>,
