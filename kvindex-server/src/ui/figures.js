@@ -180,7 +180,7 @@ function nextStep(summary, workers, awaitedWorkers) {
     return "No engine is registered. Add one with `kvindex register HOST:PORT`, in the configuration file or by discovery.";
   }
   if (summary.requests === 0) {
-    return "No request has ended in this time, and no query has arrived. Send requests to the address that `kvindex router` has printed, or query this node from your own router.";
+    return "No request has ended in this time, and no query has named a known model. Send requests to the address that `kvindex router` has printed, or query this node from your own router.";
   }
   if (summary.requests === summary.errors) return "";
   if (!isMeasured(summary.hit_rate)) {
