@@ -229,6 +229,7 @@ def test_wheels_and_notes_can_be_read_outside_the_repository(release_files):
         assert (info / "licenses/LICENSE").exists()
         texts.append((info / "METADATA").read_text())
         assert f"Project-URL: Repository, {SOURCE}\n" in texts[-1]
+        assert "pip install ." not in texts[-1]
     for link in re.findall(r"\]\(([^)#]+)", "".join(texts)):
         assert link.startswith("https://")
         if in_source := re.fullmatch(f"{SOURCE}/blob/[^/]+/(.*)", link):
