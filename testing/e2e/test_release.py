@@ -149,6 +149,7 @@ def test_the_images_user_can_run_the_binary_and_write_its_data(release_files):
         }
     data = files["var/lib/kvindex"]
     assert f"{data.uid}:{data.gid}" == user != "0:0"
+    assert files.pop("tmp").mode == 0o1777, "the demo needs a temporary folder"
     for file in files.values():
         is_document = file.isfile() and file.name.startswith("usr/share/")
         assert file.mode == (0o644 if is_document else 0o755)
