@@ -54,7 +54,7 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         };
         match client.match_prompt(request).await {
             Answer::Known(response) => Ok((response, estimate)),
-            Answer::Unknown(reason) => Err(failure::from_call(&args.server.server, reason)),
+            Answer::Unknown(reason) => Err(failure::from_call(args.server.address(), reason)),
         }
     })?;
     match format {

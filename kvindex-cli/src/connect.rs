@@ -19,16 +19,15 @@ const TOKEN_VARIABLE: &str = "KVINDEX_TOKEN";
 /// Connection to a node.
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// Node to query, or comma-separated nodes of one cluster
+    /// Node to query, or comma-separated nodes of one cluster [default: http://127.0.0.1:9590]
     #[arg(
         long,
         alias = "index",
         value_name = "ADDR",
         env = "KVINDEX_SERVER",
-        default_value = DEFAULT_SERVER,
         help_heading = "Server"
     )]
-    pub(crate) server: String,
+    pub(crate) server: Option<String>,
     /// File that contains the access token; to pass the token itself, set KVINDEX_TOKEN
     #[arg(
         long,
@@ -79,10 +78,20 @@ pub(crate) struct ServerArgs {
 }
 
 impl ServerArgs {
+    /// Returns the address that the user gave, or the default one.
+    pub(crate) fn address(&self) -> &str {
+        self.server.as_deref().unwrap_or(DEFAULT_SERVER)
+    }
+
+    /// Returns true if a flag or the environment names a node.
+    pub(crate) fn is_named(&self) -> bool {
+        self.server.is_some()
+    }
+
     /// Returns the complete URL of the node. An invalid address is reported when the client
     /// connects.
     pub(crate) fn url(&self) -> String {
-        server_url(&self.server, self.default_scheme()).unwrap_or_default()
+        server_url(self.address(), self.default_scheme()).unwrap_or_default()
     }
 
     fn default_scheme(&self) -> Scheme {
@@ -99,7 +108,7 @@ impl ServerArgs {
         let Some(symptom) = error.downcast_ref().and_then(Failure::symptom) else {
             return error;
         };
-        wrong_server::describe(&self.server, self.default_scheme(), symptom, self.timeout)
+        wrong_server::describe(self.address(), self.default_scheme(), symptom, self.timeout)
             .await
             .map_or(error, |message| Failure::WrongServer(message).into())
     }
@@ -161,7 +170,7 @@ pub(crate) fn nodes(addresses: &str) -> ClientConfig {
 /// Returns the client configuration for the server flags.
 pub(crate) fn config(server: &ServerArgs) -> anyhow::Result<ClientConfig> {
     let timeout = server.timeout;
-    let mut config = nodes(&server.server)
+    let mut config = nodes(server.address())
         .with_routing_timeout(timeout)
         .with_admin_timeout(timeout);
     if let Some(ca) = &server.ca {

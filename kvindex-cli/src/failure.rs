@@ -4,10 +4,14 @@ use kvindex_client::{CallError, v1};
 use std::fmt;
 use std::io;
 use std::process::ExitCode;
+use std::time::Duration;
 use tonic::Code;
 
 use crate::printable;
 use crate::wrong_server::Symptom;
+
+/// The pause before a call is repeated, if the node has asked for none.
+const DEFAULT_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// An error that decides the exit code. All other errors exit with 1.
 #[derive(Debug)]
@@ -24,6 +28,12 @@ pub(crate) enum Failure {
         server: String,
         code: Code,
         message: String,
+        retry_after: Option<Duration>,
+    },
+    /// The node's engines did not tokenize a request: exit code 1.
+    NotTokenized {
+        message: String,
+        retry_after: Option<Duration>,
     },
     /// The Kubernetes API server is unreachable: exit code 3.
     NoApiServer(String),
@@ -36,6 +46,7 @@ impl fmt::Display for Failure {
         match self {
             Self::Usage(message)
             | Self::WrongServer(message)
+            | Self::NotTokenized { message, .. }
             | Self::NoApiServer(message)
             | Self::NoMatch(message) => f.write_str(message),
             Self::Unreachable { server, reason } => {
@@ -49,6 +60,7 @@ impl fmt::Display for Failure {
                 server,
                 code,
                 message,
+                ..
             } => {
                 let next = next_step(*code);
                 write!(f, "the server at {server} refused: {message}{next}")
@@ -66,7 +78,11 @@ impl Failure {
         match self {
             Self::Unreachable { .. } => Some(Symptom::NoAnswer),
             Self::Refused { code, message, .. } => Symptom::from_refusal(*code, message),
-            Self::Usage(_) | Self::WrongServer(_) | Self::NoApiServer(_) | Self::NoMatch(_) => None,
+            Self::Usage(_)
+            | Self::WrongServer(_)
+            | Self::NotTokenized { .. }
+            | Self::NoApiServer(_)
+            | Self::NoMatch(_) => None,
         }
     }
 }
@@ -87,19 +103,36 @@ pub(crate) fn check_no_match(no_match: Option<v1::NoMatch>) -> anyhow::Result<Ex
 /// Converts a failed call to `server` into a CLI error.
 #[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
+    let is_retryable = error.is_retryable();
     match error {
         CallError::TimedOut { .. } | CallError::Unreachable { .. } => Failure::Unreachable {
             server: server.to_owned(),
             reason: error.to_string(),
         }
         .into(),
-        CallError::Refused { code, message } => Failure::Refused {
+        CallError::Refused {
+            code,
+            message,
+            retry_after,
+        } => Failure::Refused {
             server: server.to_owned(),
             code,
             message,
+            retry_after: retry_after.or(is_retryable.then_some(DEFAULT_RETRY_PAUSE)),
         }
         .into(),
         _ => anyhow::anyhow!("the call to {server} failed: {error}"),
+    }
+}
+
+/// Returns how long to pause before repeating a failed call; `None` if it would fail again.
+pub(crate) fn retry_pause(error: &anyhow::Error) -> Option<Duration> {
+    match error.downcast_ref()? {
+        Failure::Unreachable { .. } => Some(DEFAULT_RETRY_PAUSE),
+        Failure::Refused { retry_after, .. } | Failure::NotTokenized { retry_after, .. } => {
+            *retry_after
+        }
+        _ => None,
     }
 }
 
@@ -165,6 +198,6 @@ pub(crate) fn exit_code(error: &anyhow::Error) -> ExitCode {
             ExitCode::from(3)
         }
         Some(Failure::NoMatch(_)) => ExitCode::from(4),
-        Some(Failure::Refused { .. }) | None => ExitCode::FAILURE,
+        Some(Failure::Refused { .. } | Failure::NotTokenized { .. }) | None => ExitCode::FAILURE,
     }
 }

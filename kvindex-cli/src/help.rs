@@ -95,7 +95,7 @@ const EXAMPLES: [(&[&str], &str); 43] = [
          kvindex explain --request turn-2.json --previous turn-1.json\n  \
          kvindex explain --model llama --tokens-file prompt.json --worker vllm-0 --table\n  \
          kvindex explain --prefix 2d7d9303707b5a37\n  \
-         kvindex explain --model llama --prompts requests.jsonl",
+         kvindex explain --prompts requests.jsonl",
     ),
     (
         &["hits"],

@@ -40,7 +40,7 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
     let is_selective = model.is_some() || tenant.is_some();
     let minutes = last.as_secs().div_ceil(60) as u32;
     let (response, schedules) = with_client(&server, async |client| {
-        let failed = |error| crate::failure::from_call(&server.server, error);
+        let failed = |error| crate::failure::from_call(server.address(), error);
         let selection = v1::ScheduleStatusRequest {
             model: model.clone(),
             tenant: tenant.clone(),

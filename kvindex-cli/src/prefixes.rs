@@ -83,7 +83,7 @@ pub(crate) fn into_prompt(prefix: v1::HotPrefix) -> Option<v1::Prompt> {
 }
 
 async fn list(args: &PrefixesArgs, client: &Client) -> anyhow::Result<PrefixListing> {
-    let server = &args.server.server;
+    let server = args.server.address();
     let request = v1::HotPrefixesRequest {
         model: args.model.clone(),
         tenant: args.tenant.clone(),

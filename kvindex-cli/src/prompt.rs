@@ -66,7 +66,7 @@ pub(crate) struct PromptArgs {
     engine_hashes: Option<String>,
     /// Model name; optional if the request has one, or the workers serve only one
     #[arg(long)]
-    model: Option<String>,
+    pub(crate) model: Option<String>,
     /// Tenant of the workers [default: default]
     #[arg(long)]
     tenant: Option<String>,
@@ -137,7 +137,7 @@ pub(crate) enum PromptInput {
 impl PromptInput {
     /// Parses an array of token IDs, a string, or a request. A request is passed to the node
     /// unparsed.
-    pub(crate) fn from_json(json: &str) -> anyhow::Result<Self> {
+    fn from_json(json: &str) -> anyhow::Result<Self> {
         let parsed = match json.trim_start().chars().next() {
             Some('{') => Ok(Self::Request(json.into())),
             Some('"') => serde_json::from_str(json).map(Self::Text),
@@ -246,6 +246,23 @@ impl PromptArgs {
         Ok(kvindex_core::query::Tokens::LeBytes(&prompt.token_ids_le).to_vec())
     }
 
+    /// Returns a prompt with the tenant, adapter, salt, images and block size of the flags.
+    pub(crate) fn with_overrides(&self, prompt: v1::Prompt) -> v1::Prompt {
+        let items = if self.items.is_empty() {
+            prompt.items
+        } else {
+            self.items.clone()
+        };
+        v1::Prompt {
+            tenant: self.tenant.clone().unwrap_or_default(),
+            lora_name: self.lora.clone().or(prompt.lora_name),
+            cache_salt: self.salt.clone().or(prompt.cache_salt),
+            items,
+            block_size: self.block_size.unwrap_or(0),
+            ..prompt
+        }
+    }
+
     pub(crate) fn converter<'a>(
         &'a self,
         client: &'a Client,
@@ -255,7 +272,7 @@ impl PromptArgs {
             args: self,
             only_model: OnceCell::new(),
             client,
-            server: &server.server,
+            server: server.address(),
         }
     }
 
@@ -324,7 +341,6 @@ impl PromptConverter<'_> {
     }
 
     pub(crate) async fn message(&self, input: PromptInput) -> anyhow::Result<QueryPrompt> {
-        let args = self.args;
         let block_size = self.args.block_size.unwrap_or(0);
         let exact = |prompt: &v1::Prompt| QueryPrompt {
             prompt: prompt.clone(),
@@ -354,20 +370,10 @@ impl PromptConverter<'_> {
                 exact(PromptHashes::engine(self.model().await?, block_size, hashes).message())
             }
         };
-        let items = if args.items.is_empty() {
-            prompt.items
-        } else {
-            args.items.clone()
-        };
-        let prompt = v1::Prompt {
-            tenant: args.tenant.clone().unwrap_or_default(),
-            lora_name: args.lora.clone().or(prompt.lora_name),
-            cache_salt: args.salt.clone().or(prompt.cache_salt),
-            items,
-            block_size,
-            ..prompt
-        };
-        Ok(QueryPrompt { prompt, estimate })
+        Ok(QueryPrompt {
+            prompt: self.args.with_overrides(prompt),
+            estimate,
+        })
     }
 
     /// Returns the hot prefix whose last block has this hash, or `None` if the node does not know
@@ -463,17 +469,22 @@ impl PromptConverter<'_> {
             CallError::Refused {
                 code: Code::NotFound,
                 message,
-            } => Failure::NoMatch(message).into(),
+                ..
+            } => Failure::NoMatch(with_model_remedy(message)).into(),
             CallError::Refused {
                 code: Code::InvalidArgument,
                 message,
-            } => failure::usage(message),
+                ..
+            } => failure::usage(with_model_remedy(message)),
             CallError::Refused {
                 code: Code::FailedPrecondition,
                 message,
-            } => {
-                anyhow!(message)
+                retry_after,
+            } => Failure::NotTokenized {
+                message,
+                retry_after,
             }
+            .into(),
             error => failure::from_call(self.server, error),
         })
     }
@@ -498,6 +509,15 @@ impl PromptConverter<'_> {
             },
             estimate: Some(response.estimate).filter(|reason| !reason.is_empty()),
         })
+    }
+}
+
+/// Adds the flag that chooses a model to an error of the node that lists its models.
+fn with_model_remedy(message: String) -> String {
+    if message.starts_with("model: ") && message.contains("known models") {
+        format!("{message}; choose one with --model")
+    } else {
+        message
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct WatchArgs {
 }
 
 pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let server = args.server.server.as_str();
+    let server = args.server.address();
     with_client(&args.server, async |client| {
         let request = v1::WatchRequest {
             worker_ids: worker_ids(&client, server, &args.workers).await?,

@@ -138,6 +138,7 @@ impl Answer {
             return Self::unknown(CallError::Refused {
                 code: parse_code(&error.code),
                 message: error.message,
+                retry_after: None,
             });
         };
         // Do not warn about short prompts or unknown LoRA adapters, which are part of normal

@@ -31,6 +31,9 @@ pub enum CallError {
         code: Code,
         /// The node's error message. Starts with the invalid field, if there is one.
         message: String,
+        /// How long to pause before repeating the call. Set if the cause may pass: a rate limit,
+        /// overload, or an engine that failed to tokenize.
+        retry_after: Option<Duration>,
     },
 }
 
@@ -72,15 +75,19 @@ impl CallError {
                 None if broken => Self::Unreachable {
                     reason: root_cause(source),
                 },
-                None => Self::Refused {
-                    code: status.code(),
-                    message: status.message().to_owned(),
-                },
+                None => Self::refused(status),
             },
-            None => Self::Refused {
-                code: status.code(),
-                message: status.message().to_owned(),
-            },
+            None => Self::refused(status),
+        }
+    }
+
+    fn refused(status: &Status) -> Self {
+        let pushback = status.metadata().get(PUSHBACK);
+        let millis = pushback.and_then(|value| value.to_str().ok()?.parse().ok());
+        Self::Refused {
+            code: status.code(),
+            message: status.message().to_owned(),
+            retry_after: millis.map(Duration::from_millis),
         }
     }
 }
@@ -182,7 +189,7 @@ impl CallVerdict {
     }
 }
 
-/// Header in which an overloaded node sends the time to wait before a retry.
+/// Header in which a node sends the time to wait before a retry.
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
 /// Returns true if an error of type `E` is among the status's causes.

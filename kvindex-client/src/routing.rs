@@ -95,6 +95,7 @@ impl Client {
                     "the node returned {} answers to {query_count} queries",
                     response.results.len()
                 ),
+                retry_after: None,
             },
             Err(error) => error,
         };

@@ -278,14 +278,27 @@ def definitions(reader):
     ]
 
 
+def test_a_request_log_needs_nothing_else(own_network, folder):
+    command, _ = blocks("A command line for debugging cache misses", "sh")
+    shown, _ = blocks("A command line for debugging cache misses", "text")
+    turns = chat_at("09:14:07", "Hi"), chat_at("09:15:32", "Hi", "Hello", "Help me")
+    (folder / "requests.jsonl").write_text("\n".join(map(json.dumps, turns)))
+    words = [KVINDEX, *command.split()[1:]]
+    report = processes.run(*words, cwd=folder).stdout
+    assert all(part in report for part in shown.split("\n…\n")), report
+
+    named = {"KVINDEX_SERVER": "127.0.0.1:9590"}
+    assert processes.run(*words, cwd=folder, env=named, check=False).returncode == 3
+
+
 @pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.SHELL, tools.NEWEST_GRPC)
 def test_the_service_and_the_command_line(own_network, folder):
     (serve,) = blocks("Four ways to use it", "sh")
     (start,) = blocks("A service for your own router", "sh")
     (program,) = blocks("A service for your own router", "python")
     (shown_answer,) = blocks("A service for your own router", "text")
-    (explain,) = blocks("A command line for debugging cache misses", "sh")
-    (shown_cause,) = blocks("A command line for debugging cache misses", "text")
+    _, explain = blocks("A command line for debugging cache misses", "sh")
+    _, shown_cause = blocks("A command line for debugging cache misses", "text")
     reader = Reader(folder)
     reader.start_engines(serve)
     start_node, cache_prompt = start.split(" &\n")

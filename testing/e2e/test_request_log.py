@@ -1,12 +1,14 @@
-"""`explain --prompts` and `hits` against a real vLLM, with one faulty application among four."""
+"""`explain --prompts` and `hits` against a real vLLM, and the logs of real programs."""
 
 import json
+import os
 import random
 
 import pytest
 
-from rig import tools
-from rig.engines import MODEL, Vllm
+from rig import KVINDEX, pages, processes, tools, web
+from rig.engines import CHAT, MODEL, Sglang, Vllm
+from rig.litellm import start_litellm
 from rig.node import Node
 from rig.processes import until
 
@@ -26,7 +28,8 @@ def message(role, content):
 
 @pytest.fixture(scope="module")
 def engine(module_scope):
-    return Vllm("--max-model-len", 4096, "--enable-scale-out").wait_until_ready()
+    flags = "--max-model-len", 4096, "--enable-log-requests"
+    return Vllm(*flags, env={"VLLM_REQUEST_BODY_LOG_LEVEL": "INFO"}).wait_until_ready()
 
 
 @pytest.fixture
@@ -69,6 +72,7 @@ def test_the_prediction_equals_the_engines_reuse(engine, node, has_timestamp, re
     report = explain(node, log)
     titles = [cause["title"] for cause in report["causes"]]
     assert titles == ["The system prompt changed"] * has_timestamp
+    assert report["all_clear"] != has_timestamp
 
     cached = 0
     for request in log:
@@ -100,3 +104,92 @@ def test_the_field_is_named_in_each_api(node, field, others):
         for minute in range(4)
     ]
     assert [cause["field"] for cause in explain(node, log)["causes"]] == [field]
+
+
+GUIDE = pages.section("docs/debugging.md", "Rank the causes in a request log")
+
+
+def agent_that_reorders_its_tools():
+    def tool(name):
+        schema = {"type": "object", "properties": {}}
+        function = {"name": name, "description": text(60), "parameters": schema}
+        return {"type": "function", "function": function}
+
+    functions = [tool(name) for name in ("read", "write", "run")]
+    history = [message("system", text(1200))]
+    for turn in range(3):
+        history = [*history, message("user", f'{text(60)} "é" {{}}')]
+        order = functions[turn:] + functions[:turn]
+        yield {"model": MODEL, "messages": history, "tools": order, "max_tokens": 1}
+        history = [*history, message("assistant", text(20))]
+
+
+def assert_the_tools_are_named(log):
+    """Checks the report on a log, without a node. It may have other requests too."""
+    done = processes.run(KVINDEX, "explain", "--prompts", log, "-o", "json")
+    report = json.loads(done.stdout)
+    causes = [(cause["title"], cause["requests"]) for cause in report["causes"]]
+    assert ("The tools changed", 2) in causes and report["unit"] == "words", report
+    assert report["skipped"]["lines"] == 0, report
+
+
+def check_conversion(name, address, log):
+    """Sends an agent's requests to a program, and converts its log with the guide's command."""
+    for request in agent_that_reorders_its_tools():
+        web.call(address, CHAT, request)
+    (command,) = [it for it in pages.code_blocks(GUIDE, "sh") if f" {name}.log " in it]
+    folder = processes.folder() / "converted"
+    folder.mkdir()
+    (folder / f"{name}.log").symlink_to(log)
+    env = {"PATH": f"{tools.SHELL / 'bin'}:{os.environ['PATH']}"}
+
+    def has_all_requests():
+        processes.run("sh", "-c", command, env=env, cwd=folder, check=False)
+        return (folder / "requests.jsonl").read_text().count('"tools"') >= 3
+
+    until("the log has all requests", has_all_requests)
+    assert_the_tools_are_named(folder / "requests.jsonl")
+
+
+@pytest.mark.needs(tools.SHELL)
+def test_the_log_of_vllm(engine):
+    check_conversion("vllm", engine.address, engine.process.log)
+    assert_the_tools_are_named(engine.process.log)
+
+
+@pytest.mark.needs(tools.SGLANG, tools.SHELL)
+def test_the_log_of_sglang():
+    flags = "--log-requests --log-requests-level 3 --log-requests-format json"
+    assert f"`{flags}`" in GUIDE
+    sglang = Sglang(*flags.split()).wait_until_ready()
+    check_conversion("sglang", sglang.address, sglang.process.log)
+
+
+@pytest.mark.needs(tools.LITELLM, tools.SHELL)
+def test_the_log_of_litellm(engine, folder):
+    deployment = {
+        "model": f"hosted_vllm/{MODEL}",
+        "api_base": f"http://{engine.address}/v1",
+    }
+    config = {"model_list": [{"model_name": MODEL, "litellm_params": deployment}]}
+    proxy = start_litellm(
+        json.dumps(config), env={"LITELLM_PRINT_STANDARD_LOGGING_PAYLOAD": 1}
+    )
+    check_conversion("litellm", proxy.address, proxy.log)
+
+
+@pytest.mark.needs(tools.NGINX, tools.SHELL)
+def test_the_log_of_nginx(engine, folder):
+    (settings,) = pages.code_blocks(GUIDE, "nginx")
+    address = f"127.0.0.1:{next(processes.ports)}"
+    kinds = "client_body", "proxy", "fastcgi", "uwsgi", "scgi"
+    temporary = " ".join(f"{kind}_temp_path {kind};" for kind in kinds)
+    server = f"listen {address}; location / {{ proxy_pass http://{engine.address}; }}"
+    (folder / "nginx.conf").write_text(
+        "daemon off; master_process off; user root; pid nginx.pid; events {}"
+        f"http {{ {settings} {temporary} server {{ {server} }} }}"
+    )
+    flags = "-p", folder, "-c", "nginx.conf", "-e", "stderr"
+    nginx = processes.start("proxy", tools.NGINX / "bin/nginx", *flags)
+    until("nginx is ready", lambda: web.send(address, "/health"), process=nginx)
+    check_conversion("nginx", address, folder / "nginx.log")

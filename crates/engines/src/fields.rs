@@ -40,6 +40,9 @@ pub(crate) const PROMPT_FIELDS: [&str; 6] = [
     "input_ids",
     "text",
 ];
+/// Words that mark a content part as media when they occur in its type or in a field name. An
+/// engine may download such a part.
+const MEDIA_WORDS: [&str; 6] = ["image", "audio", "video", "file", "document", "embeds"];
 /// Anthropic's cache marker, which clients move in each turn. It is not part of the prompt.
 pub const CACHE_MARKER: &str = "cache_control";
 /// Claude Code starts its system prompt with a line that changes in every request. vLLM removes it,
@@ -50,6 +53,18 @@ pub const BILLING_LINE: &str = "x-anthropic-billing-header";
 #[must_use]
 pub fn has_prompt(name: &str) -> bool {
     SYSTEM_PROMPTS.contains(&name) || PROMPT_FIELDS.contains(&name)
+}
+
+/// Returns true if a request field selects a cache or changes the prompt, but contains no messages.
+#[must_use]
+pub fn is_setting(name: &str) -> bool {
+    SETTINGS.contains(&name)
+}
+
+/// Returns true if the type of a content part, or the name of one of its fields, marks it as media.
+#[must_use]
+pub fn names_media(text: &str) -> bool {
+    MEDIA_WORDS.iter().any(|word| text.contains(word))
 }
 
 /// Returns true if a field of a message or content part contains text or the model's reasoning.

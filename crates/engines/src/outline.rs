@@ -16,6 +16,7 @@ use crate::body::RequestBody;
 use crate::embedded_media::is_embedded;
 use crate::fields::{
     BILLING_LINE, CACHE_MARKER, CONTENT_FIELDS, SETTINGS, SYSTEM_PROMPTS, THOUGHT_FIELDS,
+    names_media,
 };
 use crate::json::{for_each_field, for_each_item};
 use crate::needle::Needle;
@@ -24,9 +25,6 @@ use crate::parts::{PartField, PartKind, PartList, PartText, RequestPart};
 /// The roles of messages that do not come from the model, as JSON strings.
 const CLIENT_ROLES: [&str; 4] = [r#""system""#, r#""developer""#, r#""user""#, TOOL_ROLE];
 const TOOL_ROLE: &str = r#""tool""#;
-/// Words that mark a part as media when they occur in its type or in a field name. An engine may
-/// download such a part.
-const MEDIA_WORDS: [&str; 6] = ["image", "audio", "video", "file", "document", "embeds"];
 /// Matches the tag that ends the reasoning in an answer's text, however the tag's brackets are
 /// escaped.
 static THOUGHT_END: Needle = Needle::new("/think");
@@ -404,7 +402,6 @@ impl OutlineBuilder {
         let mut role = None;
         let mut contents = [None; CONTENT_FIELDS.len()];
         let mut is_media = depth > MAX_DEPTH;
-        let names_media = |text: &str| MEDIA_WORDS.iter().any(|word| text.contains(word));
         let is_object = for_each_field(part, |name, value| match name {
             _ if value == "null" || name == CACHE_MARKER => {}
             // The type is not hashed, so that a string equals a list with one text part. A type

@@ -145,7 +145,7 @@ fn status(args: &StatusArgs, format: Output) -> anyhow::Result<ExitCode> {
             Digests::Skip
         };
         let result = kvindex_client::internal::probe_cluster(&client, digests).await;
-        result.map_err(|error| failure::from_call(&args.server.server, error))
+        result.map_err(|error| failure::from_call(args.server.address(), error))
     })?;
     match format {
         Output::Json => output::json_line(&response)?,
@@ -181,7 +181,7 @@ fn plan_and_apply(
         }
         apply(&client, change)
             .await
-            .map_err(|error| failure::from_call(&server.server, error))?;
+            .map_err(|error| failure::from_call(server.address(), error))?;
         match format {
             Output::Json => output::json_line(&plan)?,
             Output::Table => output::line(&format!("{}: {}", plan.what, outcome(change)))?,

@@ -28,9 +28,9 @@ impl ClusterView {
     /// Queries the node at `server` and all other nodes that it lists.
     pub(super) async fn fetch(client: &Client, server: &ServerArgs) -> anyhow::Result<Self> {
         let queried = client.cluster_status(Digests::Skip).await;
-        let queried = queried.map_err(|error| failure::from_call(&server.server, error))?;
+        let queried = queried.map_err(|error| failure::from_call(server.address(), error))?;
         if queried.cluster_id.is_empty() {
-            anyhow::bail!("{} is not ready: {}", server.server, queried.waits_for);
+            anyhow::bail!("{} is not ready: {}", server.address(), queried.waits_for);
         }
         let others = queried
             .nodes

@@ -59,7 +59,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             return Ok(());
         }
         Err(error) => {
-            let error = failure::from_call(&server.server, error);
+            let error = failure::from_call(server.address(), error);
             let error = server.diagnose(error).await;
             let Some(Failure::Refused { message, .. }) = error.downcast_ref() else {
                 return Err(error);
@@ -73,7 +73,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
     let shards = status.as_ref().map_or(0, |status| status.shards.len());
     cluster(status, server, findings).await;
     if let Some(listed) = &listed {
-        let what = format!("{} responds", server.server);
+        let what = format!("{} responds", server.address());
         findings.push(Finding::ok(NODE_CHECK, what));
         // A node that is not ready may not know the workers yet, so skip the serving check if it
         // lists none.

@@ -5,7 +5,9 @@
 use anyhow::anyhow;
 use kvindex_core::EngineKind;
 use kvindex_engines::fields::CACHE_MARKER;
-use kvindex_engines::{Api, Edit, PartChange, PartKind, PromptRequest, RequestBody, RequestPart};
+use kvindex_engines::{
+    Api, Edit, PartChange, PartKind, PartialPrompt, PromptRequest, RequestBody, RequestPart,
+};
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -23,7 +25,12 @@ const MAX_NAME_CHARS: usize = 64;
 
 /// A request with its parts.
 pub(super) struct ComparedRequest {
-    body: RequestBody,
+    pub(super) body: RequestBody,
+    api: Api,
+    /// Whether the prompt is a list of token ids, and has no text.
+    pub(super) has_token_ids: bool,
+    /// Whether the request has several prompts. The parts cover only the first.
+    pub(super) is_batch: bool,
     /// The request's parts as vLLM reads them.
     pub(super) parts: Arc<[RequestPart]>,
     /// The request's parts as SGLang reads them, including Claude Code's billing line.
@@ -70,31 +77,59 @@ struct Difference<'a> {
 impl ComparedRequest {
     /// Parses a request. If `api` is `None`, the API is inferred from the request's fields.
     pub(super) fn read(json: &str, api: Option<Api>) -> anyhow::Result<Self> {
-        // Normalize the JSON, because the two files may differ in whitespace and escapes.
         let json = Json::parse(json).map_err(|error| anyhow!("is not valid JSON: {error}"))?;
+        Self::from_json(&json, api)
+    }
+
+    /// Like [`Self::read`]. Printing the value again removes differences in whitespace and escapes.
+    pub(super) fn from_json(json: &Json, api: Option<Api>) -> anyhow::Result<Self> {
         let body = RequestBody::parse(&bytes::Bytes::copy_from_slice(json.to_string().as_bytes()))?;
+        Self::from_body(body, api)
+    }
+
+    fn from_body(body: RequestBody, api: Option<Api>) -> anyhow::Result<Self> {
         let api = api
             .or_else(|| Api::from_body(&body))
             .ok_or_else(|| anyhow!("has no prompt; expected messages, prompt, input or text"))?;
-        let outline_for =
-            |kind| PromptRequest::read(api, &body, kind).map(|request| request.outline);
-        let mut outline = outline_for(EngineKind::Vllm)?;
-        let parts = Arc::clone(&outline.parts);
-        outline = outline_for(EngineKind::Sglang).unwrap_or(outline);
-        let parts_with_billing = outline.parts;
-        if parts.is_empty() {
+        let request = PromptRequest::read(api, &body, EngineKind::Vllm)?;
+        let parts = Arc::clone(&request.outline.parts);
+        let Some(last) = parts.last() else {
             return Err(anyhow!("has no tools and messages, or too many to compare"));
-        }
+        };
+        let has_messages = matches!(api, Api::Chat | Api::Messages | Api::Responses);
+        let has_token_ids = !has_messages && last.json(&body).starts_with('[');
+        let is_batch = request.partial == Some(PartialPrompt::FirstOfBatch);
+        let outline = PromptRequest::read(api, &body, EngineKind::Sglang)
+            .unwrap_or(request)
+            .outline;
         Ok(Self {
             body,
+            api,
+            has_token_ids,
+            is_batch,
             parts,
-            parts_with_billing,
+            parts_with_billing: outline.parts,
             hash: outline.end.hash,
             previous_turn: outline.has_history.then_some(outline.previous_turn.hash),
         })
     }
 
-    fn value(&self, part: Option<RequestPart>) -> Option<Json> {
+    /// Returns the request's JSON text.
+    pub(super) fn json(&self) -> String {
+        String::from_utf8_lossy(&self.body.to_bytes()).into_owned()
+    }
+
+    /// Returns a copy of the request with the tools of another one.
+    pub(super) fn with_tools_of(&self, other: &Self) -> anyhow::Result<Self> {
+        let mut body = self.body.clone();
+        match other.body.raw("tools") {
+            Some(tools) => body.set("tools", tools.clone()),
+            None => body.remove("tools"),
+        }
+        Self::from_body(body, Some(self.api))
+    }
+
+    pub(super) fn value(&self, part: Option<RequestPart>) -> Option<Json> {
         Json::parse(part?.json(&self.body)).ok()
     }
 }

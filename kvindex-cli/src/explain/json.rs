@@ -23,19 +23,45 @@ impl Json {
 
     /// Returns a field of an object.
     pub(super) fn field(&self, name: &str) -> Option<&Self> {
-        let Self::Object(fields) = self else {
-            return None;
-        };
-        let found = fields.iter().find(|(key, _)| key == name);
+        let found = self.fields().find(|(key, _)| *key == name);
         found.map(|(_, value)| value)
+    }
+
+    /// Returns the fields of an object; none for other values.
+    pub(super) fn fields(&self) -> impl Iterator<Item = (&str, &Self)> {
+        let fields = match self {
+            Self::Object(fields) => &fields[..],
+            _ => &[],
+        };
+        fields.iter().map(|(name, value)| (name.as_str(), value))
+    }
+
+    /// Returns the items of a list; none for other values.
+    pub(super) fn items(&self) -> &[Self] {
+        match self {
+            Self::List(items) => items,
+            _ => &[],
+        }
+    }
+
+    /// Returns true for null, and for an empty text, list or object.
+    pub(super) fn is_empty(&self) -> bool {
+        match self {
+            Self::Scalar(value) => value.is_null(),
+            Self::Text(text) => text.is_empty(),
+            Self::List(items) => items.is_empty(),
+            Self::Object(fields) => fields.is_empty(),
+        }
     }
 }
 
-/// Returns the path of a field of the object at `path`, such as `tools[6].function`.
+/// Returns the path of a field of the object at `path`, such as `tools[6].function`. The path of a
+/// whole value is empty.
 pub(super) fn field_path(path: &str, name: &str) -> String {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
     if !name.is_empty() && name.chars().all(is_plain) {
-        format!("{path}.{name}")
+        let dot = if path.is_empty() { "" } else { "." };
+        format!("{path}{dot}{name}")
     } else {
         format!("{path}[{}]", Value::from(name))
     }

@@ -28,6 +28,8 @@ use excerpt::Excerpt;
 
 /// Maximum width of wrapped text. Longer lines are hard to read, even on a wide terminal.
 const MAX_TEXT_WIDTH: usize = 100;
+/// vLLM's default block size, in tokens. Rounding to such blocks is not worth a remark.
+const USUAL_BLOCK_SIZE: usize = 16;
 
 /// Show where each worker's match ends, and why.
 #[derive(Debug, Args)]
@@ -45,8 +47,10 @@ pub(crate) struct ExplainArgs {
     previous: Option<String>,
     /// Rank what breaks the cache in this log of requests; - for standard input
     ///
-    /// Each line is JSON: a request as for --request, an object with one under `body` or `request`,
-    /// a string, or an array of token IDs. The lines must be in the order of their requests.
+    /// The log has JSON values in any layout, also in an array or gzipped, or is vLLM's log of
+    /// request bodies. Each value is a request as for --request, an object with one under `body` or
+    /// `request`, a string, or an array of token IDs. Without a node, counts words in place of
+    /// tokens.
     #[arg(long, value_name = "PATH", group = "by", conflicts_with = "table")]
     prompts: Option<String>,
     #[command(flatten)]
@@ -70,9 +74,7 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
         return previous::run(args, path, format);
     }
     if let Some(path) = &args.prompts {
-        return with_client(&args.server, async |client| {
-            log::run(args, path, &client, format).await
-        });
+        return log::run(args, path, format);
     }
     let input = args.prompt.input()?;
     let request = match &input {
@@ -134,9 +136,36 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
         {
             output::line(&format!("\n{}", after_serving_note(request)))?;
         }
+        if let Some(note) = short_prefix_note(best, response.prompt_tokens) {
+            output::line(&format!("\n{}", wrapped(&note, text_width()).join("\n")))?;
+        }
         args.prompt.note_missing_template(best.matched.as_ref());
     }
     failure::check_no_match(response.no_match)
+}
+
+/// Returns a note if the block size may be the reason why the best worker has nothing of a prompt.
+fn short_prefix_note(best: &v1::WorkerExplanation, prompt_tokens: u64) -> Option<String> {
+    let matched = best.matched.as_ref()?;
+    let size = matched.block_size;
+    if prompt_tokens < u64::from(size) {
+        return Some(format!(
+            "The prompt is shorter than a block of {size} tokens, so an engine caches none of it."
+        ));
+    }
+    let has_large_blocks = size as usize > USUAL_BLOCK_SIZE;
+    (has_large_blocks && matched.matched_tokens == 0 && may_be_new(best)).then(|| {
+        format!(
+            "An engine reuses only whole blocks, here of {size} tokens. If the text that this prompt \
+             shares with earlier ones is shorter than a block, none of it is reused."
+        )
+    })
+}
+
+/// Returns true unless the node knows that the worker had its first missing block.
+fn may_be_new(worker: &v1::WorkerExplanation) -> bool {
+    use v1::EndReason::{BeforeJournal, NeverStored, NoEvents};
+    matches!(worker.reason(), NeverStored | BeforeJournal | NoEvents)
 }
 
 /// Returns the note for a completely cached request. People debug a miss after it happened,
@@ -179,6 +208,12 @@ fn best_worker(response: &v1::ExplainResponse) -> Option<&v1::WorkerExplanation>
     })
 }
 
+/// Returns the block size of the worker with the longest match; `None` if the node knows none.
+fn engine_block_size(response: &v1::ExplainResponse) -> Option<usize> {
+    let size = best_worker(response)?.matched.as_ref()?.block_size;
+    (size > 0).then_some(size as usize)
+}
+
 /// Returns the block at which the longest match ends; `None` if no block is missing, or its size is
 /// not known.
 async fn missing_block(
@@ -189,7 +224,7 @@ async fn missing_block(
 ) -> Option<Excerpt> {
     let best = best_worker(response)?;
     let matched = best.matched.as_ref()?;
-    if response.no_match.is_some() || best.broke_at.is_none() || matched.block_size == 0 {
+    if response.no_match.is_some() || best.broke_at.is_none() || best.prompt_blocks == 0 {
         return None;
     }
     let start = usize::try_from(matched.matched_tokens).ok()?;
@@ -204,11 +239,7 @@ fn missing_block_text(block: &Excerpt, response: &v1::ExplainResponse) -> String
         block.positions()
     );
     let mut lines = block.lines(&lead, "missing", width);
-    let may_be_new = matches!(
-        best_worker(response).map(v1::WorkerExplanation::reason),
-        Some(v1::EndReason::NeverStored | v1::EndReason::BeforeJournal)
-    );
-    if may_be_new {
+    if best_worker(response).is_some_and(may_be_new) {
         let note = "The index knows only whole blocks, so the new or changed text may begin anywhere in this one. \
                     For the exact place, add --previous FILE with the earlier request.";
         lines.extend(wrapped(note, width));
@@ -239,5 +270,5 @@ async fn explain(
     client
         .explain(request)
         .await
-        .map_err(|error| failure::from_call(&args.server.server, error))
+        .map_err(|error| failure::from_call(args.server.address(), error))
 }

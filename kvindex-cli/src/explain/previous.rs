@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use super::changes::{self, ComparedRequest, FieldChange};
 use super::excerpt::Excerpt;
-use super::{ExplainArgs, explain, text_width, tree};
+use super::{ExplainArgs, engine_block_size, explain, text_width, tree};
 use crate::connect::with_client;
 use crate::output::Output;
 use crate::paint::OutputStyle;
@@ -37,6 +37,8 @@ struct PromptComparison {
     /// Number of tokens from the first difference to the end of the shorter prompt. An unchanged
     /// request would have found them cached.
     lost_tokens: usize,
+    /// The engine's block size, in tokens; `None` if the node does not know it.
+    block_size: Option<usize>,
     /// Whether the model, the LoRA adapter or the cache salt differs, so that the requests cannot
     /// share cached blocks.
     has_other_cache: bool,
@@ -120,14 +122,16 @@ async fn compare_prompts(
         let token = common_tokens..common_tokens + 1;
         difference = Some(Excerpt::fetch(&converter, request, &new.prompt, token).await);
     }
+    let shorter = if old_ids.len() < new_ids.len() {
+        old.prompt
+    } else {
+        new.prompt
+    };
+    let explained = explain(args, client, shorter).await;
+    let block_size = explained.as_ref().ok().and_then(engine_block_size);
     let mut caches = None;
     if lost_tokens == 0 {
-        let common_prefix = if old_ids.len() < new_ids.len() {
-            old.prompt
-        } else {
-            new.prompt
-        };
-        match explain_matching(args, client, common_prefix).await {
+        match explained.and_then(unless_no_match) {
             Ok(response) => caches = Some(response),
             Err(error) => eprintln!(
                 "warning: cannot show the caches: {}",
@@ -140,6 +144,7 @@ async fn compare_prompts(
         tokens: new_ids.len(),
         common_tokens,
         lost_tokens,
+        block_size,
         has_other_cache,
         difference,
         estimate: new.estimate.or(old.estimate),
@@ -147,13 +152,8 @@ async fn compare_prompts(
     })
 }
 
-/// Explains a prompt. Fails if no worker can match it.
-async fn explain_matching(
-    args: &ExplainArgs,
-    client: &Client,
-    prompt: v1::Prompt,
-) -> anyhow::Result<v1::ExplainResponse> {
-    let response = explain(args, client, prompt).await?;
+/// Fails if no worker can match the explained prompt.
+fn unless_no_match(response: v1::ExplainResponse) -> anyhow::Result<v1::ExplainResponse> {
     failure::check_no_match(response.no_match.clone())?;
     Ok(response)
 }
@@ -194,6 +194,20 @@ impl Comparison {
 }
 
 impl PromptComparison {
+    /// Returns what an engine reuses of the common prefix.
+    fn rounding_text(&self) -> String {
+        match self.block_size {
+            None => "The engine's block size is not known. It reuses only whole blocks.".into(),
+            Some(size) if self.common_tokens < size => format!(
+                "The shared text is shorter than a block of {size} tokens, so an engine reuses none of it."
+            ),
+            Some(size) => format!(
+                "In whole blocks of {size} tokens, an engine reuses {}.",
+                self.common_tokens / size * size
+            ),
+        }
+    }
+
     fn lines(&self, width: usize) -> Vec<String> {
         let Self {
             previous_tokens,
@@ -208,19 +222,25 @@ impl PromptComparison {
             lines = difference.lines(&lead, "differs", width);
         }
         let shorter = common_tokens + lost_tokens;
+        let fills_no_block = self.block_size.is_some_and(|size| *common_tokens < size);
         let result = if self.has_other_cache {
             format!(
                 "Another model, adapter or cache salt has its own cache, so all {shorter} are lost."
             )
-        } else if *lost_tokens == 0 {
+        } else if *lost_tokens > 0 {
             format!(
-                "The first {shorter} are the same, so none is lost to a change. If the request missed anyway, its \
-                 engine had evicted the prefix, or never had it."
+                "Only the first {common_tokens} are the same, so {lost_tokens} of the {shorter} are lost. {}",
+                self.rounding_text()
+            )
+        } else if fills_no_block {
+            format!(
+                "The first {shorter} are the same, so none is lost to a change. {}",
+                self.rounding_text()
             )
         } else {
             format!(
-                "Only the first {common_tokens} are the same, so {lost_tokens} of the {shorter} are lost. Engines reuse \
-                 whole blocks, so their count can differ by up to one block."
+                "The first {shorter} are the same, so none is lost to a change. If the request missed anyway, its \
+                 engine had evicted the prefix, or never had it."
             )
         };
         let mut text = format!(

@@ -273,7 +273,7 @@ fn point_at(gateway: &mut GatewayArgs, config: &Config, mut address: SocketAddr)
     } else {
         "http"
     };
-    gateway.server.server = format!("{scheme}://{address}");
+    gateway.server.server = Some(format!("{scheme}://{address}"));
     gateway.server.ca = None;
 }
 

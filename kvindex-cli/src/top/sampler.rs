@@ -89,7 +89,7 @@ impl Sampler {
         let token = if same_host { token } else { None };
         Ok(Self {
             client,
-            server: server.server.clone(),
+            server: server.address().to_owned(),
             traffic,
             http: HttpClient::default(),
             page_url,

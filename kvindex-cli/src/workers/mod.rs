@@ -129,7 +129,7 @@ pub(crate) fn list(args: WorkersArgs, format: Output) -> anyhow::Result<ExitCode
         let listed = client
             .list_workers(request)
             .await
-            .map_err(|error| failure::from_call(&args.server.server, error))?;
+            .map_err(|error| failure::from_call(args.server.address(), error))?;
         Ok((
             listed,
             if format == Output::Table {
@@ -189,10 +189,10 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
                 Ok(response) => print_registration(&response, format)?,
                 // The error may be specific to this engine, so continue with the others.
                 Err(error @ CallError::Refused { .. }) if total > 1 => {
-                    let error = failure::from_call(&args.server.server, error);
+                    let error = failure::from_call(args.server.address(), error);
                     errors.push(format!("{}: {error}", worker.written));
                 }
-                Err(error) => return Err(failure::from_call(&args.server.server, error)),
+                Err(error) => return Err(failure::from_call(args.server.address(), error)),
             }
         }
         Ok(errors)
@@ -293,7 +293,7 @@ pub(crate) fn drain(
             DrainChange::Drain => client.drain(worker).await,
             DrainChange::Undrain => client.undrain(worker).await,
         };
-        result.map_err(|error| failure::from_call(&args.server.server, error))
+        result.map_err(|error| failure::from_call(args.server.address(), error))
     })?;
     let outcome = match (change, changed) {
         (DrainChange::Drain, true) => "drained",
@@ -311,7 +311,7 @@ pub(crate) fn drain(
 pub(crate) fn unregister(args: &OneWorkerArgs, format: Output) -> anyhow::Result<ExitCode> {
     let removed = with_client(&args.server, async |client| {
         let result = client.unregister(args.worker_id.as_str()).await;
-        result.map_err(|error| failure::from_call(&args.server.server, error))
+        result.map_err(|error| failure::from_call(args.server.address(), error))
     })?;
     match format {
         Output::Json => output::json_line(&v1::UnregisterResponse { removed })?,
@@ -326,7 +326,7 @@ pub(crate) fn clear(args: &OneWorkerArgs, format: Output) -> anyhow::Result<Exit
         client
             .clear(args.worker_id.as_str())
             .await
-            .map_err(|error| failure::from_call(&args.server.server, error))
+            .map_err(|error| failure::from_call(args.server.address(), error))
     })?;
     match format {
         Output::Json => output::json_line(&v1::ClearResponse { blocks })?,

@@ -54,11 +54,11 @@ pub(super) fn run(
                 Ok(response) => print_registration(&response, format)?,
                 // The error may be specific to this engine, so continue with the others.
                 Err(error @ CallError::Refused { .. }) => {
-                    let error = failure::from_call(&server.server, error);
+                    let error = failure::from_call(server.address(), error);
                     errors.push(format!("{}: {error}", worker.id));
                 }
                 Err(error) => {
-                    let error = failure::from_call(&server.server, error);
+                    let error = failure::from_call(server.address(), error);
                     return Err(error).context("the restore is incomplete; repeat the command");
                 }
             }

@@ -34,14 +34,14 @@ pub(crate) fn unwrapped(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// An empty folder for a test, removed on drop.
+/// An empty folder for a test, removed on drop. Its name has a space, as a user's paths may.
 pub(crate) struct Folder(TempDir);
 
 impl Folder {
     pub(crate) fn new(name: &str) -> Self {
         Self(
             tempfile::Builder::new()
-                .prefix(name)
+                .prefix(&format!("{name} "))
                 .tempdir_in(env!("CARGO_TARGET_TMPDIR"))
                 .unwrap(),
         )

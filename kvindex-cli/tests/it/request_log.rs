@@ -2,10 +2,13 @@
 
 use kvindex_demo::engine::EngineOptions;
 use kvindex_demo::testbed::{EngineSpec, Testbed};
-use kvindex_testkit_node::Finished;
+use kvindex_testkit::engine::{IntoResponse, Json, ScriptedEngine, StatusCode};
+use kvindex_testkit::wait;
+use kvindex_testkit_node::{Finished, ServerProcess};
 use serde_json::{Value, json};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::node::{run, run_with_input};
+use crate::node::{Folder, KVINDEX, nowhere, run, run_with_input, unwrapped};
 use crate::round_trip::{filled, tokens};
 
 fn report(server: &str, log: &str) -> Value {
@@ -75,10 +78,17 @@ fn guide_log() -> String {
 async fn guide_shows_real_output_and_the_node_counts_nothing() {
     let testbed = start_engine().await;
     let server = testbed.index_url().unwrap();
-    let Finished { out, err, .. } = run_with_input(
-        &["explain", "--prompts", "-", "--server", &server],
-        &guide_log(),
-    );
+    // Unlike a real engine, the simulated one reports its block size only in events.
+    let command = [
+        "explain",
+        "--prompts",
+        "-",
+        "--block-size",
+        "16",
+        "--server",
+        &server,
+    ];
+    let Finished { out, err, .. } = run_with_input(&command, &guide_log());
     let guide = include_str!("../../../docs/debugging.md");
     assert!(guide.contains(&format!("```text\n{out}```")), "{out}{err}");
 
@@ -90,25 +100,28 @@ async fn guide_shows_real_output_and_the_node_counts_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrapped_requests_give_the_same_report() {
+async fn strings_are_plain_prompts() {
     let testbed = start_engine().await;
     let server = testbed.index_url().unwrap();
-    let log = guide_log();
-    let wrap = |(number, body): (usize, &str)| match number % 4 {
-        0 => format!(r#"{{"custom_id": "a", "url": "/v1/chat/completions", "body": {body}}}"#),
-        1 => format!(r#"{{"time": 7, "request": {body}}}"#),
-        2 => format!(r#"{{"request": {{"method": "POST", "body": {body}}}}}"#),
-        _ => json!({"request": "POST /v1/chat/completions", "body": body}).to_string(),
-    };
-    let wrapped: Vec<_> = log.lines().enumerate().map(wrap).collect();
-    assert_eq!(
-        report(&server, &wrapped.join("\r\n")),
-        report(&server, &log)
-    );
-
     let text = |time| format!("{}\n", json!(format!("{time} {}", sentences("Rule", 50))));
     let of_texts = report(&server, &(0..4).map(text).collect::<String>());
     assert_eq!(of_texts["causes"][0]["field"], "prompt");
+}
+
+#[test]
+fn error_for_an_unknown_model_names_the_flag() {
+    let (engine, node) = start_renderer(MESSAGES_FIRST, 16, |_| None);
+    let error = json!({"error": {"message": "The model `gpt` does not exist.", "code": 404}});
+    for path in ["/v1/completions/render", "/tokenize"] {
+        engine.answer(path, (StatusCode::NOT_FOUND, Json(error.clone())));
+    }
+    let command = ["explain", "--prompts", "-", "--server", &node.url];
+    let Finished { code, err, .. } =
+        run_with_input(&command, r#"{"model": "gpt", "prompt": "Hello"}"#);
+    assert!(
+        code == 4 && err.contains("choose one with --model"),
+        "{err}"
+    );
 }
 
 #[test]
@@ -121,7 +134,18 @@ fn token_ids_get_positions_and_bad_lines_are_skipped() {
         ids(2),
         ids(3)
     );
-    let found = report(&node.url, &log);
+    let command = [
+        "explain",
+        "--prompts",
+        "-",
+        "-o",
+        "json",
+        "--server",
+        &node.url,
+    ];
+    let Finished { code, out, err } = run_with_input(&command, &log);
+    assert!(code == 1 && err.contains("over a tenth"), "{err}");
+    let found: Value = serde_json::from_str(&out).unwrap();
     assert_eq!(found["reusable_tokens"], 64, "{found}");
     assert_eq!(found["causes"][0]["field"], "tokens 32 to 47");
     assert_eq!(found["causes"][0]["requests"], 2);
@@ -133,8 +157,124 @@ fn token_ids_get_positions_and_bad_lines_are_skipped() {
         &["explain", "--prompts", "-", "--server", &node.url],
         "{}\n",
     );
+    assert!(code == 2 && err.contains("line 1: has no prompt"), "{err}");
+}
+
+/// Starts an engine without events, and its node. The engine's prompt is the JSON text of `fields`.
+/// `refuse` may give a status for a call, by the call's number.
+fn start_renderer(
+    fields: [&'static str; 2],
+    block_size: u32,
+    refuse: fn(usize) -> Option<StatusCode>,
+) -> (ScriptedEngine, ServerProcess) {
+    let engine = ScriptedEngine::start();
+    engine.answer("/kv_event_sources", "{}");
+    let metrics = format!(r#"vllm:cache_config_info{{block_size="{block_size}"}} 1"#);
+    engine.answer("/metrics", metrics);
+    let calls = AtomicUsize::new(0);
+    engine.answer_with("/v1/chat/completions/render", move |request| {
+        let body = request.json();
+        let ids = fields
+            .map(|field| body[field].to_string())
+            .concat()
+            .into_bytes();
+        std::future::ready(match refuse(calls.fetch_add(1, Ordering::Relaxed)) {
+            Some(status) => status.into_response(),
+            None => Json(json!({"token_ids": ids})).into_response(),
+        })
+    });
+    let node = KVINDEX.serve(&[&engine.address().to_string()]);
+    wait::until_blocking("the node has read the engine", || {
+        let workers = node.json(&["workers"]);
+        wait::equal(
+            workers["workers"][0]["served"]["block_size"].clone(),
+            json!(block_size),
+        )
+    });
+    (engine, node)
+}
+
+const MESSAGES_FIRST: [&str; 2] = ["messages", "tools"];
+
+#[test]
+fn outage_of_an_engine_costs_no_line() {
+    let outage = |call| match call {
+        5..9 => Some(StatusCode::SERVICE_UNAVAILABLE),
+        15 => Some(StatusCode::TOO_MANY_REQUESTS),
+        _ => None,
+    };
+    let (_engine, node) = start_renderer(MESSAGES_FIRST, 16, outage);
+    assert_eq!(report(&node.url, &guide_log())["requests"], 20);
+}
+
+#[test]
+fn incomplete_run_says_so_first_and_fails() {
+    let refusals = |call| (call >= 4).then_some(StatusCode::BAD_REQUEST);
+    let (_engine, node) = start_renderer(MESSAGES_FIRST, 16, refusals);
+    let command = ["explain", "--prompts", "-", "--server", &node.url];
+    let Finished { code, out, .. } = run_with_input(&command, &guide_log());
     assert!(
-        code == 2 && err.contains("line 1: request: has no prompt"),
-        "{err}"
+        code == 1 && out.starts_with("Skipped 16 of 20 lines"),
+        "{out}"
     );
+    assert!(!out.contains("no change"), "{out}");
+
+    let Finished { code, err, .. } = run(&["explain", "--prompts", "-", "--server", &nowhere()]);
+    assert_eq!(code, 3, "{err}");
+}
+
+#[test]
+fn rendered_prompt_orders_two_changes() {
+    let request = |agent: &str| {
+        let system = json!({"role": "system", "content": agent});
+        let user = json!({"role": "user", "content": sentences("Rule", 50)});
+        json!({"tools": [{"function": {"name": agent}}], "messages": [system, user]})
+    };
+    let log = format!("{}\n{}", request("sales"), request("billing"));
+    for (fields, title) in [
+        (MESSAGES_FIRST, "The system prompt and the tools changed"),
+        (
+            ["tools", "messages"],
+            "The tools and the system prompt changed",
+        ),
+    ] {
+        let (_engine, node) = start_renderer(fields, 16, |_| None);
+        let cause = &report(&node.url, &log)["causes"][0];
+        assert_eq!(cause["title"], title);
+        for field in [&cause["field"], &cause["excerpt"]["field"]] {
+            assert!(field.as_str().unwrap().starts_with(fields[0]), "{cause}");
+        }
+    }
+}
+
+#[test]
+fn each_form_knows_the_block_size_without_an_event() {
+    let (_engine, node) = start_renderer(MESSAGES_FIRST, 784, |_| None);
+    let folder = Folder::new("blocks");
+    let [earlier, now, log] = ["earlier", "now", "log"].map(|name| folder.file(name));
+    // The first prompt is shorter than a block, and the second is longer.
+    for length in [10, 40] {
+        let request = |subject| {
+            let text = sentences("Rule", 20) + &sentences(subject, length);
+            json!({"messages": [{"role": "user", "content": text}]}).to_string()
+        };
+        std::fs::write(&earlier, request("Cats")).unwrap();
+        std::fs::write(&now, request("Dogs")).unwrap();
+        std::fs::write(&log, request("Cats") + &request("Dogs")).unwrap();
+        for form in [
+            &["explain", "--request", &now][..],
+            &["explain", "--request", &now, "--previous", &earlier],
+            &["explain", "--prompts", &log],
+        ] {
+            let text = unwrapped(&node.ok(form));
+            assert!(
+                text.contains("shorter than a block") && text.contains("of 784"),
+                "{text}"
+            );
+        }
+        assert_eq!(
+            node.json(&["explain", "--prompts", &log])["reusable_tokens"],
+            0
+        );
+    }
 }

@@ -77,7 +77,7 @@ fn router_serves_engines_as_they_are_and_as_they_become_ready() {
     let folder = Folder::new("router");
     let log = folder.file("log");
     let mut command = router_command(&[&first, &second, &first, &nowhere()]);
-    let mut router = KVINDEX.start_server(command.stderr(File::create(&log).unwrap()));
+    let mut router = KVINDEX.start_server_with_log(&mut command, File::create(&log).unwrap());
     let node = node_url(&mut router);
     let readiness = Request::get(format!("{}/readyz", router.url)).send_blocking();
     assert_eq!(readiness.status, 503);
@@ -145,7 +145,7 @@ fn router_serves_and_stops_while_nothing_reads_its_log() {
     let engine = plain_engine("m");
     let (_unread, log) = std::io::pipe().unwrap();
     let mut command = router_command(&[&engine.address().to_string()]);
-    let router = KVINDEX.start_server(command.stderr(log));
+    let router = KVINDEX.start_server_with_log(&mut command, log);
     wait_until_served(&router, "m");
     // A pipe holds the lines of about 150 requests.
     for _ in 0..500 {

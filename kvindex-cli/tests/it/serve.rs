@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use kvindex_testkit_node::{Finished, Signal};
 
-use crate::node::{Folder, KVINDEX, kvindex, run};
+use crate::node::{Folder, KVINDEX, kvindex, run, unwrapped};
 use crate::round_trip::filled;
 
 #[test]
@@ -158,7 +158,8 @@ fn config_show_lists_changes_and_config_check_finds_errors() {
     assert_eq!(rows.len(), 2, "{out}");
     assert_eq!(rows[0], ["server.drain", "\"4s\"", "--drain"]);
     assert!(
-        rows[1][..2] == ["limits.max_connections", "7"] && rows[1][2].ends_with("kvindex.toml"),
+        rows[1][..2] == ["limits.max_connections", "7"]
+            && rows[1][2..].join(" ") == unwrapped(&path),
         "{out}"
     );
 

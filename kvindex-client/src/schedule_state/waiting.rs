@@ -167,6 +167,7 @@ impl WaitLists {
                 None => WaitEnd::Failed(CallError::Refused {
                     code: Code::FailedPrecondition,
                     message: "candidates: all have gone while the request waited".into(),
+                    retry_after: None,
                 }),
             };
             table.end_wait(id, end);

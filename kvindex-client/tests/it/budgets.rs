@@ -152,7 +152,7 @@ pub(crate) async fn guarded(folder: &TempDir, more: &str) -> TestNode {
 #[tokio::test(flavor = "multi_thread")]
 async fn retries_are_bounded_when_all_nodes_refuse() {
     const CALLS: u64 = 500;
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let mut nodes = Vec::new();
     for _ in 0..3 {
         // A rate limit refuses calls in the same way as an overloaded node.
@@ -211,7 +211,7 @@ async fn unreachable_nodes_are_not_called_for_every_query() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_file_is_read_again_after_a_change() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let node = guarded(&folder, "").await;
     let file = write(&folder, "token", "wrong\n");
     let url = node.url();

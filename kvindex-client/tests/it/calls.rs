@@ -72,7 +72,7 @@ async fn each_query_in_a_batch_gets_its_own_answer() {
         matches!(&answers[0], Answer::Known(answer) if blocks(answer) == [("a", 2)]),
         "{answers:?}"
     );
-    let Answer::Unknown(CallError::Refused { code, message }) = &answers[1] else {
+    let Answer::Unknown(CallError::Refused { code, message, .. }) = &answers[1] else {
         panic!("{answers:?}");
     };
     assert_eq!(*code, tonic::Code::InvalidArgument);

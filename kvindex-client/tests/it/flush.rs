@@ -71,7 +71,7 @@ async fn flush_waits_for_the_answer_and_may_be_dropped() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_reports_are_lost() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let node = crate::budgets::guarded(&folder, "").await;
     // The client has no token.
     let client = client_for(node.address());

@@ -181,7 +181,7 @@ async fn candidates_are_workers_addresses_or_unknown_engines() {
     ] {
         let error = client.schedule(request).await.unwrap_err();
         assert!(
-            matches!(&error, ScheduleError::Call(CallError::Refused { code, message }) if *code == expected && message.starts_with(field)),
+            matches!(&error, ScheduleError::Call(CallError::Refused { code, message, .. }) if *code == expected && message.starts_with(field)),
             "{error:?}"
         );
     }

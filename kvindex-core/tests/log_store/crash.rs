@@ -201,10 +201,8 @@ fn run_child(
     if fault != Fault::Kill {
         // The shim compares canonical paths.
         let folder = folder.canonicalize().unwrap();
-        command
-            .env("LD_PRELOAD", shim)
-            .env("PL_DIR", folder)
-            .env("PL_SFR", "none");
+        preload(&mut command, &[shim]);
+        command.env("PL_DIR", folder).env("PL_SFR", "none");
         command.env("PL_KEEP", if fault == Fault::Torn { "50" } else { "0" });
         command.env("PL_SEED", seed.to_string());
         command.env("PL_MS", after.as_millis().to_string());
@@ -339,7 +337,7 @@ async fn check(
 }
 
 fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let runtime = Runtime::new().unwrap();
     let first_seed = kvindex_testkit::seed();
     let mut found = Found::default();
@@ -379,6 +377,14 @@ fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found 
     found
 }
 
+/// Makes a command load shims from one folder. `LD_PRELOAD` gets only their names, because it
+/// cannot contain a path with a space.
+pub(crate) fn preload(command: &mut Command, shims: &[&Path]) {
+    let names = shims.iter().map(|shim| shim.file_name().unwrap());
+    command.env("LD_PRELOAD", std::env::join_paths(names).unwrap());
+    command.env("LD_LIBRARY_PATH", shims[0].parent().unwrap());
+}
+
 /// Compiles the shim `NAME.c` into `folder`.
 pub(crate) fn compile_shim(folder: &TempDir, name: &str) -> PathBuf {
     let target = folder.path().join(format!("{name}.so"));
@@ -409,7 +415,7 @@ fn print_row(engine: BackendKind, fault: Fault, found: &Found) {
 
 /// Runs all faults on both engines, and the control.
 fn table(count: u32) {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let shim = compile_shim(&folder, "powerloss");
     println!("| engine | fault | rounds | acknowledged entries | lost | votes lost | refused |");
     println!("|---|---|---|---|---|---|---|");

@@ -5,7 +5,6 @@ use kvindex_core::internal::replication::{FileSnapshotStore, SnapshotStore};
 use kvindex_core::replication::ShardId;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::process::Command;
-use tempfile::TempDir;
 
 use crate::stores::append;
 
@@ -32,7 +31,7 @@ async fn child() {
     if std::env::var_os(CHILD).is_none() {
         return;
     }
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let log_folder = folder.path().join("log");
     let log = SegmentBackend::open(&log_folder).unwrap();
     let snapshots = FileSnapshotStore::open(&folder.path().join("snapshots")).unwrap();

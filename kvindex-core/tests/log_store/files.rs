@@ -20,7 +20,7 @@ const BATCHES: u64 = 12;
 /// Writes a log in batches of three entries, and leaves it as a crash during the last batch does:
 /// the commit counter lacks that batch. Returns the log with the end of its file after each batch.
 async fn written(kind: BackendKind, bytes: usize) -> (TempDir, Vec<u64>) {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let backend = open(kind, folder.path()).unwrap();
     let mut ends = Vec::new();
     let counter_file = folder.path().join("commits");
@@ -55,7 +55,7 @@ fn end_of_data(file: &Path) -> u64 {
 
 /// Returns a copy of a directory, to be corrupted.
 fn copy(from: &Path) -> TempDir {
-    let to = TempDir::new().unwrap();
+    let to = kvindex_testkit::temp_dir();
     copy_into(from, to.path());
     to
 }
@@ -264,7 +264,7 @@ async fn wrong_byte_in_a_segment_is_refused_or_harmless() {
             record: Bytes::from_static(b"0"),
         }],
     ];
-    let whole = TempDir::new().unwrap();
+    let whole = kvindex_testkit::temp_dir();
     let backend = open(kind, whole.path()).unwrap();
     for changes in commits {
         backend.commit(changes).await.unwrap();
@@ -319,7 +319,7 @@ fn damaged_versions(intact: &[u8]) -> Vec<Vec<u8>> {
 #[tokio::test]
 async fn any_damage_to_any_file_is_reported_or_loses_nothing() {
     let kind = BackendKind::Segments;
-    let whole = TempDir::new().unwrap();
+    let whole = kvindex_testkit::temp_dir();
     let backend = open(kind, whole.path()).unwrap();
     for index in 0..2 {
         backend.commit(vec![append(SHARD, index, 1)]).await.unwrap();

@@ -12,9 +12,8 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::path::Path;
 use std::process::Command;
-use tempfile::TempDir;
 
-use crate::crash::{compile_shim, print_line};
+use crate::crash::{compile_shim, preload, print_line};
 
 const SHARD: ShardId = ShardId(0);
 /// Lines of the child: a step has succeeded, a step has failed, and the power may go.
@@ -138,10 +137,11 @@ async fn child() {
 }
 
 /// Runs the child with a fault at this operation, and returns its output.
-fn run_child(folder: &Path, shims: &str, operation: u32) -> String {
-    let output = Command::new(std::env::current_exe().unwrap())
+fn run_child(folder: &Path, shims: &[&Path], operation: u32) -> String {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    preload(&mut command, shims);
+    let output = command
         .args(["--exact", "io_errors::child", "--ignored", "--nocapture"])
-        .env("LD_PRELOAD", shims)
         .envs([("FAIL_DIR", folder), ("PL_DIR", folder)])
         .env("FAIL_AT", operation.to_string())
         .envs([("PL_MARK", END), ("PL_MS", "0")])
@@ -185,12 +185,12 @@ fn assert_file_names_are_flushed(output: &str) {
 
 #[tokio::test]
 async fn each_failed_file_operation_is_reported_and_loses_nothing() {
-    let build = TempDir::new().unwrap();
+    let build = kvindex_testkit::temp_dir();
     let shims = ["failing_io", "powerloss"].map(|name| compile_shim(&build, name));
-    let shims = format!("{}:{}", shims[0].display(), shims[1].display());
+    let shims = shims.each_ref().map(|shim| shim.as_path());
     let mut failed_kinds = BTreeSet::new();
     for operation in 1.. {
-        let temporary = TempDir::new().unwrap();
+        let temporary = kvindex_testkit::temp_dir();
         // The shims compare canonical paths.
         let folder = temporary.path().canonicalize().unwrap();
         let output = run_child(&folder, &shims, operation);

@@ -285,7 +285,7 @@ async fn restart_on_disk(directory: &Path) -> ReplicatedIndex {
 
 #[tokio::test]
 async fn restart_restores_the_index_from_snapshots_and_log() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = kvindex_testkit::temp_dir();
     let node = restart_on_disk(directory.path()).await;
     for number in 0..16 {
         let stream = stream(number);
@@ -314,7 +314,7 @@ async fn restart_restores_the_index_from_snapshots_and_log() {
 
 #[tokio::test]
 async fn start_is_refused_with_another_identity_or_number_of_shards() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = kvindex_testkit::temp_dir();
     restart_on_disk(directory.path()).await.shutdown().await;
     let other_cluster = NodeIdentity {
         cluster: ClusterId(8),

@@ -225,7 +225,7 @@ async fn entries_between_pieces_are_restored_exactly_once() {
 
 #[tokio::test]
 async fn file_replaces_the_stored_one_only_by_its_commit() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let store = FileSnapshotStore::open(folder.path()).unwrap();
     let mut loaded = Vec::new();
     for (text, commit) in [("old", true), ("bad", false), ("new", true)] {

@@ -155,7 +155,7 @@ async fn admin_port_is_not_ready_while_the_last_response_ends() {
 #[tokio::test(flavor = "multi_thread")]
 async fn router_restarts_without_a_node_only_with_a_saved_list() {
     let mut rig = Rig::start(Front::Router, gateway_options()).await;
-    let directory = tempfile::tempdir().unwrap();
+    let directory = kvindex_testkit::temp_dir();
     let path = directory.path().join("engines");
     let first = Replica::start(&rig.client, saving_to(&path)).await;
     wait::until("the list is saved", async || path.exists()).await;
@@ -192,7 +192,7 @@ async fn router_restarts_without_a_node_only_with_a_saved_list() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_list_replaces_the_saved_one() {
     let rig = Rig::start(Front::Router, gateway_options()).await;
-    let directory = tempfile::tempdir().unwrap();
+    let directory = kvindex_testkit::temp_dir();
     let path = directory.path().join("engines");
     let first = Replica::start(&rig.client, saving_to(&path)).await;
     wait::until("the list is saved", async || path.exists()).await;

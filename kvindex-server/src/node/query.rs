@@ -315,7 +315,10 @@ impl Node {
         let index = self.index.load();
         let mut prepared = PreparedQuery::for_explain(&index, query)?;
         let hash_us = hash(&mut prepared);
-        let explanation = prepared.explain(&index);
+        let mut explanation = prepared.explain(&index);
+        for worker in &mut explanation.workers {
+            self.add_reported_block_size(worker, explanation.prompt_tokens);
+        }
         let no_match = prepared.no_match(&index);
         let health = self.health_lookup();
         // `health` holds this lock too, so a plain read could deadlock with a waiting writer.
@@ -336,6 +339,19 @@ impl Node {
             hash_us,
             search_us: micros_since(started).saturating_sub(hash_us),
         })
+    }
+
+    /// Gives an explanation the block size that its engine reports, if no event has shown one.
+    fn add_reported_block_size(&self, worker: &mut WorkerExplanation, prompt_tokens: usize) {
+        if worker.matched.block_size > 0 {
+            return;
+        }
+        let report = self.reports.get(&worker.matched.worker.id);
+        let size = report.and_then(|report| report.description.as_ref()?.block_size);
+        if let Some(size) = size.filter(|size| *size > 0) {
+            worker.matched.block_size = size;
+            worker.prompt_blocks = prompt_tokens / size as usize;
+        }
     }
 
     /// Returns the cost of a query that is prepared by `prepare`, without running it.

@@ -371,7 +371,7 @@ async fn refusal_names_the_remedy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn static_worker_waits_for_its_engine_and_for_the_right_key() {
     let engine = start_engine();
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     engine.require_key("new");
     let key_file = folder.path().join("key");
     std::fs::write(&key_file, "old\n").unwrap();

@@ -81,7 +81,7 @@ fn files(directory: &Path) -> BTreeSet<PathBuf> {
 }
 
 fn copy(directory: &Path) -> TempDir {
-    let copy = TempDir::new().unwrap();
+    let copy = kvindex_testkit::temp_dir();
     for file in files(directory) {
         let target = copy.path().join(&file);
         fs::create_dir_all(target.parent().unwrap()).unwrap();
@@ -223,7 +223,7 @@ async fn idle_member_reports_a_lost_directory_and_leads_nothing_until_it_is_back
     let mut rig = TestCluster::start_three().await;
     let slot = rig.wait_leader(0).await;
     let other = (slot + 1) % 3;
-    let elsewhere = TempDir::new().unwrap();
+    let elsewhere = kvindex_testkit::temp_dir();
     let moved = elsewhere.path().join("moved");
     fs::rename(rig.data_dir(slot), &moved).unwrap();
 

@@ -36,7 +36,7 @@ async fn restored_backup_is_put_aside_and_cluster_continues() {
     rig.wait_equal().await;
     let old_id = rig.id(2);
     rig.stop(2).await;
-    let backup = tempfile::tempdir().unwrap();
+    let backup = kvindex_testkit::temp_dir();
     copy(rig.data_dir(2), backup.path());
     rig.start(2).await;
     rig.wait_ready().await;

@@ -390,7 +390,7 @@ async fn directory_that_is_empty_in_use_or_damaged_is_refused() {
         Path::new("snapshots/shard-1.snapshot").to_owned(),
     ];
     for file in files {
-        let copy = tempfile::tempdir().unwrap();
+        let copy = kvindex_testkit::temp_dir();
         crate::cluster_lost_tail::copy(&data, copy.path());
         let mut bytes = fs::read(copy.path().join(&file)).unwrap();
         bytes[30] ^= 0xff;

@@ -380,7 +380,7 @@ fn token(name: &str, rights: &str, tenants: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dialect_calls_require_rights_and_a_permitted_tenant() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let file = folder.path().join("access.toml");
     let tokens = [
         token("reader", r#""read""#, r#""a""#),

@@ -57,7 +57,7 @@ impl Guarded {
         tenants: &str,
         change: impl FnOnce(&mut Config),
     ) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let folder = kvindex_testkit::temp_dir();
         let entry = |(name, tenant): &(&str, &str)| {
             let digest: String = Sha256::digest(name.as_bytes())
                 .iter()

@@ -33,7 +33,7 @@ impl Kube {
         let port = ReservedPort::new().unwrap();
         let kube = Self {
             fake: Fake::start(port.address()).await.unwrap(),
-            folder: tempfile::tempdir().unwrap(),
+            folder: kvindex_testkit::temp_dir(),
             _port: port,
         };
         kube.write_kubeconfig(None);

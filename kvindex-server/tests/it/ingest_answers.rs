@@ -269,7 +269,7 @@ fn restarted_node_keeps_blocks_that_a_replay_confirms() {
     };
     let publisher = Publisher::start(recording("basic"), options).unwrap();
     let header = &publisher.recording().header;
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let ingest_node = IngestNode::with_data_dir(header, folder.path());
     ingest_node.follow(publisher.endpoints(), |_| ());
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));

@@ -164,7 +164,7 @@ fn empty_parts_count_with_their_overhead() {
 fn ipc_connection_is_counted() {
     let _exclusive = exclusive();
     let rig = Rig::start(small_budget());
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let path = folder.path().join("events");
     let listener = UnixListener::bind(&path).unwrap();
     rig.ingest

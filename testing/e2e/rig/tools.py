@@ -279,6 +279,7 @@ LMCACHE = Tool(
     ),
 )
 # Compilers for macOS. The version of Rust is `rust-version` of Cargo.toml.
+LITELLM = Tool("litellm", wheels=("litellm[proxy]==1.108.22",))
 MACOS = Tool(
     "macos",
     conda=("python=3.12", "rust=1.90", "rust-std-aarch64-apple-darwin=1.90"),
@@ -307,6 +308,7 @@ VLLM_ASCEND = {
     ]
 }
 # vLLM's transfers between engines. The wheel is made for CUDA, and moves host memory without it.
+NGINX = Tool("nginx", conda=("nginx",))
 NIXL = Tool(
     "nixl",
     wheels=("nixl==1.5.2", "nixl-cu12==1.5.2"),

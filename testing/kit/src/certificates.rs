@@ -75,7 +75,7 @@ impl Default for Files {
 impl Files {
     /// Creates an empty folder.
     pub fn new() -> Self {
-        Self(tempfile::tempdir().unwrap())
+        Self(crate::temp_dir())
     }
 
     /// Creates a folder with a certificate, its key and a CA.

@@ -6,6 +6,7 @@
 //! - [`seed`], [`seeds`], [`count`] and [`cases`] configure random tests. By default they return
 //!   seed 1 and the small counts. `TEST_SEED=17` selects another seed, and `TEST_FULL=1` the full
 //!   counts.
+//! - [`temp_dir`] creates a folder with a space in its name.
 //! - [`engine`] has a scripted inference engine, with HTTP routes and KV events.
 //! - [`http`] sends HTTP requests.
 //! - [`certificates`] creates TLS certificates.
@@ -17,10 +18,12 @@
 
 pub mod certificates;
 pub mod engine;
+mod folders;
 pub mod http;
 pub mod test_clock;
 mod tiers;
 pub mod wait;
 
+pub use folders::temp_dir;
 pub use kvindex_net::ReservedPort;
 pub use tiers::{cases, count, print_seed, seed, seeds};

@@ -15,7 +15,7 @@ const HEADER: &str = r#"{"case":"made","engine":"vllm","version":"0.33.0rc1","un
 
 /// Opens a case whose messages file has the content `bytes`.
 fn open(bytes: &[u8]) -> Result<Recording, RecordingError> {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     fs::write(folder.path().join("made.kvrec.gz"), bytes).unwrap();
     Recording::open(&folder.path().join("made"))
 }

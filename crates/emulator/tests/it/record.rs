@@ -72,7 +72,7 @@ fn file_has_the_replay_buffer_and_then_every_live_batch_once() {
         let publisher = publisher("basic", options);
         let played = publisher.recording();
         let late = publisher.play_until(played.records.len() / 2).unwrap();
-        let folder = tempfile::tempdir().unwrap();
+        let folder = kvindex_testkit::temp_dir();
         let options = recorder_options(&publisher, folder.path());
         let recorder = Recorder::start(options.clone()).unwrap();
         assert_eq!(recorder.stats().replayed as usize, late);
@@ -105,7 +105,7 @@ fn restarts_are_kept_and_lost_batches_are_counted() {
             ..PublisherOptions::default()
         };
         let publisher = publisher(case, options);
-        let folder = tempfile::tempdir().unwrap();
+        let folder = kvindex_testkit::temp_dir();
         let recorder = Recorder::start(recorder_options(&publisher, folder.path())).unwrap();
         let mut expected = streams(publisher.recording());
         expected.drain(1..=lost);
@@ -120,7 +120,7 @@ fn restarts_are_kept_and_lost_batches_are_counted() {
 fn size_limit_ends_the_file_between_two_batches() {
     let publisher = publisher("basic", PublisherOptions::default());
     publisher.play_until(usize::MAX).unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let options = RecorderOptions {
         max_bytes: 10_000,
         ..recorder_options(&publisher, folder.path())
@@ -148,7 +148,7 @@ fn recorder_that_lags_behind_a_short_replay_buffer_writes_no_batch_twice() {
         ..PublisherOptions::default()
     };
     let publisher = publisher("basic", options);
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let mut recorder = Recorder::start(recorder_options(&publisher, folder.path())).unwrap();
     assert!(publisher.wait_for_subscribers(TIMEOUT));
     publisher.play_until(usize::MAX).unwrap();

@@ -232,7 +232,7 @@ struct Made(TempDir);
 
 impl Made {
     fn new(truth: &[u8]) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = kvindex_testkit::temp_dir();
         fs::copy(
             case("basic").with_extension("kvrec.gz"),
             dir.path().join("made.kvrec.gz"),

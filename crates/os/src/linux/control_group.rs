@@ -62,7 +62,7 @@ mod tests {
 
     /// Returns the limit found in a file system with these files.
     fn limit(files: &[(&str, &str)]) -> Option<(u64, String)> {
-        let root = tempfile::tempdir().unwrap();
+        let root = tempfile::TempDir::with_prefix("kvindex test ").unwrap();
         for (file, text) in files {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();

@@ -1,38 +1,40 @@
-//! Decides which repeated text was lost to a client's edit, and groups the edits by cause.
+//! Accounts for the tokens that an unlimited cache would compute, and decides which repeats were
+//! lost to an edit.
 //!
 //! Text also repeats in healthy traffic: two agents read the same file, or two searches retrieve
-//! the same document. So a repeat is a loss only in two patterns:
+//! the same document. So a repeat has a cause only in two patterns:
 //!
 //! ```text
-//! a later turn    earlier: system  q1 a1 q2         The request answers its partner's last message,
-//!                 now:     system        q2 a2 q3   but has changed something before it.
+//! a later turn    earlier: system  q1 a1 q2         The request continues its partner, but has
+//!                 now:     system        q2 a2 q3   changed something before the partner's end.
 //!
 //! a template      earlier: 09:00  manual  q1        A short text differs at one place, and a much
 //!                 now:     09:05  manual  q2        longer common text follows.
 //! ```
 //!
 //! Two sets of documents can fit the second pattern by chance. It therefore counts only if most
-//! repeats at that field of that application fit it. The other repeats are *overlap*.
+//! repeats at that field of that application fit it. All other repeats are *unexplained*.
 
-use foldhash::HashMap;
 use kvindex_client::v1;
 use kvindex_engines::{CauseText, Edit, PartKind, Section};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
+use super::LoggedRequest;
 use super::history::{PromptHistory, Reuse, STEP, hash};
-use super::report::{RankedCause, Report};
+use super::report::{ChangedField, RankedCause, RepeatExample, TokenAccount};
 use crate::explain::changes::{self, ComparedRequest, FieldChange};
 
 /// Shortest repeat that counts, in tokens. Shorter ones are often greetings or boilerplate.
-const MIN_LOST_TOKENS: usize = 96;
-/// Error of a position, in tokens: prefixes are compared in steps, and passages begin at anchors.
-const POSITION_ERROR: usize = 64;
-/// Number of partners, by their share of the repeats, that may be a request's previous turn.
-const MAX_PARTNERS: usize = 4;
+const MIN_REPEAT_TOKENS: usize = 96;
+/// Longest text between two repeats that does not separate them, such as a name in a template.
+const MAX_GAP_TOKENS: usize = 16;
+/// Tokens by which a template's changing texts may differ in length or position in any case.
+const TEMPLATE_TOLERANCE: usize = 48;
 /// Minimum number of requests that must fit a template, unless the log is shorter.
 const MIN_TEMPLATE_VOTES: usize = 3;
-/// Minimum share of all tokens for a cause to be listed.
+/// Minimum share of the computed tokens for a cause. Smaller ones count as unexplained.
 const MIN_CAUSE_SHARE: f64 = 0.005;
 
 const SALT_FIELD: &str = "cache_salt";
@@ -48,24 +50,30 @@ const CHAT_TEMPLATE: CauseText = CauseText {
     event: "The chat template rewrote earlier turns",
     remedy: "The client only appended. Some templates drop earlier reasoning or print the date; look for an option that keeps the history as it was.",
 };
+const SYSTEM_AND_TOOLS: CauseText = CauseText {
+    event: "The system prompt and the tools changed",
+    remedy: "Keep both the same in every turn, because either change breaks the prefix. Announce a new role or mode in a new message.",
+};
+const TOOLS_AND_SYSTEM_EVENT: &str = "The tools and the system prompt changed";
 
 /// What the requests of one cause have in common.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct CauseKey {
     text: CauseText,
-    field: String,
-    edit: &'static str,
+    change: ChangedField,
+    /// The change of the tools, if `change` is in the system prompt.
+    second_change: Option<ChangedField>,
 }
 
-/// The requests of one cause.
+/// Repeats of one kind.
 #[derive(Debug, Clone, Copy, Default)]
-struct CauseTally {
+struct Tally {
     requests: usize,
     tokens: usize,
-    /// The largest loss, as an example.
-    example: LostText,
+    largest: LostText,
 }
 
+/// The tokens that a request computes although its partner had them.
 #[derive(Debug, Clone, Copy, Default)]
 struct LostText {
     tokens: usize,
@@ -73,20 +81,20 @@ struct LostText {
     request: usize,
 }
 
-impl CauseTally {
+impl Tally {
     fn add(&mut self, loss: LostText) {
         self.merge(Self {
             requests: 1,
             tokens: loss.tokens,
-            example: loss,
+            largest: loss,
         });
     }
 
     fn merge(&mut self, other: Self) {
         self.requests += other.requests;
         self.tokens += other.tokens;
-        if other.example.tokens > self.example.tokens {
-            self.example = other.example;
+        if other.largest.tokens > self.largest.tokens {
+            self.largest = other.largest;
         }
     }
 }
@@ -94,166 +102,142 @@ impl CauseTally {
 /// The repeats at one field of one application, by whether they fit the pattern of a template.
 #[derive(Debug, Default)]
 struct TemplateVotes {
-    fitting: BTreeMap<CauseKey, CauseTally>,
+    fitting: BTreeMap<CauseKey, Tally>,
     other_requests: usize,
-    /// All repeated tokens of both kinds of requests.
-    tokens: usize,
 }
 
-struct LoggedRequest {
-    line: u64,
-    /// The first request in the chain of partners. It stands for the application.
-    ancestor: usize,
-    /// The request's fields; `None` for a line of token ids.
-    fields: Option<ComparedRequest>,
-}
-
-/// The requests so far, and their losses.
-#[derive(Default)]
-pub(super) struct Analysis {
+/// The requests so far, and their repeats. A request is named by its position in the log.
+pub(super) struct Analysis<'a> {
+    requests: &'a [LoggedRequest],
+    previous_turns: &'a [Option<usize>],
+    /// For each request, the first one in its chain of partners. It stands for the application.
+    ancestors: Vec<usize>,
     history: PromptHistory,
-    requests: Vec<LoggedRequest>,
-    /// The latest request with each hash of its fields.
-    by_hash: HashMap<u64, usize>,
-    causes: BTreeMap<CauseKey, CauseTally>,
+    causes: BTreeMap<CauseKey, Tally>,
     templates: BTreeMap<u64, TemplateVotes>,
-    tokens: usize,
-    reusable_tokens: usize,
+    unexplained: Tally,
+    /// The sums that need no later request.
+    account: TokenAccount,
 }
 
-impl Analysis {
-    /// Adds the next request of the log. Its token ids must be in `token_ids_le`.
-    pub(super) fn add(
-        &mut self,
-        line: u64,
-        prompt: &v1::Prompt,
-        block_size: Option<usize>,
-        fields: Option<ComparedRequest>,
-    ) {
-        let previous_turn = fields.as_ref().and_then(|fields| fields.previous_turn);
-        let appends_to = previous_turn.and_then(|hash| self.by_hash.get(&hash).copied());
-        let request = self.requests.len();
-        self.by_hash
-            .extend(fields.as_ref().map(|fields| (fields.hash, request)));
-        let ancestor = appends_to.map_or(request, |partner| self.requests[partner].ancestor);
-        self.requests.push(LoggedRequest {
-            line,
-            ancestor,
-            fields,
-        });
+impl<'a> Analysis<'a> {
+    pub(super) fn new(requests: &'a [LoggedRequest], previous_turns: &'a [Option<usize>]) -> Self {
+        Self {
+            requests,
+            previous_turns,
+            ancestors: (0..requests.len()).collect(),
+            history: PromptHistory::default(),
+            causes: BTreeMap::new(),
+            templates: BTreeMap::new(),
+            unexplained: Tally::default(),
+            account: TokenAccount::default(),
+        }
+    }
 
-        let reuse = self.history.add(prompt);
-        let block_size = block_size.unwrap_or(STEP);
+    /// Adds the prompt of the next request. Its token ids must be in `token_ids_le`.
+    pub(super) fn add(&mut self, request: usize, prompt: &v1::Prompt, block_size: usize) {
+        let reuse = self.history.add(request, prompt);
         // An engine reuses whole blocks, and always computes the last token.
         let reusable =
             |prefix: usize| prefix.min(reuse.tokens.saturating_sub(1)) / block_size * block_size;
-        self.tokens += reuse.tokens;
-        self.reusable_tokens += reusable(reuse.prefix);
+        self.account.requests += 1;
+        self.account.tokens += reuse.tokens;
+        self.account.reusable_tokens += reusable(reuse.prefix);
+        self.account.rounding_tokens += reuse.unsalted_prefix - reusable(reuse.unsalted_prefix);
 
-        let isolated = reusable(reuse.unsalted_prefix) - reusable(reuse.prefix);
-        if isolated > 0 {
-            let key = CauseKey {
-                text: SALT,
-                field: SALT_FIELD.into(),
-                edit: Edit::Changed.name(),
-            };
-            let loss = LostText {
-                tokens: isolated,
-                partner: reuse.unsalted_partner,
-                request,
-            };
-            self.causes.entry(key).or_default().add(loss);
-        }
-
-        let repeated = reuse.repeats.iter().map(|repeat| repeat.tokens.len()).sum();
-        if let Some(partner) = appends_to {
-            return self.check_chat_template(partner, request, &reuse);
-        }
-        if repeated < MIN_LOST_TOKENS {
-            return;
-        }
-        let Some(partner) = self.previous_turn(request, &reuse) else {
-            return self.vote_on_template(request, &reuse, repeated);
+        let isolated = LostText {
+            tokens: reusable(reuse.unsalted_prefix) - reusable(reuse.prefix),
+            partner: reuse.unsalted_partner,
+            request,
         };
-        self.requests[request].ancestor = self.requests[partner].ancestor;
-        if let Some(change) = self.first_change(partner, request) {
-            let key = CauseKey::new(change.part.section.change_text(), &change);
-            self.causes.entry(key).or_default().add(LostText {
-                tokens: repeated,
-                partner,
-                request,
-            });
+        if isolated.tokens > 0 {
+            let key = CauseKey::at(SALT, SALT_FIELD.into());
+            self.causes.entry(key).or_default().add(isolated);
         }
+
+        let explained = match self.previous_turns[request] {
+            Some(partner) => self.compare_turns(partner, request, &reuse),
+            None => self.vote_on_template(request, &reuse),
+        };
+        let unexplained = self.add_unexplained(request, &reuse, &explained);
+        let after_prefix = reuse.tokens - reuse.unsalted_prefix;
+        self.account.new_tokens += after_prefix - total_length(&explained) - unexplained;
     }
 
-    /// Records the text that a request has lost although it only appends to its partner.
-    fn check_chat_template(&mut self, partner: usize, request: usize, reuse: &Reuse) {
-        let moved = reuse.repeats.iter().filter(|repeat| {
-            repeat.partner == partner && repeat.partner_start >= reuse.unsalted_prefix
-        });
-        let tokens = moved.map(|repeat| repeat.tokens.len()).sum();
-        if tokens >= MIN_LOST_TOKENS {
-            let key = CauseKey {
-                text: CHAT_TEMPLATE,
-                field: "messages[]".into(),
-                edit: Edit::Changed.name(),
-            };
-            self.causes.entry(key).or_default().add(LostText {
-                tokens,
-                partner,
-                request,
-            });
-        }
+    fn fields(&self, request: usize) -> &'a ComparedRequest {
+        &self.requests[request].fields
     }
 
-    /// Returns the partner whose conversation the request continues.
-    fn previous_turn(&self, request: usize, reuse: &Reuse) -> Option<usize> {
-        let now = self.requests[request].fields.as_ref()?;
-        let mut shares = BTreeMap::<usize, usize>::new();
-        for repeat in &reuse.repeats {
-            *shares.entry(repeat.partner).or_default() += repeat.tokens.len();
+    /// Records the text of the previous turn that a request computes again, and returns it.
+    fn compare_turns(
+        &mut self,
+        partner: usize,
+        request: usize,
+        reuse: &Reuse,
+    ) -> Vec<Range<usize>> {
+        self.ancestors[request] = self.ancestors[partner];
+        let moved = self
+            .history
+            .moved_text(partner, request, reuse.unsalted_prefix);
+        let loss = LostText {
+            tokens: total_length(&moved),
+            partner,
+            request,
+        };
+        if loss.tokens < MIN_REPEAT_TOKENS {
+            return Vec::new();
         }
-        let mut partners: Vec<usize> = shares.keys().copied().collect();
-        partners.sort_by_key(|partner| Reverse(shares[partner]));
-        partners.into_iter().take(MAX_PARTNERS).find(|partner| {
-            let earlier = self.requests[*partner].fields.as_ref();
-            earlier.is_some_and(|earlier| answers(now, earlier))
-        })
+        let key = match Changes::between(self.fields(partner), self.fields(request)) {
+            Some(changes) => changes.key(),
+            None => CauseKey::at(CHAT_TEMPLATE, "messages[]".into()),
+        };
+        self.causes.entry(key).or_default().add(loss);
+        moved
     }
 
-    /// Records whether the request's first long repeat fits the pattern of a template.
-    fn vote_on_template(&mut self, request: usize, reuse: &Reuse, repeated: usize) {
+    /// Records whether the request's first long repeat fits the pattern of a template. Returns the
+    /// text that the template would explain.
+    fn vote_on_template(&mut self, request: usize, reuse: &Reuse) -> Vec<Range<usize>> {
         let mut repeats = reuse.repeats.iter();
-        let Some(repeat) = repeats.find(|repeat| repeat.tokens.len() >= MIN_LOST_TOKENS) else {
-            return;
+        let first_long = repeats.find(|repeat| repeat.tokens.len() >= MIN_REPEAT_TOKENS);
+        // Reordered tools leave only short repeats, one for each tool.
+        let Some(repeat) = first_long.or(reuse.repeats.first()) else {
+            return Vec::new();
         };
         let partner = repeat.partner;
-        self.requests[request].ancestor = self.requests[partner].ancestor;
+        if first_long.is_some() {
+            self.ancestors[request] = self.ancestors[partner];
+        }
         let common = self.history.common_prefix(partner, request);
         let Some((place, key)) = self.template_cause(partner, request, common) else {
-            return;
+            return Vec::new();
         };
+        if first_long.is_none() && !key.has_reordered_tools() {
+            return Vec::new();
+        }
         let own_text = repeat.tokens.start.saturating_sub(common);
         let partners_text = repeat.partner_start.saturating_sub(common);
         let longer = own_text.max(partners_text);
         let is_short = 2 * longer <= repeat.tokens.len();
-        let is_replacement = longer <= POSITION_ERROR + 4 * own_text.min(partners_text);
-        let ends_the_prefix = reuse.unsalted_prefix <= common + POSITION_ERROR;
-        let has_reordered_tools =
-            key.text == Section::Tools.change_text() && key.edit == Edit::Reordered.name();
+        let is_replacement = longer <= TEMPLATE_TOLERANCE + 4 * own_text.min(partners_text);
+        let ends_the_prefix = reuse.unsalted_prefix <= common + TEMPLATE_TOLERANCE;
 
         let votes = self.templates.entry(place).or_default();
-        votes.tokens += repeated;
-        if (is_short && is_replacement && ends_the_prefix) || has_reordered_tools {
-            let loss = LostText {
-                tokens: repeat.tokens.len(),
-                partner,
-                request,
-            };
-            votes.fitting.entry(key).or_default().add(loss);
+        let lost = if key.has_reordered_tools() {
+            self.history
+                .moved_text(partner, request, reuse.unsalted_prefix)
+        } else if is_short && is_replacement && ends_the_prefix {
+            vec![repeat.tokens.clone()]
         } else {
             votes.other_requests += 1;
-        }
+            return Vec::new();
+        };
+        votes.fitting.entry(key).or_default().add(LostText {
+            tokens: total_length(&lost),
+            partner,
+            request,
+        });
+        lost
     }
 
     /// Returns a hash of the application and field in which two requests differ, and the cause if
@@ -264,34 +248,19 @@ impl Analysis {
         request: usize,
         common: usize,
     ) -> Option<(u64, CauseKey)> {
-        let by_position = || {
-            let field = format!("tokens {common} to {}", common + STEP - 1);
-            Some((
-                hash(common),
-                CauseKey {
-                    text: CHANGING_TEXT_FIRST,
-                    field,
-                    edit: Edit::Changed.name(),
-                },
-            ))
-        };
-        let (Some(now), Some(earlier)) = (
-            &self.requests[request].fields,
-            &self.requests[partner].fields,
-        ) else {
-            return by_position();
-        };
-        let change = self.first_change(partner, request)?;
-        if change.field.starts_with("prompt[") || change.field.starts_with("input_ids[") {
-            return by_position();
+        let now = self.fields(request);
+        let earlier = self.fields(partner);
+        if now.has_token_ids || earlier.has_token_ids {
+            let start = common / STEP * STEP;
+            let field = format!("tokens {start} to {}", start + STEP - 1);
+            return Some((hash(start), CauseKey::at(CHANGING_TEXT_FIRST, field)));
         }
-        let section = change.part.section;
-        let mut text = section.change_text();
-        if section == Section::Messages {
-            let from_change = now
-                .parts
-                .iter()
-                .skip_while(|part| Some(**part) != change.part.next);
+        let changes = Changes::between(earlier, now)?;
+        let mut key = changes.key();
+        let change = changes.first.part;
+        if change.section == Section::Messages {
+            let parts = now.parts.iter();
+            let from_change = parts.skip_while(|part| Some(**part) != change.next);
             // Answers that both requests have are few-shot examples, unless tool results follow.
             let is_shared = |hash| earlier.parts.iter().any(|part| part.hash == hash);
             let mut from_answer = from_change.skip_while(|part| !part.kind.is_answer());
@@ -300,109 +269,214 @@ impl Analysis {
             }) {
                 return None;
             }
-            text = CHANGING_TEXT_FIRST;
+            key.text = CHANGING_TEXT_FIRST;
         }
         // An application has its own system prompt. If that differs, its requests are partners.
         let system = now.parts.iter().find(|part| part.kind == PartKind::System);
-        let application = match section {
+        let application = match change.section {
             Section::Messages => system.map_or(0, |part| part.hash),
-            _ => self.requests[request].ancestor as u64,
+            _ if key.has_reordered_tools() => 0,
+            _ => self.ancestors[request] as u64,
         };
-        Some((
-            hash((section as u8, application)),
-            CauseKey::new(text, &change),
-        ))
+        Some((hash((change.section as u8, application)), key))
     }
 
-    /// Returns the change that has ended the common prefix of two requests.
-    fn first_change(&self, partner: usize, request: usize) -> Option<FieldChange> {
-        let earlier = self.requests[partner].fields.as_ref()?;
-        let now = self.requests[request].fields.as_ref()?;
+    /// Records a request's repeats outside `explained`, and returns their tokens. Repeats with
+    /// a short gap count as one, also if they have different partners.
+    fn add_unexplained(
+        &mut self,
+        request: usize,
+        reuse: &Reuse,
+        explained: &[Range<usize>],
+    ) -> usize {
+        let mut by_partner = BTreeMap::<usize, usize>::new();
+        let repeats = &reuse.repeats;
+        for adjacent in
+            repeats.chunk_by(|one, next| next.tokens.start - one.tokens.end <= MAX_GAP_TOKENS)
+        {
+            let lengths = adjacent.iter().map(|repeat| {
+                let tokens = repeat.tokens.len() - overlap(&repeat.tokens, explained);
+                (repeat.partner, tokens)
+            });
+            if lengths.clone().map(|(_, tokens)| tokens).sum::<usize>() >= MIN_REPEAT_TOKENS {
+                for (partner, tokens) in lengths {
+                    *by_partner.entry(partner).or_default() += tokens;
+                }
+            }
+        }
+        for (&partner, &tokens) in &by_partner {
+            self.unexplained.add(LostText {
+                tokens,
+                partner,
+                request,
+            });
+        }
+        by_partner.values().sum()
+    }
+
+    /// Ranks the causes.
+    pub(super) fn finish(mut self) -> TokenAccount {
+        let mut account = std::mem::take(&mut self.account);
+        account.computed_tokens = account.tokens - account.reusable_tokens;
+        let min_votes = MIN_TEMPLATE_VOTES.min(account.requests.saturating_sub(1));
+        for votes in std::mem::take(&mut self.templates).into_values() {
+            let fitting: usize = votes.fitting.values().map(|tally| tally.requests).sum();
+            let is_template = fitting >= min_votes && fitting > votes.other_requests;
+            for (key, tally) in votes.fitting {
+                if is_template {
+                    self.causes.entry(key).or_default().merge(tally);
+                } else {
+                    self.unexplained.merge(tally);
+                }
+            }
+        }
+        let mut causes: Vec<_> = std::mem::take(&mut self.causes).into_iter().collect();
+        causes.sort_by_key(|(_, tally)| Reverse(tally.tokens));
+        for (key, tally) in causes {
+            if (tally.tokens as f64) < MIN_CAUSE_SHARE * account.computed_tokens as f64 {
+                self.unexplained.merge(tally);
+                continue;
+            }
+            // A salt may be a secret, so it gets no excerpt.
+            let has_excerpt = account.causes.is_empty() && key.text != SALT;
+            let mut cause = self.describe(key, tally);
+            if has_excerpt {
+                cause.excerpt = self.first_change(tally.largest);
+            }
+            account.lost_tokens += tally.tokens;
+            account.causes.push(cause);
+        }
+        account.unexplained_tokens = self.unexplained.tokens;
+        let largest = self.unexplained.largest;
+        account.largest_unexplained = (largest.tokens > 0).then(|| RepeatExample {
+            tokens: largest.tokens,
+            lines: self.numbers(largest),
+            first_difference: self.first_change(largest).map(|change| change.field),
+        });
+        account
+    }
+
+    fn describe(&self, key: CauseKey, tally: Tally) -> RankedCause {
+        RankedCause {
+            title: key.text.event,
+            change: key.change,
+            second_change: key.second_change,
+            requests: tally.requests,
+            tokens: tally.tokens,
+            lines: self.numbers(tally.largest),
+            example: [tally.largest.partner, tally.largest.request],
+            remedy: key.text.remedy,
+            excerpt: None,
+        }
+    }
+
+    fn numbers(&self, loss: LostText) -> [u64; 2] {
+        [loss.partner, loss.request].map(|position| self.requests[position].number)
+    }
+
+    fn first_change(&self, loss: LostText) -> Option<FieldChange> {
+        let changes = Changes::between(self.fields(loss.partner), self.fields(loss.request))?;
+        Some(changes.first)
+    }
+}
+
+/// Rewrites a cause with two changes, for a chat template that prints the tools before the system
+/// prompt. The two requests are the cause's example.
+pub(super) fn put_tools_first(
+    cause: &mut RankedCause,
+    earlier: &ComparedRequest,
+    now: &ComparedRequest,
+) {
+    cause.title = TOOLS_AND_SYSTEM_EVENT;
+    if let Some(tools) = &mut cause.second_change {
+        std::mem::swap(&mut cause.change, tools);
+    }
+    if cause.excerpt.is_some() {
+        cause.excerpt = Changes::between(earlier, now).and_then(|changes| changes.tools);
+    }
+}
+
+/// The changes that have ended the common prefix of two requests.
+struct Changes {
+    first: FieldChange,
+    /// The change of the tools, if `first` is in the system prompt. Templates print the two in
+    /// either order.
+    tools: Option<FieldChange>,
+}
+
+impl Changes {
+    /// Returns `None` if `now` only appends to `earlier`.
+    fn between(earlier: &ComparedRequest, now: &ComparedRequest) -> Option<Self> {
         let mut changes = changes::between(earlier, now);
         // Salts are counted apart, and partners differ in `model` only by an alias.
         changes.retain(|change| !["model", SALT_FIELD].contains(&change.field.as_str()));
         // Not every engine prints settings and the billing line, so blame these last.
-        changes
-            .into_iter()
-            .min_by_key(|change| change.part.section == Section::Settings || change.note.is_some())
+        changes.sort_by_key(|change| match change.part.section {
+            _ if change.note.is_some() => 4,
+            Section::System => 0,
+            Section::Tools => 1,
+            Section::Messages => 2,
+            Section::Settings => 3,
+        });
+        let mut changes = changes.into_iter();
+        Some(Self {
+            first: changes.next()?,
+            tools: changes.find(|change| change.part.section == Section::Tools),
+        })
     }
 
-    /// Ranks the causes.
-    pub(super) fn finish(mut self) -> Report {
-        let mut overlap_tokens = 0;
-        let min_votes = MIN_TEMPLATE_VOTES.min(self.requests.len().saturating_sub(1));
-        for votes in std::mem::take(&mut self.templates).into_values() {
-            let fitting: usize = votes.fitting.values().map(|tally| tally.requests).sum();
-            if fitting < min_votes || fitting <= votes.other_requests {
-                overlap_tokens += votes.tokens;
-                continue;
-            }
-            for (key, tally) in votes.fitting {
-                self.causes.entry(key).or_default().merge(tally);
-            }
-        }
-        let mut ranked: Vec<_> = self.causes.iter().collect();
-        ranked.retain(|(_, tally)| tally.tokens as f64 >= MIN_CAUSE_SHARE * self.tokens as f64);
-        ranked.sort_by_key(|(_, tally)| Reverse(tally.tokens));
-        let describe = |(rank, (key, tally)): (usize, (&CauseKey, &CauseTally))| {
-            let LostText {
-                partner, request, ..
-            } = tally.example;
-            // A salt may be a secret, so it gets no excerpt.
-            let has_excerpt = rank == 0 && key.text != SALT;
-            RankedCause {
-                title: key.text.event,
-                field: key.field.clone(),
-                edit: key.edit,
-                requests: tally.requests,
-                tokens: tally.tokens,
-                lines: [partner, request].map(|number| self.requests[number].line),
-                remedy: key.text.remedy,
-                excerpt: has_excerpt
-                    .then(|| self.first_change(partner, request))
-                    .flatten(),
-            }
-        };
-        Report {
-            requests: self.requests.len(),
-            tokens: self.tokens,
-            reusable_tokens: self.reusable_tokens,
-            lost_tokens: self.causes.values().map(|tally| tally.tokens).sum(),
-            overlap_tokens,
-            causes: ranked.into_iter().enumerate().map(describe).collect(),
-            ..Report::default()
+    fn key(&self) -> CauseKey {
+        CauseKey {
+            text: match self.tools {
+                Some(_) => SYSTEM_AND_TOOLS,
+                None => self.first.part.section.change_text(),
+            },
+            change: without_positions(&self.first),
+            second_change: self.tools.as_ref().map(without_positions),
         }
     }
 }
 
 impl CauseKey {
-    /// Creates the key of a change, without the positions in its field's path.
-    fn new(text: CauseText, change: &FieldChange) -> Self {
-        let segments = change
-            .field
-            .split('[')
-            .map(|segment| segment.trim_start_matches(|c: char| c.is_ascii_digit()));
-        let field = segments.collect::<Vec<_>>().join("[");
+    /// Creates the key of a cause that no comparison of fields shows.
+    fn at(text: CauseText, field: String) -> Self {
         Self {
             text,
-            field,
-            edit: change.edit,
+            change: ChangedField {
+                field,
+                edit: Edit::Changed.name(),
+            },
+            second_change: None,
         }
+    }
+
+    fn has_reordered_tools(&self) -> bool {
+        self.text == Section::Tools.change_text() && self.change.edit == Edit::Reordered.name()
     }
 }
 
-/// Returns true if `now` contains an answer to the latest input of `earlier`. That input may be
-/// followed by one more message, which some clients replace in every turn.
-fn answers(now: &ComparedRequest, earlier: &ComparedRequest) -> bool {
-    let Some(last_answer) = now.parts.iter().rposition(|part| part.kind.is_answer()) else {
-        return false;
-    };
-    let latest = earlier.parts.iter().rev().take(2);
-    let mut inputs =
-        latest.take_while(|part| matches!(part.kind, PartKind::User | PartKind::Input));
-    inputs.any(|input| {
-        now.parts[..last_answer]
-            .iter()
-            .any(|part| part.hash == input.hash)
-    })
+/// Returns a change without the positions in its field's path.
+fn without_positions(change: &FieldChange) -> ChangedField {
+    let segments = change
+        .field
+        .split('[')
+        .map(|segment| segment.trim_start_matches(|c: char| c.is_ascii_digit()));
+    ChangedField {
+        field: segments.collect::<Vec<_>>().join("["),
+        edit: change.edit,
+    }
+}
+
+fn total_length(ranges: &[Range<usize>]) -> usize {
+    ranges.iter().map(Range::len).sum()
+}
+
+/// Returns how much of `range` lies in `others`, which are sorted and disjoint.
+fn overlap(range: &Range<usize>, others: &[Range<usize>]) -> usize {
+    let first = others.partition_point(|other| other.end <= range.start);
+    let touching = others[first..].iter();
+    touching
+        .take_while(|other| other.start < range.end)
+        .map(|other| other.end.min(range.end) - other.start.max(range.start))
+        .sum()
 }

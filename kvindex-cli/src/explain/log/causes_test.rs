@@ -1,16 +1,20 @@
 //! Random logs with planted causes, and healthy logs in which text repeats. Each word is a token.
 #![allow(clippy::unwrap_used)]
 
+use clap::Parser;
 use fastrand::Rng;
+use futures_util::FutureExt;
 use kvindex_client::{PromptTokens, v1};
 use kvindex_testkit::seeds;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::io::Cursor;
 
 use super::causes::Analysis;
-use super::history::hash;
-use super::report::Report;
-use crate::explain::changes::ComparedRequest;
+use super::report::{RankedCause, Report, TokenAccount};
+use super::tokenizer::Tokenizer;
+use super::{RequestLog, words};
+use crate::explain::ExplainArgs;
 
 const TIMESTAMP: &str = "The system prompt changed: messages[].content changed";
 const TOOL_ORDER: &str = "The tools changed: tools[] reordered";
@@ -20,11 +24,24 @@ const TOOL_JSON: &str =
     "An earlier message changed: messages[].tool_calls[].function.arguments changed";
 const SALT: &str = "A salt separated equal prefixes: cache_salt changed";
 
-fn text(rng: &mut Rng, words: usize) -> String {
+pub(super) const PLANTED: [&str; 6] =
+    [TIMESTAMP, TOOL_ORDER, TRIM, QUESTION_FIRST, TOOL_JSON, SALT];
+
+#[derive(Parser)]
+struct Command {
+    #[command(flatten)]
+    explain: ExplainArgs,
+}
+
+fn arguments() -> ExplainArgs {
+    Command::parse_from(["explain", "--prompts", "-"]).explain
+}
+
+pub(super) fn text(rng: &mut Rng, words: usize) -> String {
     (0..words).map(|_| format!("w{} ", rng.u8(..32))).collect()
 }
 
-fn message(role: &str, content: &str) -> Value {
+pub(super) fn message(role: &str, content: &str) -> Value {
     json!({"role": role, "content": content})
 }
 
@@ -32,29 +49,58 @@ fn tool_call(arguments: &str) -> Value {
     json!({"role": "assistant", "tool_calls": [{"function": {"name": "read", "arguments": arguments}}]})
 }
 
-fn prompt(request: &Value) -> v1::Prompt {
-    let rendered = format!("{} {}", request["tools"], request["messages"]);
-    let words = rendered.split([' ', '"']);
-    let tokens: Vec<u32> = words.map(|word| hash(word) as u32).collect();
-    v1::Prompt {
-        cache_salt: request["cache_salt"].as_str().map(str::to_owned),
-        ..PromptTokens::new("m", &tokens).message().clone()
-    }
+/// Returns a log with one request on each line.
+pub(super) fn json_lines(log: &[Value]) -> String {
+    log.iter().map(|request| format!("{request}\n")).collect()
 }
 
-fn analyse(log: &[Value]) -> Report {
-    let mut analysis = Analysis::default();
-    for (line, request) in (1..).zip(log) {
-        let fields = ComparedRequest::read(&request.to_string(), None).unwrap();
-        analysis.add(line, &prompt(request), None, Some(fields));
+fn read(file: impl Into<Vec<u8>>) -> anyhow::Result<RequestLog> {
+    RequestLog::read(Box::new(Cursor::new(file.into())), &arguments())
+}
+
+/// Analyses a file as the command does without a node, and checks that the report's parts add up.
+pub(super) fn analyse_file(file: impl Into<Vec<u8>>) -> anyhow::Result<Report> {
+    let arguments = arguments();
+    let tokenizer = Tokenizer::counting_words(&arguments);
+    let report = read(file)?.analyse(&tokenizer).now_or_never().unwrap()?;
+    let account = &report.account;
+    let causes: usize = account.causes.iter().map(|cause| cause.tokens).sum();
+    let parts = account.new_tokens + account.rounding_tokens + causes + account.unexplained_tokens;
+    assert_eq!(parts, account.computed_tokens, "{report:#?}");
+    assert_eq!(parts + account.reusable_tokens, account.tokens);
+    assert_eq!(causes, account.lost_tokens);
+    Ok(report)
+}
+
+pub(super) fn analyse(log: &[Value]) -> Report {
+    analyse_file(json_lines(log)).unwrap()
+}
+
+/// Analyses the requests `sent` as if an engine had turned them into these prompts.
+fn analyse_prompts(sent: &[Value], prompts: &[v1::Prompt], block_size: usize) -> TokenAccount {
+    let log = read(json_lines(sent)).unwrap();
+    let mut analysis = Analysis::new(&log.requests, &log.previous_turns);
+    for (position, prompt) in prompts.iter().enumerate() {
+        analysis.add(position, prompt, block_size);
     }
     analysis.finish()
 }
 
+fn prompts(log: &[Value]) -> Vec<v1::Prompt> {
+    let requests = read(json_lines(log)).unwrap().requests.into_iter();
+    let converted = requests.map(|request| words::prompt(&request.fields, &arguments().prompt));
+    converted.map(|result| result.unwrap().prompt).collect()
+}
+
 fn causes(log: &[Value]) -> BTreeSet<String> {
-    let ranked = analyse(log).causes.into_iter();
+    let ranked = analyse(log).account.causes.into_iter();
     ranked
-        .map(|cause| format!("{}: {} {}", cause.title, cause.field, cause.edit))
+        .map(|cause| {
+            format!(
+                "{}: {} {}",
+                cause.title, cause.change.field, cause.change.edit
+            )
+        })
         .collect()
 }
 
@@ -121,7 +167,7 @@ fn questions_about_documents(rng: &mut Rng, planted: &[&str]) -> Vec<Value> {
     (0..24).map(ask).collect()
 }
 
-fn four_applications(seed: u64, planted: &[&str]) -> Vec<Value> {
+pub(super) fn four_applications(seed: u64, planted: &[&str]) -> Vec<Value> {
     let rng = &mut Rng::with_seed(seed);
     let (of_first_chat, others): (Vec<&str>, Vec<&str>) =
         planted.iter().partition(|cause| **cause == TIMESTAMP);
@@ -137,7 +183,7 @@ fn four_applications(seed: u64, planted: &[&str]) -> Vec<Value> {
 #[test]
 fn three_planted_causes_are_named_and_no_other() {
     for seed in seeds(10, 200) {
-        let mut all = [TIMESTAMP, TOOL_ORDER, TRIM, QUESTION_FIRST, TOOL_JSON, SALT];
+        let mut all = PLANTED;
         Rng::with_seed(seed).shuffle(&mut all);
         let planted = &all[..3];
         let expected = planted.iter().map(ToString::to_string).collect();
@@ -152,8 +198,8 @@ fn three_planted_causes_are_named_and_no_other() {
 #[test]
 fn estimated_cost_is_near_the_gain_of_the_repair() {
     let seed = kvindex_testkit::seed();
-    let healthy = analyse(&four_applications(seed, &[]));
-    let broken = analyse(&four_applications(seed, &[TIMESTAMP, QUESTION_FIRST, SALT]));
+    let healthy = analyse(&four_applications(seed, &[])).account;
+    let broken = analyse(&four_applications(seed, &[TIMESTAMP, QUESTION_FIRST, SALT])).account;
     let gain = healthy.reusable_tokens - broken.reusable_tokens;
     assert!(
         broken.lost_tokens.abs_diff(gain) < gain / 8,
@@ -179,20 +225,40 @@ fn healthy_traffic_has_no_cause() {
             let messages = [&examples[..], &[message("user", &text(rng, 60))]].concat();
             json!({"messages": messages})
         });
-        for (name, log) in [
-            ("few-shot", few_shot.collect()),
-            ("four applications", four_applications(seed, &[])),
-            ("retries", retried),
-            ("agents that read the same files", agents(rng, &[], 3)),
+        let few_shot: Vec<_> = few_shot.collect();
+        let mut pool: Vec<_> = (0..12).map(|_| exchange(rng)).collect();
+        let from_a_pool = (0..40).map(|_| {
+            let mut messages = Vec::new();
+            rng.shuffle(&mut pool);
+            messages.extend(pool[..rng.usize(1..=3)].concat());
+            messages.push(message("user", &text(rng, 60)));
+            json!({"messages": messages})
+        });
+        let from_a_pool: Vec<_> = from_a_pool.collect();
+        for (name, log, has_repeats) in [
+            ("few-shot", few_shot, false),
+            ("chats", chats(rng, &[]), false),
+            ("chats, joined late", chats(rng, &[]).split_off(10), false),
+            ("documents", questions_about_documents(rng, &[]), false),
+            ("examples from a pool", from_a_pool, true),
+            ("regenerated answers", retried, true),
+            ("agents that read the same files", agents(rng, &[], 3), true),
         ] {
             let report = analyse(&log);
+            let context = format!("{name}, seed {seed}: {report:#?}");
+            assert!(report.account.causes.is_empty(), "{context}");
             assert_eq!(
-                report.lost_tokens + report.overlap_tokens,
-                0,
-                "{name}, seed {seed}: {report:#?}"
+                report.account.unexplained_tokens > 0,
+                has_repeats,
+                "{context}"
             );
+            assert!(report.all_clear || has_repeats, "{context}");
         }
     }
+}
+
+fn exchange(rng: &mut Rng) -> [Value; 2] {
+    ["user", "assistant"].map(|role| message(role, &text(rng, 100)))
 }
 
 #[test]
@@ -209,7 +275,7 @@ fn overlapping_documents_are_no_edit() {
             };
             let report = analyse(&(0..40).map(ask).collect::<Vec<_>>());
             assert!(
-                report.causes.is_empty() && report.overlap_tokens > 0,
+                report.account.causes.is_empty() && !report.all_clear,
                 "{corpus} {role}, seed {seed}: {report:#?}"
             );
         }
@@ -250,29 +316,222 @@ fn timestamp_before_few_shot_examples_is_named() {
 }
 
 #[test]
-fn chat_template_that_drops_earlier_text_is_named() {
+fn loss_of_a_chat_template_is_named_although_another_conversation_read_the_file() {
     let rng = &mut Rng::with_seed(kvindex_testkit::seed());
-    let messages = ["user", "assistant", "tool", "assistant", "user"]
-        .map(|role| message(role, &text(rng, 300)));
+    let mut conversation = || {
+        ["user", "assistant", "tool", "assistant", "user"]
+            .map(|role| message(role, &text(rng, 300)))
+    };
+    let messages = conversation();
+    let mut others = conversation();
+    others[2] = messages[2].clone();
     let mut rendered = messages.clone();
     rendered[1] = message("assistant", "");
-    let mut analysis = Analysis::default();
-    for (line, sent, rendered) in [
-        (1, &messages[..3], &messages[..3]),
-        (2, &messages, &rendered),
-    ] {
-        let fields = ComparedRequest::read(&json!({"messages": sent}).to_string(), None);
-        analysis.add(
-            line,
-            &prompt(&json!({"messages": rendered})),
-            None,
-            fields.ok(),
-        );
+    let log =
+        |last: &[Value]| [&messages[..3], &others[..3], last].map(|it| json!({"messages": it}));
+    let account = analyse_prompts(&log(&messages), &prompts(&log(&rendered)), 16);
+    let cause = &account.causes[0];
+    assert_eq!(cause.title, "The chat template rewrote earlier turns");
+    assert!(cause.tokens >= 300 && cause.lines == [1, 3], "{cause:?}");
+}
+
+#[test]
+fn later_turns_are_recognized_in_each_combination_of_edits() {
+    let rewrites: [fn(&str, &mut Rng) -> String; 4] = [
+        |question, _| question.to_owned(),
+        |question, _| format!("{question} Follow the rules."),
+        |question, rng| format!("{} {question}", text(rng, 30)),
+        |_, rng| text(rng, 15),
+    ];
+    for seed in seeds(2, 50) {
+        let rng = &mut Rng::with_seed(seed);
+        for (rewrite, kept_exchanges) in (0..4).flat_map(|it| [(it, 3), (it, usize::MAX)]) {
+            // Three users share a system prompt. The open file follows each one's history.
+            let system = message("system", &text(rng, 200));
+            let files = [(); 3].map(|()| message("user", &text(rng, 700)));
+            let mut histories = vec![Vec::<[Value; 2]>::new(); 3];
+            let mut log = Vec::new();
+            for user in (0..3).cycle().take(24) {
+                let question = text(rng, 15);
+                let history = &mut histories[user];
+                let mut messages = vec![system.clone()];
+                messages.extend(history[history.len().saturating_sub(kept_exchanges)..].concat());
+                messages.extend([files[user].clone(), message("assistant", "Noted.")]);
+                messages.push(message("user", &rewrites[rewrite](&question, rng)));
+                log.push(json!({"messages": messages}));
+                history.push([
+                    message("user", &question),
+                    message("assistant", &text(rng, 50)),
+                ]);
+            }
+            let account = analyse(&log).account;
+            let context = format!("{rewrite} {kept_exchanges}, seed {seed}: {account:#?}");
+            let is_edit = |cause: &RankedCause| cause.title == "An earlier message changed";
+            assert!(account.causes.iter().all(is_edit), "{context}");
+            // An entirely rewritten question shows its conversation only from the fourth turn on.
+            let turns = if rewrite == 3 { 5 } else { 7 };
+            assert!(account.lost_tokens >= 3 * turns * 700, "{context}");
+        }
     }
-    assert_eq!(
-        analysis.finish().causes[0].title,
-        "The chat template rewrote earlier turns"
+}
+
+#[test]
+fn conversations_that_share_inputs_are_not_turns_of_each_other() {
+    for seed in seeds(10, 200) {
+        let rng = &mut Rng::with_seed(seed);
+        let mut start = vec![message("system", &text(rng, 200))];
+        start.extend(exchange(rng));
+        start.push(message("user", "Fix the bug."));
+        let results = [300, 300, 300, 300, 3].map(|words| message("user", &text(rng, words)));
+        let mut histories = vec![start; 6];
+        let mut log = Vec::new();
+        for turn in 0..48 {
+            let messages = &mut histories[turn % 6];
+            log.push(json!({"messages": messages}));
+            messages.push(message("assistant", &text(rng, 40)));
+            messages.push(rng.choice(&results).unwrap().clone());
+        }
+        // The log begins in the middle of all conversations.
+        let report = analyse(&log[24..]);
+        let is_quiet = report.account.causes.is_empty() && !report.coverage.is_newest_first;
+        assert!(is_quiet, "seed {seed}: {report:#?}");
+    }
+}
+
+#[test]
+fn short_repeats_add_up_between_tools_and_between_the_fields_of_a_template() {
+    let rng = &mut Rng::with_seed(kvindex_testkit::seed());
+    let mut tools = [(); 8].map(|()| json!({"name": text(rng, 1), "description": text(rng, 60)}));
+    let paragraphs = [(); 3].map(|()| text(rng, 80));
+    let mut shuffled = Vec::new();
+    let mut filled_in = Vec::new();
+    for number in 0..12 {
+        rng.shuffle(&mut tools);
+        shuffled.push(json!({"tools": tools, "messages": [message("user", &text(rng, 20))]}));
+        let letter = paragraphs.each_ref().map(|text| format!("{number} {text}"));
+        filled_in.push(json!({"prompt": letter.concat()}));
+    }
+    assert_eq!(causes(&shuffled), [TOOL_ORDER.to_owned()].into());
+    assert_eq!(analyse(&shuffled).account.causes[0].requests, 11);
+    assert!(!analyse(&filled_in).all_clear);
+}
+
+#[test]
+fn words_give_no_all_clear_if_a_setting_changes() {
+    let mut log = chats(&mut Rng::with_seed(kvindex_testkit::seed()), &[]);
+    log[23]["reasoning_effort"] = "high".into();
+    let report = analyse(&log);
+    let note = "`reasoning_effort` differs between lines 20 and 24.";
+    assert!(
+        !report.all_clear && report.text(200).contains(note),
+        "{report:#?}"
     );
+}
+
+#[test]
+fn handoff_names_the_system_prompt_and_the_tools() {
+    let rng = &mut Rng::with_seed(kvindex_testkit::seed());
+    let mut log = agents(rng, &[], 200);
+    log.truncate(6);
+    let system = message("system", &text(rng, 100));
+    for request in &mut log[4..] {
+        request["messages"][0] = system.clone();
+        request["tools"].as_array_mut().unwrap().pop();
+    }
+    let text = analyse(&log).text(200);
+    let expected = "1. The system prompt and the tools changed in 1 request";
+    assert!(text.contains(expected), "{text}");
+    let fields = "`messages[].content`: changed; `tools[]`: removed; compare lines 4 and 5";
+    assert!(text.contains(fields), "{text}");
+}
+
+#[test]
+fn no_repeat_of_96_tokens_is_dropped() {
+    for seed in seeds(200, 5000) {
+        let rng = &mut Rng::with_seed(seed);
+        // A repeat seems longer by one token in one of 128 cases.
+        for (length, is_counted) in [(96, true), (92, false)] {
+            let mut ids = |count| (0..count).map(|_| rng.u32(..50_000)).collect::<Vec<_>>();
+            let repeat = ids(length);
+            let log =
+                [200, 333].map(|before| json!([ids(before), repeat.clone(), ids(50)].concat()));
+            let report = analyse(&log);
+            let found = report.account.unexplained_tokens;
+            assert_eq!(found >= length, is_counted, "seed {seed}: {found}");
+            assert_eq!(report.all_clear, !is_counted, "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn unexplained_repeats_get_a_pair_of_lines_and_no_verdict() {
+    let rng = &mut Rng::with_seed(kvindex_testkit::seed());
+    let ids = |prompt: &v1::Prompt| {
+        json!(kvindex_core::query::Tokens::LeBytes(&prompt.token_ids_le).to_vec())
+    };
+    let log: Vec<_> = prompts(&chats(rng, &[TRIM])).iter().map(ids).collect();
+    let text = analyse(&log).text(1000);
+    assert!(
+        text.contains("; compare lines ") && text.contains("cannot tell why"),
+        "{text}"
+    );
+    assert!(
+        !text.contains("no change") && !text.contains("words"),
+        "{text}"
+    );
+}
+
+#[test]
+fn text_without_spaces_has_words() {
+    let rng = &mut Rng::with_seed(kvindex_testkit::seed());
+    let chinese: String = (0..600).map(|_| rng.char('\u{4e00}'..'\u{5e00}')).collect();
+    let minified = json!(
+        (0..300)
+            .map(|_| json!({"n": rng.u32(..)}))
+            .collect::<Vec<_>>()
+    );
+    for manual in [chinese, minified.to_string()] {
+        let ask = |minute| json!({"messages": [message("system", &format!("09:0{minute}{manual}")), message("user", "?")]});
+        let log: Vec<_> = (0..5).map(ask).collect();
+        assert_eq!(causes(&log), [TIMESTAMP.to_owned()].into());
+    }
+}
+
+#[test]
+fn words_ignore_what_templates_ignore() {
+    let request = |id: u32, content: Value| {
+        let call = json!({"id": id.to_string(), "function": {"name": "read", "arguments": "{}"}});
+        json!({
+            "system": [{"type": "text", "text": format!("x-anthropic-billing-header: {id}")}],
+            "temperature": id,
+            "messages": [{"role": "user", "content": content}, {"role": "assistant", "tool_calls": [call]}],
+        })
+    };
+    let marked = json!([{"type": "text", "text": "Why?", "cache_control": {"type": "ephemeral"}}]);
+    let found = prompts(&[
+        request(1, "Why?".into()),
+        request(2, marked),
+        request(1, "Why ?".into()),
+    ]);
+    assert!(found[0] == found[1] && found[0] != found[2]);
+}
+
+#[test]
+fn shared_text_below_a_block_is_rounding() {
+    let rng = &mut Rng::with_seed(kvindex_testkit::seed());
+    let system = message("system", &text(rng, 240));
+    let ask = |number| json!({"messages": [system, message("user", &format!("{number} {}", text(rng, 200)))]});
+    let log: Vec<_> = (0..11).map(ask).collect();
+    // The shared text also has two roles, and the space after the system prompt.
+    for (block_size, reusable) in [(784, 0), (64, 192), (1, 243)] {
+        let account = analyse_prompts(&log, &prompts(&log), block_size);
+        assert!(
+            account.reusable_tokens.abs_diff(10 * reusable) <= 1,
+            "{account:?}"
+        );
+        let shared = account.reusable_tokens + account.rounding_tokens;
+        assert!(shared.abs_diff(2430) <= 1, "{account:?}");
+    }
 }
 
 #[test]
@@ -317,10 +576,7 @@ fn model_adapter_salt_and_images_are_part_of_a_prefix() {
             960,
         ),
     ] {
-        let mut analysis = Analysis::default();
-        analysis.add(1, &first(), Some(64), None);
-        analysis.add(2, &second, Some(64), None);
-        let report = analysis.finish();
+        let report = analyse_prompts(&[json!([1]), json!([2])], &[first(), second], 64);
         assert_eq!(
             (report.reusable_tokens, report.lost_tokens),
             (reusable, lost)

@@ -1,4 +1,10 @@
-//! Remembers the prompts of a log by hashes: their prefixes, and their text at any position.
+//! Remembers the prompts of a log, to find their common prefixes and their repeats.
+//!
+//! Prefixes are found by a chain of hashes, as in an engine. Repeats are found by *winnowing*
+//! (Schleimer, Wilkerson and Aiken, 2003): of any 33 consecutive *passages* of 32 tokens, the one
+//! with the smallest hash is remembered. So two prompts with 64 common tokens remember a common
+//! passage, wherever it lies. The repeat is then extended to both sides in the prompts' *sketches*,
+//! which have one byte for each token.
 //!
 //! Time and memory are linear in the tokens. A new token takes about 4 bytes.
 
@@ -6,20 +12,23 @@ use foldhash::quality::FixedState;
 use foldhash::{HashMap, HashSet};
 use kvindex_client::v1;
 use kvindex_core::query::Tokens;
-use kvindex_engines::AnchorHasher;
 use std::hash::{BuildHasher, Hash};
 use std::ops::Range;
 
-/// Prefixes are compared in steps of this many tokens, the usual block size.
+/// Prefixes are hashed in steps of this many tokens, the usual block size.
 pub(super) const STEP: usize = 16;
-/// Tokens before an anchor that identify its text. The anchor's own 16 often repeat by chance.
-const PASSAGE: usize = 48;
+/// Tokens of a passage. Shorter texts often repeat by chance.
+const PASSAGE: usize = 32;
+/// Number of consecutive passages of which at least one is remembered.
+const WINDOW: usize = 33;
+const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 pub(super) fn hash(value: impl Hash) -> u64 {
     FixedState::default().hash_one(value)
 }
 
-/// What earlier prompts have of a prompt. Lengths are in tokens, and prompts count from 0.
+/// What earlier prompts have of a prompt. Lengths are in tokens, and a prompt is named by its
+/// position in the log.
 pub(super) struct Reuse {
     pub(super) tokens: usize,
     /// Length of the longest known prefix.
@@ -28,22 +37,30 @@ pub(super) struct Reuse {
     pub(super) unsalted_prefix: usize,
     /// The first prompt that had the unsalted prefix.
     pub(super) unsalted_partner: usize,
-    /// The known text after `unsalted_prefix`, in order.
+    /// The known text after `unsalted_prefix`, in order and without overlaps.
     pub(super) repeats: Vec<RepeatedText>,
 }
 
 /// A stretch of a prompt that an earlier one had too.
 pub(super) struct RepeatedText {
     pub(super) tokens: Range<usize>,
-    /// The latest prompt with that text, and where the text begins there.
+    /// The earlier prompt, and where the text begins there.
     pub(super) partner: usize,
     pub(super) partner_start: usize,
 }
 
-struct HashedPrompt {
+/// A prompt of the log. That of a skipped request is empty.
+#[derive(Default)]
+struct KnownPrompt {
+    /// The hash of the model and the adapter.
+    namespace: u64,
     salt: u64,
-    /// The hash of each prefix, with model and adapter, but without the salt.
-    prefixes: Vec<u64>,
+    sketch: Vec<u8>,
+}
+
+struct Passage {
+    start: usize,
+    hash: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -54,8 +71,8 @@ struct Occurrence {
 
 #[derive(Default)]
 pub(super) struct PromptHistory {
-    prompts: Vec<HashedPrompt>,
-    /// Maps each prefix to the first prompt that had it.
+    prompts: Vec<KnownPrompt>,
+    /// Maps each prefix, hashed without its salt, to the first prompt that had it.
     prefixes: HashMap<u64, u32>,
     /// Hashes of prefix and salt, for the salts of later prompts that differ from the first one's.
     other_salts: HashSet<u64>,
@@ -64,12 +81,26 @@ pub(super) struct PromptHistory {
 }
 
 impl PromptHistory {
-    /// Compares a prompt with all earlier ones of its model and adapter, and adds it.
-    pub(super) fn add(&mut self, prompt: &v1::Prompt) -> Reuse {
+    /// Compares a prompt with all earlier ones of its model and adapter, and adds it. Positions
+    /// must ascend.
+    pub(super) fn add(&mut self, position: usize, prompt: &v1::Prompt) -> Reuse {
         let tokens = tokens_with_media(prompt);
-        let namespace = hash((&prompt.model, &prompt.lora_name));
-        let salt = hash(&prompt.cache_salt);
-        let number = self.prompts.len() as u32;
+        let known = KnownPrompt {
+            namespace: hash((&prompt.model, &prompt.lora_name)),
+            salt: hash(&prompt.cache_salt),
+            sketch: tokens.iter().map(|token| sketch_byte(*token)).collect(),
+        };
+        self.prompts.resize_with(position, KnownPrompt::default);
+        let mut reuse = self.add_prefixes(&known, &tokens);
+        let passages = known.passages(0);
+        reuse.repeats = self.repeats(&known, reuse.unsalted_prefix, &passages, &self.passages);
+        self.passages.extend(occurrences(position, &passages));
+        self.prompts.push(known);
+        reuse
+    }
+
+    fn add_prefixes(&mut self, prompt: &KnownPrompt, tokens: &[u32]) -> Reuse {
+        let position = self.prompts.len() as u32;
         let mut reuse = Reuse {
             tokens: tokens.len(),
             prefix: 0,
@@ -77,73 +108,141 @@ impl PromptHistory {
             unsalted_partner: 0,
             repeats: Vec::new(),
         };
-        let mut prefixes = Vec::with_capacity(tokens.len() / STEP);
+        let mut prefix = prompt.namespace;
         for step in tokens.chunks_exact(STEP) {
-            let prefix = hash((prefixes.last().unwrap_or(&namespace), step));
-            prefixes.push(prefix);
-            let first = *self.prefixes.entry(prefix).or_insert(number) as usize;
+            prefix = hash((prefix, step));
+            let first = *self.prefixes.entry(prefix).or_insert(position) as usize;
             let Some(earlier) = self.prompts.get(first) else {
                 continue;
             };
             reuse.unsalted_prefix += STEP;
             reuse.unsalted_partner = first;
-            if earlier.salt == salt || !self.other_salts.insert(hash((prefix, salt))) {
+            if earlier.salt == prompt.salt || !self.other_salts.insert(hash((prefix, prompt.salt)))
+            {
                 reuse.prefix += STEP;
             }
         }
-        self.prompts.push(HashedPrompt { salt, prefixes });
-
-        let passages = passages(namespace, &tokens);
-        let reusable = passages.partition_point(|(start, _)| *start < reuse.unsalted_prefix);
-        reuse.repeats = self.repeats(&passages[reusable..]);
-        // In reverse, so that a text that repeats within the prompt keeps its first position.
-        for &(start, passage) in passages.iter().rev() {
-            self.passages.insert(
-                passage,
-                Occurrence {
-                    prompt: number,
-                    start: start as u32,
-                },
-            );
+        if reuse.unsalted_prefix > 0 {
+            let start = reuse.unsalted_prefix;
+            let partner = &self.prompts[reuse.unsalted_partner];
+            let in_last_step = common_start(&prompt.sketch[start..], &partner.sketch[start..]);
+            reuse.unsalted_prefix += in_last_step.min(STEP - 1);
+            if reuse.prefix == start {
+                reuse.prefix = reuse.unsalted_prefix;
+            }
         }
         reuse
     }
 
-    /// Joins consecutive passages that the same earlier prompt had.
-    fn repeats(&self, passages: &[(usize, u64)]) -> Vec<RepeatedText> {
-        let mut repeats: Vec<RepeatedText> = Vec::new();
-        let mut previous_partner = None;
-        for (start, passage) in passages {
-            let found = self.passages.get(passage);
-            let partner = found.map(|found| found.prompt);
-            let continues = std::mem::replace(&mut previous_partner, partner) == partner;
-            match (found, repeats.last_mut()) {
-                (None, _) => {}
-                (Some(_), Some(last)) if continues => last.tokens.end = start + PASSAGE,
-                (Some(found), last) => {
-                    // Passages overlap, but no token may count twice.
-                    if let Some(last) = last {
-                        last.tokens.end = last.tokens.end.min(*start);
-                    }
-                    repeats.push(RepeatedText {
-                        tokens: *start..start + PASSAGE,
-                        partner: found.prompt as usize,
-                        partner_start: found.start as usize,
-                    });
-                }
+    /// Returns the text of `prompt` from token `start` on that has a passage in `known`.
+    fn repeats(
+        &self,
+        prompt: &KnownPrompt,
+        start: usize,
+        passages: &[Passage],
+        known: &HashMap<u64, Occurrence>,
+    ) -> Vec<RepeatedText> {
+        let own = &prompt.sketch;
+        let mut repeats = Vec::new();
+        let mut covered = start;
+        for passage in passages {
+            let end = passage.start + PASSAGE;
+            if end <= covered {
+                continue;
             }
+            let Some(found) = known.get(&passage.hash) else {
+                continue;
+            };
+            let partner = found.prompt as usize;
+            let other = &self.prompts[partner].sketch;
+            let other_end = found.start as usize + PASSAGE;
+            let before = common_end(&own[covered..end], &other[..other_end]);
+            covered = end + common_start(&own[end..], &other[other_end..]);
+            repeats.push(RepeatedText {
+                tokens: end - before..covered,
+                partner,
+                partner_start: other_end - before,
+            });
         }
         repeats
     }
 
-    /// Returns the length of two prompts' common prefix, rounded down to a [`STEP`].
-    pub(super) fn common_prefix(&self, one: usize, other: usize) -> usize {
-        let pairs = self.prompts[one]
-            .prefixes
-            .iter()
-            .zip(&self.prompts[other].prefixes);
-        STEP * pairs.take_while(|(one, other)| one == other).count()
+    /// Returns the text of `request` from token `start` on that `partner` had after their common
+    /// prefix. Unlike [`Reuse::repeats`], this does not depend on the prompts in between.
+    pub(super) fn moved_text(
+        &self,
+        partner: usize,
+        request: usize,
+        start: usize,
+    ) -> Vec<Range<usize>> {
+        let own = &self.prompts[request];
+        let partners = self.prompts[partner].passages(self.common_prefix(partner, request));
+        if partners.is_empty() {
+            return Vec::new();
+        }
+        let known = occurrences(partner, &partners).collect();
+        let repeats = self.repeats(own, start, &own.passages(start), &known);
+        repeats.into_iter().map(|repeat| repeat.tokens).collect()
     }
+
+    /// Returns the length of two prompts' common prefix. It is too long in one of 256 cases.
+    pub(super) fn common_prefix(&self, one: usize, other: usize) -> usize {
+        common_start(&self.prompts[one].sketch, &self.prompts[other].sketch)
+    }
+}
+
+impl KnownPrompt {
+    /// Returns the passages to remember from token `start` on, in order.
+    fn passages(&self, start: usize) -> Vec<Passage> {
+        // Each byte is shifted out of the rolling hash after one passage.
+        let mut rolling = 0_u64;
+        let ranks = self.sketch[start..].iter().map(|byte| {
+            rolling = (rolling << (64 / PASSAGE)).wrapping_add(u64::from(*byte) + 1);
+            rolling.wrapping_mul(MULTIPLIER)
+        });
+        let ranks: Vec<u64> = ranks.collect();
+        let ranks = ranks.get(PASSAGE - 1..).unwrap_or_default();
+        let mut chosen: Vec<usize> = Vec::new();
+        for last in WINDOW - 1..ranks.len() {
+            let first = last + 1 - WINDOW;
+            match chosen.last() {
+                Some(&smallest) if smallest >= first && ranks[smallest] <= ranks[last] => {}
+                Some(&smallest) if smallest >= first => chosen.push(last),
+                _ => chosen.extend((first..=last).rev().min_by_key(|at| ranks[*at])),
+            }
+        }
+        let passage = |start: usize| Passage {
+            start,
+            hash: hash((self.namespace, &self.sketch[start..start + PASSAGE])),
+        };
+        chosen.iter().map(|at| passage(start + at)).collect()
+    }
+}
+
+/// Returns the entries of a prompt's passages. They are reversed, so that a passage that repeats
+/// within the prompt keeps its first position.
+fn occurrences(prompt: usize, passages: &[Passage]) -> impl Iterator<Item = (u64, Occurrence)> {
+    passages.iter().rev().map(move |passage| {
+        let occurrence = Occurrence {
+            prompt: prompt as u32,
+            start: passage.start as u32,
+        };
+        (passage.hash, occurrence)
+    })
+}
+
+fn sketch_byte(token: u32) -> u8 {
+    (u64::from(token).wrapping_mul(MULTIPLIER) >> 56) as u8
+}
+
+fn common_start(one: &[u8], other: &[u8]) -> usize {
+    let pairs = one.iter().zip(other);
+    pairs.take_while(|(one, other)| one == other).count()
+}
+
+fn common_end(one: &[u8], other: &[u8]) -> usize {
+    let pairs = one.iter().rev().zip(other.iter().rev());
+    pairs.take_while(|(one, other)| one == other).count()
 }
 
 /// Returns a prompt's tokens, with values of their own in place of each image's placeholders.
@@ -156,18 +255,4 @@ fn tokens_with_media(prompt: &v1::Prompt) -> Vec<u32> {
         }
     }
     tokens
-}
-
-/// Returns the start and the hash of the passage before every second anchor.
-fn passages(namespace: u64, tokens: &[u32]) -> Vec<(usize, u64)> {
-    let mut anchors = AnchorHasher::default();
-    let mut passages = Vec::new();
-    for (token, end) in tokens.iter().zip(1_usize..) {
-        if anchors.push(*token).is_some_and(|anchor| anchor % 2 == 0)
-            && let Some(start) = end.checked_sub(PASSAGE)
-        {
-            passages.push((start, hash((namespace, &tokens[start..end]))));
-        }
-    }
-    passages
 }

@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::path::Path;
-use tempfile::TempDir;
 
 use super::backend::BackendKind;
 use super::data_dir::{DataDir, with_checksum};
@@ -27,7 +26,7 @@ fn assert_damaged(path: &Path, reason: &str) {
 
 #[test]
 fn directory_of_another_engine_is_refused() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     drop(SledBackend::open(folder.path()).unwrap());
     assert_contains(
         &open_error(folder.path()),
@@ -37,7 +36,7 @@ fn directory_of_another_engine_is_refused() {
             "move this directory aside",
         ],
     );
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     drop(SegmentBackend::open(folder.path()).unwrap());
     let error = SledBackend::open(folder.path()).unwrap_err().to_string();
     assert_contains(
@@ -48,7 +47,7 @@ fn directory_of_another_engine_is_refused() {
 
 #[test]
 fn foreign_directories_are_refused_and_not_changed() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     fs::write(folder.path().join("letters"), "dear").unwrap();
     assert_contains(
         &open_error(folder.path()),
@@ -61,7 +60,7 @@ fn foreign_directories_are_refused_and_not_changed() {
 
 #[test]
 fn truncated_directories_are_refused() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     drop(SegmentBackend::open(folder.path()).unwrap());
     let marker = folder.path().join("log-store");
     let whole = fs::read_to_string(&marker).unwrap();
@@ -82,7 +81,7 @@ fn truncated_directories_are_refused() {
 
 #[test]
 fn second_process_cannot_open_the_log() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let first = SegmentBackend::open(folder.path()).unwrap();
     assert_contains(
         &open_error(folder.path()),
@@ -95,7 +94,7 @@ fn second_process_cannot_open_the_log() {
 /// An interrupted creation leaves no acknowledged entries, so the log is created again.
 #[test]
 fn interrupted_creation_is_repeated() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let dir = DataDir::open(folder.path(), BackendKind::Segments).unwrap();
     fs::write(dir.engine_folder().join("lock"), "").unwrap();
     drop(dir);
@@ -104,7 +103,7 @@ fn interrupted_creation_is_repeated() {
 
 #[test]
 fn log_stays_locked_without_its_lock_file() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let _first = SegmentBackend::open(folder.path()).unwrap();
     fs::remove_file(folder.path().join("lock")).unwrap();
     assert_contains(

@@ -10,7 +10,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
-use tempfile::TempDir;
 use tokio::sync::RwLock;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -145,7 +144,7 @@ enum Loss {
 async fn no_commit_or_probe_succeeds_in_a_directory_that_has_gone() {
     for kind in [BackendKind::Segments, BackendKind::Sled] {
         for loss in [Loss::Deleted, Loss::Renamed, Loss::ReplacedByAnotherLog] {
-            let parent = TempDir::new().unwrap();
+            let parent = kvindex_testkit::temp_dir();
             let folder = parent.path().join("log");
             let log = open(kind, &folder);
             log.commit(entry(0)).await.unwrap();
@@ -180,7 +179,7 @@ async fn start_waiting_write(store: &LogStore, index: u64) -> JoinHandle<Result<
 
 #[tokio::test]
 async fn write_waits_for_its_directory_until_the_log_is_closed() {
-    let parent = TempDir::new().unwrap();
+    let parent = kvindex_testkit::temp_dir();
     let folder = parent.path().join("log");
     let moved = parent.path().join("moved");
     let store = LogStore::start(open(BackendKind::Segments, &folder));

@@ -31,7 +31,7 @@ impl Storage {
     fn new(kind: BackendKind) -> Self {
         Self {
             kind,
-            folder: TempDir::new().unwrap(),
+            folder: kvindex_testkit::temp_dir(),
             memory: MemoryBackend::default(),
         }
     }

@@ -380,7 +380,7 @@ mod tests {
 
     #[test]
     fn failed_reads_are_damage_unless_the_directory_has_gone() {
-        let folder = tempfile::tempdir().unwrap();
+        let folder = kvindex_testkit::temp_dir();
         let log = SledBackend::open(folder.path()).unwrap();
         let read_errors = || {
             let missing = ::sled::Error::Io(io::ErrorKind::NotFound.into());

@@ -93,7 +93,7 @@ struct Builder(BackendKind);
 
 impl StoreBuilder<Raft, ShardLog, Machine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, ShardLog, Machine), StorageError<Raft>> {
-        let folder = TempDir::new().unwrap();
+        let folder = kvindex_testkit::temp_dir();
         let backend: Arc<dyn LogBackend> = match self.0 {
             BackendKind::Segments => Arc::new(SegmentBackend::open(folder.path()).unwrap()),
             BackendKind::Sled => Arc::new(SledBackend::open(folder.path()).unwrap()),

@@ -38,7 +38,7 @@ fn join_as(storage: &DataDirectory, node: u64) {
 
 #[test]
 fn every_changed_bit_and_truncation_of_the_identity_is_damage_or_harmless() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let storage = directory(&folder);
     join_as(&storage, 2);
     let file = folder.path().join("node.json");
@@ -64,7 +64,7 @@ fn every_changed_bit_and_truncation_of_the_identity_is_damage_or_harmless() {
 
 #[test]
 fn log_is_missing_only_if_it_has_existed() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let storage = directory(&folder);
     storage.create(&record(1)).unwrap();
     // The process may be killed here.
@@ -80,7 +80,7 @@ fn log_is_missing_only_if_it_has_existed() {
 
 #[tokio::test]
 async fn probe_notices_every_file_that_the_next_start_would_miss() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let storage = directory(&folder);
     storage.create(&record(1)).unwrap();
     let log = storage.logs().unwrap();
@@ -107,7 +107,7 @@ async fn probe_notices_every_file_that_the_next_start_would_miss() {
 
 #[test]
 fn only_the_newest_aside_folder_is_kept() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let storage = directory(&folder);
     for node in 1..=4 {
         join_as(&storage, node);
@@ -128,7 +128,7 @@ fn only_the_newest_aside_folder_is_kept() {
 
 #[test]
 fn failed_write_of_the_identity_is_reported() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let storage = directory(&folder);
     // A folder in the place of the temporary file fails the write, also for root.
     let obstacle = folder.path().join("node.json.tmp");

@@ -47,7 +47,7 @@ pub(super) struct AccessFile {
 
 impl AccessFile {
     pub(super) fn new(text: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let folder = kvindex_testkit::temp_dir();
         let file = Self {
             path: folder.path().join("access.toml"),
             _folder: folder,

@@ -74,7 +74,7 @@ impl TestCluster {
             self.slots.push(Slot {
                 public: ReservedPort::new().unwrap(),
                 peer: ReservedPort::new().unwrap(),
-                data: tempfile::tempdir().unwrap(),
+                data: kvindex_testkit::temp_dir(),
                 node: None,
             });
         }
@@ -93,7 +93,7 @@ impl TestCluster {
     /// Replaces the data directory of a slot by an empty one. Panics if the slot's node is running.
     pub fn wipe(&mut self, slot: usize) {
         assert!(self.slots[slot].node.is_none());
-        self.slots[slot].data = tempfile::tempdir().unwrap();
+        self.slots[slot].data = kvindex_testkit::temp_dir();
     }
 
     /// Returns the configuration of a slot's node. Its peers are all slots.

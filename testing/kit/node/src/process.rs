@@ -79,7 +79,7 @@ impl Binary {
     pub fn serve_with_log(self, flags: &[&str], log: &str) -> ServerProcess {
         let log = File::create(log).unwrap();
         let mut command = self.command(&["serve", "--listen", "127.0.0.1:0"]);
-        self.start_server(command.args(flags).stderr(log))
+        self.start_server_with_log(command.args(flags), log)
     }
 
     /// Starts `kvindex serve` at the address of a reserved port.
@@ -96,7 +96,19 @@ impl Binary {
 
     /// Starts a command that prints its URL in its first line, such as `router`.
     pub fn start_server(self, command: &mut Command) -> ServerProcess {
-        let mut process = Process::start(command);
+        self.wait_for_url(Process::start(command))
+    }
+
+    /// Like [`Self::start_server`], with the standard error in `log`.
+    pub fn start_server_with_log(
+        self,
+        command: &mut Command,
+        log: impl Into<Stdio>,
+    ) -> ServerProcess {
+        self.wait_for_url(Process::spawn(command.stderr(log)))
+    }
+
+    fn wait_for_url(self, mut process: Process) -> ServerProcess {
         let line = process.read_line();
         let url = line
             .split_whitespace()
@@ -147,8 +159,21 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a command with an empty standard input.
+    /// Starts a command with an empty standard input. Its standard error becomes part of the
+    /// test's output, which is shown only if the test fails.
     pub fn start(command: &mut Command) -> Self {
+        let mut process = Self::spawn(command.stderr(Stdio::piped()));
+        let log = BufReader::new(process.child.stderr.take().unwrap());
+        // The test harness captures `eprintln!`, also in the threads that a test starts.
+        std::thread::spawn(move || {
+            for line in log.split(b'\n').map_while(Result::ok) {
+                eprintln!("{}", String::from_utf8_lossy(&line));
+            }
+        });
+        process
+    }
+
+    fn spawn(command: &mut Command) -> Self {
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());

@@ -56,7 +56,7 @@ fn names(pods: &[(String, String)]) -> Vec<&str> {
 
 #[tokio::test]
 async fn changes_of_the_manifest_are_served() {
-    let folder = tempfile::tempdir().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let file = folder.path().join("pods.yaml");
     let kubeconfig = folder.path().join("kubefake.kubeconfig");
     replace(&file, manifest(&[("a", 0), ("b", 0)]));

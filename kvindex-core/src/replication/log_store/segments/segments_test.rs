@@ -48,7 +48,7 @@ async fn assert_same(backend: &SegmentBackend, model: &MemoryBackend) {
 
 #[tokio::test]
 async fn idle_shard_does_not_keep_old_segments() {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let model = MemoryBackend::default();
     let backend = open(folder.path()).unwrap();
     let vote = LogChange::SetField {
@@ -78,7 +78,7 @@ async fn idle_shard_does_not_keep_old_segments() {
 
 /// Writes a log of several segments that are all needed. Returns it with their numbers.
 async fn several_segments() -> (TempDir, Vec<u64>) {
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let backend = open(folder.path()).unwrap();
     for index in 0..15 {
         backend.commit(vec![append(BUSY, index)]).await.unwrap();
@@ -138,7 +138,7 @@ async fn segment_that_is_truncated_while_the_log_is_open_is_damage() {
 async fn long_log_keeps_a_bounded_number_of_files_open() {
     use crate::replication::open_files::MAX_OPEN_SEGMENTS;
 
-    let folder = TempDir::new().unwrap();
+    let folder = kvindex_testkit::temp_dir();
     let backend = SegmentBackend::with_segment_bytes(folder.path(), 1).unwrap();
     let entries = MAX_OPEN_SEGMENTS + 8;
     for index in 0..entries as u64 {
@@ -217,7 +217,7 @@ proptest! {
         commits in proptest::collection::vec((proptest::collection::vec(change(), 1..6), 0..10), 60),
     ) {
         tokio::runtime::Runtime::new().unwrap().block_on(async {
-            let folder = TempDir::new().unwrap();
+            let folder = kvindex_testkit::temp_dir();
             let model = MemoryBackend::default();
             let mut backend = open(folder.path()).unwrap();
             for (changes, reopen) in commits {

@@ -1,0 +1,209 @@
+//! The same requests in the layouts and shapes of real log files.
+#![allow(clippy::unwrap_used)]
+
+use fastrand::Rng;
+use flate2::{Compression, write::GzEncoder};
+use kvindex_testkit::seeds;
+use serde_json::{Value, json};
+use std::io::Write;
+
+use super::causes_test::{
+    PLANTED, analyse, analyse_file, four_applications, json_lines, message, text,
+};
+use super::report::{Numbering, Report};
+
+type Layout = fn(&[Value]) -> Vec<u8>;
+type Wrapper = fn(&Value) -> Value;
+
+const LAYOUTS: [Layout; 7] = [
+    |log| json_lines(log).into(),
+    |log| format!("\u{feff}{}", json_lines(log).replace('\n', "\r\n\r\n")).into(),
+    |log| json_lines(log).replace('\n', "").into(),
+    |log| indented(log).into(),
+    |log| json!(log).to_string().into(),
+    |log| format!("{:#}", json!(log)).into(),
+    |log| vllm_log(log).into(),
+];
+
+const WRAPPERS: [Wrapper; 4] = [
+    Value::clone,
+    |body| json!({"custom_id": "a", "url": "/v1/chat/completions", "body": body}),
+    |body| json!({"request": {"method": "POST", "body": body}}),
+    |body| json!({"request": "POST /v1/chat/completions", "body": body.to_string()}),
+];
+
+fn indented(log: &[Value]) -> String {
+    log.iter().map(|record| format!("{record:#}\n")).collect()
+}
+
+fn vllm_log(log: &[Value]) -> String {
+    let start = "[pod/vllm-0] (APIServer pid=1) INFO 01-01 09:00:00 [request_logger.py:84]";
+    let lines = |body| format!("{start} Request 1 JSON body: {body}\n{start} Received request 1\n");
+    log.iter().map(lines).collect()
+}
+
+/// Compresses the halves of a file one by one, as `cat a.gz b.gz` would join them.
+fn gzip(file: &[u8]) -> Vec<u8> {
+    let member = |half: &[u8]| {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(half).unwrap();
+        encoder.finish().unwrap()
+    };
+    file.chunks(file.len() / 2 + 1).flat_map(member).collect()
+}
+
+fn figures(report: &Report) -> (usize, usize, Vec<(&str, usize)>) {
+    let account = &report.account;
+    let causes = account.causes.iter().map(|it| (it.title, it.tokens));
+    (account.requests, account.reusable_tokens, causes.collect())
+}
+
+/// Returns the turns of one chat.
+fn chat(turns: usize) -> Vec<Value> {
+    let rng = &mut Rng::with_seed(kvindex_testkit::seed());
+    let roles = ["user", "assistant"].repeat(turns).into_iter();
+    let messages: Vec<_> = roles.map(|role| message(role, &text(rng, 5))).collect();
+    let turn = |number: usize| json!({"model": "m", "messages": messages[..=2 * number]});
+    (0..turns).map(turn).collect()
+}
+
+#[test]
+fn order_layout_and_wrappers_do_not_hide_a_cause() {
+    for seed in seeds(14, 400) {
+        let rng = &mut Rng::with_seed(seed);
+        let mut log = four_applications(seed, &[rng.choice(PLANTED).unwrap()]);
+        let plain = analyse(&log);
+        let is_reversed = rng.bool();
+        if is_reversed {
+            log.reverse();
+        }
+        let mut wrapped = |body| rng.choice(WRAPPERS).unwrap()(body);
+        let records: Vec<_> = log.iter().map(&mut wrapped).collect();
+        let mut file = LAYOUTS[seed as usize % LAYOUTS.len()](&records);
+        if rng.bool() {
+            file = gzip(&file);
+        }
+        let report = analyse_file(file).unwrap();
+        assert_eq!(figures(&report), figures(&plain), "seed {seed}");
+        assert_eq!(report.coverage.is_newest_first, is_reversed, "seed {seed}");
+        assert_eq!(report.coverage.skipped.lines, 0, "seed {seed}");
+        assert!(!report.all_clear, "seed {seed}");
+    }
+}
+
+#[test]
+fn records_are_named_by_their_first_line_or_else_by_their_position() {
+    let log = [chat(1), vec![json!({})]].concat();
+    for (file, numbering, expected) in [
+        (indented(&log), Numbering::Line, "line 10: has no prompt"),
+        (
+            json!(log).to_string(),
+            Numbering::Record,
+            "record 2: has no prompt",
+        ),
+    ] {
+        let coverage = analyse_file(file).unwrap().coverage;
+        assert_eq!(coverage.numbering, numbering);
+        let first = coverage.first_skipped().unwrap();
+        assert!(first.starts_with(expected), "{first}");
+    }
+}
+
+#[test]
+fn damaged_record_costs_no_other() {
+    let log = chat(3);
+    for layout in [json_lines, indented, vllm_log] {
+        let [first, damaged, last] = [0, 1, 2].map(|number| layout(&log[number..=number]));
+        for cut in damaged.find('{').unwrap() + 1..damaged.rfind('}').unwrap() {
+            let report = analyse_file(format!("{first}{}\n{last}", &damaged[..cut])).unwrap();
+            let counts = (report.account.requests, report.coverage.skipped.lines);
+            assert_eq!(counts, (2, 1), "{}", &damaged[..cut]);
+        }
+    }
+}
+
+#[test]
+fn all_clear_needs_nine_tenths_of_the_records_and_of_the_bytes() {
+    let healthy = json_lines(&chat(18));
+    let long = json!({"prompt": "a".repeat(healthy.len() / 8), "previous_response_id": "r"});
+    for (rest, expected) in [
+        ("{}\n".repeat(2), true),
+        ("{}\n".repeat(3), false),
+        (long.to_string(), false),
+    ] {
+        let report = analyse_file(format!("{healthy}{rest}")).unwrap();
+        assert_eq!(report.all_clear, expected, "{report:#?}");
+        assert_eq!(report.coverage.is_sufficient(), expected);
+    }
+    assert!(!analyse(&chat(1)).all_clear);
+}
+
+#[test]
+fn record_that_would_be_misread_is_refused_with_its_field() {
+    let messages = json!([message("user", "Hello")]);
+    let tools = json!([{"type": "function", "function": {"name": "read", "parameters": {}}}]);
+    let whole = json!({"messages": messages, "tools": tools});
+    for (record, field) in [
+        (
+            json!({"messages": messages, "model_parameters": {"tools": tools}}),
+            "model_parameters.tools",
+        ),
+        (
+            json!({"messages": messages, "tools": [], "kwargs": {"a": {"tools": [{"type": "web"}]}}}),
+            "kwargs.a.tools",
+        ),
+        (
+            json!({"messages": messages, "params": json!({"tools": tools}).to_string()}),
+            "params.tools",
+        ),
+        (
+            json!({"messages": messages, "available_tools": tools}),
+            "available_tools",
+        ),
+        (
+            json!({"messages": messages, "tools": tools.to_string()}),
+            "tools",
+        ),
+        (
+            json!({"messages": messages, "extra_body": {"cache_salt": "s"}}),
+            "extra_body.cache_salt",
+        ),
+        (
+            json!({"messages": messages, "system_prompt": "Help."}),
+            "system_prompt",
+        ),
+        (json!({"input": whole.to_string()}), "input"),
+        (json!({"prompt": messages.to_string()}), "prompt"),
+        (json!({"input": whole}), "input.messages"),
+        (json!({"input": messages.to_string()[..30]}), "input"),
+        (json!({"input": "Why?", "history": messages}), "history"),
+        (
+            json!({"text": "INFO", "record": {"extra": {"body": whole}}}),
+            "record.extra.body.messages",
+        ),
+        (
+            json!({"obj": {"text": null, "input_ids": [1]}}),
+            "obj.input_ids",
+        ),
+        (
+            json!({"request_body": whole.to_string()}),
+            "request_body.messages",
+        ),
+    ] {
+        let error = analyse_file(record.to_string()).unwrap_err().to_string();
+        let has_remedy = error.contains("Get a request log");
+        assert!(
+            error.contains(&format!("`{field}`")) && has_remedy,
+            "{error}"
+        );
+    }
+    for harmless in [
+        json!({"messages": messages, "copy": {"messages": messages}, "output": [message("assistant", "Hi")]}),
+        json!({"messages": messages, "metadata": {"system": "billing"}}),
+        json!({"messages": messages, "tools": tools, "response": {"tools": tools}}),
+        json!({"messages": messages, "response": {"tool_calls": [{"function": {"name": "read"}}]}}),
+        json!({"prompt": r#"{"order": 7}"#}),
+    ] {
+        analyse_file(harmless.to_string()).unwrap();
+    }
+}

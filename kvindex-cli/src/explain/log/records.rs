@@ -1,0 +1,219 @@
+//! Splits a log file into *records*: the JSON values at its top level, or in a top-level array.
+//!
+//! The layout does not matter, and the file may be compressed with gzip. After text that is no
+//! JSON, reading resumes at the next line that is not indented further than that text. So one
+//! damaged record costs no other, and its inner lines are not taken for records.
+
+use anyhow::{Context, anyhow};
+use flate2::bufread::MultiGzDecoder;
+use serde::de::IgnoredAny;
+use std::io::{BufRead, Read};
+
+use crate::explain::json::Json;
+
+const GZIP_MAGIC: u8 = 0x1f;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// The text before a request in vLLM's log (`log_request_body` in `request_logger.py`, 0.36).
+const VLLM_MARKER: &str = " JSON body: ";
+const READ_BYTES: usize = 1 << 20;
+/// Size limit of a record or a line. No node tokenizes a request of this size.
+const MAX_RECORD_BYTES: usize = 256 << 20;
+
+/// One value of the log, or a stretch of text that is none.
+pub(super) struct Record {
+    /// The line on which the record begins, from 1.
+    pub(super) line: u64,
+    pub(super) bytes: usize,
+    pub(super) json: anyhow::Result<Json>,
+}
+
+/// The error of a line that is no JSON, and has no request in vLLM's format.
+#[derive(Debug, thiserror::Error)]
+#[error("is not valid JSON: {0}")]
+struct PlainText(String);
+
+/// Returns true for the error of a line that may be an ordinary message in a program's log.
+pub(super) fn is_plain_text(error: &anyhow::Error) -> bool {
+    error.is::<PlainText>()
+}
+
+/// Reads records one by one. Only the current one is in memory.
+pub(super) struct Records {
+    input: Box<dyn Read>,
+    buffer: Vec<u8>,
+    /// The position in `buffer` of the next unread byte.
+    position: usize,
+    line: u64,
+    /// The bytes since the start of the line.
+    column: usize,
+    is_vllm_log: bool,
+}
+
+impl Records {
+    pub(super) fn open(mut file: Box<dyn BufRead>) -> anyhow::Result<Self> {
+        let is_gzip = file.fill_buf().context("cannot read it")?.first() == Some(&GZIP_MAGIC);
+        let mut records = Self {
+            input: if is_gzip {
+                Box::new(MultiGzDecoder::new(file))
+            } else {
+                file
+            },
+            buffer: Vec::new(),
+            position: 0,
+            line: 1,
+            column: 0,
+            is_vllm_log: false,
+        };
+        records.read_more()?;
+        if records.buffer.starts_with(BYTE_ORDER_MARK) {
+            records.position = BYTE_ORDER_MARK.len();
+        }
+        Ok(records)
+    }
+
+    /// Returns true if a record came from a line of vLLM's log.
+    pub(super) fn is_vllm_log(&self) -> bool {
+        self.is_vllm_log
+    }
+
+    /// Returns the next record. Fails only if the file cannot be read.
+    pub(super) fn next_record(&mut self) -> anyhow::Result<Option<Record>> {
+        if !self.skip_separators()? {
+            return Ok(None);
+        }
+        let line = self.line;
+        let (bytes, json) = match self.value_length()? {
+            Ok(length) => {
+                let json = parse(&self.unread()[..length]);
+                self.advance(length);
+                (length, json)
+            }
+            Err(error) => self.read_other_text(error)?,
+        };
+        Ok(Some(Record { line, bytes, json }))
+    }
+
+    /// Skips white space and the punctuation of top-level arrays. Returns false at the file's end.
+    fn skip_separators(&mut self) -> anyhow::Result<bool> {
+        loop {
+            let start = self.find(0, |byte| !byte.is_ascii_whitespace())?;
+            self.advance(start);
+            let is_separator = match self.unread().first() {
+                None => return Ok(false),
+                Some(b',' | b']') => true,
+                // An array of numbers is one prompt.
+                Some(b'[') => {
+                    let item = self.find(1, |byte| !byte.is_ascii_whitespace())?;
+                    matches!(self.unread().get(item), Some(b'{' | b'[' | b'"' | b']'))
+                }
+                Some(_) => false,
+            };
+            if !is_separator {
+                return Ok(true);
+            }
+            self.advance(1);
+        }
+    }
+
+    /// Returns the length of the object, array or string that comes next, or why there is none.
+    fn value_length(&mut self) -> anyhow::Result<Result<usize, String>> {
+        if !matches!(self.unread().first(), Some(b'{' | b'[' | b'"')) {
+            return Ok(Err("expected an object, an array or a string".into()));
+        }
+        let length = loop {
+            let mut values = serde_json::Deserializer::from_slice(self.unread()).into_iter();
+            match values.next() {
+                Some(Ok(IgnoredAny)) => break values.byte_offset(),
+                Some(Err(error)) if !error.is_eof() => return Ok(Err(without_position(&error))),
+                _ if self.read_more()? => {}
+                _ => return Ok(Err("the file ends inside it".into())),
+            }
+        };
+        // This rejects the key in `"model": "m"`, and the start of `[17] INFO ready`.
+        let next = self.find(length, |byte| byte != b' ')?;
+        Ok(match self.unread().get(next) {
+            None | Some(b'\n' | b'\r' | b'\t' | b',' | b']' | b'{' | b'[' | b'"') => Ok(length),
+            Some(_) => Err("other text follows the value".into()),
+        })
+    }
+
+    /// Reads text that begins with no value. Returns its length, and the request if it is a line of
+    /// vLLM's log.
+    fn read_other_text(&mut self, error: String) -> anyhow::Result<(usize, anyhow::Result<Json>)> {
+        let mut end = self.find(0, |byte| byte == b'\n')?;
+        let first_line = String::from_utf8_lossy(&self.unread()[..end]);
+        let json = match first_line.split_once(VLLM_MARKER) {
+            Some((_, body)) => parse(body.as_bytes()),
+            None => Err(PlainText(error).into()),
+        };
+        self.is_vllm_log |= json.is_ok();
+        while end < self.unread().len() {
+            let text = self.find(end + 1, |byte| byte != b' ' && byte != b'\t')?;
+            let is_indented = text - (end + 1) > self.column;
+            if !is_indented && self.unread().get(text) != Some(&b'}') {
+                break;
+            }
+            end = self.find(text, |byte| byte == b'\n')?;
+        }
+        self.advance(end);
+        Ok((end, json))
+    }
+
+    fn unread(&self) -> &[u8] {
+        &self.buffer[self.position..]
+    }
+
+    /// Returns the offset of the first unread byte from `start` on that is `wanted`, or that of the
+    /// file's end.
+    fn find(&mut self, mut start: usize, wanted: impl Fn(u8) -> bool) -> anyhow::Result<usize> {
+        loop {
+            let rest = &self.unread()[start..];
+            if let Some(offset) = rest.iter().position(|byte| wanted(*byte)) {
+                return Ok(start + offset);
+            }
+            start += rest.len();
+            if !self.read_more()? {
+                return Ok(start);
+            }
+        }
+    }
+
+    fn advance(&mut self, length: usize) {
+        let passed = &self.buffer[self.position..][..length];
+        self.column += length;
+        if passed.contains(&b'\n') {
+            for text in passed.split(|byte| *byte == b'\n').skip(1) {
+                self.line += 1;
+                self.column = text.len();
+            }
+        }
+        self.position += length;
+    }
+
+    /// At least doubles the unread bytes, so that parsing a long value again takes linear time.
+    /// Returns false at the file's end.
+    fn read_more(&mut self) -> anyhow::Result<bool> {
+        self.buffer.drain(..self.position);
+        self.position = 0;
+        let line = self.line;
+        if self.buffer.len() > MAX_RECORD_BYTES {
+            let limit = MAX_RECORD_BYTES >> 20;
+            let remedy = super::FORMAT_REMEDY;
+            return Err(anyhow!("line {line}: has over {limit} MiB; {remedy}"));
+        }
+        let wanted = self.buffer.len().max(READ_BYTES) as u64;
+        let read = (&mut self.input).take(wanted).read_to_end(&mut self.buffer);
+        Ok(read.with_context(|| format!("cannot read it after line {line}"))? > 0)
+    }
+}
+
+fn parse(text: &[u8]) -> anyhow::Result<Json> {
+    serde_json::from_slice(text)
+        .map_err(|error| anyhow!("is not valid JSON: {}", without_position(&error)))
+}
+
+/// Returns an error's text without its line and column, which count from the record's start.
+fn without_position(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    text.split(" at line ").next().unwrap_or(&text).to_owned()
+}

@@ -1,0 +1,185 @@
+//! Turns the requests of a log into tokens: by an engine behind the node, or else into words.
+
+use kvindex_client::{Client, v1};
+use std::cell::Cell;
+use std::time::Duration;
+use tokio::time::Instant;
+
+use super::report::{BlockSize, Unit};
+use super::words;
+use crate::explain::changes::ComparedRequest;
+use crate::explain::{ExplainArgs, USUAL_BLOCK_SIZE, engine_block_size, explain};
+use crate::failure::{self, Failure};
+use crate::prompt::{PromptConverter, PromptInput, QueryPrompt};
+
+/// A call is given up if no call has succeeded for this long since its first attempt.
+const MAX_OUTAGE: Duration = Duration::from_secs(20);
+
+/// The source of a log's tokens.
+pub(super) struct Tokenizer<'a> {
+    args: &'a ExplainArgs,
+    /// `None` if words are counted.
+    node: Option<TokenizingNode<'a>>,
+}
+
+struct TokenizingNode<'a> {
+    client: &'a Client,
+    converter: PromptConverter<'a>,
+    retries: Retries,
+}
+
+impl<'a> Tokenizer<'a> {
+    /// Uses the node. Counts words if the user named none, and none answers at the default address.
+    pub(super) async fn connect(args: &'a ExplainArgs, client: &'a Client) -> anyhow::Result<Self> {
+        let probe = v1::ListWorkersRequest {
+            // No model has this name, so the response is short.
+            model: Some("-".into()),
+            ..v1::ListWorkersRequest::default()
+        };
+        if let Err(error) = client.list_workers(probe).await {
+            let error = failure::from_call(args.server.address(), error);
+            let is_no_node = error.downcast_ref().and_then(Failure::symptom).is_some();
+            if is_no_node && args.server.is_named() {
+                return Err(error);
+            }
+            if is_no_node {
+                return Ok(Self::counting_words(args));
+            }
+        }
+        let node = TokenizingNode {
+            client,
+            converter: args.prompt.converter(client, &args.server),
+            retries: Retries::default(),
+        };
+        Ok(Self {
+            args,
+            node: Some(node),
+        })
+    }
+
+    pub(super) fn counting_words(args: &'a ExplainArgs) -> Self {
+        Self { args, node: None }
+    }
+
+    /// Returns what the figures of a log with these requests count.
+    pub(super) fn unit<'r>(&self, mut requests: impl Iterator<Item = &'r ComparedRequest>) -> Unit {
+        if self.node.is_some() || requests.all(|request| request.has_token_ids) {
+            Unit::Tokens
+        } else {
+            Unit::Words
+        }
+    }
+
+    pub(super) async fn prompt(&self, request: &ComparedRequest) -> anyhow::Result<QueryPrompt> {
+        let Some(node) = &self.node else {
+            return words::prompt(request, &self.args.prompt);
+        };
+        let call = || node.converter.message(PromptInput::Request(request.json()));
+        node.retries.run(call).await
+    }
+
+    /// Returns the block size of a prompt's model: `--block-size`, the engine's, or the usual one.
+    pub(super) async fn block_size(&self, prompt: &v1::Prompt) -> BlockSize {
+        let mut known = Some(prompt.block_size as usize).filter(|size| *size > 0);
+        if let (None, Some(node)) = (known, &self.node) {
+            let call = || explain(self.args, node.client, prompt.clone());
+            let response = node.retries.run(call).await;
+            known = response.ok().as_ref().and_then(engine_block_size);
+        }
+        BlockSize {
+            tokens: known.unwrap_or(USUAL_BLOCK_SIZE),
+            is_assumed: known.is_none(),
+        }
+    }
+
+    /// Returns true if the tools end the common prefix of two requests whose system prompts differ
+    /// too. The prefix then grows if `now` gets the tools of `earlier`.
+    pub(super) async fn prints_tools_first(
+        &self,
+        earlier: &ComparedRequest,
+        now: &ComparedRequest,
+    ) -> bool {
+        let compare = async {
+            let earlier_prompt = self.prompt(earlier).await?.prompt;
+            let common_bytes = |other: QueryPrompt| {
+                let pairs = other.prompt.token_ids_le.iter();
+                let pairs = pairs.zip(&earlier_prompt.token_ids_le);
+                pairs.take_while(|(one, other)| one == other).count()
+            };
+            let as_sent = common_bytes(self.prompt(now).await?);
+            let repaired = common_bytes(self.prompt(&now.with_tools_of(earlier)?).await?);
+            anyhow::Ok(repaired > as_sent)
+        };
+        compare.await.unwrap_or(false)
+    }
+}
+
+/// Repeats calls that failed because of the node or an engine, and not because of their request.
+#[derive(Default)]
+struct Retries {
+    /// The time of the latest success. Under a rate limit, a call waits while the others succeed.
+    last_success: Cell<Option<Instant>>,
+}
+
+impl Retries {
+    async fn run<T, F>(&self, call: impl Fn() -> F) -> anyhow::Result<T>
+    where
+        F: Future<Output = anyhow::Result<T>>,
+    {
+        let first_attempt = Instant::now();
+        loop {
+            let error = match call().await {
+                Ok(value) => {
+                    self.last_success.set(Some(Instant::now()));
+                    return Ok(value);
+                }
+                Err(error) => error,
+            };
+            let last_success = self.last_success.get().unwrap_or(first_attempt);
+            let outage = first_attempt.max(last_success).elapsed();
+            match failure::retry_pause(&error) {
+                Some(pause) if outage + pause <= MAX_OUTAGE => tokio::time::sleep(pause).await,
+                _ => return Err(error),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    /// Runs a call that is refused for `outage`. Returns the times of its attempts, in seconds, and
+    /// whether it succeeded.
+    async fn attempts(outage: Duration, retry_after: Option<Duration>) -> (Vec<u64>, bool) {
+        let start = Instant::now();
+        let times = std::cell::RefCell::new(Vec::new());
+        let call = || async {
+            times.borrow_mut().push(start.elapsed().as_secs());
+            if start.elapsed() >= outage {
+                return Ok(());
+            }
+            let refusal = kvindex_client::CallError::Refused {
+                code: tonic::Code::ResourceExhausted,
+                message: String::new(),
+                retry_after,
+            };
+            Err(failure::from_call("node", refusal))
+        };
+        let result = Retries::default().run(call).await;
+        (times.into_inner(), result.is_ok())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn call_is_repeated_after_the_nodes_pause_and_within_a_bound() {
+        let pause = Some(Duration::from_secs(6));
+        let short = Duration::from_secs(10);
+        assert_eq!(attempts(short, pause).await, (vec![0, 6, 12], true));
+        assert_eq!(
+            attempts(Duration::MAX, pause).await,
+            (vec![0, 6, 12, 18], false)
+        );
+        assert_eq!(attempts(short, None).await, (vec![0], false));
+    }
+}
