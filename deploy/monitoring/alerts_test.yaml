@@ -279,27 +279,6 @@ tests:
             exp_annotations:
               runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
               summary: 'Queries miss prompts that engines have cached: hashes_differ'
-  - name: routers query other prompts than engines store
-    interval: 1m
-    input_series:
-      - series: 'kvindex_prompt_checks_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",result="ok"}'
-        values: '0+30x60'
-      - series: 'kvindex_prompt_checks_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",result="prompt_mismatch"}'
-        values: '0+10x60'
-    alert_rule_test:
-      - eval_time: 30m
-        alertname: KvindexPromptsDoNotMatch
-        exp_alerts:
-          - exp_labels:
-              cause: 'prompt_mismatch'
-              job: 'kvindex-peers'
-              model: 'llama'
-              namespace: 'ai-inference'
-              severity: 'warning'
-              tenant: 'default'
-            exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
-              summary: 'Queries miss prompts that engines have cached: prompt_mismatch'
   - name: many pulls of one model fail, and few of another
     interval: 1m
     input_series:
@@ -351,23 +330,6 @@ tests:
             exp_annotations:
               runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
               summary: 'Queries miss prompts that engines have cached: stale_stream'
-  - name: the number of workers falls from four to one
-    interval: 1m
-    input_series:
-      - series: 'kvindex_index_workers{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
-        values: '4x30 1x60'
-    alert_rule_test:
-      - eval_time: 40m
-        alertname: KvindexEnginesMissing
-        exp_alerts:
-          - exp_labels:
-              cause: 'count_dropped'
-              job: 'kvindex-peers'
-              namespace: 'ai-inference'
-              severity: 'warning'
-            exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexenginesmissing'
-              summary: 'The list of workers may lack engines: count_dropped'
   - name: the API server denies access
     interval: 1m
     input_series:
@@ -465,6 +427,8 @@ tests:
     input_series:
       - series: 'kvindex_index_workers{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
         values: '0x60'
+      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",cause="unknown_model",level="warning"}'
+        values: '1x60'
     alert_rule_test:
       - eval_time: 50m
         alertname: KvindexEnginesMissing
@@ -537,7 +501,7 @@ tests:
   - name: the self-check finds prompt_mismatch
     interval: 1m
     input_series:
-      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="m",cause="prompt_mismatch"}'
+      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="m",cause="prompt_mismatch",level="alarm"}'
         values: '1x60'
     alert_rule_test:
       - eval_time: 50m
@@ -556,7 +520,7 @@ tests:
   - name: the self-check finds unknown_model
     interval: 1m
     input_series:
-      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",cause="unknown_model"}'
+      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",cause="unknown_model",level="alarm"}'
         values: '1x60'
     alert_rule_test:
       - eval_time: 50m
@@ -570,6 +534,30 @@ tests:
             exp_annotations:
               runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
               summary: 'Queries miss prompts that engines have cached: unknown_model'
+  - name: warnings, a scale-down to zero, an idle engine and a short-lived certificate are quiet
+    interval: 1m
+    input_series:
+      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="m",cause="prompt_mismatch",level="warning"}'
+        values: '1x60'
+      - series: 'kvindex_self_check_finding{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",cause="queries_refused",level="warning"}'
+        values: '1x60'
+      - series: 'kvindex_index_workers{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
+        values: '8x20 1x15 0x25'
+      - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="a",dp_rank="0",state="pending"}'
+        values: '1x60'
+      - series: 'kvindex_stream_silence_expected{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="a",dp_rank="0"}'
+        values: '1x60'
+      - series: 'kvindex_tls_certificate_expiry_seconds{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",listener="public"}'
+        values: '32400x60'
+      - series: 'kvindex_tls_certificate_lifetime_seconds{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",listener="public"}'
+        values: '86400x60'
+    alert_rule_test:
+      - {eval_time: 50m, alertname: KvindexPromptsDoNotMatch, exp_alerts: []}
+      - {eval_time: 50m, alertname: KvindexCallsRefused, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexEnginesMissing, exp_alerts: []}
+      - {eval_time: 50m, alertname: KvindexEnginesMissing, exp_alerts: []}
+      - {eval_time: 50m, alertname: KvindexEventsMissing, exp_alerts: []}
+      - {eval_time: 50m, alertname: KvindexCertificateExpires, exp_alerts: []}
   - name: a peer is blocked
     interval: 1m
     input_series:

@@ -7,12 +7,7 @@ use kvindex_engines::workers::RawWorker;
 
 /// Parses `HOST:PORT`, or an API base URL such as `http://10.0.0.7:8000/v1`.
 pub(crate) fn parse(text: &str) -> anyhow::Result<EngineAddress> {
-    let url = text.trim_end_matches('/');
-    let url = url.strip_suffix("/v1").unwrap_or(url);
-    let address = EngineAddress::parse(url).or_else(|error| {
-        let with_port = format!("{url}:{}", default_port(url).ok_or(error)?);
-        EngineAddress::parse(&with_port).map_err(|_| error)
-    })?;
+    let address = EngineAddress::parse_base_url(text)?;
     let worker = RawWorker {
         address: Some(for_worker(&address)),
         ..RawWorker::default()
@@ -21,16 +16,6 @@ pub(crate) fn parse(text: &str) -> anyhow::Result<EngineAddress> {
         .check(GapPolicy::Purge)
         .map_err(|error| anyhow!(error.message))?;
     Ok(address)
-}
-
-/// Returns the default port of a URL's scheme. Returns `None` for a bare host, because an engine is
-/// more likely to listen on port 8000 than on 80.
-fn default_port(url: &str) -> Option<u16> {
-    match url.split_once("://")? {
-        ("https", _) => Some(443),
-        ("http", _) => Some(80),
-        _ => None,
-    }
 }
 
 /// Formats the address for a worker definition: `HOST:PORT` for HTTP, and a URL with its scheme for

@@ -54,7 +54,7 @@ impl Answer {
         }
     }
 
-    /// Returns the match of the worker with this address (`host:port`, as registered) or else this
+    /// Returns the match of the worker with this address (`host:port` or a base URL) or else this
     /// id. A worker that has none of the prompt matches 0 tokens. `None` means that the index does
     /// not know the worker for this model, that a filter excludes it, or that no node answered.
     ///
@@ -75,11 +75,9 @@ impl Answer {
     }
 
     fn look_up(&self, name: &str, dp_rank: Option<u32>) -> Option<v1::WorkerMatch> {
-        let host_and_port = name
-            .split_once("://")
-            .map_or(name, |(_, rest)| rest.trim_end_matches('/'));
+        let host_and_port = host_and_port(name);
         // Addresses come first: a worker's id is often the address of only its first rank.
-        self.longest(dp_rank, |_, address| address == Some(host_and_port))
+        self.longest(dp_rank, |_, address| address == Some(&host_and_port))
             .or_else(|| self.longest(dp_rank, |id, _| id == name))
     }
 
@@ -176,6 +174,20 @@ fn is_due(last: &Mutex<Option<Instant>>, now: Instant) -> bool {
         *last = Some(now);
     }
     is_due
+}
+
+/// Returns `host:port` for a base URL such as `https://host/v1`, as a node stores it.
+fn host_and_port(name: &str) -> String {
+    let url = name.trim_end_matches('/');
+    let url = url.strip_suffix("/v1").unwrap_or(url);
+    let Some((scheme, authority)) = url.split_once("://") else {
+        return url.to_owned();
+    };
+    if authority.contains(':') && !authority.ends_with(']') {
+        return authority.to_owned();
+    }
+    let port = if scheme == "https" { 443 } else { 80 };
+    format!("{authority}:{port}")
 }
 
 #[cfg(test)]

@@ -72,6 +72,8 @@ pub(crate) fn describe_error(error: &(dyn Error + 'static)) -> Option<String> {
     describe_by_text(&texts)
 }
 
+const RECIPE: &str = r#"for an openssl command that makes a valid one, see "Create a certificate" in the security guide"#;
+
 fn describe_rustls_error(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(
@@ -85,6 +87,16 @@ fn describe_rustls_error(error: &rustls::Error) -> String {
         ) => format!(
             "the node's certificate is for another name ({error}); give one of its names as the server name (--server-name)"
         ),
+        rustls::Error::InvalidCertificate(error)
+            if error.to_string().contains("CaUsedAsEndEntity") =>
+        {
+            format!(
+                "the node's certificate is marked as a CA, and needs basicConstraints=CA:FALSE; {RECIPE}"
+            )
+        }
+        rustls::Error::InvalidCertificate(error) => {
+            format!("the node's certificate is not usable for TLS ({error}); {RECIPE}")
+        }
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the node does not speak TLS there: use http://".into()
         }

@@ -12,6 +12,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 from rig import KVINDEX, ROOT, processes, reference, tools
+from rig.certificates import OPENSSL
 
 DOCS = ROOT / "docs"
 PAGES = re.findall(r"\]\((.*)\)", (DOCS / "SUMMARY.md").read_text())
@@ -219,6 +220,7 @@ def test_commands_succeed(page, own_network, folder):
     if page == SERVICE:
         commands += python_check(page)
     (folder / "kvindex").symlink_to(KVINDEX)
+    (folder / "openssl").symlink_to(OPENSSL)
     # The long deadline keeps a busy node from rejecting a query.
     (folder / ".curlrc").write_text(
         'fail\nnoproxy = "*"\nheader = "grpc-timeout: 60S"\n'

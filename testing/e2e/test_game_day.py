@@ -5,6 +5,7 @@ import random
 import re
 import shutil
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -22,17 +23,20 @@ from rig.site import MODEL, Engine, Site
 
 pytestmark = pytest.mark.needs(tools.PROMETHEUS)
 
-# The node's own window of a minute, the longest shortened rule, and a reserve.
-PATIENCE = 240
+# The node's own wait of two minutes, the longest shortened rule, and a reserve.
+PATIENCE = 300
 INDEX_RULES = yaml.safe_load(ALERTS_FILE.read_text())["groups"][0]["rules"]
 
 
 @pytest.fixture
-def site():
-    site = Site()
+def site(request):
+    site = Site(engines=getattr(request, "param", 2))
+    streams = len(site.nodes) * len(site.engines)
     with repeating(site.route, pause=0.2):
         live = 'kvindex_stream_state{state="live"} == 1'
-        until("all streams are live", lambda: len(site.prometheus.query(live)) == 6)
+        until(
+            "all streams are live", lambda: len(site.prometheus.query(live)) == streams
+        )
         yield site
 
 
@@ -110,12 +114,43 @@ def test_a_healthy_site_and_a_rolling_restart_are_quiet(site):
     assert site.alerts('last_over_time(ALERTS{alertstate="firing"}[1h])') == set()
 
 
+@pytest.mark.parametrize("site", [8], indirect=True)
+def test_parallel_questions_a_queue_and_a_scale_down_are_quiet(site):
+    def run_quietly(seconds):
+        for _ in range(seconds // 10):
+            time.sleep(10)
+            assert " 0 failed" in (text := doctor(site)), text
+
+    site.parallel_questions = 8
+    run_quietly(100)
+    site.parallel_questions = 0
+    site.queue_seconds = 60
+    run_quietly(120)
+    site.queue_seconds = 0
+    removed = site.engines[2:]
+    site.engines = site.engines[:2]
+    for engine in removed:
+        site.command("unregister", engine.name).check_returncode()
+    run_quietly(120)
+    assert "not checked" not in doctor(site)
+    assert site.alerts('last_over_time(ALERTS{alertstate="firing"}[1h])') == set()
+
+
+# The more engines there are, the less they reuse once the router scatters the conversations.
+@pytest.mark.parametrize("site", [8], indirect=True)
 def test_an_extra_first_token(site):
     site.first_tokens = [1]
-    expect(
-        site, "PromptsDoNotMatch/prompt_mismatch", named="FAILED .* the engines reuse"
-    )
+    expect(site, "PromptsDoNotMatch/prompt_mismatch", named="FAILED .* from token 0 on")
     site.first_tokens = []
+    expect_quiet(site)
+
+
+def test_the_router_loses_the_index(site):
+    # Only queries that were steady are missed.
+    time.sleep(70)
+    site.is_querying = False
+    expect(site, "PromptsDoNotMatch/queries_stopped", named="stopped querying")
+    site.is_querying = True
     expect_quiet(site)
 
 
@@ -182,7 +217,7 @@ def test_the_first_refused_files_and_an_expiring_certificate(site):
         file.write_text(text)
     expect_quiet(site)
 
-    issue(site.secret, "localhost", days=1)
+    issue(site.secret, "localhost", days=1, age_days=29)
     wait_until(
         "the alert fires", site.alerts, lambda firing: "CertificateExpires" in firing
     )
@@ -239,7 +274,7 @@ def test_all_nodes_are_lost_and_return_empty(site):
 
 
 @pytest.mark.needs(tools.VLLM, tools.MODEL_FILES)
-def test_real_vllm_exposes_a_missing_first_token():
+def test_real_vllm_exposes_a_missing_first_token_and_equal_prompts_are_quiet():
     engine = Vllm().wait_until_ready()
     right = Node(engine.address)
     wrong = Node(engine.address)
@@ -250,15 +285,24 @@ def test_real_vllm_exposes_a_missing_first_token():
 
     def converse():
         prompt = []
-        for _ in range(5):
+        for _ in range(2):
             prompt += random.choices(range(100, 30_000), k=96)
-            right.match(engines.MODEL, prompt)
-            wrong.match(engines.MODEL, prompt[1:])
-            web.call(engine.address, *completion(prompt, max_tokens=1))
+            for _ in range(8):
+                right.match(engines.MODEL, prompt)
+                wrong.match(engines.MODEL, prompt[1:])
+            request = completion(prompt, max_tokens=1)
+            with ThreadPoolExecutor(8) as pool:
+                calls = [
+                    pool.submit(web.call, engine.address, *request) for _ in range(8)
+                ]
+            for call in calls:
+                call.result()
         assert not any(found["alarm"] for found in verdict(right)["findings"])
         has_alarm = any(found["alarm"] for found in verdict(wrong)["findings"])
         return has_alarm and not verdict(right)["not_checked"]
 
     until("only the wrong queries raise the alarm", converse, PATIENCE)
-    assert "Queries match 0 %" in wrong.command("doctor", check=False).stdout
+    assert "from token 0 on" in " ".join(
+        wrong.command("doctor", check=False).stdout.split()
+    )
     right.command("doctor")

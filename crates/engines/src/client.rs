@@ -54,6 +54,21 @@ impl EngineAddress {
         }
     }
 
+    /// Like [`Self::parse`], but also accepts an API base URL such as `https://llm.example.com/v1`.
+    ///
+    /// # Errors
+    /// If the text has a user or another path, or neither a scheme nor a port. A bare host gets no
+    /// default, because an engine is more likely to listen on port 8000 than on 80.
+    pub fn parse_base_url(text: &str) -> Result<Self, InvalidEngineAddress> {
+        let url = text.trim_end_matches('/');
+        let url = url.strip_suffix("/v1").unwrap_or(url);
+        Self::parse(url).or_else(|error| match url.split_once("://") {
+            Some(("https", _)) => Self::parse(&format!("{url}:443")),
+            Some(("http", _)) => Self::parse(&format!("{url}:80")),
+            _ => Err(error),
+        })
+    }
+
     /// Returns the host; an IPv6 address has brackets.
     #[must_use]
     pub fn host(&self) -> &str {

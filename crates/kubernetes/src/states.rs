@@ -26,8 +26,8 @@ pub enum EngineState {
     Emitting,
     /// The pod is ready, but no events have arrived.
     Silent,
-    /// No events are expected: the engine has no known event endpoint, or is a decode engine, whose
-    /// prefix cache is usually off.
+    /// No events are expected: the engine has no known event endpoint, has had no block to announce,
+    /// or is a decode engine, whose prefix cache is usually off.
     WithoutEvents,
     /// A decode engine that reports blocks: its prefix cache is on, so it will appear in query
     /// results.
@@ -56,11 +56,13 @@ struct TrackedEngine {
 
 impl EngineStates {
     /// Updates the state of every engine. `has_events` returns whether any event of the engine has
-    /// been applied, `port` returns the state of its event port.
+    /// been applied, `has_no_blocks` whether it is known to have had none to announce, and `port` the
+    /// state of its event port.
     pub fn update(
         &mut self,
         found: &BTreeMap<WorkerId, FoundEngine>,
         has_events: impl Fn(&FoundEngine) -> bool,
+        has_no_blocks: impl Fn(&FoundEngine) -> bool,
         port: impl Fn(&WorkerId) -> Option<PortState>,
         now: Instant,
     ) {
@@ -72,6 +74,8 @@ impl EngineStates {
                 .then(|| known.and_then(|tracked| tracked.ready).unwrap_or(now));
             let state = if has_events(engine) {
                 state_with_events(engine)
+            } else if engine.ready && has_no_blocks(engine) {
+                EngineState::WithoutEvents
             } else {
                 state_without_events(engine, ready.map(|since| now.duration_since(since)))
             };
@@ -167,6 +171,7 @@ mod tests {
             states.update(
                 &found,
                 |_| *applied,
+                |_| false,
                 |_| None,
                 start + Duration::from_secs(*seconds),
             );
@@ -226,9 +231,15 @@ mod tests {
     fn removed_engines_are_not_counted() {
         let mut states = EngineStates::default();
         let found = BTreeMap::from([engine("p", "prefill")]);
-        states.update(&found, |_| true, |_| None, Instant::now());
+        states.update(&found, |_| true, |_| false, |_| None, Instant::now());
         assert_eq!(states.count(EngineState::Emitting), 1);
-        states.update(&BTreeMap::new(), |_| true, |_| None, Instant::now());
+        states.update(
+            &BTreeMap::new(),
+            |_| true,
+            |_| false,
+            |_| None,
+            Instant::now(),
+        );
         assert_eq!(states.count(EngineState::Emitting), 0);
     }
 }

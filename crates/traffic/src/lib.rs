@@ -26,6 +26,6 @@ pub use headline::{
     Headline, MIN_ERROR_SCALE, MIN_WAITING_SCALE, NOT_MEASURED, has_only_queries, headlines,
     query_headlines, share_text, time_text, whole_percent,
 };
-pub use log::{QuerySums, TokenSums, TrafficLog, TrafficSum, sum_of_known};
+pub use log::{TokenSums, TrafficLog, TrafficSum, sum_of_known};
 pub use sources::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, SourceComparison};
 pub use steps::{MAX_MINUTES, STEP_MS, StepRing, TimeStep, Window};

@@ -133,23 +133,6 @@ impl RequestCounts {
     }
 }
 
-/// The number and the tokens of some prefix-match queries.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QuerySums {
-    /// Number of queries.
-    pub queries: u64,
-    /// The prompts' tokens, and those of their best matches.
-    pub tokens: TokenSums,
-}
-
-impl QuerySums {
-    /// Adds other queries.
-    pub fn merge(&mut self, other: Self) {
-        self.queries += other.queries;
-        self.tokens.merge(other.tokens);
-    }
-}
-
 /// Counters for the prefix-match queries in a time interval.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct QueryCounts {
@@ -224,13 +207,11 @@ impl TrafficLog {
         self.waiting_now = self.waiting_now.max(other.waiting_now);
     }
 
-    /// Returns the queries of each step of the window that has any.
-    pub fn queries(&self, window: Window) -> impl Iterator<Item = (TimeStep, QuerySums)> {
-        self.steps.within(window).filter_map(|(step, counts)| {
-            let queries = counts.queries.times.count();
-            let tokens = counts.queries.tokens;
-            (queries > 0).then_some((step, QuerySums { queries, tokens }))
-        })
+    /// Returns the number of queries in each step of the window that has any.
+    pub fn queries(&self, window: Window) -> impl Iterator<Item = (TimeStep, u64)> {
+        let steps = self.steps.within(window);
+        let counts = steps.map(|(step, counts)| (step, counts.queries.times.count()));
+        counts.filter(|(_, queries)| *queries > 0)
     }
 
     /// Returns true if a request has ended within the window.

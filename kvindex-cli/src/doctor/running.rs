@@ -5,6 +5,7 @@ use http::Response;
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{CallError, Client, Digests};
 use kvindex_net::HttpClient;
+use kvindex_server::node::NEVER_ANNOUNCED;
 use kvindex_server::preflight::Finding;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -27,6 +28,8 @@ const MAX_PROBE_BYTES: usize = 1 << 20;
 
 /// The `cause` of the `Hits` finding for conversations that do not fit in the engines' caches.
 const EVICTED_CAUSE: &str = "evicted";
+/// The cause of the finding that engines store other prompts than routers query.
+const MISMATCH_CAUSE: &str = "prompt_mismatch";
 
 /// The `cause` of the `Hits` finding for blocks whose parent the index lacks. It is skipped,
 /// because the same problem is already reported for the workers.
@@ -273,7 +276,8 @@ async fn hits(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Findin
             let message = format!("{subject}: {}", hits.headline);
             findings.push(Finding::ok("hit rate", message));
         }
-        if hits.checks > 0 && hits.findings.iter().all(|found| !found.alarm) {
+        let is_doubt = |found: &v1::HitFinding| found.alarm || found.cause == MISMATCH_CAUSE;
+        if hits.checks > 0 && hits.not_checked.is_empty() && !hits.findings.iter().any(is_doubt) {
             findings.push(Finding::ok(
                 "hit rate",
                 format!("{subject}: engines store the prompts that routers ask about"),
@@ -406,14 +410,16 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 Finding::ok("streams", format!("{subject} is live"))
             }
             TrustState::Live => Finding::warning("streams", what, "correct the engine's settings that the message names"),
+            // The worker's problem has the remedy.
+            TrustState::Pending if worker.problems.iter().any(|problem| problem.message == NEVER_ANNOUNCED) => continue,
             // A connected stream proves that KV events are enabled, so do not advise enabling them.
             TrustState::Pending if serving::is_connected(stream) => {
-                Finding::warning("streams", what, "send a request to the engine; an idle engine publishes no events")
+                Finding::warning("streams", what, "an engine publishes no events before it caches a full block. If it has served such a prompt, check that the endpoint belongs to it")
             }
             TrustState::Pending => Finding::warning(
                 "streams",
                 what,
-                "start the engine with KV events enabled, and let the node connect to it (NetworkPolicy, firewall, a container's port mapping)",
+                "start the engine with KV events enabled, and with an endpoint such as tcp://*:5557, because vLLM binds only to `*`. Then let the node connect to it (NetworkPolicy, firewall, a container's port mapping)",
             ),
             TrustState::Partial if lacks_earlier_blocks(trust) => continue,
             TrustState::Partial => Finding::warning("streams", what, "if this lasts, check the engine's event port and version, and the node's CPU"),

@@ -210,7 +210,8 @@ fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<
                 let what = format!("no engine can serve: {counts}");
                 Finding::failed(SERVING_CHECK, what, first.remedy())
             }
-            None => Finding::failed(
+            // A fleet may be scaled to zero. If routers query it, the self-check has an alarm.
+            None => Finding::warning(
                 SERVING_CHECK,
                 "no engine can serve: none is registered",
                 "run `kvindex register HOST:PORT`; with discovery, `kvindex discover --explain` shows why it finds no pod",

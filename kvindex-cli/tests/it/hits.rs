@@ -211,7 +211,11 @@ async fn check_findings(faults: &[(&str, &str, &str)]) {
         let hits = wait::until_blocking(format!("{fault}: the prompts are checked"), || {
             let mut answer = node.json(&["hits", "--model", fault]);
             let hits: v1::ModelHits = serde_json::from_value(answer["models"][0].take()).unwrap();
-            wait::satisfies(Box::new(hits), |hits| hits.checks >= checks)
+            wait::satisfies(Box::new(hits), |hits| {
+                hits.checks >= checks
+                    && hits.findings.iter().all(|found| found.cause == cause)
+                    && hits.findings.is_empty() == cause.is_empty()
+            })
         });
         let tokens = |name: &str| {
             hits.bins

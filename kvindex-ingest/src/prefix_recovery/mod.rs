@@ -37,7 +37,7 @@ mod sample;
 mod table;
 
 use std::borrow::Borrow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -82,6 +82,8 @@ struct TenantState {
     budget: HashBudget,
     waiting: Mutex<VecDeque<Sample>>,
     table: RwLock<ChainTable>,
+    /// The models for which any node has sampled a query.
+    sampled_models: Mutex<BTreeSet<String>>,
 }
 
 /// The hashes of one sample, which the nodes of a cluster send to each other. They contain no token
@@ -89,6 +91,7 @@ struct TenantState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SampledChains {
     tenant: String,
+    model: String,
     chains: Vec<Chain>,
 }
 
@@ -167,8 +170,18 @@ impl PrefixRecovery {
             model: query.model.to_owned(),
             prompt,
         };
-        self.tenant(query.tenant).waiting.lock().push_back(sample);
+        let tenant = self.tenant(query.tenant);
+        tenant.sampled_models.lock().insert(sample.model.clone());
+        tenant.waiting.lock().push_back(sample);
         self.sample_queued.notify_one();
+    }
+
+    /// Returns true if a query for a model was sampled since its tenant began to miss events.
+    pub fn has_samples(&self, tenant: &str, model: &str) -> bool {
+        let tenants = self.tenants.read();
+        tenants
+            .get(tenant)
+            .is_some_and(|tenant| tenant.sampled_models.lock().contains(model))
     }
 
     /// Waits for a sample. Only one task may call it. Cancel safe.
@@ -218,6 +231,7 @@ impl PrefixRecovery {
         }
         let sampled = SampledChains {
             tenant: sample.tenant.clone(),
+            model: sample.model.clone(),
             chains,
         };
         self.store(sampled.clone(), shares);
@@ -261,6 +275,7 @@ impl PrefixRecovery {
 
     fn store(&self, sampled: SampledChains, shares: usize) {
         let tenant = self.tenant(&sampled.tenant);
+        tenant.sampled_models.lock().insert(sampled.model);
         for chain in sampled.chains {
             tenant
                 .table

@@ -182,6 +182,13 @@ impl Caller {
         Some(tenants?.iter().map(|tenant| tenant.name.as_str()))
     }
 
+    /// Returns the caller's tenant if it is restricted to exactly one.
+    pub(crate) fn only_tenant(&self) -> Option<&str> {
+        let mut tenants = self.tenants()?;
+        let first = tenants.next()?;
+        tenants.next().is_none().then_some(first)
+    }
+
     /// Returns whether the caller may see every tenant. If not, answers must not reveal other
     /// tenants.
     pub(crate) fn has_all_tenants(&self) -> bool {

@@ -115,3 +115,14 @@ pub(super) struct Method {
     pub(super) is_grpc: bool,
     pub(super) is_dialect: bool,
 }
+
+impl Method {
+    /// Returns true for a query that the command line never sends. It sends `Match` by gRPC.
+    pub(super) fn is_only_for_routers(self) -> bool {
+        match self.spec.kind {
+            CallKind::Batch | CallKind::Schedule => true,
+            CallKind::Query => self.is_dialect || (self.spec.name == "match" && !self.is_grpc),
+            _ => false,
+        }
+    }
+}

@@ -91,10 +91,11 @@ impl Api {
         request: &v1::MatchRequest,
         arrived: Arrived,
     ) -> Result<Encoded, ApiError> {
-        Ok(self
-            .answer(caller, request, arrived)
-            .await?
-            .encode(&self.descriptions))
+        let answer = self.answer(caller, request, arrived).await;
+        if answer.as_ref().is_err_and(ApiError::is_invalid) && !request.skip_hits {
+            self.record_invalid_query(caller, "match");
+        }
+        Ok(answer?.encode(&self.descriptions))
     }
 
     async fn answer(
@@ -161,6 +162,9 @@ impl Api {
                 Ok((answer, None)) => answer,
                 Ok((answer, Some(lookup))) => Box::pin(with_pool(answer, lookup, arrived)).await,
                 Err(error) => {
+                    if error.is_invalid() {
+                        self.record_invalid_query(caller, "match_batch");
+                    }
                     return v1::MatchResult {
                         response: None,
                         error: Some(error.to_message()),

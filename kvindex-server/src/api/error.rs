@@ -142,6 +142,11 @@ impl ApiError {
         self.kind == ApiErrorKind::Denied
     }
 
+    /// Returns whether the request is invalid or too large, so that it can never succeed.
+    pub(crate) fn is_invalid(&self) -> bool {
+        matches!(self.kind, ApiErrorKind::Invalid | ApiErrorKind::TooLarge)
+    }
+
     /// Returns whether the request exceeds a size limit, so that a smaller one may succeed.
     pub(crate) fn is_too_large(&self) -> bool {
         self.kind == ApiErrorKind::TooLarge

@@ -11,8 +11,8 @@ use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::peers::statistics::hits_of_peers;
 use crate::hits::{
-    self, Bin, HitCounts, HitRate, ModelTimeline, ModelVerdict, QueryContext, QueryScope,
-    RETENTION_MS, RateSource, Timeline,
+    self, Bin, HitCounts, HitRate, ModelTimeline, ModelVerdict, QueryContext, QueryFailure,
+    QueryScope, RETENTION_MS, RateSource, Timeline,
 };
 use crate::node::{EngineProblem, TrafficKey};
 
@@ -92,16 +92,12 @@ impl Api {
         let mut models = self.node.hits().timelines(&names, window_ms);
         let mut missing_nodes = Vec::new();
         drop(slot);
-        let of_peers = hits_of_peers(&self.cluster, names, window_ms);
-        let (of_peers, mut check) = tokio::join!(of_peers, self.self_check());
-        check
-            .failures
-            .retain(|(failure, _)| match failure.tenant() {
-                Some(tenant) => {
-                    caller.can_access(tenant) && named.is_none_or(|named| named == tenant)
-                }
-                None => caller.has_all_tenants(),
-            });
+        let of_peers = hits_of_peers(&self.cluster, names, window_ms).await;
+        let check = self.last_self_check.load_full();
+        let is_visible = |failure: &QueryFailure| match failure.tenant() {
+            Some(tenant) => caller.can_access(tenant) && named.is_none_or(|named| named == tenant),
+            None => caller.has_all_tenants(),
+        };
         for answer in of_peers {
             missing_nodes.extend(answer.as_ref().err().map(|node| node.0));
             for other in answer.unwrap_or_default() {
@@ -121,11 +117,17 @@ impl Api {
                     let unplaced = self.node.unplaced_streams(&model.tenant, &model.model);
                     let key = TrafficKey::for_model(&model.tenant, &model.model);
                     let mut described = model_hits(&cached_blocks, model);
-                    add_verdict(
-                        &mut described,
-                        check.models.remove(&key).unwrap_or_default(),
-                    );
+                    match check.models.get(&key) {
+                        Some(verdict) => add_verdict(&mut described, verdict),
+                        None if cached_blocks.is_empty() => {}
+                        None => described.not_checked = "The self-check has not run yet.".into(),
+                    }
                     add_unplaced_streams(&mut described, &unplaced);
+                    if described.findings.is_empty() && described.losses.is_empty() {
+                        described
+                            .summary
+                            .extend(hits::next_step_without_cause(described.hit_rate));
+                    }
                     described
                 })
                 .collect(),
@@ -134,8 +136,9 @@ impl Api {
             missing_nodes,
             findings: check
                 .failures
-                .into_iter()
-                .map(|(_, found)| found.into())
+                .iter()
+                .filter(|(failure, _)| is_visible(failure))
+                .map(|(_, found)| found.clone().into())
                 .collect(),
         })
     }
@@ -230,26 +233,19 @@ fn model_hits(
     described
 }
 
-/// Adds the result of the self-check. Route reports may have raised the same alarm, with the position
-/// of the difference, so that one is kept.
-fn add_verdict(hits: &mut v1::ModelHits, verdict: ModelVerdict) {
+/// Adds the result of the self-check.
+fn add_verdict(hits: &mut v1::ModelHits, verdict: &ModelVerdict) {
     hits.not_checked = verdict.not_checked.unwrap_or_default().into();
-    for finding in verdict.findings {
+    for finding in &verdict.findings {
         if finding.is_alarm {
             hits.summary = format!("{}{}", hits.headline, hits::UNRELIABLE);
         }
-        if hits
-            .findings
-            .iter()
-            .all(|known| known.cause != finding.cause)
-        {
-            let after_alarms = hits.findings.partition_point(|known| known.alarm);
-            hits.findings.insert(after_alarms, finding.into());
-        }
+        let after_alarms = hits.findings.partition_point(|known| known.alarm);
+        hits.findings.insert(after_alarms, finding.clone().into());
     }
 }
 
-/// Adds an alarm if some streams store blocks that the index cannot match. The statistics count the
+/// Adds a finding if some streams store blocks that the index cannot match. The statistics count the
 /// tokens of such blocks as never seen before, so the summary's advice would wrongly blame the
 /// prompts; this function replaces that advice too.
 fn add_unplaced_streams(hits: &mut v1::ModelHits, unplaced: &[(StreamId, EngineProblem)]) {
@@ -262,13 +258,21 @@ fn add_unplaced_streams(hits: &mut v1::ModelHits, unplaced: &[(StreamId, EngineP
     };
     let finding = v1::HitFinding {
         cause: "unplaced_blocks".into(),
-        alarm: true,
+        alarm: problem.alarm,
         message: format!("At {streams}, {}.", problem.message),
         remedy: as_sentence(&problem.remedy),
         repeats_loss: false,
     };
-    hits.findings.insert(0, finding);
-    hits.summary = format!("{}{}", hits.headline, hits::UNRELIABLE);
+    let (position, caveat) = if problem.alarm {
+        (0, hits::UNRELIABLE)
+    } else {
+        (
+            hits.findings.partition_point(|known| known.alarm),
+            " Other causes can show only once the missed prefixes are recovered.",
+        )
+    };
+    hits.findings.insert(position, finding);
+    hits.summary = format!("{}{caveat}", hits.headline);
 }
 
 fn as_sentence(text: &str) -> String {

@@ -75,7 +75,7 @@ pub(crate) struct Api {
     limiter: ConcurrencyLimiter,
     /// Lock held while rendering metrics, so that concurrent scrapes use only one thread.
     scrape: tokio::sync::Mutex<()>,
-    last_self_check: parking_lot::Mutex<self_check::SelfCheck>,
+    last_self_check: arc_swap::ArcSwap<self_check::SelfCheck>,
     descriptions: convert::DescriptionCache,
     /// Time limit for receiving a request's body.
     body_timeout: Duration,
@@ -167,7 +167,7 @@ impl Api {
     /// more than one thread.
     async fn render_metrics(&self) -> String {
         let _one_at_a_time = self.scrape.lock().await;
-        let self_check = self.last_self_check.lock().registry();
+        let self_check = self.last_self_check.load().registry();
         let others = [
             self_check,
             metrics::process::registry(),

@@ -117,6 +117,9 @@ impl Api {
                 .transpose()?
                 .map(|query| query.with_model_name(&self.node)),
         };
+        self.node
+            .hits()
+            .record_schedule_call(&call.key.tenant, &call.key.model);
         let submission = call.submission(arrived).await?;
         Ok((call.key, submission))
     }

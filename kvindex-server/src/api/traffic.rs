@@ -14,7 +14,7 @@ use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::peers::statistics::traffic_of_peers;
-use crate::engines::scrape_targets;
+use crate::node::scrape_targets;
 use crate::node::{Node, ScrapeOutcome, TrafficCounts, TrafficKey, TrafficSelection};
 
 impl Api {

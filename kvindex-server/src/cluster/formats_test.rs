@@ -20,7 +20,7 @@ use super::peers::messages::{self, BootstrapPlan, Greeting};
 use super::*;
 use crate::config::Config;
 use crate::golden::{self, check_messages, shaped_like};
-use crate::hits::{HitCounts, ModelTimeline, RouteReport};
+use crate::hits::{CheckSums, HitCounts, ModelTimeline, RouteReport};
 use crate::node::{
     AgedScrape, IfDifferent, Metrics, ScrapeOutcome, ScrapeTarget, StreamLimitError, TargetScrape,
     TrafficCounts, TrafficKey, TrafficSelection, WorkerChange, WorkerOrigin,
@@ -271,6 +271,7 @@ fn member_requests_version_1() {
         }),
         MemberRequest::SampledChains(shaped_like(&json!({
             "tenant": "T",
+            "model": "M",
             "chains": [{
                 "source": {"Tokens": {
                     "adapter": "A", "block_size": 16,
@@ -366,13 +367,17 @@ fn node_responses_version_1() {
         NodeResponse::RecentQueries(shaped_like(&json!({
             "models": [{
                 "key": {"tenant": "T", "model": "M"},
-                "steps": [[1, {"queries": 2, "tokens": {"prompt": 4, "cached": 3}}]],
-                "has_reports": true,
+                "matches": [[1, 2]],
+                "checks": [(1, CheckSums::default())],
+                "last_scheduled_ms": 3,
             }],
             "failed": [
-                [{"UnknownModel": {"tenant": "T", "model": "N"}}, 5],
-                [{"Denied": {"token": "K"}}, 6],
-                ["Unauthenticated", 7],
+                [{"UnknownModel": {"tenant": "T", "model": "N"}}, {"queries": 5, "since": 1}],
+                [{"Invalid": {"tenant": "T", "call": "match"}}, {"queries": 5, "since": 1}],
+                [{"FilteredOut": {"tenant": "T", "model": "M"}}, {"queries": 5, "since": 1}],
+                [{"OtherBlockSize": {"tenant": "T", "model": "M", "block_size": 16}}, {"queries": 5, "since": 1}],
+                [{"Denied": {"token": "K", "tenant": "T"}}, {"queries": 6, "since": 1}],
+                ["Unauthenticated", {"queries": 7, "since": 1}],
             ],
         }))),
     ];

@@ -322,6 +322,20 @@ fn unknown_variables() -> Vec<String> {
     };
     std::env::vars_os()
         .filter_map(|(name, _)| name.into_string().ok())
-        .filter(|name| !known(name))
+        .filter(|name| !known(name) && !is_service_variable(name))
         .collect()
+}
+
+/// Returns true for a variable that Kubernetes sets for each Service, such as `KVINDEX_PORT`,
+/// `KVINDEX_PORT_9590_TCP` or `KVINDEX_ROUTER_SERVICE_HOST`.
+fn is_service_variable(name: &str) -> bool {
+    let has_port_number = name
+        .split("_PORT_")
+        .skip(1)
+        .any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    let has_url = std::env::var(name).is_ok_and(|value| value.contains("://"));
+    name.ends_with("_SERVICE_HOST")
+        || name.contains("_SERVICE_PORT")
+        || has_port_number
+        || (name.ends_with("_PORT") && has_url)
 }

@@ -29,7 +29,7 @@ use kvindex_engines::workers::{FieldError, WorkerDefinition};
 use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, ServerTrust, Tasks};
 pub(crate) use metrics::scrapes_registry;
 pub(crate) use poller::Poller;
-pub(crate) use scrapes::{MetricsReader, scrape_targets};
+pub(crate) use scrapes::MetricsReader;
 use turns::{CallQueue, CallTurn, Turns};
 
 /// Time limit during a registration for the extra calls that ask an engine for its KV transfer

@@ -18,10 +18,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-use super::scrapes::{CHANGE_INTERVAL, READ_INTERVAL, scrape_targets};
+use super::scrapes::{CHANGE_INTERVAL, READ_INTERVAL};
 use super::turns::{CallQueue, CallTurn};
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
+use crate::node::scrape_targets;
 use crate::node::{ConfirmedTransfer, EngineProblem, EngineReport, Node, ScrapeTarget};
 use kvindex_engines::workers::{EndpointUsers, WorkerDefinition};
 

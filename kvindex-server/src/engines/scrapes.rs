@@ -13,7 +13,6 @@ use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::NodeId;
-use kvindex_engines::workers::WorkerDefinition;
 use kvindex_engines::{EngineAddress, EngineMetrics, MetricsError, ScrapedLoad};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -26,7 +25,7 @@ use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
 use crate::cluster::peers::statistics::fetch_scrapes;
 use crate::hits::{EngineCounters, EventProgress};
-use crate::node::{Node, ScrapeOutcome, ScrapeTarget, TargetScrape};
+use crate::node::{Node, ScrapeOutcome, ScrapeTarget, TargetScrape, scrape_targets};
 use crate::schedule::{ModelKey, Schedulers};
 
 /// Time between two scrapes of a target.
@@ -313,7 +312,14 @@ impl MetricsReader {
         let Some(prompts) = metrics.prompts else {
             return;
         };
+        let report = self.node.reports().get(&scrape.worker);
+        let description = report
+            .as_ref()
+            .and_then(|report| report.description.as_deref());
         let counters = EngineCounters {
+            block_size: description.and_then(|engine| engine.block_size),
+            lacks_prefix_cache: description
+                .is_some_and(|engine| engine.caches_prefixes == Some(false)),
             prompts,
             pulls: metrics.pulls.unwrap_or_default(),
             events: self
@@ -334,19 +340,6 @@ impl MetricsReader {
             model.record_scrape(&target.address, scrape.and_then(TargetScrape::metrics));
         }
     }
-}
-
-/// Returns a worker's scrape targets: one at its address, and one for each rank with its own port.
-pub(crate) fn scrape_targets(worker: &WorkerDefinition) -> impl Iterator<Item = ScrapeTarget> {
-    let ranks = worker.ranks().into_iter();
-    let rank_addresses = ranks.filter_map(|rank| worker.rank_address(rank));
-    let addresses = worker
-        .spec
-        .address
-        .clone()
-        .into_iter()
-        .chain(rank_addresses);
-    addresses.map(|address| ScrapeTarget::new(&worker.spec, address))
 }
 
 fn add_ranks(

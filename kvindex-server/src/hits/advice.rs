@@ -5,7 +5,7 @@
 use kvindex_engines::{BlindReason, TOO_SHORT};
 use kvindex_traffic::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, whole_percent as percent};
 
-use super::counts::{Bin, FailedChecks, HitCounts, ratio};
+use super::counts::{Bin, HitCounts, ratio};
 use super::curve::LARGEST_CACHE_FACTOR;
 use super::losses::with_commas;
 use super::rate::{HitRate, RateSource};
@@ -23,13 +23,16 @@ const MIN_TOKEN_SHARE: f64 = 0.1;
 const MIN_PROMPT_SHARE: f64 = 0.1;
 /// Minimum share of short prompts for a finding. A few are normal, for example as health checks.
 const MIN_SHORT_SHARE: f64 = 0.3;
-/// Minimum number of failed checks for an alarm. A check fails if the index lacks a sampled prompt
-/// at the engine that served it. The Helm chart's alerts use the same number and shares.
+/// Minimum number and share of failed checks for the alarm that an engine's events do not reach the
+/// index. The share is low, because just one of many streams may be affected. The Helm chart's
+/// alerts use the same values.
 const MIN_FAILED_CHECKS: f64 = 5.0;
-const MIN_MISMATCHED_SHARE: f64 = 0.05;
-/// Minimum share of failed checks for the alarm that an engine's events do not reach the index.
-/// Lower than `MIN_MISMATCHED_SHARE`, because just one of many event streams may be affected.
 const MIN_STALE_SHARE: f64 = 0.01;
+/// Minimum difference between the share that queries match and the share that engines reuse, for
+/// requests to count as missing their best match. Balancing the load costs less.
+const MIN_UNUSED_MATCH_SHARE: f64 = 0.2;
+/// Below this hit rate, a report without a cause names the next step.
+const LOW_HIT_RATE: f64 = 0.5;
 /// The text mentions estimates only if they cover at least this share of the tokens. Hits are
 /// estimated if a response lacks `cached_tokens`, or if only a known prefix (the part that the
 /// router saw in an earlier request) was matched.
@@ -241,7 +244,8 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     all.extend(difference_from_engines(counts));
     all.extend(unmatched_requests(counts));
     all.extend(prompt_forms(counts));
-    all.extend(missing_router(counts));
+    all.extend(cached_elsewhere(counts));
+    all.extend(computed_after_eviction(counts));
     all.extend(large_bins(counts));
     all.extend(
         counts
@@ -307,22 +311,83 @@ fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
 }
 
 /// Returns a finding about the prefill that cache-aware routing would save; `None` if a router
-/// already reports which workers it chooses.
-fn missing_router(counts: &HitCounts) -> Option<HitFinding> {
+/// reports which workers it chooses, because the bins then show that.
+fn cached_elsewhere(counts: &HitCounts) -> Option<HitFinding> {
     if counts.hit_rate().is_some() || counts.running_tokens >= 1.0 {
         return None;
     }
     let share = recomputed_share(counts).filter(|share| *share >= MIN_TOKEN_SHARE)?;
+    let matched = counts.cached_share();
+    let reused = counts.engines.hit_rate();
+    // Without counters, assume that the engines computed what was not matched, and this share too.
+    let unused_match = reused.map_or(
+        share * (1.0 - matched) / (1.0 - share).max(0.01),
+        |reused| matched - reused,
+    );
+    let queries = match reused {
+        Some(reused) => format!(
+            "Routers query this model and match {}; the engines reuse {}.",
+            percent(matched),
+            percent(reused)
+        ),
+        None => format!("Routers query this model and match {}.", percent(matched)),
+    };
+    let (evidence, remedy) = if counts.samples < 1.0 {
+        (
+            "No router queries this model.".to_owned(),
+            "Send the requests through `kvindex router` or a gateway with `kvindex picker`, or let your own router \
+             follow the matches of kvindex.",
+        )
+    } else if unused_match.min(matched) >= MIN_UNUSED_MATCH_SHARE {
+        (
+            queries,
+            "So requests do not reach their best match. Either the engines' event endpoints are swapped, or the router \
+             ignores the answers. To tell these apart, send a new prompt to one engine, and see which worker \
+             `kvindex match --request FILE` names.",
+        )
+    } else {
+        (
+            queries,
+            "A few moves are the price of an even load, and requests that arrive together cannot match each other. If \
+             prompt_mismatch is reported too, correct that first. Otherwise give the matches more weight.",
+        )
+    };
     Some(HitFinding {
         cause: ROUTED_PAST,
         is_alarm: false,
         message: format!(
-            "{} of the computed tokens were cached at another engine.",
+            "{} of the computed tokens were cached at another engine. {evidence}",
             percent(share)
         ),
-        remedy: "Send the requests through `kvindex router` or a gateway with `kvindex picker`, or let your own \
-                 router follow the matches of kvindex.",
+        remedy,
     })
+}
+
+/// Returns a finding about evictions from the events alone; `None` if there are enough queries,
+/// because the bins then show that.
+fn computed_after_eviction(counts: &HitCounts) -> Option<HitFinding> {
+    let computed = counts.computed;
+    if counts.samples >= MIN_SAMPLES || computed.blocks < MIN_COMPUTED_BLOCKS {
+        return None;
+    }
+    let share = ratio(computed.evicted, computed.all).filter(|share| *share >= MIN_TOKEN_SHARE)?;
+    Some(HitFinding {
+        cause: Bin::Evicted.name(),
+        is_alarm: false,
+        message: format!(
+            "{} of the computed tokens had been cached before, and were evicted.",
+            percent(share)
+        ),
+        remedy: EVICTION_REMEDY,
+    })
+}
+
+/// Returns the sentences that end a summary without a cause, if its hit rate is low.
+pub(crate) fn next_step_without_cause(hit_rate: Option<f64>) -> Option<&'static str> {
+    (hit_rate? < LOW_HIT_RATE).then_some(
+        " No cause was found in evictions or routing. To see whether clients change their prompts, log some requests, \
+         and run `kvindex explain --prompts FILE`.",
+    )
 }
 
 /// Returns the share of the prompt tokens whose requests were matched by a known prefix.
@@ -362,7 +427,8 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
             Bin::Unused,
             Bin::Unused.name(),
             "were cached at the chosen engine, but it computed them again",
-            "Look for long queues, in which a request outlasts its blocks.",
+            "Look for long queues, in which a request outlasts its blocks. If the share is large, the engines' event \
+             endpoints may be swapped.",
         ),
         (
             Bin::PullFailed,
@@ -613,40 +679,16 @@ fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
             remedy,
         });
     };
-    let evidence = |failed: &FailedChecks, min_share: f64| {
-        let mut workers: Vec<&str> = failed
-            .workers
-            .sorted()
-            .iter()
-            .map(|(id, _)| id.as_str())
-            .collect();
+    if counts.stale.requests >= MIN_FAILED_CHECKS.max(MIN_STALE_SHARE * counts.checks) {
+        let workers = counts.stale.workers.sorted();
+        let named: Vec<_> = workers.iter().take(3).map(|(id, _)| id.as_str()).collect();
         let more = if workers.len() > 3 { " and others" } else { "" };
-        workers.truncate(3);
-        (failed.requests >= MIN_FAILED_CHECKS.max(min_share * counts.checks)).then(|| {
-            format!(
-                "{} of {} checked requests, at {}{more}",
-                failed.requests,
-                counts.checks,
-                workers.join(", ")
-            )
-        })
-    };
-    if let Some((evidence, (token, _))) = evidence(&counts.mismatched, MIN_MISMATCHED_SHARE)
-        .zip(counts.mismatched.positions.sorted().first())
-    {
-        add(
-            PROMPT_MISMATCH,
-            format!(
-                "The prompt that the router asks about differs from the one that the engine sees, from token {token} on ({evidence})."
-            ),
-            if *token == 0 {
-                "Compare the router's cache salt, LoRA adapter, tokenizer and chat template with the engine's."
-            } else {
-                "Compare the router's token ids with those of the engine's /tokenize. Chat template, tools or tokenizer may differ."
-            },
+        let evidence = format!(
+            "{} of {} checked requests, at {}{more}",
+            counts.stale.requests,
+            counts.checks,
+            named.join(", ")
         );
-    }
-    if let Some(evidence) = evidence(&counts.stale, MIN_STALE_SHARE) {
         add(
             "stale_stream",
             format!("Engines serve prompts, but the index lacks their events ({evidence})."),

@@ -106,7 +106,7 @@ impl<K: PartialEq + Clone> TopSums<K> {
         self.0.sort_by(|a, b| b.1.total_cmp(&a.1));
     }
 
-    fn merge(&mut self, other: &Self) {
+    pub(super) fn merge(&mut self, other: &Self) {
         other.0.iter().for_each(|(key, sum)| self.add(key, *sum));
     }
 
@@ -123,20 +123,17 @@ impl<K: PartialEq + Clone> TopSums<K> {
     }
 }
 
-/// Sampled requests whose prompt the chosen engine did not store.
+/// Sampled requests whose engine's stream delivered no blocks.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct FailedChecks {
     pub(crate) requests: f64,
     pub(super) workers: TopSums<String>,
-    /// Request counts by the token position at which the first missing block starts.
-    pub(super) positions: TopSums<u32>,
 }
 
 impl FailedChecks {
     fn merge(&mut self, other: &Self) {
         self.requests += other.requests;
         self.workers.merge(&other.workers);
-        self.positions.merge(&other.positions);
     }
 }
 
@@ -147,7 +144,9 @@ pub struct ComputedTokens {
     pub all: f64,
     /// The part that another engine had cached.
     pub recomputed: f64,
-    /// Number of sampled (*tracked*) blocks from which `all` and `recomputed` are extrapolated.
+    /// The part that engines had evicted before.
+    pub evicted: f64,
+    /// Number of sampled (*tracked*) blocks from which these are extrapolated.
     pub(super) blocks: u64,
 }
 
@@ -156,8 +155,8 @@ impl ComputedTokens {
     pub(super) fn add_new_block(&mut self, tokens: f64) {
         self.merge(Self {
             all: tokens,
-            recomputed: 0.0,
             blocks: 1,
+            ..Self::default()
         });
     }
 
@@ -167,12 +166,24 @@ impl ComputedTokens {
             all: tokens,
             recomputed: tokens,
             blocks: 1,
+            ..Self::default()
+        });
+    }
+
+    /// Adds a tracked block that represents `tokens` tokens, and that engines had evicted.
+    pub(super) fn add_evicted_block(&mut self, tokens: f64) {
+        self.merge(Self {
+            all: tokens,
+            evicted: tokens,
+            blocks: 1,
+            ..Self::default()
         });
     }
 
     pub(super) fn merge(&mut self, other: Self) {
         self.all += other.all;
         self.recomputed += other.recomputed;
+        self.evicted += other.evicted;
         self.blocks += other.blocks;
     }
 }
@@ -210,10 +221,8 @@ pub struct HitCounts {
     pub(crate) breaks: TopSums<u32>,
     /// The part of `breaks` whose remaining text was seen before, after a different prefix.
     pub(crate) repeats: TopSums<u32>,
-    /// Requests whose prompt was compared with the blocks that their engine stored.
+    /// Sampled prompts whose check has a result.
     pub(crate) checks: f64,
-    /// Checks that failed because the engine stored different blocks.
-    pub(crate) mismatched: FailedChecks,
     /// Checks that failed because the index lacks the engine's events.
     pub(crate) stale: FailedChecks,
     /// Tokens that engines computed.
@@ -250,7 +259,6 @@ impl HitCounts {
         self.breaks.merge(&other.breaks);
         self.repeats.merge(&other.repeats);
         self.checks += other.checks;
-        self.mismatched.merge(&other.mismatched);
         self.stale.merge(&other.stale);
         self.computed.merge(other.computed);
         self.engines.merge(other.engines);

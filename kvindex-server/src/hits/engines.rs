@@ -2,13 +2,14 @@
 //! replayed events reach further back, and that earlier activity must not count.
 
 use foldhash::{HashMap, HashSet};
-use kvindex_core::WorkerId;
+use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_engines::{PromptCounters, PullCounters};
 use kvindex_traffic::{StepRing, TimeStep, TokenSums};
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::RETENTION_MS;
-use super::self_check::{EngineEvidence, StallWatch};
+use super::history::is_decoder;
+use super::self_check::{EngineEvidence, EngineWork, StallWatch};
 
 /// Maximum gap between two scrapes for the counter increase to count. An increase is attributed to
 /// the minute of its scrape, but after a longer gap most of it belongs to other minutes.
@@ -19,6 +20,11 @@ const MAX_EVIDENCE_AGE_MS: u64 = 60_000;
 /// Time in which queries recover the prefixes of an engine whose events were missed. The self-check
 /// expects no matches at that engine meanwhile.
 const RECOVERY_MS: u64 = 180_000;
+/// An engine's prompts are expected in the index only this long after its last event. A stream
+/// that has stalled is thus no evidence for a mismatch.
+const MAX_EVENT_AGE_MS: u64 = 10_000;
+/// The block size that is assumed for an engine that has neither reported nor announced one.
+const USUAL_BLOCK_SIZE: u32 = 16;
 
 /// The state of an engine's event streams, if the index follows all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,8 +33,27 @@ pub(crate) struct EventProgress {
     pub(crate) mark: u64,
     /// Whether the index has missed no event.
     pub(crate) is_complete: bool,
-    /// Whether every rank has a stream that is `live` or `partial`.
+    /// Whether every rank has a stream that is `live` or `partial`, or `pending` and connected.
     pub(crate) is_followed: bool,
+}
+
+/// The number of a model's streams, by how far the index can be trusted for them.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct StreamCounts {
+    pub(crate) all: usize,
+    pub(crate) partial: usize,
+    /// Streams that are `suspect` or not connected, and workers without events.
+    pub(crate) unfollowed: usize,
+}
+
+/// What an engine's counters say about the blocks that it should have announced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum BlockEvidence {
+    /// The engine has computed no full block since this node's first scrape.
+    NoFullBlock,
+    /// The engine has no recent counters.
+    Unknown,
+    ComputedBlocks,
 }
 
 /// What a model's events and queries reveal about its prompts.
@@ -48,6 +73,10 @@ pub(crate) struct EngineCounters {
     pub(crate) pulls: PullCounters,
     /// The engine's streams at the time of the scrape; `None` if one is absent or `suspect`.
     pub(crate) events: Option<EventProgress>,
+    /// The block size that the engine reports.
+    pub(crate) block_size: Option<u32>,
+    /// Whether the engine reports that its prefix cache is off. It then announces no blocks.
+    pub(crate) lacks_prefix_cache: bool,
 }
 
 /// Increase of an engine's counters between two scrapes.
@@ -67,9 +96,11 @@ struct CounterScrape {
     /// Start of the period in which the streams have been followed, with the same completeness.
     steady_since_ms: u64,
     stall: StallWatch,
-    /// External hits that are not among the cached tokens yet. vLLM counts the former when it admits
-    /// a request, and the latter at its first token.
-    early_external: u64,
+    /// The time of the last scrape at which the streams had made progress.
+    last_event_ms: Option<u64>,
+    has_computed_block: bool,
+    /// Whether the engine is a decode worker, which counts the prompts of others as cached.
+    is_decoder: bool,
 }
 
 impl CounterScrape {
@@ -86,6 +117,7 @@ impl CounterScrape {
             new.prompts.tokens < old.prompts.tokens || new.prompts.cached < old.prompts.cached;
         if has_restarted {
             old = EngineCounters::default();
+            self.has_computed_block = false;
         }
         let earlier_requests = old.prompts.requests.unwrap_or(0);
         let increase = PromptCounters {
@@ -102,10 +134,22 @@ impl CounterScrape {
         if completeness(new) != completeness(old) {
             self.steady_since_ms = now_ms;
         }
-        if new.events.is_some() && new.events == old.events {
+        let shape = PromptShape {
+            block_size: shape.block_size.or(new.block_size),
+            ..shape
+        };
+        let computed = increase.tokens.saturating_sub(increase.cached);
+        let block_size = u64::from(shape.block_size.unwrap_or(USUAL_BLOCK_SIZE));
+        let requests = increase.requests.unwrap_or(1).max(1);
+        self.has_computed_block |= computed / requests >= block_size;
+        let is_silent = new.events.is_some() && new.events == old.events;
+        if is_silent && !new.lacks_prefix_cache {
             self.record_silence(increase, shape);
         } else {
             self.stall = StallWatch::default();
+        }
+        if !is_silent {
+            self.last_event_ms = new.events.map(|_| now_ms);
         }
         (increase, new.pulls.since(old.pulls))
     }
@@ -124,12 +168,21 @@ impl CounterScrape {
         }
     }
 
-    /// Returns true if the index should know the blocks on the engine's device.
+    fn is_recent_evidence(&self, now_ms: u64) -> bool {
+        now_ms.abs_diff(self.at_ms) <= MAX_EVIDENCE_AGE_MS
+    }
+
+    /// Returns true if the index should know the blocks that the engine stores now.
     fn is_indexed(&self) -> bool {
         let has_recovered = self.at_ms >= self.steady_since_ms + RECOVERY_MS;
-        self.counters
-            .events
-            .is_some_and(|events| events.is_complete || has_recovered)
+        let is_publishing = self
+            .last_event_ms
+            .is_some_and(|at_ms| self.at_ms <= at_ms + MAX_EVENT_AGE_MS);
+        is_publishing
+            && self
+                .counters
+                .events
+                .is_some_and(|events| events.is_complete || has_recovered)
     }
 }
 
@@ -152,9 +205,12 @@ pub(super) struct KnownEngines {
     since_ms: HashMap<WorkerId, u64>,
     without_events: HashSet<WorkerId>,
     scrapes: HashMap<String, CounterScrape>,
-    /// See [`EngineEvidence::tokens`].
-    tokens: StepRing<TokenSums>,
+    work: StepRing<EngineWork>,
     last_event_ms: Option<u64>,
+    /// The number of `partial` streams at the last count, and the time until which the latest of
+    /// them may be recovering.
+    partial_streams: usize,
+    recovering_until_ms: u64,
 }
 
 impl KnownEngines {
@@ -191,10 +247,10 @@ impl KnownEngines {
     }
 
     /// Records a scrape. Returns the counter increase since the previous scrape; `None` if there is
-    /// no recent one.
+    /// no recent one, or if the worker only decodes.
     pub(super) fn read(
         &mut self,
-        worker: &WorkerId,
+        worker: &WorkerSpec,
         address: &str,
         new: EngineCounters,
         shape: PromptShape,
@@ -202,12 +258,14 @@ impl KnownEngines {
     ) -> Option<CounterIncrease> {
         let is_recent = |scrape: &CounterScrape| now_ms.abs_diff(scrape.at_ms) <= MAX_SCRAPE_GAP_MS;
         let scrape = CounterScrape {
-            worker: worker.clone(),
+            worker: worker.id.clone(),
             counters: new,
             at_ms: now_ms,
             steady_since_ms: now_ms,
             stall: StallWatch::default(),
-            early_external: 0,
+            last_event_ms: None,
+            has_computed_block: false,
+            is_decoder: is_decoder(worker),
         };
         let Some(last) = self.scrapes.get_mut(address).filter(|last| is_recent(last)) else {
             self.scrapes.retain(|_, scrape| is_recent(scrape));
@@ -215,14 +273,16 @@ impl KnownEngines {
             return None;
         };
         last.worker = scrape.worker;
+        last.is_decoder = scrape.is_decoder;
         let (prompts, pulls) = last.advance(new, shape, now_ms);
-        // Count only hits on the device, because another tier may publish no events.
-        let external = last.early_external.saturating_add(prompts.external);
-        let on_device = prompts.cached.saturating_sub(external);
-        last.early_external = external.saturating_sub(prompts.cached);
-        self.tokens.at(step_at(now_ms)).merge(TokenSums {
-            prompt: prompts.tokens,
-            cached: if last.is_indexed() { on_device } else { 0 },
+        // The prefill worker has already counted each prompt of a decode worker.
+        if last.is_decoder {
+            return None;
+        }
+        self.work.at(step_at(now_ms)).merge(EngineWork {
+            prompt_tokens: prompts.tokens,
+            indexed_tokens: if last.is_indexed() { prompts.tokens } else { 0 },
+            ..EngineWork::default()
         });
         Some(CounterIncrease {
             tokens: TokenSums {
@@ -233,24 +293,50 @@ impl KnownEngines {
         })
     }
 
-    /// Records that a worker has published events.
-    pub(super) fn record_events(&mut self, now_ms: u64) {
+    /// Records that a worker has published events, which stored so many blocks on its device.
+    pub(super) fn record_events(&mut self, stored_blocks: usize, now_ms: u64) {
         self.last_event_ms = Some(now_ms);
+        self.work.at(step_at(now_ms)).stored_blocks += stored_blocks as u64;
+    }
+
+    /// Records the states of the streams. Scrapes have them too, so only engines without counters
+    /// need this.
+    pub(super) fn record_streams(&mut self, streams: StreamCounts, now_ms: u64) {
+        if streams.partial > std::mem::replace(&mut self.partial_streams, streams.partial) {
+            self.recovering_until_ms = now_ms + RECOVERY_MS;
+        }
+        let recovering = if now_ms < self.recovering_until_ms {
+            streams.partial
+        } else {
+            0
+        };
+        self.work.at(step_at(now_ms)).merge(EngineWork {
+            unreliable_streams: (streams.unfollowed + recovering) as f64
+                / streams.all.max(1) as f64,
+            ..EngineWork::default()
+        });
+    }
+
+    pub(super) fn block_evidence(&self, address: &str, now_ms: u64) -> BlockEvidence {
+        match self.scrapes.get(address) {
+            Some(scrape) if scrape.has_computed_block => BlockEvidence::ComputedBlocks,
+            Some(scrape) if scrape.is_recent_evidence(now_ms) => BlockEvidence::NoFullBlock,
+            _ => BlockEvidence::Unknown,
+        }
     }
 
     /// Returns the evidence for the self-check. O(addresses).
     pub(super) fn evidence(&self, now_ms: u64) -> EngineEvidence {
-        let is_recent =
-            |scrape: &&CounterScrape| now_ms.abs_diff(scrape.at_ms) <= MAX_EVIDENCE_AGE_MS;
-        let mut recent = self.scrapes.values().filter(is_recent);
+        let scrapes = self.scrapes.values();
+        let mut recent =
+            scrapes.filter(|scrape| scrape.is_recent_evidence(now_ms) && !scrape.is_decoder);
         let stalled = recent.clone().filter(|scrape| scrape.stall.is_stalled());
         let mut stalled: Vec<_> = stalled.map(|scrape| scrape.worker.clone()).collect();
         stalled.sort();
         stalled.dedup();
         EngineEvidence {
-            tokens: self.tokens.clone(),
-            has_counters: recent.clone().next().is_some(),
-            is_any_indexed: recent.any(CounterScrape::is_indexed),
+            work: self.work.clone(),
+            has_counters: recent.next().is_some(),
             stalled,
             lacks_events: self.all_lack_events(),
             had_events: self

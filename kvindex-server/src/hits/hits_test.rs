@@ -52,6 +52,11 @@ fn apply(hits: &ModelHits, steps: &str, blocks: Range<u64>, now_ms: u64) {
             Some(_) => Tier::External,
         };
         let mut changes = hits.collector(worker(words[0]).into());
+        changes.device_hashing = Some(self_check::prompt_checks::Hashing {
+            block_size: 1,
+            scheme: HashScheme::default(),
+            group_blocks: 1,
+        });
         match words[1] {
             "stores" => changes.record(ChangeEvent::Stored {
                 stream,
@@ -235,7 +240,7 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
             };
             hits.report(report, &worker(name), now_ms);
         }
-        hits.run_checks(10_000, |_, _| None);
+        hits.close_samples(10_000);
         for counts in [hits.total(), hits.timeline(1, now_ms).total()] {
             assert_eq!(
                 (counts.tokens(Bin::Reused), counts.prompt_tokens()),
@@ -247,70 +252,44 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
 }
 
 #[test]
-fn a_check_fails_only_if_the_prompt_is_still_missing_later() {
-    // The match at the first and at the second check, and the numbers of checks, mismatches and
-    // stale streams.
-    let live = |tokens| Some((tokens, TrustState::Live));
-    let suspect = |tokens| Some((tokens, TrustState::Suspect));
-    for (first, second, expected) in [
-        (live(9), live(0), [1.0, 0.0, 0.0]),
-        (live(3), live(9), [1.0, 0.0, 0.0]),
-        (suspect(0), live(9), [1.0, 0.0, 0.0]),
-        (live(3), live(3), [1.0, 1.0, 0.0]),
-        (live(3), suspect(3), [1.0, 0.0, 1.0]),
-        (None, None, [0.0; 3]),
+fn a_report_shortens_the_check_and_names_the_stream() {
+    // The events after the query, their blocks, and the state of the chosen engine's stream.
+    for (steps, blocks, state, expected) in [
+        ("a stores, a removes", 0..10, TrustState::Live, "ok"),
+        ("b stores", 0..10, TrustState::Live, "ok"),
+        ("a stores", 30..40, TrustState::Live, "prompt_mismatch"),
+        ("a stores", 0..3, TrustState::Live, "prompt_mismatch"),
+        ("a stores", 30..40, TrustState::Partial, "missing"),
+        ("a stores", 30..40, TrustState::Suspect, "stale_stream"),
+        ("b stores", 30..40, TrustState::Live, "stale_stream"),
     ] {
         let hits = ModelHits::new("t", "m", 0);
-        apply(&hits, "a stores", 20..21, 1);
+        apply(&hits, "a stores", 20..21, 0);
         let sample = miss(&hits, 0..10, 1);
         hits.report(served(sample), &worker("a"), 1);
-        for (found, now_ms) in [(first, 3_000), (first, 4_000), (second, 12_000)] {
-            hits.run_checks(now_ms, |_, _| {
-                found.map(|(tokens, state)| StoredPrefix {
-                    tokens,
-                    device_tokens: tokens,
-                    state,
-                })
-            });
-        }
-        let total = hits.total();
-        let counted = [
-            total.checks,
-            total.mismatched.requests,
-            total.stale.requests,
-        ];
-        assert_eq!(counted, expected, "{first:?} {second:?}");
+        hits.expire_checks(9_000, |_| Some(state));
+        apply(&hits, steps, blocks, 9_000);
+        hits.expire_checks(12_000, |_| Some(state));
+        let results = hits.check_results().filter(|(_, count)| *count > 0);
+        let names: Vec<&str> = results.map(|(result, _)| result.into()).collect();
+        assert_eq!(names, [expected], "{steps} {state:?}");
     }
 }
 
 #[test]
-fn partial_stream_is_checked_if_the_match_covered_the_engines_hit() {
-    for (cached_tokens, mismatches) in [(Some(3), 1.0), (Some(4), 0.0), (None, 0.0)] {
+fn events_alone_tell_evictions_from_routing() {
+    for (steps, expected) in [
+        ("a stores, a removes, a stores", &["evicted"][..]),
+        ("a stores, a removes, b stores", &["evicted"]),
+        ("a stores, b stores", &["routed_past"]),
+        ("a stores, a clears, a stores", &[]),
+        ("a stores, a stores host, a removes, a stores", &[]),
+    ] {
         let hits = ModelHits::new("t", "m", 0);
-        apply(&hits, "a stores", 20..21, 1);
-        let sample = miss(&hits, 0..10, 1);
-        hits.report(
-            RouteReport {
-                cached_tokens,
-                ..served(sample)
-            },
-            &worker("a"),
-            1,
-        );
-        let stored = StoredPrefix {
-            tokens: 6,
-            device_tokens: 3,
-            state: TrustState::Partial,
-        };
-        for now_ms in [3_000, 12_000] {
-            hits.run_checks(now_ms, |_, _| Some(stored));
-        }
-        let total = hits.total();
-        assert_eq!(
-            [total.checks, total.mismatched.requests],
-            [mismatches; 2],
-            "{cached_tokens:?}"
-        );
+        apply(&hits, steps, 0..1000, 0);
+        let found = findings(&all_counts(&hits));
+        let causes: Vec<_> = found.iter().map(|finding| finding.cause).collect();
+        assert_eq!(causes, expected, "{steps}");
     }
 }
 
@@ -426,15 +405,8 @@ fn a_query_of_a_prefix_counts_the_whole_request_and_is_not_checked() {
             &worker("a"),
             1,
         );
-        for now_ms in [3_000, 12_000] {
-            hits.run_checks(now_ms, |_, _| {
-                Some(StoredPrefix {
-                    tokens: 3,
-                    device_tokens: 3,
-                    state: TrustState::Live,
-                })
-            });
-        }
+        hits.close_samples(12_000);
+        hits.expire_checks(12_000, |_| Some(TrustState::Live));
         for counts in [hits.total(), all_counts(&hits)] {
             let bins = [Bin::Reused, Bin::NeverSeen, Bin::NotQueried, Bin::Unknown];
             assert_eq!(
@@ -643,6 +615,8 @@ fn pulled_tokens_by_the_engines_count_once_and_not_at_a_decode_worker() {
     for name in ["prefill", "decode"] {
         for step in 1..3 {
             let counters = EngineCounters {
+                block_size: None,
+                lacks_prefix_cache: false,
                 events: None,
                 prompts: PromptCounters {
                     tokens: 1000 * step,
@@ -764,6 +738,8 @@ fn with_scrapes(name: &str, scrapes: &[(u64, u64, u64)]) -> ModelHits {
         // Two pods of the engine have the same address.
         for pod in [name, "follower"] {
             let counters = EngineCounters {
+                block_size: None,
+                lacks_prefix_cache: false,
                 events: None,
                 prompts: PromptCounters {
                     tokens,
@@ -904,7 +880,7 @@ fn scheduled_request_counts_once_and_only_at_its_end() {
     ] {
         let hits = ModelHits::new("t", "m", 0);
         let sample = scheduled(&hits);
-        hits.run_checks(600_000, |_, _| None);
+        hits.close_samples(600_000);
         assert_eq!(all_counts(&hits).prompt_tokens(), 0);
         for _ in 0..2 {
             let report = RouteReport {
@@ -914,7 +890,7 @@ fn scheduled_request_counts_once_and_only_at_its_end() {
             };
             hits.report(report, &worker("a"), 600_000);
         }
-        hits.run_checks(3_600_000, |_, _| None);
+        hits.close_samples(3_600_000);
         for counts in [hits.total(), all_counts(&hits)] {
             let counted = (counts.prompt_tokens(), counts.running_tokens);
             assert_eq!(counted, (expected, 0.0), "{state:?}");
@@ -935,14 +911,8 @@ fn engine_without_events_has_no_bins_of_the_index_and_no_alarm() {
         for _ in 0..50 {
             hits.report(served(scheduled(&hits)), &worker("a"), 0);
         }
-        let empty = StoredPrefix {
-            tokens: 0,
-            device_tokens: 0,
-            state: TrustState::Pending,
-        };
-        for now_ms in [3_000, 12_000] {
-            hits.run_checks(now_ms, |_, _| Some(empty));
-        }
+        hits.close_samples(12_000);
+        hits.expire_checks(12_000, |_| Some(TrustState::Pending));
         let counts = all_counts(&hits);
         assert_eq!(counts.tokens(Bin::Unknown), 500);
         let [finding] = &findings(&counts)[..] else {

@@ -8,7 +8,7 @@
 //! follows the engines' own counters. `losses.rs` sums what gateways report about turns that have
 //! lost their prefix. `counts.rs` adds up the results, `curve.rs` extends them to other cache
 //! sizes, and `rate.rs` decides which hit rate is shown. `advice.rs` puts all that into words.
-//! `self_check/` compares queries and events with the engines' counters.
+//! `self_check/` checks that queries can match, and that engines store and announce their prompts.
 //!
 //! Every node sees all events, but only its own queries. So the bins of a cluster (its prompt
 //! tokens by cache outcome) are the sum of its nodes' bins. This module reads no clock: `now_ms` is
@@ -36,20 +36,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use advice::{HitFinding, findings, summary};
-pub(crate) use advice::{UNRELIABLE, headline, remedy_for_small_caches, with_uneven_caches};
+pub(crate) use advice::{
+    UNRELIABLE, headline, next_step_without_cause, remedy_for_small_caches, with_uneven_caches,
+};
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;
-pub(crate) use engines::{EngineCounters, EventProgress, EventSupply};
+pub(crate) use engines::{BlockEvidence, EngineCounters, EventProgress, EventSupply, StreamCounts};
 pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
 pub(crate) use losses::ReportedLoss;
 pub use matches::FleetMatches;
-pub use model::{ModelHits, QueryContext, RouteReport, StoredPrefix};
+pub use model::{ModelHits, QueryContext, RouteReport};
 pub use prefixes::{HotPrefix, HotTenant};
 pub(crate) use rate::{HitRate, RateSource};
 pub(crate) use requests::{CountedEnds, QueryScope, UnmatchedRequest};
 pub(crate) use self_check::{
-    EngineEvidence, FailedQueries, ModelVerdict, QueryFailure, RouterEvidence,
+    CheckSums, EngineEvidence, FailedQueries, FailureSum, ModelVerdict, QueryFailure,
+    RouterEvidence,
 };
 
 /// How long removed blocks and counts are kept.

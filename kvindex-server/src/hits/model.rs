@@ -1,5 +1,5 @@
 //! Follows the sampled queries of one model: from the answer, through the router's reports, to the
-//! check that the chosen engine has stored the prompt. A sample's tokens are divided among *bins*,
+//! check that an engine has stored the prompt. A sample's tokens are divided among *bins*,
 //! one for each cache outcome.
 //!
 //! The sample of a `Schedule` call counts only when its caller reports the request's end under the
@@ -8,23 +8,25 @@
 //! the report arrives first.
 
 use foldhash::HashMap;
-use kvindex_core::hash::HashScheme;
 use kvindex_core::internal::{HeldPrefix, StreamRef};
-use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
+use kvindex_core::{DpRank, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
 use kvindex_ingest::TrustState;
 use kvindex_proto::v1::RequestState;
-use kvindex_scheduler::Role;
 use kvindex_scheduler::internal::least_match_of_prefix;
+use kvindex_traffic::{TimeStep, Window};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+use strum::VariantArray;
 
 use super::counts::{Bin, HitCounts, Timeline};
 use super::curve::CurveSums;
-use super::engines::{EngineCounters, EventSupply, KnownEngines, PromptShape};
+use super::engines::{
+    BlockEvidence, EngineCounters, EventSupply, KnownEngines, PromptShape, StreamCounts,
+};
 use super::history::{
     BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
 };
@@ -34,26 +36,29 @@ use super::prefixes::{HotPrefix, SampledQuery, Sketch};
 use super::repeats::{RepeatCause, RepeatDetector, SEARCHED_TOKENS};
 use super::requests::{CountedEnds, NO_EVENTS, QueryScope, UnmatchedRequest};
 use super::sampler::{QuerySampler, SamplingWindow};
-use super::self_check::EngineEvidence;
+use super::self_check::prompt_checks::{
+    CheckedQuery, PromptChecks, PromptProof, RouteProgress, WatchFilter,
+};
+use super::self_check::{CheckResult, CheckSums, EngineEvidence};
 
 /// How long a sample waits for its reports.
 const REPORT_TIMEOUT_MS: u64 = 300_000;
 /// How long the sample of a scheduled request waits for the request's end; after that, the request
 /// is not counted at all. A model may reason for many minutes.
 const END_TIMEOUT_MS: u64 = 1_800_000;
-/// Time allowed for an engine's events to arrive after its response.
-const EVENT_DELAY_MS: u64 = 2_000;
-/// Time until a failed check is repeated, because events or this node may lag.
-const RECHECK_DELAY_MS: u64 = 8_000;
+/// How long a sample stays open after its request's end, for a report about its prefill worker.
+const LATE_REPORT_MS: u64 = 2_000;
 /// Cost of matching one stream, which the sampler uses to adapt its rate. The unit is one visit of
 /// a *block copy*: the history's record of one block at one stream.
 const WORK_PER_STREAM: usize = 16;
 /// Maximum of a [`Surplus`], in *tracked* blocks: the subset of blocks that the history records,
 /// each of which represents many.
 const MAX_SURPLUS_BLOCKS: f64 = 16.0;
-/// Bytes allowed for open samples (those awaiting a report or a check), per block copy that the
-/// history may hold.
+/// Bytes allowed for open samples (those awaiting a report), per block copy that the history may
+/// hold.
 const OPEN_BYTES_PER_COPY: usize = 64;
+/// Block copies of the history for each open check. That allows 4,000 checks of about 250 bytes.
+const COPIES_PER_CHECK: usize = 25;
 
 /// Information from a router about the request behind a query.
 #[derive(Debug, Clone, Copy, Default)]
@@ -107,21 +112,16 @@ pub struct RouteReport {
 }
 
 impl RouteReport {
-    /// Returns true if the engine has computed the prompt, and so must have stored it.
-    fn is_verified(&self) -> bool {
-        self.state == RequestState::Ended && !self.is_unverified
+    fn progress(&self, now_ms: u64) -> RouteProgress {
+        if self.state != RequestState::Ended || self.is_unverified {
+            return RouteProgress::Sent;
+        }
+        RouteProgress::Served {
+            worker: self.worker.clone(),
+            dp_rank: self.dp_rank,
+            at_ms: now_ms,
+        }
     }
-}
-
-/// The index's match for a served prompt, at the stream that served it.
-#[derive(Debug, Clone, Copy)]
-pub struct StoredPrefix {
-    /// Length of the match.
-    pub tokens: usize,
-    /// Length of the match on the device alone.
-    pub device_tokens: usize,
-    /// The stream's trust state.
-    pub state: TrustState,
 }
 
 /// The hit statistics of one tenant's model.
@@ -133,6 +133,9 @@ pub struct ModelHits {
     /// Copy of the hash threshold below which the history tracks a block, for reading without the
     /// lock.
     threshold: AtomicU64,
+    /// The filter of `ModelState::checks`, for reading without the lock.
+    watch_filter: Arc<WatchFilter>,
+    last_scheduled_ms: AtomicU64,
     /// Block history, samples and counts. Never lock this while holding an index lock.
     pub(super) state: Mutex<ModelState>,
     prefixes: Mutex<Sketch>,
@@ -144,15 +147,18 @@ pub(super) struct ModelState {
     engines: KnownEngines,
     window: SamplingWindow,
     repeats: RepeatDetector,
-    /// Samples that wait for a report or for their check, by number.
+    /// Samples that wait for a report, by number.
     open: BTreeMap<u64, QuerySample>,
     pub(super) open_bytes: usize,
     next_number: u64,
     /// Deadline and number of each open sample, ordered by deadline.
     deadlines: BTreeSet<(u64, u64)>,
     counted_ends: CountedEnds,
-    /// Due time and sample number of each pending check.
-    checks: BTreeSet<(u64, u64)>,
+    /// Closing time and number of each open sample whose request has ended.
+    ended: BTreeSet<(u64, u64)>,
+    pub(super) checks: PromptChecks,
+    /// The number of checks with each [`CheckResult`].
+    check_results: [u64; CheckResult::VARIANTS.len()],
     evicted_surplus: Surplus,
     cleared_surplus: Surplus,
     /// Counts by period. Includes open samples, whose bins a report may still change.
@@ -200,7 +206,6 @@ struct QuerySample {
     /// Match length of each stream that has a match.
     matches: Vec<(StreamKey, f64)>,
     lora: Option<String>,
-    hashing: Option<(u32, HashScheme)>,
     /// Hashes of the reusable blocks; empty if memory is short.
     hashes: Vec<SequenceHash>,
     route: Option<ChosenStream>,
@@ -229,11 +234,10 @@ impl RepeatedPart {
     }
 }
 
-/// The hashes of a prompt's blocks, with the block size and scheme that the history uses.
+/// The hashes of a prompt's blocks, with the block size that the history uses.
 #[derive(Debug)]
 struct HistoryHashes {
     block_size: u32,
-    scheme: HashScheme,
     hashes: Vec<SequenceHash>,
 }
 
@@ -243,10 +247,6 @@ struct ChosenStream {
     key: StreamKey,
     is_decoder: bool,
     events: EventSupply,
-    /// The stream's clock (its count of stored blocks) at the time when the engine may have
-    /// released the prompt's blocks.
-    clock: u64,
-    has_failed_check: bool,
 }
 
 impl ChosenStream {
@@ -279,7 +279,9 @@ impl ModelHits {
             next_number: now_ms,
             deadlines: BTreeSet::new(),
             counted_ends: CountedEnds::default(),
-            checks: BTreeSet::new(),
+            ended: BTreeSet::new(),
+            checks: PromptChecks::default(),
+            check_results: Default::default(),
             evicted_surplus: Surplus::default(),
             cleared_surplus: Surplus::default(),
             timeline: Timeline::default(),
@@ -290,6 +292,8 @@ impl ModelHits {
             model: model.into(),
             sampler: QuerySampler::default(),
             threshold: state.history.threshold.into(),
+            watch_filter: Arc::clone(&state.checks.filter),
+            last_scheduled_ms: AtomicU64::new(0),
             state: state.into(),
             prefixes: Sketch::new(Duration::from_millis(now_ms)).into(),
         }
@@ -305,7 +309,11 @@ impl ModelHits {
     /// Starts to collect the changes of one command for `worker`.
     #[must_use]
     pub fn collector(&self, worker: Arc<WorkerSpec>) -> BlockChanges {
-        BlockChanges::new(worker, self.threshold.load(Relaxed))
+        BlockChanges::new(
+            worker,
+            self.threshold.load(Relaxed),
+            Arc::clone(&self.watch_filter),
+        )
     }
 
     /// Adds the changes of one command to the history.
@@ -314,7 +322,16 @@ impl ModelHits {
         let computed = state.history.apply(changes, now_ms);
         self.threshold.store(state.history.threshold, Relaxed);
         if changes.events_ms.is_some() {
-            state.engines.record_events(now_ms);
+            state.engines.record_events(changes.stored, now_ms);
+        }
+        if let Some(hashing) = changes.device_hashing {
+            state.checks.add_hashing(hashing, now_ms);
+        }
+        for key in &changes.watched {
+            state.checks.record_store(*key, now_ms, |at_ms| {
+                state.timeline.at(at_ms).checks += 1.0;
+                state.check_results[CheckResult::Stored as usize] += 1;
+            });
         }
         let is_history = |at_ms| state.engines.is_history(&changes.worker.id, at_ms);
         if computed.blocks > 0 && !changes.events_ms.is_some_and(is_history) {
@@ -346,11 +363,6 @@ impl ModelHits {
         // Reset the sampling rate here if the model is idle, because scrapes arrive even without
         // requests. Otherwise the low rate of a past busy period would apply to the next requests.
         self.sampler.reset_if_idle(&mut state.window, now_ms);
-        // Skip decode workers. The prefill worker has already counted each prompt, and they would
-        // count it again as cached.
-        if is_decoder(worker) {
-            return None;
-        }
         let counts = state.timeline.at(now_ms);
         let shape = PromptShape {
             block_size: state.history.hashing.map(|(block_size, _)| block_size),
@@ -359,7 +371,7 @@ impl ModelHits {
         };
         let increase = state
             .engines
-            .read(&worker.id, address, counters, shape, now_ms)?;
+            .read(worker, address, counters, shape, now_ms)?;
         counts.engines.merge(increase.tokens);
         counts.engines_pulled = counts.engines_pulled.saturating_add(increase.pulled_tokens);
         Some(increase.tokens)
@@ -368,6 +380,37 @@ impl ModelHits {
     /// Returns what this node has seen of the engines, for the self-check.
     pub(crate) fn evidence(&self, now_ms: u64) -> EngineEvidence {
         self.state.lock().engines.evidence(now_ms)
+    }
+
+    /// Records the states of the streams, for the self-check of engines without counters.
+    pub(crate) fn record_streams(&self, streams: StreamCounts, now_ms: u64) {
+        self.state.lock().engines.record_streams(streams, now_ms);
+    }
+
+    /// Returns whether the engine at an address has had blocks to announce.
+    pub(crate) fn block_evidence(&self, address: &str, now_ms: u64) -> BlockEvidence {
+        self.state.lock().engines.block_evidence(address, now_ms)
+    }
+
+    /// Records a `Schedule` call, which shows that a router is there even if it has no prompt.
+    pub(crate) fn record_schedule_call(&self, now_ms: u64) {
+        self.last_scheduled_ms.store(now_ms, Relaxed);
+    }
+
+    /// Returns the time of the last `Schedule` call; 0 if there was none.
+    pub(crate) fn last_scheduled_ms(&self) -> u64 {
+        self.last_scheduled_ms.load(Relaxed)
+    }
+
+    /// Returns the results of the checks within a window.
+    pub(crate) fn check_sums(&self, window: Window) -> Vec<(TimeStep, CheckSums)> {
+        self.state.lock().checks.sums(window)
+    }
+
+    /// Returns the number of checks with each result since tracking began.
+    pub(crate) fn check_results(&self) -> impl Iterator<Item = (CheckResult, u64)> {
+        let counts = self.state.lock().check_results;
+        CheckResult::VARIANTS.iter().copied().zip(counts)
     }
 
     /// Counts a request that had no query. Routers report all such requests, so each has weight 1.
@@ -447,9 +490,15 @@ impl ModelHits {
             hashing.filter(|(size, _)| query.block_size.is_none_or(|asked| asked == *size));
         let hashed = hashing.map(|(block_size, scheme)| HistoryHashes {
             block_size,
-            scheme,
             hashes: query.block_hashes(block_size, scheme).into_owned(),
         });
+        let matched_tokens = matches
+            .streams
+            .iter()
+            .map(|found| found.tokens)
+            .max()
+            .unwrap_or(0);
+        let proof = self.proof(query, context, matched_tokens);
         let state = &mut *self.state.lock();
         let (mut sample, visits) = state.analyse(weight, query, context, matches, hashed, now_ms);
         let work = visits + sample.hashes.len() + WORK_PER_STREAM * matches.streams.len();
@@ -461,6 +510,16 @@ impl ModelHits {
             now_ms,
         );
         sample.count(state.timeline.at(now_ms), 1.0);
+        let number = state.next_number;
+        state.next_number += 1;
+        let checked = CheckedQuery {
+            at_ms: now_ms,
+            tokens: weight as f64,
+            queries: sample.queries,
+            matched_tokens: matched_tokens as u32,
+            is_scheduled: context.is_scheduled,
+        };
+        state.add_check(number, checked, proof);
         if !context.will_report {
             sample.count(&mut state.total, 1.0);
             return None;
@@ -468,13 +527,30 @@ impl ModelHits {
         if state.open_bytes + sample.bytes() > state.max_open_bytes() / 2 {
             sample.hashes = Vec::new();
         }
-        let number = state.next_number;
-        state.next_number += 1;
         state.open_bytes += sample.bytes();
         state.deadlines.insert((sample.deadline_ms(), number));
         state.open.insert(number, sample);
         state.close_old(now_ms);
         Some(number as u32)
+    }
+
+    /// Returns what would prove that an engine sees the queried prompt.
+    fn proof(
+        &self,
+        query: &Query<'_>,
+        context: QueryContext,
+        matched_tokens: usize,
+    ) -> PromptProof {
+        // Check only whole prompts. An estimated prompt may differ from the engine's: a chat
+        // template can rewrite earlier turns, and it closes a message that was cut before an image.
+        if context.scope(query) != QueryScope::Whole {
+            return PromptProof::Impossible;
+        }
+        if matches!(query.prompt, Prompt::EngineHashes(_)) {
+            self.watch_filter.has_engine_hashes.store(true, Relaxed);
+        }
+        let hashings = self.state.lock().checks.hashings();
+        PromptProof::new(query, matched_tokens, &hashings)
     }
 
     /// Records a report about `worker`. A later choice replaces an earlier one, as after a retry.
@@ -490,6 +566,7 @@ impl ModelHits {
         };
         if matches!(report.state, RequestState::Cancelled | RequestState::Failed) {
             state.withdraw(number);
+            state.checks.close(number);
             return;
         }
         let is_decoder = is_decoder(worker);
@@ -513,19 +590,8 @@ impl ModelHits {
                 now_ms,
             );
         }
-        // For a prefill worker, keep the clock of the earlier report, because it releases the
-        // blocks long before the response ends.
-        let is_prefill = Role::from_label(worker.role.as_deref()) == Role::Prefill;
-        let clock = match earlier.filter(|_| is_prefill) {
-            Some(route) => route.clock,
-            None => state
-                .history
-                .streams
-                .get(&key)
-                .map_or(0, |stream| stream.clock),
-        };
         if report.state.is_end() {
-            state.checks.insert((now_ms + EVENT_DELAY_MS, number));
+            state.ended.insert((now_ms + LATE_REPORT_MS, number));
         }
         let has_sent_events = state.history.streams.contains_key(&key);
         let events = if state.engines.lacks_events(&report.worker) && !has_sent_events {
@@ -533,6 +599,11 @@ impl ModelHits {
         } else {
             EventSupply::Expected
         };
+        if events == EventSupply::Absent {
+            state.checks.close(number);
+        } else {
+            state.checks.narrow(number, report.progress(now_ms));
+        }
         let counts = state.timeline.at(sample.at_ms);
         sample.count(counts, -1.0);
         sample.route = Some(ChosenStream {
@@ -540,8 +611,6 @@ impl ModelHits {
             key,
             is_decoder,
             events,
-            clock,
-            has_failed_check: false,
         });
         sample.count(counts, 1.0);
         // Drop the other streams' matches, which matter only if the request moves to another
@@ -555,114 +624,35 @@ impl ModelHits {
         }
     }
 
-    /// Checks whether the engines have stored the prompts that they served. `find` answers a query
-    /// for one rank, or returns `None` if the index may lack older blocks of that stream.
-    pub fn run_checks(
-        &self,
-        now_ms: u64,
-        mut find: impl FnMut(&Query<'_>, DpRank) -> Option<StoredPrefix>,
-    ) {
+    /// Closes the samples whose request has ended, or whose reports are overdue.
+    pub fn close_samples(&self, now_ms: u64) {
         let state = &mut *self.state.lock();
-        while let Some(&(due_ms, number)) = state.checks.first()
+        while let Some(&(due_ms, number)) = state.ended.first()
             && due_ms <= now_ms
         {
-            state.checks.pop_first();
-            let Some(sample) = state.open.get_mut(&number) else {
-                continue;
-            };
-            if let Some(result) = self.check(sample, &state.history, &mut find) {
-                let has_failed = result.mismatched.requests + result.stale.requests > 0.0;
-                if let Some(route) = sample
-                    .route
-                    .as_mut()
-                    .filter(|route| has_failed && !route.has_failed_check)
-                {
-                    route.has_failed_check = true;
-                    state.checks.insert((now_ms + RECHECK_DELAY_MS, number));
-                    continue;
-                }
-                state.timeline.at(sample.at_ms).merge(&result);
-                state.total.merge(&result);
-            }
+            state.ended.pop_first();
             state.close(number);
         }
         state.close_old(now_ms);
     }
 
-    /// Checks that the chosen stream stored a sample's prompt. Returns the counts of that check;
-    /// `None` if a missing block would prove nothing.
-    fn check(
-        &self,
-        sample: &QuerySample,
-        history: &BlockHistory,
-        find: impl FnOnce(&Query<'_>, DpRank) -> Option<StoredPrefix>,
-    ) -> Option<HitCounts> {
-        // Check only whole prompts. An estimated prompt may differ from the engine's: a chat
-        // template can rewrite earlier turns, and it closes a message that was cut before an image.
-        if sample.scope != QueryScope::Whole {
-            return None;
-        }
-        let (route, (block_size, _)) = sample.route.as_ref().zip(sample.hashing)?;
-        if !route.report.is_verified() || route.events == EventSupply::Absent {
-            return None;
-        }
-        // Do not check the last block, because engines with speculative decoding may not store it.
-        let (_, hashes) = sample
-            .hashes
-            .split_last()
-            .filter(|(_, hashes)| !hashes.is_empty())?;
-        let stream = history.streams.get(&route.key);
-        if let Some(stream) = stream {
-            // Assume that the prompt may be evicted once it and the blocks stored after it fill
-            // half of the cache, because evictions are only roughly in LRU order.
-            let stored_since = stream.clock.saturating_sub(route.clock) as usize;
-            let may_have_evicted = stream
-                .capacity
-                .is_some_and(|size| stored_since + hashes.len() > size / 2);
-            let is_comparable = stream.hashing == sample.hashing && !stream.is_hybrid;
-            if (may_have_evicted && !route.has_failed_check)
-                || stream.cleared_ms >= sample.at_ms
-                || !is_comparable
+    /// Gives a result to each check that has waited long enough. `trust` returns the state of a
+    /// stream; `None` if it is gone, or has a batch in flight. O(open checks).
+    pub fn expire_checks(&self, now_ms: u64, trust: impl Fn(StreamRef<'_>) -> Option<TrustState>) {
+        let state = &mut *self.state.lock();
+        state.checks.expire(now_ms, |query, route| {
+            let result = missing_prompt_result(query, route, &state.history, &trust)?;
+            let counts = state.timeline.at(query.at_ms);
+            counts.checks += 1.0;
+            if let (CheckResult::StaleStream, RouteProgress::Served { worker, .. }) =
+                (result, route)
             {
-                return None;
+                counts.stale.requests += 1.0;
+                counts.stale.workers.add(&worker.to_string(), 1.0);
             }
-        }
-        let worker = [route.report.worker.as_str()];
-        let query = Query::new(&self.model, Prompt::SequenceHashes(hashes))
-            .with_tenant(&self.tenant)
-            .with_lora(sample.lora.as_deref())
-            .with_block_size(Some(block_size))
-            .with_filter(Filter::default().with_candidates(&worker));
-        let stored = find(&query, route.report.dp_rank)?;
-        // If the device's match covers the engine's hit, the new blocks have a known parent, so
-        // even a `partial` stream must show them.
-        let cached_tokens = route.report.cached_tokens;
-        let has_known_parent =
-            cached_tokens.is_some_and(|cached| cached <= stored.device_tokens as u64);
-        if stored.state == TrustState::Partial && !has_known_parent {
-            return None;
-        }
-        let mut result = HitCounts {
-            checks: 1.0,
-            ..HitCounts::default()
-        };
-        if stored.tokens < query.prompt_tokens() {
-            let has_events = stream.is_some_and(|stream| stream.stored_ms >= sample.at_ms);
-            let had_nothing_to_store = route
-                .report
-                .cached_tokens
-                .is_some_and(|cached| cached >= query.prompt_tokens() as u64);
-            let is_current = matches!(stored.state, TrustState::Live | TrustState::Partial);
-            let failed = match (is_current, has_events) {
-                (true, true) => &mut result.mismatched,
-                (true, false) if had_nothing_to_store => return None,
-                _ => &mut result.stale,
-            };
-            failed.requests = 1.0;
-            failed.workers.add(&route.report.worker.to_string(), 1.0);
-            failed.positions.add(&(stored.tokens as u32), 1.0);
-        }
-        Some(result)
+            state.check_results[result as usize] += 1;
+            Some(result)
+        });
     }
 
     /// Returns the periods that overlap the last `window_ms`.
@@ -671,13 +661,51 @@ impl ModelHits {
         self.state.lock().timeline.window(window_ms, now_ms)
     }
 
-    /// Returns the bins, checks and computed tokens since tracking began, for Prometheus counters.
+    /// Returns the bins and computed tokens since tracking began, for Prometheus counters.
     pub(crate) fn total(&self) -> HitCounts {
         self.state.lock().total.clone()
     }
 }
 
+/// Returns the result for a prompt that no engine has stored in time; `None` if that proves nothing.
+fn missing_prompt_result(
+    query: &CheckedQuery,
+    route: &RouteProgress,
+    history: &BlockHistory,
+    trust: impl Fn(StreamRef<'_>) -> Option<TrustState>,
+) -> Option<CheckResult> {
+    let unconfirmed = (history.stored_ms >= query.at_ms).then_some(CheckResult::Missing);
+    let stream = match route {
+        // The request still waits in the scheduler's queue, or the caller never got its answer.
+        RouteProgress::Unreported if query.is_scheduled => return None,
+        RouteProgress::Unreported | RouteProgress::Sent => return unconfirmed,
+        RouteProgress::Served {
+            worker, dp_rank, ..
+        } => StreamRef {
+            worker,
+            dp_rank: *dp_rank,
+        },
+    };
+    let known = history.streams.get(&stream_key(stream));
+    let has_stored = known.is_some_and(|known| known.stored_ms >= query.at_ms);
+    match trust(stream)? {
+        TrustState::Live if has_stored => Some(CheckResult::PromptMismatch),
+        // The new blocks may continue a prefix that is not recovered yet.
+        TrustState::Partial => unconfirmed,
+        _ => Some(CheckResult::StaleStream),
+    }
+}
+
 impl ModelState {
+    fn add_check(&mut self, number: u64, query: CheckedQuery, proof: PromptProof) {
+        if matches!(proof, PromptProof::Matched) {
+            self.timeline.at(query.at_ms).checks += 1.0;
+            self.check_results[CheckResult::Stored as usize] += 1;
+        }
+        let max_open = self.history.max_copies / COPIES_PER_CHECK;
+        self.checks.add(number, query, proof, max_open);
+    }
+
     /// Compares a query with the history, and counts everything that does not depend on the route.
     /// Also returns the number of visited copies.
     fn analyse(
@@ -689,10 +717,9 @@ impl ModelState {
         hashed: Option<HistoryHashes>,
         now_ms: u64,
     ) -> (QuerySample, usize) {
-        let hashing = hashed
+        let block_size = hashed
             .as_ref()
-            .map(|prompt| (prompt.block_size, prompt.scheme));
-        let block_size = hashing.map_or(matches.block_size, |(size, _)| size);
+            .map_or(matches.block_size, |prompt| prompt.block_size);
         let matches = &matches.streams;
         let size = block_size.max(1) as usize;
         let in_tokens = |blocks: usize| (blocks * size) as f64;
@@ -769,7 +796,6 @@ impl ModelState {
                 .map(|(key, blocks)| (key, in_tokens(blocks)))
                 .collect(),
             lora: query.lora.map(str::to_owned),
-            hashing,
             hashes,
             route: None,
         };

@@ -77,7 +77,7 @@ impl<'a> NodeWriter<'a> {
             Err(panic) => return in_place(|| self.recover(command, version, &panic.to_string())),
         };
         if let (Some((changes, _)), Command::Events(events)) = (&mut counted, command) {
-            changes.events_ms = Some(events.at_ms);
+            changes.read_events(events);
             changes.read_capacity(|| self.shard.stream_entry_count(&events.stream));
         }
         self.counted.extend(counted);

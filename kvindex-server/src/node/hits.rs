@@ -1,6 +1,6 @@
 //! Connects the hit statistics to the node's index, workers and metrics.
 
-use kvindex_core::internal::{PreparedQuery, StreamRef};
+use kvindex_core::internal::PreparedQuery;
 use kvindex_core::{Prompt, Query, WorkerId, WorkerSpec};
 use kvindex_scheduler::Role;
 use prometheus_client::metrics::counter::Counter;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::{Node, RegisteredWorker};
 use crate::hits::{
     EngineCounters, EventSupply, FleetMatches, HotPrefix, HotTenant, ModelHits, ModelTimeline,
-    QueryContext, ReportedLoss, RouteReport, StoredPrefix, UnmatchedRequest,
+    QueryContext, ReportedLoss, RouteReport, UnmatchedRequest,
 };
 
 /// The hit statistics of a node; see [`Node::hits`].
@@ -109,6 +109,13 @@ impl NodeHits<'_> {
         }
     }
 
+    /// Records that a router has called `Schedule` for a model.
+    pub(crate) fn record_schedule_call(self, tenant: &str, model: &str) {
+        if let Some(hits) = self.node.hits.get(tenant, model) {
+            hits.record_schedule_call(self.node.unix_ms());
+        }
+    }
+
     /// Counts an answered query. Returns its sample id if the query is sampled and the router will
     /// report where it sent the request.
     pub(super) fn count_query(
@@ -141,7 +148,7 @@ impl NodeHits<'_> {
     pub(crate) fn report_route(self, report: RouteReport) {
         if let Some((worker, hits)) = self.worker_with_hits(&report.worker) {
             hits.report(report, &worker, self.node.unix_ms());
-            self.run_checks(&hits);
+            hits.close_samples(self.node.unix_ms());
         }
     }
 
@@ -162,7 +169,7 @@ impl NodeHits<'_> {
         window_ms: u64,
     ) -> Vec<ModelTimeline> {
         let timeline = |hits: Arc<ModelHits>| {
-            self.run_checks(&hits);
+            hits.close_samples(self.node.unix_ms());
             ModelTimeline {
                 tenant: hits.tenant.clone(),
                 model: hits.model.clone(),
@@ -211,7 +218,7 @@ impl NodeHits<'_> {
         let computed = Counters::default();
         let recomputed = Counters::default();
         for hits in self.node.hits.all(self.node.unix_ms()) {
-            self.run_checks(&hits);
+            hits.close_samples(self.node.unix_ms());
             let total = hits.total();
             let model = vec![
                 ("tenant", hits.tenant.to_string()),
@@ -222,17 +229,10 @@ impl NodeHits<'_> {
                 bins.get_or_create(&with("bin", bin.name()))
                     .inc_by(total.tokens(bin));
             }
-            for (result, count) in [
-                (
-                    "ok",
-                    total.checks - total.mismatched.requests - total.stale.requests,
-                ),
-                ("prompt_mismatch", total.mismatched.requests),
-                ("stale_stream", total.stale.requests),
-            ] {
+            for (result, count) in hits.check_results() {
                 checks
-                    .get_or_create(&with("result", result))
-                    .inc_by(count as u64);
+                    .get_or_create(&with("result", result.into()))
+                    .inc_by(count);
             }
             computed
                 .get_or_create(&model)
@@ -250,7 +250,7 @@ impl NodeHits<'_> {
             ),
             (
                 "prompt_checks",
-                "Sampled requests, by whether their engine stored the queried prompt",
+                "Sampled queries, by whether an engine stored their prompt: ok, missing, and with a report prompt_mismatch or stale_stream",
                 checks,
             ),
             (
@@ -283,30 +283,5 @@ impl NodeHits<'_> {
         .with_top_k(0);
         let matches = self.node.index.load().find(&query).ok()?;
         Some(matches.lengths.iter().count() as u64)
-    }
-
-    fn run_checks(self, hits: &ModelHits) {
-        hits.run_checks(self.node.unix_ms(), |query, dp_rank| {
-            let found = self.node.index.load().find(query).ok()?;
-            let found = found
-                .workers
-                .into_iter()
-                .find(|found| found.dp_rank == dp_rank)?;
-            let health = self.node.health_lookup()(StreamRef::from(&found));
-            let state = health.trust(&found.stream).state;
-            let has_batch_in_flight = health.source.status().behind.is_some();
-            let on_device = found
-                .tiers
-                .iter()
-                .find(|tier| tier.tier == kvindex_core::Tier::Device);
-            (!has_batch_in_flight).then_some(StoredPrefix {
-                // Exclude matches in a KV store that engines share, because other engines may have
-                // stored those blocks.
-                tokens: found.local_tokens(),
-                device_tokens: on_device
-                    .map_or(0, |tier| tier.prefix_blocks * found.block_size as usize),
-                state,
-            })
-        });
     }
 }

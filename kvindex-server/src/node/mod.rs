@@ -70,7 +70,10 @@ pub use query::{
     TrustedMatch,
 };
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
-pub(crate) use scrapes::{AgedScrape, ScrapeOutcome, ScrapeTarget, Scrapes, TargetScrape};
+pub(crate) use scrapes::{
+    AgedScrape, ScrapeOutcome, ScrapeTarget, Scrapes, TargetScrape, scrape_targets,
+};
+pub use self_check::NEVER_ANNOUNCED;
 pub use served::{EngineProblem, EngineReport, EngineReports};
 pub use stream_budget::StreamLimitError;
 pub(crate) use stream_budget::{RAISE_OPEN_FILES, StreamClaim, TenantStreamLimits};

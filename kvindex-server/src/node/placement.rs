@@ -12,8 +12,11 @@ const MIN_BLOCKS: usize = 64;
 
 const MISSED_EVENTS: &str = "the index has missed earlier events, so most blocks on the device have an unknown \
     prefix and match nothing";
+const QUERY_ONCE: &str = "such prefixes are recovered from queries by token ids, and none has come. Run \
+    `kvindex match --request FILE` once with a request of each application";
 const RECOVERY: &str = "such prefixes are recovered from queries by token ids, which can take some \
-    minutes with long prompts";
+    minutes with long prompts. If no router queries an application's prompts, run `kvindex match --request FILE` \
+    with one of its requests";
 const STATE_SEED_OF_POD: &str = "the engine's hash seed is probably random, or hidden from discovery, \
     as in a Secret or the image. Give all such pods the label kvindex.io/hash-seed with their \
     PYTHONHASHSEED, or restart the engine while kvindex follows it";
@@ -43,7 +46,7 @@ fn recovery_remedy(worker: &WorkerSpec) -> String {
 
 impl Node {
     /// Returns a problem for each tier of a stream on which most blocks have no known position. On
-    /// the device tier, the problem is an alarm. O(the stream's tiers and groups).
+    /// the device tier, the problem is an alarm once the model is queried. O(the stream's tiers and groups).
     pub(super) fn placement_problems(
         &self,
         worker: &WorkerSpec,
@@ -69,8 +72,16 @@ impl Node {
                 EngineProblem::warning(message, remedy)
             } else if !has_missed_events {
                 EngineProblem::error(message, CHECK_DEVICE_EVENTS)
-            } else {
+            } else if self
+                .prefix_recovery
+                .has_samples(&worker.tenant, &worker.model)
+            {
                 EngineProblem::error(MISSED_EVENTS, recovery_remedy(worker))
+            } else if self.is_queried(&worker.tenant, &worker.model) {
+                EngineProblem::error(MISSED_EVENTS, QUERY_ONCE)
+            } else {
+                // No router gets a wrong match from a node that only watches.
+                EngineProblem::warning(MISSED_EVENTS, QUERY_ONCE)
             }
         };
         let tiers = index.internal().placement(stream).into_iter();
@@ -91,8 +102,10 @@ impl Node {
             for (dp_rank, _, _) in indexed.into_iter().flat_map(|indexed| indexed.streams) {
                 let stream = StreamId::new(worker.id.clone(), dp_rank);
                 let problems = self.placement_problems(worker, &stream);
-                let alarm = problems.into_iter().find(|problem| problem.alarm);
-                found.extend(alarm.map(|problem| (stream, problem)));
+                let is_on_device =
+                    |problem: &EngineProblem| problem.alarm || problem.message == MISSED_EVENTS;
+                let on_device = problems.into_iter().find(is_on_device);
+                found.extend(on_device.map(|problem| (stream, problem)));
             }
         }
         found

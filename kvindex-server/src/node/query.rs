@@ -26,8 +26,8 @@ use super::registry::{RegisteredWorker, WorkerOrigin};
 use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
 use super::trust::{StreamHealth, count_states};
-use super::{Node, Trust};
-use crate::hits::{QueryContext, QueryFailure};
+use super::{Node, Trust, TrustState};
+use crate::hits::{BlockEvidence, QueryContext};
 use kvindex_engines::workers::{
     NoPulls, PairCheck, PairFault, PullKey, StreamSource, WorkerDefinition,
 };
@@ -254,9 +254,10 @@ impl Node {
             self.metrics.record_no_match(reason);
         }
         let is_unknown_model = matches!(no_match, Some(NoMatch::UnknownModel { .. }));
-        if counted.is_some() && is_unknown_model {
-            self.record_failed_query(QueryFailure::unknown_model(query.tenant, query.model));
-        } else if counted.is_some() {
+        if let (Some(_), Some(reason)) = (counted, &no_match) {
+            self.record_no_match(query, reason);
+        }
+        if counted.is_some() && !is_unknown_model {
             let tokens = TokenSums {
                 prompt: matches.prompt_tokens as u64,
                 cached: best as u64,
@@ -438,6 +439,7 @@ impl Node {
         let id = &worker.spec.id;
         let mut problems: Vec<_> = self.reports.refusal(id).into_iter().collect();
         problems.extend(pair_fault.map(EngineProblem::from));
+        problems.extend(self.silence_problem(worker));
         let unfollowed = self.stream_budget.unfollowed(&self.registry.read());
         let is_unfollowed = |source: &StreamSource| {
             let stream = StreamRef {
@@ -530,10 +532,14 @@ impl Node {
     /// Returns all metrics in the Prometheus text format. Sizes and stream states are current.
     pub(crate) fn render_metrics(&self, others: &[Registry]) -> String {
         let streams = self.list_workers().into_iter().flat_map(|listed| {
+            let is_pending = |stream: &ListedStream| stream.trust.state == TrustState::Pending;
+            let has_no_blocks = listed.streams.iter().any(is_pending)
+                && self.block_evidence(&listed.definition) == BlockEvidence::NoFullBlock;
             let worker = listed.definition.spec.id;
             let gauges = move |stream: ListedStream| StreamGauges {
                 worker: worker.to_string(),
                 dp_rank: stream.dp_rank.0,
+                is_silence_expected: has_no_blocks && is_pending(&stream),
                 trust: stream.trust,
                 hash_check: stream.hash_check,
                 is_unplaced: stream

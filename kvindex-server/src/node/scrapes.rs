@@ -4,6 +4,7 @@
 
 use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_engines::EngineMetrics;
+use kvindex_engines::workers::WorkerDefinition;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
@@ -32,6 +33,19 @@ impl ScrapeTarget {
             address,
         }
     }
+}
+
+/// Returns a worker's scrape targets: one at its address, and one for each rank with its own port.
+pub(crate) fn scrape_targets(worker: &WorkerDefinition) -> impl Iterator<Item = ScrapeTarget> {
+    let ranks = worker.ranks().into_iter();
+    let rank_addresses = ranks.filter_map(|rank| worker.rank_address(rank));
+    let addresses = worker
+        .spec
+        .address
+        .clone()
+        .into_iter()
+        .chain(rank_addresses);
+    addresses.map(|address| ScrapeTarget::new(&worker.spec, address))
 }
 
 /// The outcome of a scrape.

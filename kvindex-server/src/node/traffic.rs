@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::Node;
-use super::self_check::ModelQueries;
 use crate::hits::CountedEnds;
 
 /// Maximum number of models that keep their counts after their last worker leaves. The counts are
@@ -193,17 +192,11 @@ impl NodeTraffic<'_> {
         logs.lock().log.add_query(step, tokens, time);
     }
 
-    /// Returns each model's queries within a window.
-    pub(super) fn queries(self, window: Window) -> Vec<ModelQueries> {
-        let summarize = |(key, logs): (TrafficKey, SharedLogs)| {
-            let log = &logs.lock().log;
-            ModelQueries {
-                key,
-                steps: log.queries(window).collect(),
-                has_reports: log.has_requests(window),
-            }
-        };
-        self.node.traffic.all().into_iter().map(summarize).collect()
+    /// Returns the number of a model's queries in each step of a window that has any.
+    pub(super) fn queries(self, key: &TrafficKey, window: Window) -> Vec<(TimeStep, u64)> {
+        let logs = self.node.traffic.models.read().get(key).cloned();
+        logs.map(|logs| logs.lock().log.queries(window).collect())
+            .unwrap_or_default()
     }
 
     /// Adds the increase of an engine's own counters.

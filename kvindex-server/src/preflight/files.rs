@@ -9,7 +9,8 @@ use crate::access::count_scheduling_tokens;
 use crate::app::unprotected;
 use crate::config::Config;
 
-/// Remaining validity below which a certificate should have been renewed.
+/// Remaining validity below which a certificate should have been renewed. A short-lived one has
+/// until the last quarter of its lifetime, because issuers renew after a half or two thirds.
 const RENEWAL_MARGIN: Duration = Duration::from_secs(14 * 24 * 3600);
 const SECS_PER_DAY: u64 = 24 * 3600;
 
@@ -49,21 +50,26 @@ fn certificates(config: &Config, findings: &mut Vec<Finding>) {
             "not needed: the node listens only on loopback addresses",
         ));
     }
-    for (listener, expiry) in certificates {
-        findings.push(match expiry {
+    for (listener, examined) in certificates {
+        findings.push(match examined {
             Err(error) => {
                 let next = "set a certificate, key and CA that match and are valid";
                 Finding::failed("certificates", error.to_string(), next)
             }
-            Ok(expires) => {
-                let left = expires
+            Ok(validity) => {
+                let lifetime = validity
+                    .end
+                    .duration_since(validity.start)
+                    .unwrap_or_default();
+                let left = validity
+                    .end
                     .duration_since(SystemTime::now())
                     .unwrap_or_default();
                 let what = format!(
                     "the {listener} certificate is valid for {} more days",
                     left.as_secs() / SECS_PER_DAY
                 );
-                if left < RENEWAL_MARGIN {
+                if left < RENEWAL_MARGIN.min(lifetime / 4) {
                     let next = "renew it; a running node reloads the files";
                     Finding::warning("certificates", what, next)
                 } else {

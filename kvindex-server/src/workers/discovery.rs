@@ -23,6 +23,7 @@ use super::gauges::DiscoveryMetrics;
 use super::reconciler::{Changeset, ChangesetResult, Reconciler, WorkerRemoval};
 use crate::cluster::Cluster;
 use crate::config::Config;
+use crate::hits::BlockEvidence;
 use crate::node::{Node, WorkerOrigin};
 
 /// Time to wait for further changes, so that they are processed together.
@@ -374,10 +375,16 @@ impl Discovery {
                     .is_some_and(|stamp| stamp.applied.is_some())
             })
         };
+        // A closed event port deserves its warning before the first request.
+        let has_no_blocks = |engine: &FoundEngine| {
+            node.is_connected(&engine.definition)
+                && node.block_evidence(&engine.definition) == BlockEvidence::NoFullBlock
+        };
         self.dp_ranks.search(&found.engines, has_events, now);
         self.states.update(
             &found.engines,
             has_events,
+            has_no_blocks,
             |worker| self.dp_ranks.port(worker),
             now,
         );

@@ -8,19 +8,25 @@ use kvindex_testkit_node::messages::{stored, tokens, worker};
 use kvindex_testkit_node::{TestCluster, TestNode, config};
 use serde_json::{Value, json};
 
-const MISMATCH: &str =
-    r#"kvindex_self_check_finding{tenant="default",model="llama",cause="prompt_mismatch"}"#;
+const MISMATCH: &str = r#"kvindex_self_check_finding{tenant="default",model="llama",cause="prompt_mismatch",level="alarm"}"#;
 
 async fn hits(node: &TestNode) -> v1::HitsResponse {
     let response = node.query.clone().hits(v1::HitsRequest::default()).await;
     response.unwrap().into_inner()
 }
 
-async fn has_alarm(node: &TestNode) -> bool {
-    hits(node).await.models[0]
-        .findings
-        .iter()
-        .any(|found| found.alarm)
+/// Waits until the node's findings have exactly these causes, and returns them.
+async fn until_causes(node: &TestNode, causes: &[&str]) -> Vec<v1::HitFinding> {
+    wait::until(format!("the causes are {causes:?}"), async || {
+        let response = hits(node).await;
+        let of_models = response.models.into_iter().flat_map(|model| model.findings);
+        let alarms = of_models.filter(|found| found.alarm);
+        let found: Vec<_> = response.findings.into_iter().chain(alarms).collect();
+        wait::satisfies(found, |found| {
+            found.iter().map(|found| &found.cause).eq(causes)
+        })
+    })
+    .await
 }
 
 async fn repeat(node: &TestNode, count: usize, path: &str, body: &Value) {
@@ -34,27 +40,16 @@ fn query(token_ids: &[u32]) -> Value {
     json!({"prompt": {"model": "llama", "token_ids": token_ids}})
 }
 
-/// Makes the engine count `requests` prompts of 100 tokens, of which it has reused 64.
-fn set_counters(engine: &ScriptedEngine, requests: u64) {
-    let page = format!(
-        "vllm:prompt_tokens_total {}\nvllm:prompt_tokens_cached_total {}\n",
-        100 * requests,
-        64 * requests
-    );
-    engine.answer("/metrics", page);
-}
-
-/// Starts and registers an engine that has cached 64 tokens.
+/// Registers an engine at 127.0.0.1 that has cached 96 tokens.
 async fn add_engine(node: &mut TestNode) -> ScriptedEngine {
     let engine = ScriptedEngine::without_routes();
-    set_counters(&engine, 0);
     let address = Some(engine.address().to_string());
     node.register_as(v1::RegisterRequest {
         address,
         ..worker("a")
     })
     .await;
-    node.push("a", 0, vec![stored(4)]).await;
+    node.push("a", 0, vec![stored(6)]).await;
     engine
 }
 
@@ -68,65 +63,103 @@ async fn until_not_checked(node: &TestNode, reason: &str) {
     .await;
 }
 
-/// Lets the engine count 60 requests, and waits until these nodes have compared them.
-async fn serve_60_requests(engine: &ScriptedEngine, nodes: &[&TestNode]) {
-    for node in nodes {
-        until_not_checked(node, "counted no prompt tokens").await;
-    }
-    set_counters(engine, 60);
-    for node in nodes {
-        until_not_checked(node, "").await;
-    }
+/// Queries a prompt, and reports that the engine has served it. That shortens its check.
+async fn query_and_report(node: &TestNode, token_ids: &[u32]) {
+    let mut request = query(token_ids);
+    request["will_report"] = true.into();
+    let (_, answer) = node.post("/v1/match", &request).await;
+    let report = json!({
+        "request": {"sample_id": answer["workers"][0]["sample_id"], "plan": [{"kind": "serve", "worker_id": "a"}]},
+        "state": "ended",
+    });
+    repeat(node, 1, "/v1/report", &json!({"reports": [report]})).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_judges_the_sums_of_the_cluster() {
+async fn every_node_judges_the_checks_of_the_cluster() {
     let mut cluster = TestCluster::start_three().await;
-    let engine = add_engine(cluster.node(0)).await;
+    let _engine = add_engine(cluster.node(0)).await;
     cluster.wait_equal().await;
-    let nodes = [0, 1, 2].map(|slot| cluster.node_ref(slot));
-    // No node has enough queries for a verdict of its own.
-    for (node, count) in nodes.iter().zip([28, 28, 4]) {
-        repeat(node, count, "/v1/match", &query(&tokens(101)[1..])).await;
+    // No node has enough queries for a verdict of its own. Each lacks the first token.
+    for (slot, count) in [20, 20, 4].into_iter().enumerate() {
+        for _ in 0..count {
+            query_and_report(cluster.node_ref(slot), &tokens(201)[1..]).await;
+        }
     }
-    serve_60_requests(&engine, &nodes).await;
+    cluster.node(0).push("a", 1, vec![stored(12)]).await;
+    let nodes = [0, 1, 2].map(|slot| cluster.node_ref(slot));
     for node in nodes {
-        assert!(has_alarm(node).await);
+        until_causes(node, &["prompt_mismatch"]).await;
         node.wait_for_metric(MISMATCH, 1).await;
     }
     // All matching queries reach one node.
-    repeat(nodes[2], 40, "/v1/match", &query(&tokens(100))).await;
+    repeat(nodes[2], 60, "/v1/match", &query(&tokens(200))).await;
     for node in nodes {
-        wait::until("the alarm ends", async || !has_alarm(node).await).await;
+        until_causes(node, &[]).await;
     }
+}
+
+async fn node_with_dialects() -> (TestNode, ScriptedEngine) {
+    let mut node = TestNode::with(config(|config| {
+        config.dialects.served.infernex = true;
+        config.dialects.served.dynamo = true;
+    }))
+    .await;
+    let engine = add_engine(&mut node).await;
+    (node, engine)
+}
+
+fn infernex_query(pod: &str) -> (&'static str, Value) {
+    let body = json!({"token_ids": tokens(100), "cache_salt": "", "block_size": 16});
+    (
+        "/kv-cache/hit-rate",
+        json!({"server_ip": [pod], "body": body}),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_of_dialects_are_checked() {
-    let infernex = |pod: &str| {
-        let body = json!({"token_ids": tokens(100), "cache_salt": "", "block_size": 16});
-        (
-            "/kv-cache/hit-rate",
-            json!({"server_ip": [pod], "body": body}),
-        )
-    };
-    let dynamo = |ids: &[u32]| ("/query", json!({"model_name": "llama", "token_ids": ids}));
-    for ((path, body), is_wrong) in [
-        (infernex("127.0.0.1"), false),
-        (infernex("127.0.0.9"), true),
-        (dynamo(&tokens(100)), false),
-        (dynamo(&tokens(101)[1..]), true),
-    ] {
-        let mut node = TestNode::with(config(|config| {
-            config.dialects.served.infernex = true;
-            config.dialects.served.dynamo = true;
-        }))
-        .await;
-        let engine = add_engine(&mut node).await;
+    let dynamo = (
+        "/query",
+        json!({"model_name": "llama", "token_ids": tokens(100)}),
+    );
+    let checks = [infernex_query("127.0.0.1"), dynamo].map(async |(path, body)| {
+        let (node, _engine) = node_with_dialects().await;
         repeat(&node, 60, path, &body).await;
-        serve_60_requests(&engine, &[&node]).await;
-        assert_eq!(has_alarm(&node).await, is_wrong, "{body}");
-    }
+        until_not_checked(&node, "").await;
+        until_causes(&node, &[]).await;
+    });
+    futures_util::future::join_all(checks).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queries_that_cannot_match_are_an_alarm_without_counters() {
+    let with_filter =
+        json!({"prompt": {"model": "llama", "token_ids": tokens(100)}, "role": "decode"});
+    let with_block_size =
+        json!({"prompt": {"model": "llama", "sequence_hashes": [1, 2], "block_size": 64}});
+    let with_typo = json!({"prompt": {"model": "llama", "tokens": tokens(100)}});
+    let cases = [
+        (infernex_query("127.0.0.9"), "filtered_out"),
+        (("/v1/match", with_filter), "filtered_out"),
+        (("/v1/match", with_block_size), "other_block_size"),
+        (("/v1/match", with_typo), "invalid"),
+    ];
+    let checks = cases.map(async |((path, body), reason)| {
+        let (node, _engine) = node_with_dialects().await;
+        for _ in 0..40 {
+            node.post(path, &body).await;
+        }
+        wait::until(format!("{body} raises an alarm"), async || {
+            wait::satisfies(hits(&node).await.findings, |found| {
+                found
+                    .iter()
+                    .any(|found| found.alarm && found.message.contains(reason))
+            })
+        })
+        .await;
+    });
+    futures_util::future::join_all(checks).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,15 +186,17 @@ async fn unknown_model_is_a_finding_until_it_has_a_worker_but_never_a_label() {
     let mut node = TestNode::start().await;
     node.register("a").await;
     let wrong = json!({"prompt": {"model": "qwen", "token_ids": [7]}});
-    repeat(&node, 9, "/v1/match", &wrong).await;
-    assert_eq!(hits(&node).await.findings, []);
-    repeat(&node, 1, "/v1/match", &wrong).await;
-    let message = hits(&node).await.findings.remove(0).message;
+    repeat(&node, 30, "/v1/match", &wrong).await;
+    let message = until_causes(&node, &["unknown_model"])
+        .await
+        .remove(0)
+        .message;
     assert!(
         message.contains("\"qwen\"") && message.contains("llama"),
         "{message}"
     );
-    let series = r#"kvindex_self_check_finding{tenant="",model="",cause="unknown_model"}"#;
+    let series =
+        r#"kvindex_self_check_finding{tenant="",model="",cause="unknown_model",level="alarm"}"#;
     node.wait_for_metric(series, 1).await;
     assert!(!node.metrics().await.text.contains("qwen"));
 
@@ -170,5 +205,5 @@ async fn unknown_model_is_a_finding_until_it_has_a_worker_but_never_a_label() {
         ..worker("b")
     })
     .await;
-    assert_eq!(hits(&node).await.findings, []);
+    until_causes(&node, &[]).await;
 }

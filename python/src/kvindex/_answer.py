@@ -48,7 +48,7 @@ class Known:
     def worker(
         self, name: str, dp_rank: Optional[int] = None
     ) -> Optional[v1.WorkerMatch]:
-        """Returns the match of the worker with this address (`host:port`, as registered) or else this id.
+        """Returns the match of the worker with this address (`host:port` or a base URL) or else this id.
 
         A worker that has none of the prompt matches 0 tokens. `None` means that the index does not know the worker for
         this model, or that a filter excludes it.
@@ -56,7 +56,7 @@ class Known:
         If several data-parallel ranks or workers share the name, the result is their longest match, and holds only for
         its `dp_rank`. Pass a `dp_rank` to get another. Only the matches in `workers` have doubts, labels and all tiers.
         """
-        address = name.rpartition("://")[2].rstrip("/")
+        address = _host_and_port(name)
         # Addresses come first: a worker's id is often the address of only its first rank.
         for key in ("address", address), ("id", name):
             for rank, source, position in self._by_name.get(key, ()):
@@ -206,6 +206,14 @@ def call_error(error: Exception) -> CallError:
     return CallError(
         _word(code), message, retryable=code in _RETRYABLE or _is_overload(error)
     )
+
+
+def _host_and_port(name: str) -> str:
+    """Returns `host:port` for a base URL such as `https://host/v1`, as a node stores it."""
+    scheme, _, authority = name.rstrip("/").removesuffix("/v1").rpartition("://")
+    if not scheme or (":" in authority and not authority.endswith("]")):
+        return authority
+    return f"{authority}:{443 if scheme == 'https' else 80}"
 
 
 def _is_overload(error: Exception) -> bool:

@@ -1,6 +1,7 @@
 """TLS certificates, in the files of a Kubernetes Secret."""
 
 import sys
+import time
 from pathlib import Path
 
 from rig import processes
@@ -9,8 +10,11 @@ from rig import processes
 OPENSSL = Path(sys.executable).with_name("openssl")
 
 
-def issue(secret, *hosts, days=30):
-    """Writes tls.crt, tls.key and ca.crt into a folder, as cert-manager does. Each folder has its own authority."""
+def issue(secret, *hosts, days=30, age_days=0):
+    """Writes tls.crt, tls.key and ca.crt into a folder, as cert-manager does. Each folder has its own authority.
+
+    The certificate expires in `days`, and was issued `age_days` ago.
+    """
     secret.mkdir(parents=True, exist_ok=True)
     new = [
         OPENSSL,
@@ -34,5 +38,14 @@ def issue(secret, *hosts, days=30):
         "basicConstraints=CA:FALSE",
     ):
         new += ["-addext", extension]
+    if age_days:
+        new += [
+            "-not_before",
+            time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() - age_days * 86400)),
+        ]
+        new += [
+            "-not_after",
+            time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() + days * 86400)),
+        ]
     files = "-CA ca.crt -CAkey ca.key -keyout tls.key -out tls.crt".split()
     processes.run(*new, "-subj", f"/CN={secret.name}", *files, cwd=secret)

@@ -1,11 +1,13 @@
-"""A production site: three nodes with disks, TLS and tokens, Prometheus, engines, and a router that only queries."""
+"""A production site: three nodes with disks, TLS and tokens, Prometheus, engines, and a router that follows matches."""
 
+import collections
 import contextlib
 import http.client
 import json
 import random
 import re
 import ssl
+import time
 
 from rig import KVINDEX, processes, web
 from rig.certificates import issue
@@ -68,7 +70,7 @@ class Engine:
 
 
 class Site:
-    def __init__(self):
+    def __init__(self, engines=2):
         self.folder = processes.folder()
         self.secret = self.folder / "tls"
         issue(self.secret, "localhost")
@@ -87,7 +89,7 @@ class Site:
             for peer, disk in zip(peers, self.disks, strict=True)
         ]
         self.wait_until_ready(*self.nodes)
-        self.engines = [Engine(), Engine()]
+        self.engines = [Engine() for _ in range(engines)]
         for engine in self.engines:
             self.register(engine)
 
@@ -105,8 +107,13 @@ class Site:
         )
         # What the router asks. Tests change these.
         self.model = MODEL
+        self.is_querying = True
         self.first_tokens = []
         self.consistency = "local"
+        # The number of questions about one new document that are queried before any of them is served.
+        self.parallel_questions = 0
+        self.queue_seconds = 0
+        self._queue = collections.deque()
         self._requests = 0
         self._prompt = []
 
@@ -149,34 +156,61 @@ class Site:
     def wait_until_ready(self, *nodes):
         until(
             "the nodes are ready",
-            lambda: all(self._status(node, "GET", "/readyz") == 200 for node in nodes),
+            lambda: all(self._call(node, "GET", "/readyz")[0] == 200 for node in nodes),
         )
 
-    def _status(self, node, *request):
+    def _call(self, node, *request):
+        """Returns the status and the body."""
         connection = http.client.HTTPSConnection(
             "localhost", node.port, timeout=10, context=self._trust
         )
         with contextlib.closing(connection):
             connection.request(*request)
-            return connection.getresponse().status
+            response = connection.getresponse()
+            return response.status, response.read()
 
     def route(self):
-        """Sends the next turn of a conversation. Like real routers, it ignores a failure of the index."""
-        conversation, turn = divmod(self._requests, TURNS)
+        """Routes the next prompts, and lets the engines serve those that have waited long enough."""
+        for prompt in self._next_prompts():
+            due = time.monotonic() + self.queue_seconds
+            self._queue.append((due, self._choose(prompt), prompt))
+        while self._queue and self._queue[0][0] <= time.monotonic():
+            _, engine, prompt = self._queue.popleft()
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                engine.serve(prompt)
+
+    def _next_prompts(self):
+        def text(tokens):
+            return random.choices(range(256), k=tokens)
+
+        turn = self._requests % TURNS
         self._requests += 1
-        history = self._prompt if turn else []
-        self._prompt = history + random.choices(range(256), k=TOKENS_PER_TURN)
-        asked = {"model": self.model, "token_ids": self.first_tokens + self._prompt}
+        if self.parallel_questions:
+            document = text(TURNS * TOKENS_PER_TURN)
+            count = 0 if turn else self.parallel_questions
+            return [document + text(40) for _ in range(count)]
+        self._prompt = (self._prompt if turn else []) + text(TOKENS_PER_TURN)
+        return [self._prompt]
+
+    def _choose(self, prompt):
+        """Returns an engine with the longest match. Like real routers, it ignores a failure of the index."""
+        if not self.is_querying:
+            return random.choice(self.engines)
+        asked = {"model": self.model, "token_ids": self.first_tokens + prompt}
         query = json.dumps({"prompt": asked, "consistency": self.consistency})
         headers = {
             "authorization": f"Bearer {(self.folder / 'router.token').read_text()}"
         }
         # The nodes get uneven shares of the queries.
         (node,) = random.choices(self.nodes, weights=[6, 3, 1])
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            self._status(node, "POST", "/v1/match", query, headers)
-        with contextlib.suppress(OSError, http.client.HTTPException):
-            self.engines[conversation % len(self.engines)].serve(self._prompt)
+        matches = collections.Counter()
+        with contextlib.suppress(OSError, http.client.HTTPException, ValueError):
+            _, body = self._call(node, "POST", "/v1/match", query, headers)
+            for worker in json.loads(body).get("workers", []):
+                matches[worker["worker_id"]] = worker["matched_tokens"]
+        return max(
+            self.engines, key=lambda engine: (matches[engine.name], random.random())
+        )
 
     def alerts(self, expression='ALERTS{alertstate="firing"}'):
         """Returns the firing alerts as `Name` or `Name/cause`, without those about the test's machine."""

@@ -205,7 +205,7 @@ impl RawWorker {
             stated: transfer::stated_by(&self)?,
             ..TransferFacts::default()
         };
-        let address = self.host_and_port().map(str::to_owned);
+        let address = self.host_and_port();
         let https = self
             .address
             .is_some_and(|address| address.starts_with(HTTPS));
@@ -262,13 +262,17 @@ impl RawWorker {
         Ok(definition)
     }
 
-    /// Returns the address without its scheme.
-    fn host_and_port(&self) -> Option<&str> {
+    /// Returns the address without its scheme and path. An invalid one is returned as it is.
+    fn host_and_port(&self) -> Option<String> {
         let address = self
             .address
             .as_deref()
             .filter(|address| !address.is_empty())?;
-        Some(address.strip_prefix(HTTPS).unwrap_or(address))
+        let unparsed = |_| address.strip_prefix(HTTPS).unwrap_or(address).to_owned();
+        Some(
+            crate::EngineAddress::parse_base_url(address)
+                .map_or_else(unparsed, |url| url.authority),
+        )
     }
 
     /// Returns the worker's id, which defaults to its address. If a tenant registers the worker,
@@ -276,7 +280,7 @@ impl RawWorker {
     fn id(&self) -> Result<WorkerId, FieldError> {
         let id = match self.host_and_port().filter(|_| self.worker_id.is_empty()) {
             Some(address) if self.by_tenant => format!("{}/{address}", self.tenant),
-            Some(address) => address.to_owned(),
+            Some(address) => address,
             None => self.worker_id.clone(),
         };
         WorkerId::new(id).map_err(|error| FieldError::new("worker_id", error.to_string()))
@@ -343,7 +347,9 @@ fn parse_address(text: &str) -> Result<HostPort, FieldError> {
     };
     Err(FieldError::new(
         "address",
-        format!("must be host:port or https://host:port, such as 10.0.0.7:8000; {text:?} {reason}"),
+        format!(
+            "must be host:port or a base URL, such as 10.0.0.7:8000 or https://10.0.0.7:8000/v1; {text:?} {reason}"
+        ),
     ))
 }
 

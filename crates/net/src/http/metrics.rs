@@ -43,6 +43,7 @@ pub struct NetMetrics {
     evicted: Family<ListenerLabels, Counter>,
     accept_failures: Family<ListenerLabels, Counter>,
     expiry: Family<ListenerLabels, Gauge>,
+    lifetime: Family<ListenerLabels, Gauge>,
     reloads: Family<ReloadLabels, Counter>,
     refused_files: RefusedFiles,
     paths: Family<PeerLabels, Gauge>,
@@ -91,6 +92,11 @@ impl NetMetrics {
             "tls_certificate_expiry_seconds",
             "Expiry of the certificate in use, in seconds since 1970",
             self.expiry.clone(),
+        );
+        registry.register(
+            "tls_certificate_lifetime_seconds",
+            "Length of the validity period of the certificate in use",
+            self.lifetime.clone(),
         );
         registry.register(
             "tls_reloads",
@@ -154,10 +160,16 @@ impl NetMetrics {
             .get()
     }
 
-    pub(super) fn set_certificate_expiry(&self, listener: &'static str, at: i64) {
-        self.expiry
-            .get_or_create(&ListenerLabels { listener })
-            .set(at);
+    pub(super) fn set_certificate_validity(
+        &self,
+        listener: &'static str,
+        seconds: std::ops::Range<i64>,
+    ) {
+        let labels = ListenerLabels { listener };
+        self.expiry.get_or_create(&labels).set(seconds.end);
+        self.lifetime
+            .get_or_create(&labels)
+            .set(seconds.end.saturating_sub(seconds.start));
     }
 
     pub(super) fn reload_taken(&self, listener: &'static str) {

@@ -54,13 +54,16 @@ pub(crate) async fn traffic_of_peers(
 }
 
 /// Returns the recent queries of each other node that responds.
-pub(crate) async fn queries_of_peers(cluster: &Cluster, window: Window) -> Vec<RecentQueries> {
+pub(crate) async fn queries_of_peers(
+    cluster: &Cluster,
+    window: Window,
+) -> Vec<Result<RecentQueries, NodeId>> {
     let request = MemberRequest::RecentQueries(window);
     let answers = ask_peers(cluster, request, |response| match response {
         NodeResponse::RecentQueries(queries) => Some(queries),
         _ => None,
     });
-    answers.await.into_iter().flatten().collect()
+    answers.await
 }
 
 /// Fetches a node's engine scrapes that are newer than `last_id`. Returns an empty list if the node

@@ -1,37 +1,63 @@
 //! The rules of the *self-check*, which finds an index that runs but does not help.
 //!
-//! Routers fail open, so such an index causes no error. The engines' own counters are an
-//! independent witness: queries should find what engines reuse (`reuse.rs`), and events should
-//! announce what they compute (`stalls.rs`). `failed_queries.rs` counts the queries that reach no
-//! model at all. No rule needs route reports, and each stays quiet if its evidence is ambiguous.
+//! Routers fail open, so such an index causes no error. But engines should store the prompts that
+//! routers query (`prompt_checks.rs`, `mismatch.rs`), and announce what they compute (`stalls.rs`).
+//! `failed_queries.rs` counts the queries that cannot match, and `stopped_queries.rs` notices when
+//! none arrive any more. No rule needs route reports, and each stays quiet if its evidence is
+//! ambiguous.
 //!
 //! `api/self_check.rs` collects the evidence of all nodes, and publishes the verdict.
 
 mod failed_queries;
-mod reuse;
+mod mismatch;
+pub(super) mod prompt_checks;
 #[cfg(test)]
 mod self_check_test;
 mod stalls;
+mod stopped_queries;
 
 use kvindex_core::WorkerId;
-use kvindex_traffic::{QuerySums, StepRing, TokenSums, Window};
+use kvindex_traffic::{MAX_MINUTES, StepRing, TimeStep, Window};
 
 use super::HitFinding;
-pub(crate) use failed_queries::{FailedQueries, QueryFailure};
+use super::engines::step_at;
+pub(crate) use failed_queries::{FailedQueries, FailureSum, QueryFailure};
+pub(crate) use prompt_checks::{CheckResult, CheckSums};
 pub(super) use stalls::StallWatch;
+use stopped_queries::SteadyLoad;
 
 /// Maximum number of workers or models that a finding names.
 const MAX_NAMES: usize = 5;
 
+/// What a model's engines have done in some time.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct EngineWork {
+    /// Prompt tokens by the engines' counters.
+    pub(super) prompt_tokens: u64,
+    /// The part of them at engines whose new blocks the index should know.
+    pub(super) indexed_tokens: u64,
+    /// Blocks that the engines have stored on their devices.
+    pub(super) stored_blocks: u64,
+    /// The highest share of streams whose new blocks the index may have lacked. Only measured for
+    /// engines without counters.
+    pub(super) unreliable_streams: f64,
+}
+
+impl EngineWork {
+    pub(super) fn merge(&mut self, other: Self) {
+        self.prompt_tokens = self.prompt_tokens.saturating_add(other.prompt_tokens);
+        self.indexed_tokens = self.indexed_tokens.saturating_add(other.indexed_tokens);
+        self.stored_blocks += other.stored_blocks;
+        self.unreliable_streams = self.unreliable_streams.max(other.unreliable_streams);
+    }
+}
+
 /// What a node has seen of one model's engines.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EngineEvidence {
-    /// The prompt tokens of all engines, and the reused ones that the index should know.
-    pub(super) tokens: StepRing<TokenSums>,
+    pub(super) work: StepRing<EngineWork>,
     /// Whether any engine that computes prompts has token counters.
-    pub(super) has_counters: bool,
-    /// Whether the index should know the blocks of any of those engines.
-    pub(super) is_any_indexed: bool,
+    pub(crate) has_counters: bool,
     /// The workers that compute blocks without announcing them, in order.
     pub(super) stalled: Vec<WorkerId>,
     /// Whether no worker publishes events.
@@ -40,47 +66,90 @@ pub(crate) struct EngineEvidence {
     pub(super) had_events: bool,
 }
 
+impl EngineEvidence {
+    fn work_within(&self, window: Window) -> EngineWork {
+        let mut sum = EngineWork::default();
+        self.work
+            .within(window)
+            .for_each(|(_, work)| sum.merge(*work));
+        sum
+    }
+}
+
 /// What all nodes have seen of one model's routers.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RouterEvidence {
-    pub(crate) queries: StepRing<QuerySums>,
-    /// Whether a router has reported requests. Callers of `Schedule` send no other queries, and
-    /// their prompts are checked by these reports.
-    pub(crate) has_reports: bool,
+    /// The number of `Match` queries, also in dialects.
+    pub(crate) matches: StepRing<u64>,
+    pub(crate) checks: StepRing<CheckSums>,
+    /// The time of the last `Schedule` call, which may have had no prompt.
+    pub(crate) last_scheduled_ms: u64,
+    /// Whether routers may have queried without being counted here: a node did not respond, or most
+    /// queries fail.
+    pub(crate) is_incomplete: bool,
+}
+
+impl RouterEvidence {
+    fn queries_in(&self, step: TimeStep) -> u64 {
+        let scheduled = self.checks.get(step).map_or(0.0, |sums| sums.scheduled);
+        self.matches.get(step).unwrap_or(&0) + scheduled.round() as u64
+    }
+
+    fn queries(&self, window: Window) -> u64 {
+        window.steps().map(|step| self.queries_in(step)).sum()
+    }
+
+    /// Returns the number of queries in a window from a step on, including `Schedule` calls.
+    pub(crate) fn queries_since(&self, first: TimeStep, window: Window) -> u64 {
+        let steps = window.steps().filter(|step| *step >= first);
+        steps.map(|step| self.queries_in(step)).sum()
+    }
+
+    fn has_calls(&self, window: Window) -> bool {
+        self.queries(window) > 0 || self.last_scheduled_ms >= window.start_ms().max(1)
+    }
 }
 
 /// The result of the self-check for one model.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ModelVerdict {
     pub(crate) findings: Vec<HitFinding>,
-    /// Why queries were not compared with the engines, if they were not.
+    /// Why the queried prompts were not checked, if they were not.
     pub(crate) not_checked: Option<&'static str>,
+    /// Kept for the next verdict, because the evidence covers only some minutes.
+    steady_load: Option<SteadyLoad>,
 }
 
 impl ModelVerdict {
-    pub(crate) fn new(routers: &RouterEvidence, engines: &EngineEvidence, window: Window) -> Self {
-        let mut verdict = Self::default();
-        let has_queries = routers.queries.within(window).next().is_some();
-        if !has_queries && !routers.has_reports {
+    /// Returns the verdict that follows `self`.
+    pub(crate) fn next(
+        &self,
+        routers: &RouterEvidence,
+        engines: &EngineEvidence,
+        now_ms: u64,
+    ) -> Self {
+        let window = Window::ending_with(step_at(now_ms), MAX_MINUTES);
+        let mut verdict = Self {
+            steady_load: SteadyLoad::update(self.steady_load, routers, engines, now_ms),
+            ..Self::default()
+        };
+        if !routers.has_calls(window) {
             verdict.not_checked = Some("No router has queried this model in the last 10 minutes.");
         } else if engines.lacks_events {
             verdict.not_checked = Some("The engines publish no KV events.");
             verdict
                 .findings
                 .extend(engines.had_events.then(events_stopped));
-        } else if !engines.has_counters {
-            verdict.not_checked = Some(
-                "The engines' token counters are missing. Give each worker an address, let the nodes read its \
-                 /metrics, and start SGLang with --enable-metrics.",
-            );
-        } else if !engines.is_any_indexed {
-            verdict.not_checked =
-                Some("No engine's event streams are all `live`. See `kvindex workers`.");
-        } else if has_queries {
-            match reuse::compare(&routers.queries, &engines.tokens, window) {
-                Ok(mismatch) => verdict.findings.extend(mismatch),
+        } else {
+            match mismatch::judge(routers, engines, window) {
+                Ok(finding) => verdict.findings.extend(finding),
                 Err(reason) => verdict.not_checked = Some(reason),
             }
+        }
+        if let Some(load) = verdict.steady_load.filter(|_| !routers.is_incomplete) {
+            verdict
+                .findings
+                .extend(load.finding(routers, engines, now_ms));
         }
         verdict.findings.extend(stalls::finding(&engines.stalled));
         verdict

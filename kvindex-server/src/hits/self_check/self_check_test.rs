@@ -1,58 +1,95 @@
-//! The self-check's verdict on steady traffic, with faults and with healthy look-alikes.
+//! The self-check's verdict on simulated traffic, with faults and with healthy look-alikes. Queries
+//! and events take the real path through `ModelHits`, on a simulated clock.
 #![allow(clippy::unwrap_used)]
 
-use kvindex_core::WorkerSpec;
-use kvindex_traffic::MAX_MINUTES;
+use kvindex_core::hash::HashScheme;
+use kvindex_core::ids::Group;
+use kvindex_core::internal::{ChangeEvent, Namespace};
+use kvindex_core::{BatchSeq, DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerSpec};
+use kvindex_ingest::TrustState;
+use std::collections::VecDeque;
 
+use super::prompt_checks::Hashing;
 use super::*;
-use crate::hits::engines::{KnownEngines, step_at};
-use crate::hits::{EngineCounters, EventProgress, EventSupply, ModelHits};
+use crate::hits::engines::KnownEngines;
+use crate::hits::{
+    EngineCounters, EventProgress, EventSupply, FleetMatches, ModelHits, QueryContext, StreamCounts,
+};
 
 const QUIET: [&str; 0] = [];
+const MISMATCH_ALARM: [&str; 1] = ["prompt_mismatch alarm"];
+const MISMATCH_WARNING: [&str; 1] = ["prompt_mismatch warning"];
+const BLOCK_SIZE: u32 = 16;
+const PROMPT_BLOCKS: u64 = 20;
 
-/// One second of an engine with blocks of 16 tokens, and of its router.
+/// One second of an engine and its router. Each request has a new prompt, which no engine matches.
 #[derive(Debug, Clone, Copy)]
-struct Second {
-    requests: u64,
-    served: u64,
-    reused: u64,
-    external: u64,
-    queries: u64,
-    queried: u64,
-    matched: u64,
-    batches: u64,
+struct Load {
+    /// Requests that the engine gets as they were queried.
+    right: u64,
+    /// Requests that the engine gets in another form.
+    wrong: u64,
+    /// Requests that are queried, and then refused or answered from a cache.
+    refused: u64,
+    /// Requests that reach the engine without a query.
+    unqueried: u64,
+    queries_per_request: u64,
+    queue_seconds: u64,
+    /// Blocks at the end of a prompt that the engine does not store.
+    unstored_blocks: u64,
+    has_schedule_calls: bool,
+    has_counters: bool,
+    has_events: bool,
     is_followed: bool,
     is_complete: bool,
 }
 
-const HEALTHY: Second = Second {
-    requests: 10,
-    served: 10_000,
-    reused: 7_000,
-    external: 0,
-    queries: 10,
-    queried: 10_000,
-    matched: 7_000,
-    batches: 10,
+const HEALTHY: Load = Load {
+    right: 5,
+    wrong: 0,
+    refused: 0,
+    unqueried: 0,
+    queries_per_request: 1,
+    queue_seconds: 0,
+    unstored_blocks: 0,
+    has_schedule_calls: false,
+    has_counters: true,
+    has_events: true,
     is_followed: true,
     is_complete: true,
 };
-const NO_MATCH: Second = Second {
-    matched: 0,
+const ALL_WRONG: Load = Load {
+    right: 0,
+    wrong: 5,
     ..HEALTHY
 };
-const NO_BATCH: Second = Second {
-    batches: 0,
+const NO_QUERIES: Load = Load {
+    right: 0,
+    unqueried: 5,
     ..HEALTHY
 };
+const NO_EVENTS: Load = Load {
+    has_events: false,
+    ..HEALTHY
+};
+
+/// Returns the blocks of the prompt with this number.
+fn blocks(prompt: u64) -> Vec<SequenceHash> {
+    let hash = |block: u64| xxhash_rust::xxh3::xxh3_64_with_seed(&block.to_le_bytes(), prompt);
+    (0..PROMPT_BLOCKS).map(hash).map(SequenceHash).collect()
+}
 
 struct Fleet {
     worker: WorkerSpec,
     hits: ModelHits,
-    routers: RouterEvidence,
+    matches: StepRing<u64>,
     counters: EngineCounters,
+    /// The engine's waiting prompts, each with the time at which it is served.
+    queue: VecDeque<(u64, u64)>,
+    prompts: u64,
     batches: u64,
     now_ms: u64,
+    verdict: ModelVerdict,
 }
 
 impl Fleet {
@@ -60,129 +97,366 @@ impl Fleet {
         let worker = WorkerSpec::new(WorkerId::new("engine-7").unwrap(), "m");
         let hits = ModelHits::new("t", "m", 0);
         hits.add_engine(&worker.id, 0, EventSupply::Expected);
-        hits.state.lock().history.hashing = Some((16, Default::default()));
         Self {
             worker,
             hits,
-            routers: RouterEvidence::default(),
+            matches: StepRing::default(),
             counters: EngineCounters::default(),
+            queue: VecDeque::new(),
+            prompts: 0,
             batches: 0,
             now_ms: 3_600_000,
+            verdict: ModelVerdict::default(),
         }
     }
 
-    /// Repeats a second, and returns the causes of the findings afterwards.
-    fn run(&mut self, seconds: u32, second: Second) -> Vec<&'static str> {
+    /// Repeats a second, and returns the findings afterwards.
+    fn run(&mut self, seconds: u32, load: Load) -> Vec<String> {
         for _ in 0..seconds {
             self.now_ms += 1000;
-            self.batches += second.batches;
-            let prompts = &mut self.counters.prompts;
-            prompts.tokens += second.served;
-            prompts.cached += second.reused;
-            prompts.external += second.external;
-            *prompts.requests.get_or_insert(0) += second.requests;
-            self.counters.events = second.is_followed.then_some(EventProgress {
-                is_followed: true,
-                mark: self.batches,
-                is_complete: second.is_complete,
-            });
-            self.hits
-                .read_counters(&self.worker, "address", self.counters, self.now_ms);
-            if second.queries > 0 {
-                self.routers
-                    .queries
-                    .at(step_at(self.now_ms))
-                    .merge(QuerySums {
-                        queries: second.queries,
-                        tokens: TokenSums {
-                            prompt: second.queried,
-                            cached: second.matched,
-                        },
-                    });
+            self.route(load);
+            self.serve(load);
+            self.judge(load);
+        }
+        let describe = |found: &HitFinding| {
+            let level = if found.is_alarm { "alarm" } else { "warning" };
+            format!("{} {level}", found.cause)
+        };
+        self.verdict.findings.iter().map(describe).collect()
+    }
+
+    fn assert_quiet(&mut self, seconds: u32, load: Load, name: &str) {
+        for second in 0..seconds {
+            assert_eq!(self.run(1, load), QUIET, "{name}, second {second}");
+        }
+    }
+
+    fn new_prompt(&mut self) -> u64 {
+        self.prompts += 1;
+        self.prompts
+    }
+
+    fn route(&mut self, load: Load) {
+        let due_ms = self.now_ms + 1000 * load.queue_seconds;
+        for _ in 0..load.right {
+            let prompt = self.query_new_prompt(load);
+            self.queue.push_back((due_ms, prompt));
+        }
+        for _ in 0..load.wrong + load.refused {
+            self.query_new_prompt(load);
+        }
+        for _ in 0..load.wrong + load.unqueried {
+            let prompt = self.new_prompt();
+            self.queue.push_back((due_ms, prompt));
+        }
+        if load.has_schedule_calls {
+            self.hits.record_schedule_call(self.now_ms);
+        }
+    }
+
+    fn query_new_prompt(&mut self, load: Load) -> u64 {
+        let prompt = self.new_prompt();
+        let hashes = blocks(prompt);
+        let query =
+            Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(BLOCK_SIZE));
+        let context = QueryContext {
+            will_report: false,
+            is_scheduled: false,
+            total_tokens: 0,
+            repeated_tokens: 0,
+        };
+        for _ in 0..load.queries_per_request {
+            *self.matches.at(step_at(self.now_ms)) += 1;
+            let tokens = query.prompt_tokens() as u64;
+            self.hits.record(
+                tokens,
+                &query,
+                &FleetMatches::default(),
+                context,
+                self.now_ms,
+            );
+        }
+        prompt
+    }
+
+    fn serve(&mut self, load: Load) {
+        while let Some(&(due_ms, prompt)) = self.queue.front()
+            && due_ms <= self.now_ms
+        {
+            self.queue.pop_front();
+            self.counters.prompts.tokens += PROMPT_BLOCKS * u64::from(BLOCK_SIZE);
+            *self.counters.prompts.requests.get_or_insert(0) += 1;
+            if load.has_events {
+                self.store_and_evict(
+                    &blocks(prompt)[..(PROMPT_BLOCKS - load.unstored_blocks) as usize],
+                );
             }
         }
-        self.verdict()
-            .findings
-            .iter()
-            .map(|found| found.cause)
-            .collect()
+        self.counters.events = load.is_followed.then_some(EventProgress {
+            mark: self.batches,
+            is_followed: true,
+            is_complete: load.is_complete,
+        });
+        if load.has_counters {
+            self.hits
+                .read_counters(&self.worker, "address", self.counters, self.now_ms);
+        } else {
+            let streams = StreamCounts {
+                all: 1,
+                partial: usize::from(!load.is_complete),
+                unfollowed: usize::from(!load.is_followed),
+            };
+            self.hits.record_streams(streams, self.now_ms);
+        }
     }
 
-    fn window(&self) -> Window {
-        Window::ending_with(step_at(self.now_ms), MAX_MINUTES)
+    /// Applies a batch after which the blocks are gone again, so that no look at the index would
+    /// ever find them.
+    fn store_and_evict(&mut self, blocks: &[SequenceHash]) {
+        let stream = &StreamId::new(self.worker.id.clone(), DpRank(0));
+        let namespace = &Namespace {
+            tenant: "t".into(),
+            model: "m".into(),
+            lora: None,
+            block_size: BLOCK_SIZE,
+            scheme: HashScheme::default(),
+        };
+        let mut changes = self.hits.collector(self.worker.clone().into());
+        changes.events_ms = Some(self.now_ms);
+        changes.device_hashing = Some(Hashing {
+            block_size: BLOCK_SIZE,
+            scheme: HashScheme::default(),
+            group_blocks: 1,
+        });
+        changes.record(ChangeEvent::Stored {
+            stream,
+            batch: BatchSeq(self.batches),
+            tier: &Tier::Device,
+            group: Group(0),
+            namespace,
+            blocks,
+            before: &[],
+        });
+        changes.record(ChangeEvent::Cleared {
+            stream,
+            tier: None,
+            blocks: blocks.len() as _,
+        });
+        self.hits.apply(&changes, self.now_ms);
+        self.batches += 1;
     }
 
-    fn verdict(&self) -> ModelVerdict {
-        ModelVerdict::new(
-            &self.routers,
-            &self.hits.evidence(self.now_ms),
-            self.window(),
-        )
+    fn routers(&self) -> RouterEvidence {
+        let mut routers = RouterEvidence {
+            matches: self.matches.clone(),
+            last_scheduled_ms: self.hits.last_scheduled_ms(),
+            ..RouterEvidence::default()
+        };
+        let window = Window::ending_with(step_at(self.now_ms), MAX_MINUTES);
+        for (step, sums) in self.hits.check_sums(window) {
+            *routers.checks.at(step) = sums;
+        }
+        routers
+    }
+
+    fn judge(&mut self, load: Load) {
+        let state = if load.is_followed {
+            TrustState::Live
+        } else {
+            TrustState::Suspect
+        };
+        self.hits.expire_checks(self.now_ms, |_| Some(state));
+        let engines = self.hits.evidence(self.now_ms);
+        self.verdict = self.verdict.next(&self.routers(), &engines, self.now_ms);
     }
 }
 
 #[test]
-fn mismatch_begins_and_ends_within_a_minute() {
-    for matched in [0, 3_000] {
+fn mismatch_begins_and_ends_within_two_minutes() {
+    for has_counters in [true, false] {
+        let healthy = Load {
+            has_counters,
+            ..HEALTHY
+        };
         let mut fleet = Fleet::new();
-        assert_eq!(fleet.run(900, HEALTHY), QUIET);
-        assert_eq!(fleet.verdict().not_checked, None);
+        assert_eq!(fleet.run(300, healthy), QUIET);
+        assert_eq!(fleet.verdict.not_checked, None);
         assert_eq!(
-            fleet.run(60, Second { matched, ..HEALTHY }),
-            ["prompt_mismatch"]
+            fleet.run(
+                120,
+                Load {
+                    has_counters,
+                    ..ALL_WRONG
+                }
+            ),
+            MISMATCH_ALARM
         );
-        assert_eq!(fleet.run(40, HEALTHY), QUIET);
+        assert_eq!(fleet.run(150, healthy), QUIET);
     }
+}
+
+#[test]
+fn mismatch_is_found_whatever_else_the_fleet_does() {
+    for (name, load) in [
+        (
+            "most prompts",
+            Load {
+                right: 2,
+                wrong: 3,
+                ..HEALTHY
+            },
+        ),
+        (
+            "a queue",
+            Load {
+                queue_seconds: 60,
+                ..ALL_WRONG
+            },
+        ),
+        (
+            "a query for each candidate",
+            Load {
+                queries_per_request: 4,
+                ..ALL_WRONG
+            },
+        ),
+        (
+            "other clients",
+            Load {
+                unqueried: 20,
+                ..ALL_WRONG
+            },
+        ),
+        (
+            "refused requests",
+            Load {
+                refused: 5,
+                ..ALL_WRONG
+            },
+        ),
+    ] {
+        assert_eq!(Fleet::new().run(240, load), MISMATCH_ALARM, "{name}");
+    }
+}
+
+#[test]
+fn a_minority_is_a_warning_only_if_it_lasts() {
+    let some_wrong = Load {
+        right: 4,
+        wrong: 1,
+        ..HEALTHY
+    };
+    let mut fleet = Fleet::new();
+    fleet.run(120, HEALTHY);
+    fleet.assert_quiet(20, some_wrong, "briefly");
+    fleet.assert_quiet(300, HEALTHY, "afterwards");
+    assert_eq!(fleet.run(200, some_wrong), MISMATCH_WARNING);
+}
+
+#[test]
+fn without_counters_missing_prompts_are_a_warning_that_names_both_causes() {
+    let mut fleet = Fleet::new();
+    let load = Load {
+        refused: 10,
+        has_counters: false,
+        ..HEALTHY
+    };
+    assert_eq!(fleet.run(240, load), MISMATCH_WARNING);
+    assert!(fleet.verdict.findings[0].remedy.starts_with("Either"));
 }
 
 #[test]
 fn healthy_fleets_are_quiet_at_all_times() {
-    type Change = fn(&mut Second);
-    let cases: [(&str, Second, Change); 10] = [
-        ("no events", NO_MATCH, |load| load.is_followed = false),
-        ("disconnected", NO_BATCH, |load| load.is_followed = false),
-        ("a tier without events", NO_MATCH, |load| {
-            load.external = 7_000;
-        }),
-        ("cold", NO_MATCH, |load| load.reused = 1_000),
+    let disconnected = Load {
+        is_followed: false,
+        ..NO_EVENTS
+    };
+    for (name, load) in [
+        (
+            "a queue of a minute",
+            Load {
+                queue_seconds: 60,
+                ..HEALTHY
+            },
+        ),
+        (
+            "most requests are refused",
+            Load {
+                refused: 15,
+                ..HEALTHY
+            },
+        ),
+        (
+            "all requests are refused",
+            Load {
+                right: 0,
+                refused: 5,
+                ..HEALTHY
+            },
+        ),
+        (
+            "most traffic bypasses the router",
+            Load {
+                unqueried: 20,
+                ..HEALTHY
+            },
+        ),
+        (
+            "a query for each candidate",
+            Load {
+                queries_per_request: 4,
+                ..HEALTHY
+            },
+        ),
+        (
+            "speculative decoding",
+            Load {
+                unstored_blocks: 2,
+                ..HEALTHY
+            },
+        ),
         (
             "idle",
-            Second {
-                reused: 0,
-                ..NO_BATCH
+            Load {
+                right: 0,
+                ..HEALTHY
             },
-            |load| load.served = 0,
+        ),
+        ("disconnected", disconnected),
+        (
+            "disconnected, without counters",
+            Load {
+                has_counters: false,
+                ..disconnected
+            },
         ),
         (
-            "short prompts",
-            Second {
-                reused: 0,
-                ..NO_BATCH
+            "calls of Schedule without prompts",
+            Load {
+                has_schedule_calls: true,
+                ..NO_QUERIES
             },
-            |load| load.requests = 700,
         ),
-        ("fully cached prompts", NO_BATCH, |load| load.reused = 9_840),
-        ("most traffic bypasses the router", NO_MATCH, |load| {
-            load.queried = 4_000;
-        }),
-        (
-            "only the bypass reuses",
-            Second {
-                reused: 4_000,
-                ..NO_MATCH
-            },
-            |load| load.queried = 6_000,
-        ),
-        ("a query for each candidate", HEALTHY, |load| {
-            load.queried = 80_000;
-        }),
-    ];
-    for (name, mut second, change) in cases {
-        change(&mut second);
+    ] {
         let mut fleet = Fleet::new();
-        for _ in 0..100 {
-            assert_eq!(fleet.run(7, second), QUIET, "{name}");
-        }
+        fleet.assert_quiet(150, HEALTHY, name);
+        fleet.assert_quiet(400, load, name);
+        fleet.assert_quiet(150, HEALTHY, name);
+    }
+}
+
+#[test]
+fn a_growing_queue_lengthens_the_wait() {
+    let mut fleet = Fleet::new();
+    for queue_seconds in 0..200 {
+        fleet.assert_quiet(
+            4,
+            Load {
+                queue_seconds,
+                ..HEALTHY
+            },
+            "a growing queue",
+        );
     }
 }
 
@@ -190,79 +464,99 @@ fn healthy_fleets_are_quiet_at_all_times() {
 fn decode_workers_are_no_evidence() {
     let mut fleet = Fleet::new();
     fleet.worker.role = Some("decode".into());
-    assert_eq!(
-        fleet.run(
-            300,
-            Second {
-                batches: 0,
-                ..NO_MATCH
-            }
-        ),
-        QUIET
-    );
+    fleet.assert_quiet(300, NO_EVENTS, "decode");
 }
 
 #[test]
-fn late_join_has_three_minutes_to_heal() {
-    let partial = |second| Second {
-        is_complete: false,
-        ..second
-    };
-    for (afterwards, expected) in [(HEALTHY, &QUIET[..]), (NO_MATCH, &["prompt_mismatch"])] {
-        let mut fleet = Fleet::new();
-        for _ in 0..18 {
-            assert_eq!(fleet.run(10, partial(NO_MATCH)), QUIET);
-        }
-        assert_eq!(fleet.run(60, partial(afterwards)), expected);
+fn late_join_has_three_minutes_to_heal_and_is_checked_afterwards() {
+    for has_counters in [true, false] {
+        let partial = |load| Load {
+            is_complete: false,
+            has_counters,
+            ..load
+        };
+        let mut healed = Fleet::new();
+        healed.assert_quiet(170, partial(ALL_WRONG), "while it heals");
+        healed.assert_quiet(300, partial(HEALTHY), "after it has healed");
+        assert_eq!(healed.verdict.not_checked, None);
+        assert_eq!(Fleet::new().run(330, partial(ALL_WRONG)), MISMATCH_ALARM);
     }
 }
 
 #[test]
 fn check_that_could_not_run_says_why() {
-    let unqueried = Second {
-        queries: 0,
+    let disconnected = Load {
+        is_followed: false,
         ..HEALTHY
     };
-    for (seconds, second, reason) in [
-        (60, unqueried, "No router has queried"),
-        (2, NO_MATCH, "too few queries"),
+    for (seconds, load, reason) in [
+        (60, NO_QUERIES, "No router has queried"),
+        (5, HEALTHY, "Fewer than 30"),
+        (60, ALL_WRONG, "Fewer than 30"),
         (
-            60,
-            Second {
-                queried: 100,
-                ..NO_MATCH
+            200,
+            Load {
+                right: 0,
+                wrong: 5,
+                ..disconnected
             },
-            "less than half",
+            "have not served",
         ),
     ] {
         let mut fleet = Fleet::new();
-        assert_eq!(fleet.run(seconds, second), QUIET);
-        assert!(fleet.verdict().not_checked.unwrap().contains(reason));
+        assert_eq!(fleet.run(seconds, load), QUIET);
+        let given = fleet.verdict.not_checked;
+        assert!(
+            given.is_some_and(|given| given.contains(reason)),
+            "{given:?}"
+        );
     }
-
-    let mut scheduled = Fleet::new();
-    scheduled.routers.has_reports = true;
-    assert_eq!(scheduled.run(300, unqueried), QUIET);
-    assert_eq!(scheduled.verdict().not_checked, None);
-    scheduled.now_ms += 61_000;
-    assert!(
-        scheduled
-            .verdict()
-            .not_checked
-            .unwrap()
-            .contains("counters")
-    );
 }
 
 #[test]
-fn stalled_engine_is_named_until_its_next_event() {
+fn queries_that_stop_are_an_alarm_only_if_they_were_steady() {
+    let mut fleet = Fleet::new();
+    fleet.run(180, HEALTHY);
+    assert_eq!(fleet.run(150, NO_QUERIES), ["queries_stopped alarm"]);
+    assert_eq!(fleet.run(3600, NO_QUERIES), ["queries_stopped alarm"]);
+    assert_eq!(fleet.run(1, HEALTHY), QUIET);
+
+    let mut watching = Fleet::new();
+    watching.run(60, NO_QUERIES);
+    watching.run(10, HEALTHY);
+    watching.assert_quiet(600, NO_QUERIES, "after one batch of queries");
+}
+
+#[test]
+fn stalled_engine_is_named_until_its_next_event_and_is_no_mismatch() {
     let mut fleet = Fleet::new();
     fleet.run(60, HEALTHY);
-    assert_eq!(fleet.run(30, NO_BATCH), QUIET);
-    assert_eq!(fleet.run(1, NO_BATCH), ["events_stalled"]);
-    let finding = fleet.verdict().findings.remove(0);
-    assert!(finding.message.contains("engine-7") && !finding.is_alarm);
-    assert_eq!(fleet.run(1, HEALTHY), QUIET);
+    assert_eq!(fleet.run(30, NO_EVENTS), QUIET);
+    for _ in 0..300 {
+        assert_eq!(fleet.run(1, NO_EVENTS), ["events_stalled warning"]);
+    }
+    assert!(fleet.verdict.findings[0].message.contains("engine-7"));
+    fleet.assert_quiet(200, HEALTHY, "afterwards");
+}
+
+#[test]
+fn open_checks_are_bounded_and_leave_nothing_behind() {
+    let mut fleet = Fleet::new();
+    fleet.hits.limit_history(10_000, 0);
+    for _ in 0..400 {
+        fleet.run(
+            1,
+            Load {
+                wrong: 20,
+                ..ALL_WRONG
+            },
+        );
+        let [checks, keys, _] = fleet.hits.state.lock().checks.sizes();
+        assert!(checks <= 400 && keys <= 3 * 400, "{checks} {keys}");
+    }
+    assert_eq!(fleet.run(1, ALL_WRONG), MISMATCH_ALARM);
+    fleet.run(400, NO_QUERIES);
+    assert_eq!(fleet.hits.state.lock().checks.sizes(), [0; 3]);
 }
 
 #[test]
@@ -272,12 +566,47 @@ fn missing_events_are_an_alarm_only_for_a_queried_model_that_had_some() {
     let mut engines = KnownEngines::default();
     engines.add(&fleet.worker.id, 0, EventSupply::Absent);
     let findings = |routers: &RouterEvidence, engines: &KnownEngines| {
-        ModelVerdict::new(routers, &engines.evidence(fleet.now_ms), fleet.window()).findings
+        let evidence = engines.evidence(fleet.now_ms);
+        ModelVerdict::default()
+            .next(routers, &evidence, fleet.now_ms)
+            .findings
     };
-    assert_eq!(findings(&fleet.routers, &engines), []);
-    engines.record_events(fleet.now_ms);
-    assert_eq!(findings(&fleet.routers, &engines), [events_stopped()]);
+    assert_eq!(findings(&fleet.routers(), &engines), []);
+    engines.record_events(1, fleet.now_ms);
+    assert_eq!(findings(&fleet.routers(), &engines), [events_stopped()]);
     assert_eq!(findings(&RouterEvidence::default(), &engines), []);
+}
+
+#[test]
+fn failed_queries_are_judged_by_their_share() {
+    let unknown = QueryFailure::unknown_model("t", "retired");
+    let invalid = QueryFailure::Invalid {
+        tenant: "t".into(),
+        call: "match".into(),
+    };
+    let filtered = QueryFailure::FilteredOut {
+        tenant: "t".into(),
+        model: "m".into(),
+    };
+    // The failed and the answered queries, and whether the finding is an alarm.
+    for (failure, failed, answered, expected) in [
+        (&unknown, 9, 0, None),
+        (&unknown, 10, 0, Some(false)),
+        (&unknown, 100, 901, Some(false)),
+        (&unknown, 100, 900, Some(true)),
+        (&invalid, 100, 100, None),
+        (&invalid, 100, 10, Some(true)),
+        (&filtered, 100, 200, None),
+        (&filtered, 100, 100, Some(true)),
+        (&QueryFailure::Unauthenticated, 100, 0, Some(false)),
+    ] {
+        let finding = failure.finding(failed, answered, &[]);
+        assert_eq!(
+            finding.map(|found| found.is_alarm),
+            expected,
+            "{failure:?} {failed} {answered}"
+        );
+    }
 }
 
 #[test]
@@ -292,6 +621,10 @@ fn made_up_names_are_bounded_hide_no_frequent_one_and_expire() {
     }
     let recent = table.recent(60_000);
     assert_eq!(recent.len(), 8 + 255);
-    assert!(recent.contains(&(frequent, 1000)));
+    assert!(
+        recent
+            .iter()
+            .any(|(failure, sum)| *failure == frequent && sum.queries == 1000)
+    );
     assert_eq!(table.recent(60_001), []);
 }

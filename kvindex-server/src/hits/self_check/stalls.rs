@@ -49,6 +49,7 @@ pub(super) fn finding(stalled: &[WorkerId]) -> Option<HitFinding> {
             some_names(stalled)
         ),
         remedy: "Their matches are outdated. Check with `kvindex workers` that each event endpoint belongs to its \
-                 engine. If it does, the engine's publisher has stalled, so restart the engine.",
+                 engine. If it does, the engine's publisher has stalled, so restart the engine. If it has never announced \
+                 a block, its version may publish no events for this kind of model.",
     })
 }

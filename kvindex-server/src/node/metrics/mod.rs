@@ -77,6 +77,8 @@ pub(crate) struct StreamGauges {
     pub(crate) hash_check: HashCheck,
     /// Whether most of the stream's blocks on the device have no known position in a prompt.
     pub(crate) is_unplaced: bool,
+    /// Whether the stream is `pending` because its engine has had no block to announce.
+    pub(crate) is_silence_expected: bool,
 }
 
 type HistogramFamily = Family<MethodLabels, Histogram, fn() -> Histogram>;
@@ -115,6 +117,7 @@ struct MetricsInner {
     stream_lag: Family<StreamLabels, Gauge>,
     stream_generation: Family<StreamLabels, Gauge>,
     stream_state: Family<StreamStateLabels, Gauge>,
+    stream_silence_expected: Family<StreamLabels, Gauge>,
     net: NetMetrics,
 }
 
@@ -162,6 +165,7 @@ impl Metrics {
             stream_lag: Family::default(),
             stream_generation: Family::default(),
             stream_state: Family::default(),
+            stream_silence_expected: Family::default(),
             net: NetMetrics::default(),
         };
         inner.register_all();
@@ -389,6 +393,7 @@ impl MetricsInner {
         self.stream_lag.clear();
         self.stream_generation.clear();
         self.stream_state.clear();
+        self.stream_silence_expected.clear();
         for stream in streams {
             let labels = StreamLabels {
                 worker: stream.worker.clone(),
@@ -401,6 +406,9 @@ impl MetricsInner {
             self.stream_generation
                 .get_or_create(&labels)
                 .set(clamp(stream.trust.generation.0));
+            if stream.is_silence_expected {
+                self.stream_silence_expected.get_or_create(&labels).set(1);
+            }
             for state in TrustState::ALL {
                 let worker = stream.worker.clone();
                 let dp_rank = stream.dp_rank;
@@ -530,6 +538,11 @@ impl MetricsInner {
             "stream_state",
             "1 for the stream's current trust state, 0 for the others",
             self.stream_state.clone(),
+        );
+        registry.register(
+            "stream_silence_expected",
+            "1 for a pending stream whose engine has no prefix cache, or has computed no full block",
+            self.stream_silence_expected.clone(),
         );
     }
 }

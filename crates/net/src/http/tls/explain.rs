@@ -5,6 +5,8 @@ use std::error::Error;
 use std::io;
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMessage};
 
+const RECIPE: &str = r#"for an openssl command that makes a valid one, see "Create a certificate" in the security guide"#;
+
 /// Returns an explanation if `error` or one of its causes is a TLS error.
 pub fn explain_tls_error(error: &(dyn Error + 'static)) -> Option<String> {
     let mut next = Some(error);
@@ -49,7 +51,7 @@ fn describe(error: &rustls::Error) -> String {
         }
         rustls::Error::AlertReceived(
             Alert::BadCertificate | Alert::CertificateUnknown | Alert::UnsupportedCertificate,
-        ) => format!("the peer rejected this node's certificate ({error})"),
+        ) => format!("the peer rejected this node's certificate ({error}); {RECIPE}"),
         rustls::Error::AlertReceived(Alert::HandshakeFailure | Alert::ProtocolVersion) => {
             format!("no TLS version or cipher in common ({error})")
         }
@@ -95,6 +97,11 @@ fn describe_certificate_error(error: &CertificateError) -> String {
                 "the peer's certificate has the wrong key usage: servers need serverAuth, clients clientAuth ({error})"
             )
         }
-        other => format!("the peer's certificate was rejected: {other}"),
+        other if other.to_string().contains("CaUsedAsEndEntity") => {
+            format!(
+                "the peer's certificate is marked as a CA, and needs basicConstraints=CA:FALSE; {RECIPE}"
+            )
+        }
+        other => format!("the peer's certificate is not usable for TLS ({other}); {RECIPE}"),
     }
 }

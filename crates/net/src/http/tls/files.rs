@@ -1,6 +1,7 @@
 //! Reads and parses the files of certificates, keys and CAs. Errors contain the configuration key
 //! and the path of the file.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -54,8 +55,8 @@ pub(super) struct KeyMaterial {
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PrivateKeyDer<'static>,
     pub(super) roots: Option<RootCertStore>,
-    /// Expiry of the certificate, in seconds since 1970.
-    pub(super) expires_at: i64,
+    /// The certificate's validity period, in seconds since 1970.
+    pub(super) validity: Range<i64>,
 }
 
 impl TlsFile {
@@ -97,7 +98,7 @@ impl PemContents {
     pub(super) fn material(&self) -> Result<KeyMaterial, TlsError> {
         let (file, bytes) = &self.cert;
         let chain = certificates(file, bytes)?;
-        let expires_at = check_validity(file, &chain)?;
+        let validity = check_validity(file, &chain)?;
         let (file, bytes) = &self.key;
         let key = PrivateKeyDer::from_pem_slice(bytes).map_err(|_| {
             file.error("contains no private key in PEM (PKCS#8, PKCS#1 or SEC1, not encrypted)")
@@ -111,7 +112,7 @@ impl PemContents {
             chain,
             key,
             roots,
-            expires_at,
+            validity,
         })
     }
 
@@ -133,8 +134,8 @@ fn certificates(file: &TlsFile, bytes: &[u8]) -> Result<Vec<CertificateDer<'stat
     }
 }
 
-/// Returns the expiry of the certificate. Returns an error if it has expired or is not valid yet.
-fn check_validity(file: &TlsFile, chain: &[CertificateDer<'_>]) -> Result<i64, TlsError> {
+/// Returns the certificate's validity period. Returns an error if it has expired or is not valid yet.
+fn check_validity(file: &TlsFile, chain: &[CertificateDer<'_>]) -> Result<Range<i64>, TlsError> {
     let leaf = chain.first().map(AsRef::as_ref).unwrap_or_default();
     let (_, leaf) = x509_parser::parse_x509_certificate(leaf)
         .map_err(|error| file.error(format!("contains no valid certificate: {error}")))?;
@@ -153,7 +154,7 @@ fn check_validity(file: &TlsFile, chain: &[CertificateDer<'_>]) -> Result<i64, T
             "the certificate is not valid before {not_before}; check the clock"
         )));
     }
-    Ok(not_after.timestamp())
+    Ok(not_before.timestamp()..not_after.timestamp())
 }
 
 fn roots(file: &TlsFile, bytes: &[u8]) -> Result<RootCertStore, TlsError> {

@@ -7,6 +7,7 @@ mod files;
 mod reload;
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::net::TcpStream;
@@ -71,25 +72,27 @@ pub fn tls_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Loads the certificate of the public listener like a node does at start, and returns its expiry.
+/// Loads the certificate of the public listener like a node does at start, and returns its
+/// validity period.
 ///
 /// # Errors
 /// Returns an error that names the setting if a file cannot be read or used.
 pub fn examine_public_certificate(
     files: &TlsFiles,
     client_auth: ClientAuth,
-) -> Result<SystemTime, TlsError> {
-    let (_, expiry) = listener_configs(&files.read()?, client_auth)?;
-    Ok(unix_time(expiry))
+) -> Result<Range<SystemTime>, TlsError> {
+    let (_, validity) = listener_configs(&files.read()?, client_auth)?;
+    Ok(unix_time(validity.start)..unix_time(validity.end))
 }
 
-/// Loads the certificate of the peer listener like a node does at start, and returns its expiry.
+/// Loads the certificate of the peer listener like a node does at start, and returns its
+/// validity period.
 ///
 /// # Errors
 /// Returns an error that names the setting if a file cannot be read or used.
-pub fn examine_peer_certificate(files: &TlsFiles) -> Result<SystemTime, TlsError> {
-    let (_, expiry) = peer_configs(&files.read()?)?;
-    Ok(unix_time(expiry))
+pub fn examine_peer_certificate(files: &TlsFiles) -> Result<Range<SystemTime>, TlsError> {
+    let (_, validity) = peer_configs(&files.read()?)?;
+    Ok(unix_time(validity.start)..unix_time(validity.end))
 }
 
 fn unix_time(seconds: i64) -> SystemTime {
@@ -136,11 +139,11 @@ impl PublicTls {
 fn listener_configs(
     contents: &PemContents,
     auth: ClientAuth,
-) -> Result<(ListenerConfigs, i64), TlsError> {
+) -> Result<(ListenerConfigs, Range<i64>), TlsError> {
     let material = contents.material()?;
     let public = server_config(contents, &material, auth, &PUBLIC_ALPN)?;
     let metrics = server_config(contents, &material, ClientAuth::Optional, &PUBLIC_ALPN)?;
-    Ok((ListenerConfigs { public, metrics }, material.expires_at))
+    Ok((ListenerConfigs { public, metrics }, material.validity))
 }
 
 fn server_config(
@@ -250,7 +253,7 @@ impl PeerTls {
     }
 }
 
-fn peer_configs(contents: &PemContents) -> Result<(PeerConfigs, i64), TlsError> {
+fn peer_configs(contents: &PemContents) -> Result<(PeerConfigs, Range<i64>), TlsError> {
     let material = contents.material()?;
     let server = server_config(contents, &material, ClientAuth::Require, &PEER_ALPN)?;
     let roots = material
@@ -270,7 +273,7 @@ fn peer_configs(contents: &PemContents) -> Result<(PeerConfigs, i64), TlsError> 
             server,
             client: Arc::new(client),
         },
-        material.expires_at,
+        material.validity,
     ))
 }
 

@@ -3,6 +3,7 @@
 
 use arc_swap::ArcSwap;
 use futures_util::future::BoxFuture;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::files::{PemContents, TlsError, TlsFiles};
@@ -19,16 +20,16 @@ pub(super) struct Reloadable<T>(ArcSwap<T>);
 
 impl<T: Send + Sync + 'static> Reloadable<T> {
     /// Loads the files. `build` creates the TLS settings, and returns them with the certificate's
-    /// expiry.
+    /// validity period.
     pub(super) fn load(
         listener: &'static str,
         files: &TlsFiles,
         metrics: &NetMetrics,
-        build: impl Fn(&PemContents) -> Result<(T, i64), TlsError> + Send + Sync + 'static,
+        build: impl Fn(&PemContents) -> Result<(T, Range<i64>), TlsError> + Send + Sync + 'static,
     ) -> Result<(Arc<Self>, CertificateReload), TlsError> {
         let mut in_use = files.read()?;
-        let (configs, expires_at) = build(&in_use)?;
-        metrics.set_certificate_expiry(listener, expires_at);
+        let (configs, validity) = build(&in_use)?;
+        metrics.set_certificate_validity(listener, validity);
         let current = Arc::new(Self(ArcSwap::from_pointee(configs)));
         let shared = Arc::clone(&current);
         let files = files.clone();
@@ -47,9 +48,9 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
                     continue;
                 }
                 match found.and_then(|contents| Ok((build(&contents)?, contents))) {
-                    Ok(((configs, expires_at), contents)) => {
+                    Ok(((configs, validity), contents)) => {
                         shared.0.store(Arc::new(configs));
-                        metrics.set_certificate_expiry(listener, expires_at);
+                        metrics.set_certificate_validity(listener, validity);
                         metrics.refused_files().remove(&file);
                         metrics.reload_taken(listener);
                         tracing::info!(listener, "new certificate loaded");
