@@ -107,7 +107,7 @@ pub(crate) enum Command {
     Config(config::ConfigArgs),
     /// Check that engines can serve, and diagnose engine and node problems
     ///
-    /// Fails if no node answers, if no engine can serve, or if another check fails. To check the
+    /// Fails if no node answers, if engines are registered but none can serve, or if another check fails. To check the
     /// settings of a node, give this command the same --config, variables and flags as
     /// `kvindex serve`.
     Doctor(Box<doctor::DoctorArgs>),

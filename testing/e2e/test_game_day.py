@@ -166,7 +166,9 @@ def test_a_wrong_model_a_wrong_tenant_and_a_missing_right(site):
         site, "PromptsDoNotMatch/unknown_model", named='tenant "team-a" does not have'
     )
     site.grant("router", "schedule", "default")
-    expect(site, "CallsRefused/token", named='"router" were refused with status 403')
+    expect(
+        site, "CallsRefused/token", named='"router", and were refused with status 403'
+    )
     site.grant("router", "read", "default")
     expect_quiet(site)
 

@@ -572,7 +572,7 @@ spec:
             or label_replace(
               sum by (namespace, job) (rate(kvindex_api_calls_total{code=~"unauthenticated|permission_denied", method!~"readyz|healthz|metrics"}[5m]))
                 / sum by (namespace, job) (rate(kvindex_api_calls_total{method!~"readyz|healthz|metrics"}[5m])) > 0.05
-                or max by (namespace, job) (kvindex_self_check_finding{cause="queries_refused"}),
+                or max by (namespace, job) (kvindex_self_check_finding{cause="queries_refused", level="alarm"}),
               "cause", "token", "", ""
             )
           for: 10m
@@ -594,12 +594,11 @@ spec:
         - alert: KvindexEnginesMissing
           expr: |
             label_replace(
-              (max by (namespace, job) (kvindex_index_workers) > 0)
-                < 0.5 * max by (namespace, job) (max_over_time(kvindex_index_workers[30m])),
-              "cause", "count_dropped", "", ""
-            )
-            or label_replace(
-              max by (namespace, job) (kvindex_index_workers) == 0,
+              max by (namespace, job) (kvindex_index_workers) == 0
+                and on (namespace, job) (
+                  kvindex_self_check_finding{cause="unknown_model"} == 1
+                  or rate(kvindex_api_calls_total{method="schedule"}[5m]) > 0
+                ),
               "cause", "no_workers", "", ""
             )
             or label_replace(
@@ -620,6 +619,7 @@ spec:
           expr: |
             label_replace(
               min by (namespace, job, worker, dp_rank) (kvindex_stream_state{state="pending"}) == 1
+                unless on (namespace, job, worker, dp_rank) kvindex_stream_silence_expected == 1
                 unless on (namespace, job) max by (namespace, job) (kvindex_discovery_active) == 1,
               "cause", "pending", "", ""
             )
@@ -707,19 +707,9 @@ spec:
               max by (namespace, job) (kvindex_ingest_unplaced_streams) > 0,
               "cause", "unplaced_blocks", "", ""
             )
-            or label_replace(
-              max by (namespace, job, tenant, model) (kvindex_self_check_finding{cause="unknown_model"}) == 1,
-              "cause", "unknown_model", "", ""
-            )
-            or label_replace(
-              max by (namespace, job, tenant, model) (kvindex_self_check_finding{cause="prompt_mismatch"}) == 1,
-              "cause", "prompt_mismatch", "", ""
-            )
-            or label_replace(
-              (sum by (namespace, job, tenant, model) (increase(kvindex_prompt_checks_total{result="prompt_mismatch"}[15m])) >= 5)
-                / sum by (namespace, job, tenant, model) (increase(kvindex_prompt_checks_total[15m])) >= 0.05,
-              "cause", "prompt_mismatch", "", ""
-            )
+            or max by (namespace, job, tenant, model, cause) (
+              kvindex_self_check_finding{cause=~"unknown_model|unmatchable_queries|queries_stopped|prompt_mismatch", level="alarm"}
+            ) == 1
             or label_replace(
               (sum by (namespace, job, tenant, model) (increase(kvindex_prompt_checks_total{result="stale_stream"}[15m])) >= 5)
                 / sum by (namespace, job, tenant, model) (increase(kvindex_prompt_checks_total[15m])) >= 0.01,
@@ -813,10 +803,13 @@ spec:
             summary: "Only {{ $value | humanizePercentage }} of the data disk of {{ $labels.instance }} is free"
             description: "The node stops at the first failed write."
             runbook_url: https://runbooks.example/kvindex#kvindexdiskfills
+        # Issuers renew a certificate after a half or two thirds of its lifetime, which may be only hours.
         - alert: KvindexCertificateExpires
           expr: |
             min by (namespace, job, instance, listener) (kvindex_tls_certificate_expiry_seconds) - time() < 7 * 86400
-          for: 15m
+              unless on (namespace, job, instance, listener)
+                kvindex_tls_certificate_expiry_seconds - time() > kvindex_tls_certificate_lifetime_seconds / 4
+          for: 1m
           labels:
             severity: critical
           annotations:

@@ -400,7 +400,7 @@ mod tests {
             without_address,
             up,
         ];
-        assert_eq!(verdicts(&[]), [CheckStatus::Failed]);
+        assert_eq!(verdicts(&[]), [CheckStatus::Warning]);
         assert_eq!(verdicts(&unable), [CheckStatus::Failed]);
         for worker in able {
             let fleet = [&unable[..], &[worker]].concat();

@@ -186,8 +186,11 @@ fn correct_setup_has_no_failed_checks() {
 fn doctor_fails_while_no_engine_can_serve() {
     let node = KVINDEX.serve(&[]);
     let examine = || examined(&["--server", &node.url], as_is);
+    // A fleet may be scaled to zero.
+    let Finished { code, out, .. } = node.run(&["doctor"]);
+    assert_eq!(code, 0, "{out}");
     assert_contains(
-        &wrong(examine(), "serving"),
+        &crate::node::unwrapped(&out),
         &["none is registered", "kvindex register"],
     );
 

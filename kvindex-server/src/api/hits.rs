@@ -239,6 +239,9 @@ fn add_verdict(hits: &mut v1::ModelHits, verdict: &ModelVerdict) {
     for finding in &verdict.findings {
         if finding.is_alarm {
             hits.summary = format!("{}{}", hits.headline, hits::UNRELIABLE);
+            // Without right matches, requests miss their caches whatever the router's policy is.
+            hits.findings
+                .retain(|known| known.cause != hits::ROUTED_PAST);
         }
         let after_alarms = hits.findings.partition_point(|known| known.alarm);
         hits.findings.insert(after_alarms, finding.clone().into());

@@ -1,7 +1,6 @@
 //! Runs the self-check on the queries of all nodes, for the `Hits` call and for a metric. The rules
 //! are in `hits/self_check/`.
 
-use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_traffic::{MAX_MINUTES, TimeStep, Window};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -138,7 +137,7 @@ impl Api {
     /// Counts a query that was refused as invalid or too large. `call` is its name in the metrics.
     pub(super) fn record_invalid_query(&self, caller: &Caller, call: &str) {
         self.node.record_failed_query(QueryFailure::Invalid {
-            tenant: caller.only_tenant().unwrap_or(DEFAULT_TENANT).to_owned(),
+            tenant: caller.only_tenant().map(str::to_owned),
             call: call.to_owned(),
         });
     }

@@ -56,7 +56,7 @@ pub(crate) const UNRELIABLE: &str =
 /// Name of the alarm about queries that miss what engines have cached.
 pub(super) const PROMPT_MISMATCH: &str = "prompt_mismatch";
 /// Name of the finding about tokens that another worker had cached.
-pub(super) const ROUTED_PAST: &str = "routed_past";
+pub(crate) const ROUTED_PAST: &str = "routed_past";
 /// Evictions are attributed to the cache size only if quadrupling the caches would raise the hit
 /// rate by at least this much.
 const MIN_CACHE_GAIN: f64 = 0.05;

@@ -277,6 +277,24 @@ fn a_report_shortens_the_check_and_names_the_stream() {
 }
 
 #[test]
+fn a_request_that_fails_after_a_long_wait_is_no_longer_missing() {
+    let hits = ModelHits::new("t", "m", 0);
+    apply(&hits, "a stores", 20..21, 0);
+    let sample = miss(&hits, 0..10, 1);
+    apply(&hits, "a stores", 30..40, 2);
+    hits.expire_checks(80_000, |_| Some(TrustState::Live));
+    let window = kvindex_traffic::Window::ending_with(engines::step_at(90_000), 10);
+    let missing = || hits.check_sums(window)[0].1.missing;
+    assert_eq!(missing(), 1);
+    let report = RouteReport {
+        state: RequestState::Failed,
+        ..served(sample)
+    };
+    hits.report(report, &worker("a"), 90_000);
+    assert_eq!(missing(), 0);
+}
+
+#[test]
 fn events_alone_tell_evictions_from_routing() {
     for (steps, expected) in [
         ("a stores, a removes, a stores", &["evicted"][..]),

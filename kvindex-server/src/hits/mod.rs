@@ -37,7 +37,8 @@ use std::sync::Arc;
 
 pub use advice::{HitFinding, findings, summary};
 pub(crate) use advice::{
-    UNRELIABLE, headline, next_step_without_cause, remedy_for_small_caches, with_uneven_caches,
+    ROUTED_PAST, UNRELIABLE, headline, next_step_without_cause, remedy_for_small_caches,
+    with_uneven_caches,
 };
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;

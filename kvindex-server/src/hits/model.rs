@@ -566,7 +566,7 @@ impl ModelHits {
         };
         if matches!(report.state, RequestState::Cancelled | RequestState::Failed) {
             state.withdraw(number);
-            state.checks.close(number);
+            state.checks.withdraw(number);
             return;
         }
         let is_decoder = is_decoder(worker);

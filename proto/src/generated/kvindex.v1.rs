@@ -1079,7 +1079,8 @@ pub struct HitsResponse {
     /// Nodes that did not respond. Their queries are missing.
     #[prost(uint64, repeated, tag = "4")]
     pub missing_nodes: ::prost::alloc::vec::Vec<u64>,
-    /// Current findings about queries that reach no model: `unknown_model` for the caller's tenants, and `queries_refused`
+    /// Current findings about queries that cannot match: `unknown_model` and `unmatchable_queries` for the caller's
+    /// tenants, and `queries_refused`
     /// and `queries_unauthenticated` if it has all tenants.
     #[prost(message, repeated, tag = "5")]
     pub findings: ::prost::alloc::vec::Vec<HitFinding>,

@@ -34,8 +34,12 @@ const UNMATCHABLE: &str = "unmatchable_queries";
 pub(crate) enum QueryFailure {
     /// The tenant has no worker of this model. The name is empty if a dialect's query named none.
     UnknownModel { tenant: String, model: String },
-    /// The call with this name was refused as invalid or too large (400, 413).
-    Invalid { tenant: String, call: String },
+    /// The call with this name was refused as invalid or too large (400, 413). `tenant` is its
+    /// caller's only one.
+    Invalid {
+        tenant: Option<String>,
+        call: String,
+    },
     /// The filters or candidates exclude every worker of the model.
     FilteredOut { tenant: String, model: String },
     /// The query has another block size than the model's workers, which have this one.
@@ -65,9 +69,9 @@ impl QueryFailure {
     pub(crate) fn tenant(&self) -> Option<&str> {
         match self {
             Self::UnknownModel { tenant, .. }
-            | Self::Invalid { tenant, .. }
             | Self::FilteredOut { tenant, .. }
             | Self::OtherBlockSize { tenant, .. } => Some(tenant),
+            Self::Invalid { tenant, .. } => tenant.as_deref(),
             Self::Denied { .. } | Self::Unauthenticated => None,
         }
     }
@@ -76,9 +80,7 @@ impl QueryFailure {
     /// failure is a share.
     pub(crate) fn is_measured_against(&self, tenant: &str, model: &str) -> bool {
         match self {
-            Self::UnknownModel { tenant: own, .. } | Self::Invalid { tenant: own, .. } => {
-                own == tenant
-            }
+            Self::UnknownModel { tenant: own, .. } => own == tenant,
             Self::FilteredOut {
                 tenant: own,
                 model: name,
@@ -88,7 +90,9 @@ impl QueryFailure {
                 model: name,
                 ..
             } => own == tenant && name == model,
-            Self::Denied { tenant: own, .. } => own.as_ref().is_none_or(|own| own == tenant),
+            Self::Denied { tenant: own, .. } | Self::Invalid { tenant: own, .. } => {
+                own.as_ref().is_none_or(|own| own == tenant)
+            }
             Self::Unauthenticated => true,
         }
     }
@@ -153,11 +157,9 @@ impl QueryFailure {
                 ),
                 "Correct the router's model name or the tenant of its token, or register the model's engines.",
             ),
-            Self::Invalid { tenant, call } => (
+            Self::Invalid { call, .. } => (
                 UNMATCHABLE,
-                format!(
-                    "{queries} of tenant {tenant:?} were refused as invalid or too large, in the call {call}."
-                ),
+                format!("{queries} were refused as invalid or too large, in the call {call}."),
                 "Let the router log the node's error, which names the field and its limit.",
             ),
             Self::FilteredOut { model, .. } => (

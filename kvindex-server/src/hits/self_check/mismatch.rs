@@ -28,8 +28,8 @@ const MIN_SAMPLES: u32 = 30;
 const ALARM_SHARE: f64 = 0.5;
 /// Share from which two periods in a row raise the warning.
 const WARNING_SHARE: f64 = 0.1;
-/// Share that raises the alarm if the engines have no token counters.
-const ALARM_SHARE_WITHOUT_COUNTERS: f64 = 0.9;
+/// Share that raises the alarm if the engines have no token counters, or some queries are unknown.
+const CLEAR_SHARE: f64 = 0.9;
 /// A router may query a prompt this often for one request, for example once for each candidate.
 const MAX_QUERIES_PER_REQUEST: f64 = 8.0;
 
@@ -82,13 +82,13 @@ pub(super) fn judge(
     let complete: Vec<_> = window.steps().take_while(is_complete).collect();
     let mut newest_first = complete.into_iter().rev();
     let latest = Period::next(&mut newest_first, routers, engines).ok_or(TOO_FEW)?;
-    let tally = latest.tally(engines.has_counters);
+    let tally = latest.tally(routers, engines);
     if tally.samples() < MIN_SAMPLES {
         return Err(NOT_SERVED);
     }
     let is_alarm = tally.is_certain && tally.share() > ALARM_SHARE;
     let lasts = Period::next(&mut newest_first, routers, engines)
-        .is_some_and(|earlier| earlier.tally(engines.has_counters).share() >= WARNING_SHARE);
+        .is_some_and(|earlier| earlier.tally(routers, engines).share() >= WARNING_SHARE);
     if !is_alarm && (tally.share() < WARNING_SHARE || !lasts) {
         return Ok(None);
     }
@@ -126,7 +126,7 @@ impl Period {
         None
     }
 
-    fn tally(&self, has_counters: bool) -> Tally {
+    fn tally(&self, routers: &RouterEvidence, engines: &EngineEvidence) -> Tally {
         let checks = &self.checks;
         let reported = Tally {
             stored: checks.stored,
@@ -137,15 +137,17 @@ impl Period {
             missing: checks.mismatched + checks.missing,
             ..reported
         };
-        if has_counters {
-            return if self.has_unexplained_work() {
+        if engines.has_counters {
+            // Uncounted queries look like unexplained work too.
+            let is_clear = !routers.is_incomplete || all.share() >= CLEAR_SHARE;
+            return if is_clear && self.has_unexplained_work() {
                 all
             } else {
                 reported
             };
         }
         let unreliable = self.work.unreliable_streams;
-        if all.share() >= ALARM_SHARE_WITHOUT_COUNTERS && unreliable <= 0.5 {
+        if all.share() >= CLEAR_SHARE && unreliable <= 0.5 {
             all
         } else if unreliable > 0.0 || checks.missing < checks.mismatched {
             reported

@@ -186,7 +186,7 @@ pub(crate) struct CheckSums {
     /// Samples that were not stored, although a report says that an engine served them.
     pub(super) mismatched: u32,
     /// Other samples that were not stored. Their requests may never have reached an engine.
-    pub(super) missing: u32,
+    pub(in crate::hits) missing: u32,
     /// The part of `queried_tokens` that the `missing` samples stand for.
     pub(super) missing_tokens: f64,
     /// The samples that were not stored, by the length of their longest match.
@@ -341,6 +341,15 @@ impl PromptChecks {
     /// Ends a check. Unless it has a result already, it gets none.
     pub(in crate::hits) fn close(&mut self, number: u64) {
         self.take(number);
+    }
+
+    /// Ends the check of a request that no engine has served, also if it counts as missing already.
+    pub(in crate::hits) fn withdraw(&mut self, number: u64) {
+        if let Some(check) = self.take(number).filter(|check| check.is_missing) {
+            let sums = self.sums.at(step_at(check.query.at_ms));
+            sums.missing = sums.missing.saturating_sub(1);
+            sums.missing_tokens -= check.query.tokens;
+        }
     }
 
     fn take(&mut self, number: u64) -> Option<PromptCheck> {

@@ -38,6 +38,7 @@ struct Load {
     /// Blocks at the end of a prompt that the engine does not store.
     unstored_blocks: u64,
     has_schedule_calls: bool,
+    lacks_node: bool,
     has_counters: bool,
     has_events: bool,
     is_followed: bool,
@@ -53,6 +54,7 @@ const HEALTHY: Load = Load {
     queue_seconds: 0,
     unstored_blocks: 0,
     has_schedule_calls: false,
+    lacks_node: false,
     has_counters: true,
     has_events: true,
     is_followed: true,
@@ -267,7 +269,11 @@ impl Fleet {
         };
         self.hits.expire_checks(self.now_ms, |_| Some(state));
         let engines = self.hits.evidence(self.now_ms);
-        self.verdict = self.verdict.next(&self.routers(), &engines, self.now_ms);
+        let routers = RouterEvidence {
+            is_incomplete: load.lacks_node,
+            ..self.routers()
+        };
+        self.verdict = self.verdict.next(&routers, &engines, self.now_ms);
     }
 }
 
@@ -409,6 +415,15 @@ fn healthy_fleets_are_quiet_at_all_times() {
             },
         ),
         (
+            "refused requests, and a node that does not respond",
+            Load {
+                refused: 10,
+                unqueried: 10,
+                lacks_node: true,
+                ..HEALTHY
+            },
+        ),
+        (
             "speculative decoding",
             Load {
                 unstored_blocks: 2,
@@ -441,7 +456,12 @@ fn healthy_fleets_are_quiet_at_all_times() {
         let mut fleet = Fleet::new();
         fleet.assert_quiet(150, HEALTHY, name);
         fleet.assert_quiet(400, load, name);
-        fleet.assert_quiet(150, HEALTHY, name);
+        // A node that responds again would also bring its queries, which this fleet does not keep.
+        let afterwards = Load {
+            lacks_node: load.lacks_node,
+            ..HEALTHY
+        };
+        fleet.assert_quiet(150, afterwards, name);
     }
 }
 
@@ -581,7 +601,7 @@ fn missing_events_are_an_alarm_only_for_a_queried_model_that_had_some() {
 fn failed_queries_are_judged_by_their_share() {
     let unknown = QueryFailure::unknown_model("t", "retired");
     let invalid = QueryFailure::Invalid {
-        tenant: "t".into(),
+        tenant: None,
         call: "match".into(),
     };
     let filtered = QueryFailure::FilteredOut {

@@ -102,6 +102,7 @@ async fn address_is_checked_like_an_endpoint() {
         register("a", "a.invalid:8000").await.unwrap();
         for address in [
             "192.0.2.16:8000",
+            "http://192.0.2.16:8000",
             "127.0.0.1:1",
             "localhost:1",
             "169.254.169.254:80",
@@ -123,7 +124,7 @@ async fn address_is_checked_like_an_endpoint() {
             "192.0.2.1:8000#",
             "192.0.2.1:80@b.invalid:80",
             "user@192.0.2.1:80",
-            "http://192.0.2.1:8000",
+            "http://user@192.0.2.1:8000",
             "192.0.2.1:8000,192.0.2.99:8000",
             "[fe80::1%a@b.invalid#]:80",
             " 192.0.2.1:8000",

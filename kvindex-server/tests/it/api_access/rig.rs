@@ -371,6 +371,7 @@ pub(super) fn stable_fields(mut answer: Value) -> Value {
                 "timing",
                 "list_version",
                 "problems",
+                "not_checked",
                 "at_ms",
                 "lag_ms",
                 "share",

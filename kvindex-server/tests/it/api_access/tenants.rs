@@ -1,6 +1,7 @@
 //! Isolation of tenants: callers of one tenant get the same answers whether or not another tenant
 //! exists.
 
+use kvindex_testkit::wait;
 use serde_json::{Value, json};
 
 use super::rig::{ALL, Answer, Guarded, WAYS, Way, stable_fields, token};
@@ -448,19 +449,20 @@ async fn failed_queries_are_shown_only_to_their_tenant_and_the_operator() {
             .await
             .unwrap_err();
     }
-    for (reader, expected) in [
-        ("a", &[][..]),
-        ("b", &["unknown_model"]),
-        ("root", &["unknown_model", "queries_refused"]),
-    ] {
+    let causes = async |reader| {
         let hits = node
             .call(Way::Grpc, reader, "hits", json!({}))
             .await
             .unwrap();
         let findings = hits["findings"].as_array().unwrap().iter();
-        let causes: Vec<_> = findings
-            .map(|found| found["cause"].as_str().unwrap())
-            .collect();
-        assert_eq!(causes, expected, "{reader}");
-    }
+        findings
+            .map(|found| found["cause"].clone())
+            .collect::<Vec<_>>()
+    };
+    wait::until("the self-check has both findings", async || {
+        causes("root").await == ["unknown_model", "queries_refused"]
+    })
+    .await;
+    assert_eq!(causes("b").await, ["unknown_model"]);
+    assert!(causes("a").await.is_empty());
 }
