@@ -4,6 +4,7 @@
 
 use kvindex_client::v1::TrustState;
 use kvindex_client::{Answer, Client, ClientConfig};
+use std::time::{Duration, Instant};
 
 /// The cost of a request whose prompt is fully cached, in tokens.
 const BASE_TOKENS: u64 = 100;
@@ -24,6 +25,7 @@ struct Engine {
 struct Turn {
     address: String,
     tokens: u64,
+    ended: Instant,
 }
 
 /// Returns the engine for a prompt of `tokens` tokens; `None` only if there are no engines.
@@ -44,8 +46,11 @@ fn choose<'a>(
                 cached /= 2;
             }
         }
-        // The index may have missed the last turn, but its engine probably still has it.
-        if let Some(turn) = last_turn.filter(|turn| !is_live && turn.address == engine.address) {
+        // The index may have missed the last turn, or may not show it yet.
+        if let Some(turn) = last_turn
+            && turn.address == engine.address
+            && (!is_live || turn.ended.elapsed() < Duration::from_secs(1))
+        {
             cached = cached.max(turn.tokens);
         }
         let cost = (tokens.saturating_sub(cached) + BASE_TOKENS) * (engine.in_flight + 1);

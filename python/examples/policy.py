@@ -2,7 +2,7 @@
 
 import random
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvindex import v1
 
@@ -26,6 +26,7 @@ class Turn:
 
     address: str
     tokens: int
+    ended: float = field(default_factory=time.monotonic)
 
 
 def choose(engines, answer, tokens, last_turn=None):
@@ -45,9 +46,11 @@ def choose(engines, answer, tokens, last_turn=None):
             if worker.trust.state == v1.TRUST_STATE_SUSPECT:
                 cached //= 2
 
-        # The index may have missed the last turn, but its engine probably has it.
-        if not is_live and last_turn and last_turn.address == engine.address:
-            cached = max(cached, last_turn.tokens)
+        # The index may have missed the last turn, or may not show it yet.
+        if last_turn and last_turn.address == engine.address:
+            is_recent = time.monotonic() < last_turn.ended + 1
+            if is_recent or not is_live:
+                cached = max(cached, last_turn.tokens)
 
         # A prefill delays this request and all others at the engine.
         uncached = max(tokens - cached, 0)

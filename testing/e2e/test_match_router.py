@@ -3,6 +3,7 @@
 import json
 import shutil
 import signal
+import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -67,6 +68,22 @@ def test_only_a_long_match_attracts_requests_and_only_until_a_drain(node, langua
     until("both engines are used", lambda: len(choices(TOKENS[:16] + [9] * 1000)) == 2)
     node.command("drain", first.address)
     until("the drain decides", lambda: choices(TOKENS) == {second.address})
+
+
+@pytest.mark.needs(tools.NEWEST_GRPC)
+def test_a_turn_that_the_index_does_not_show_yet_keeps_its_engine(node):
+    first, _ = engines = echo_engines(node, [6] * 16, [7] * 16)
+    program = f"""
+import time, kvindex, policy
+answer = kvindex.Client({node.address!r}, routing_timeout=60).match_tokens({MODEL!r}, range(1024))
+engines = [policy.Engine(address) for address in {[engine.address for engine in engines]}]
+for ended in time.monotonic() + 60, time.monotonic() - 2:
+    turn = policy.Turn({first.address!r}, 1000, ended)
+    print(len({{policy.choose(engines, answer, 1024, turn).address for _ in range(100)}}))
+"""
+    path = f"{EXAMPLES}:{EXAMPLES.parent / 'src'}:{tools.NEWEST_GRPC.folder}"
+    done = processes.run(sys.executable, "-B", "-c", program, env={"PYTHONPATH": path})
+    assert done.stdout.split() == ["1", "2"]
 
 
 def test_a_failing_engine_costs_no_request_and_is_avoided(node):

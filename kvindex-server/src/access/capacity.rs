@@ -14,6 +14,7 @@ use strum::VariantArray;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
+use super::QueryProgress;
 use crate::config::Config;
 
 /// Maximum number of concurrent calls to engines' tokenizers, which bounds their memory and the
@@ -269,23 +270,30 @@ pub(crate) struct CallBudget {
     account: Account,
     held: [AtomicUsize; Resource::VARIANTS.len()],
     is_long: AtomicBool,
+    progress: QueryProgress,
 }
 
 impl CallBudget {
     /// Creates the budget of a call that holds nothing yet.
     pub(crate) fn new(capacity: &Arc<Capacity>, account: Account) -> Self {
-        let (held, is_long) = Default::default();
+        let (held, is_long, progress) = Default::default();
         Self {
             capacity: Arc::clone(capacity),
             account,
             held,
             is_long,
+            progress,
         }
     }
 
     /// Returns the account that is charged for the call.
     pub(crate) fn account(&self) -> &Account {
         &self.account
+    }
+
+    /// Returns how far the call has come through the concurrency limit.
+    pub(crate) fn progress(&self) -> &QueryProgress {
+        &self.progress
     }
 
     /// Returns how much of a resource the call holds.
@@ -311,6 +319,7 @@ impl CallBudget {
     /// # Errors
     /// Returns an error if too many calls wait, or if the share is still used up at `until`.
     pub(crate) async fn tokenize_permit(&self, until: Instant) -> Result<Self, ShareExceeded> {
+        self.progress.close();
         let permit = Self::new(&self.capacity, self.account.clone());
         permit.take(Resource::WaitingTokenizeCalls, 1)?;
         let queue = self.capacity.tokenize_queue(&self.account);
@@ -356,6 +365,10 @@ impl CallBudget {
 
     /// Marks the call as long and yields, so that it continues off the runtime's threads.
     pub(crate) async fn continue_long(&self) {
+        // A query that has kept its slot is off these threads already, and a yield would release it.
+        if self.progress.has_kept_slot() {
+            return;
+        }
         self.mark_long();
         tokio::task::yield_now().await;
     }

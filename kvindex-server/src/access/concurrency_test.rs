@@ -2,235 +2,304 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use std::collections::BTreeSet;
+use futures_util::future::join_all;
+use tokio::time::{advance, sleep};
 
 const MS: Duration = Duration::from_millis(1);
-const US: Duration = Duration::from_micros(1);
+const SECOND: Duration = Duration::from_secs(1);
 
-/// A query of a simulated load.
+/// A kind of query in a simulated load.
 #[derive(Debug, Clone, Copy)]
-struct Question {
-    at: Duration,
-    /// Maximum wait.
-    limit: Duration,
-    /// How long the query holds its slot.
-    takes: Duration,
-    units: u64,
+struct QueryKind {
+    timeout: Option<Duration>,
+    /// Time for which the node waits for the sender.
+    upload: Duration,
+    /// The body's chunks. Each takes a millisecond of the core, but no slot.
+    chunks: u32,
+    /// Time for which the query needs the core and a slot.
+    work: Duration,
 }
 
-/// Outcome of a query, and the time after which it was known.
+/// A core answers 125 of these in a second.
+const LONG: QueryKind = QueryKind {
+    timeout: Some(Duration::from_millis(500)),
+    upload: Duration::ZERO,
+    chunks: 3,
+    work: Duration::from_millis(5),
+};
+const SHORT: QueryKind = QueryKind {
+    chunks: 0,
+    work: MS,
+    ..LONG
+};
+/// Finishes long after its latest start.
+const SLOW_UPLOAD: QueryKind = QueryKind {
+    timeout: None,
+    upload: Duration::from_secs(2),
+    ..SHORT
+};
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
-    Started(Duration),
-    Refused(Duration),
+    Answered,
+    RefusedAtHeaders,
+    /// Refused after the body was received, or answered too late.
+    Wasted,
 }
 
-use Outcome::{Refused, Started};
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Event {
-    Ends,
-    Comes,
-    GivesUp,
+/// A node with one core: a task computes by advancing the clock, so all others wait meanwhile.
+struct SimulatedNode {
+    limiter: ConcurrencyLimiter,
 }
 
-/// Simulates a load. Returns the outcomes in the order of the queries.
-fn simulate(queue: &mut QueueState, load: &[Question]) -> Vec<Outcome> {
-    let began = Instant::now();
-    let mut events: BTreeSet<(Instant, Event, usize)> = load
-        .iter()
-        .enumerate()
-        .map(|(n, question)| (began + question.at, Event::Comes, n))
-        .collect();
-    let mut waiting = BTreeMap::new();
-    let mut places = vec![None; load.len()];
-    let mut outcomes = vec![None; load.len()];
-    while let Some((now, event, n)) = events.pop_first() {
-        let Question {
-            at,
-            limit,
-            takes,
-            units,
-        } = load[n];
-        let mut starts = None;
-        match event {
-            Event::Ends => {
-                queue.finish(now, takes, units);
-                // The next query in order, if any, gets the slot.
-                if let Some(mut next) = waiting.first_entry() {
-                    let (n, slot): &mut (usize, oneshot::Receiver<Instant>) = next.get_mut();
-                    assert_eq!(slot.try_recv(), Ok(now));
-                    starts = Some(*n);
-                    next.remove();
-                }
-            }
-            Event::Comes => match queue.enter(now, now + limit, units) {
-                EnterOutcome::Runs => starts = Some(n),
-                EnterOutcome::Late => outcomes[n] = Some(Refused(Duration::ZERO)),
-                EnterOutcome::Waits(place, slot) => {
-                    waiting.insert(place, (n, slot));
-                    places[n] = Some(place);
-                    events.insert((now + limit, Event::GivesUp, n));
-                }
-            },
-            Event::GivesUp => {
-                let place = places[n].unwrap();
-                if waiting.remove(&place).is_some() {
-                    queue.leave(place);
-                    outcomes[n] = Some(Refused(now - (began + at)));
-                }
-            }
-        }
-        if let Some(n) = starts {
-            outcomes[n] = Some(Started(now - (began + load[n].at)));
-            events.insert((now + load[n].takes, Event::Ends, n));
-        }
-    }
-    assert_eq!(
-        (queue.running, queue.units, queue.waiting.len()),
-        (0, 0, 0),
-        "nothing is left behind"
-    );
-    outcomes.into_iter().map(Option::unwrap).collect()
-}
-
-/// Returns `count` queries that arrive at intervals of `every`.
-fn load(
-    count: u32,
-    every: Duration,
-    limit: Duration,
-    takes: Duration,
-    units: u64,
-) -> Vec<Question> {
-    (0..count)
-        .map(|n| Question {
-            at: every * n,
-            limit,
-            takes,
-            units,
+impl SimulatedNode {
+    fn new() -> Arc<Self> {
+        Arc::new(Self {
+            limiter: ConcurrencyLimiter::new(1),
         })
-        .collect()
+    }
+
+    async fn query(&self, account: &Account, kind: QueryKind) -> Outcome {
+        let arrived = Instant::now();
+        let limit = || WaitLimit::new(arrived, kind.timeout);
+        let progress = QueryProgress::default();
+        if self.limiter.admit(account, limit(), &progress).is_err() {
+            return Outcome::RefusedAtHeaders;
+        }
+        sleep(kind.upload).await;
+        for _ in 0..kind.chunks {
+            advance(MS).await;
+        }
+        let Ok(_slot) = self.limiter.enter(account, limit(), &progress).await else {
+            return Outcome::Wasted;
+        };
+        advance(kind.work).await;
+        if kind
+            .timeout
+            .is_some_and(|timeout| arrived.elapsed() > timeout)
+        {
+            return Outcome::Wasted;
+        }
+        Outcome::Answered
+    }
+
+    /// Sends queries at a steady rate, without waiting for their answers.
+    async fn load(
+        self: &Arc<Self>,
+        account: &Account,
+        kind: QueryKind,
+        per_second: u32,
+        seconds: u32,
+    ) -> Vec<Outcome> {
+        let calls = (0..per_second * seconds).map(|number| {
+            let node = Arc::clone(self);
+            let account = account.clone();
+            let due = Instant::now() + SECOND * number / per_second;
+            tokio::spawn(async move {
+                tokio::time::sleep_until(due).await;
+                node.query(&account, kind).await
+            })
+        });
+        join_all(calls)
+            .await
+            .into_iter()
+            .map(Result::unwrap)
+            .collect()
+    }
 }
 
-fn refused(outcomes: &[Outcome]) -> usize {
+fn count(outcomes: &[Outcome], expected: Outcome) -> usize {
     outcomes
         .iter()
-        .filter(|outcome| matches!(outcome, Refused(_)))
+        .filter(|outcome| **outcome == expected)
         .count()
 }
 
-#[test]
-fn burst_that_fits_the_maximum_wait_is_not_refused() {
-    // (queries, limit, time of each, units of each), on two slots
-    let bursts = [
-        (64, 20 * MS, 300 * US, 3),
-        (1536, 750 * MS, 500 * US, 3),
-        (19, 20 * MS, 2 * MS, 1),
-        (8, 20 * MS, 5 * MS, 26),
-        (3000, 20 * MS, 10 * US, 1),
-    ];
-    for (count, limit, takes, units) in bursts {
-        let mut queue = QueueState::new(2);
-        let burst = load(count, Duration::ZERO, limit, takes, units);
-        assert_eq!(
-            refused(&simulate(&mut queue, &burst)),
-            0,
-            "{count} on a new node"
-        );
-        // Queries of one second each, behind which others wait, do not affect the next burst.
-        let slow = load(8, Duration::ZERO, 60_000 * MS, 1000 * MS, 1);
-        assert_eq!(refused(&simulate(&mut queue, &slow)), 0);
-        assert_eq!(
-            refused(&simulate(&mut queue, &burst)),
-            0,
-            "{count} after slow ones"
-        );
-        // Nor does one slow query in a burst whose others can still be answered in time.
-        let mut stalled = burst.clone();
-        stalled[0].takes = limit / 2;
-        stalled.truncate(stalled.len() / 2);
-        assert_eq!(
-            refused(&simulate(&mut queue, &stalled)),
-            0,
-            "{count} with a slow one"
-        );
-    }
+fn assert_all_answered(outcomes: &[Outcome]) {
+    assert_eq!(count(outcomes, Outcome::Answered), outcomes.len());
 }
 
-#[test]
-fn slow_first_queries_do_not_cause_refusals() {
-    // The first queries hold their slots for longer, while the others are being received.
-    let mut burst = load(1536, 100 * US, 750 * MS, 100 * US, 3);
-    burst[..100]
-        .iter_mut()
-        .for_each(|first| first.takes = 4 * MS);
-    assert_eq!(refused(&simulate(&mut QueueState::new(1), &burst)), 0);
-}
-
-#[test]
-fn overload_keeps_slots_busy_and_refuses_immediately() {
-    for (limit, takes, units) in [
-        (20 * MS, 100 * US, 3),
-        (100 * MS, 100 * US, 3),
-        (20 * MS, MS, 1),
-    ] {
-        for slots in [1, 4] {
-            let slot_count = u32::try_from(slots).unwrap();
-            // Twice as many queries as can be answered, for 20 times the maximum wait. The first
-            // half fills the queue.
-            let every = takes / slot_count / 2;
-            let count = u32::try_from((limit * 10).as_nanos() / every.as_nanos()).unwrap();
-            let mut outcomes = simulate(
-                &mut QueueState::new(slots),
-                &load(2 * count, every, limit, takes, units),
-            );
-            outcomes.drain(..count as usize);
-            let case = format!("{limit:?} {takes:?} {slots}");
-            for outcome in &outcomes {
-                let (Started(after) | Refused(after)) = outcome;
-                assert!(*after <= limit, "{case}: {outcome:?}");
-            }
-            let refused = refused(&outcomes);
-            let share = refused as f64 / f64::from(count);
-            assert!((0.4..0.51).contains(&share), "{case}: {share} refused");
-            let at_once = outcomes
-                .iter()
-                .filter(|outcome| **outcome == Refused(Duration::ZERO))
-                .count();
+#[tokio::test(start_paused = true)]
+async fn lasting_overload_is_refused_at_the_headers_and_ends_with_the_load() {
+    for timeout in [Some(500 * MS), Some(100 * MS), None] {
+        for per_second in [160, 375, 750] {
+            let node = SimulatedNode::new();
+            let kind = QueryKind { timeout, ..LONG };
+            let outcomes = node.load(&A, kind, per_second, 15).await;
+            let last_5_seconds = &outcomes[10 * per_second as usize..];
+            let answered = count(last_5_seconds, Outcome::Answered);
+            let wasted = count(last_5_seconds, Outcome::Wasted);
             assert!(
-                at_once * 10 >= refused * 8,
-                "{case}: {at_once} of {refused} at once"
+                answered >= 5 * 110 && wasted <= answered / 20,
+                "{timeout:?} {per_second}: {answered} {wasted}"
             );
+            assert_all_answered(&node.load(&A, kind, 110, 2).await);
+            assert!(node.limiter.0.lock().loads.is_empty());
         }
     }
 }
 
-#[test]
-fn long_deadlines_do_not_delay_short_ones() {
-    let mut mixed = load(1536, Duration::ZERO, 750 * MS, 200 * US, 3);
-    let patient = mixed.len();
-    mixed.extend(load(100, MS, 20 * MS, 100 * US, 1));
-    let outcomes = simulate(&mut QueueState::new(1), &mixed);
-    assert_eq!(refused(&outcomes), 0);
-    for outcome in &outcomes[patient..] {
-        assert!(
-            matches!(outcome, Started(after) if *after <= MS),
-            "{outcome:?}"
-        );
+#[tokio::test(start_paused = true)]
+async fn callers_that_leave_without_sending_their_timeout_show_overload_too() {
+    let node = SimulatedNode::new();
+    let began = Instant::now();
+    let calls = (0..375 * 10).map(|number| {
+        let node = Arc::clone(&node);
+        tokio::spawn(async move {
+            tokio::time::sleep_until(began + SECOND * number / 375).await;
+            let query = node.query(
+                &A,
+                QueryKind {
+                    timeout: None,
+                    ..LONG
+                },
+            );
+            tokio::time::timeout(300 * MS, query)
+                .await
+                .unwrap_or(Outcome::Wasted)
+        })
+    });
+    let outcomes: Vec<_> = join_all(calls)
+        .await
+        .into_iter()
+        .map(Result::unwrap)
+        .collect();
+    let answered = count(&outcomes[375 * 5..], Outcome::Answered);
+    assert!(answered >= 5 * 100, "{answered}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_burst_is_not_refused() {
+    let node = SimulatedNode::new();
+    for (queries, kind) in [
+        (40, LONG),
+        (350, SHORT),
+        (
+            1200,
+            QueryKind {
+                timeout: Some(20 * SECOND),
+                ..LONG
+            },
+        ),
+    ] {
+        assert_all_answered(&join_all((0..queries).map(|_| node.query(&A, kind))).await);
     }
 }
 
-#[test]
-fn short_queries_behind_long_prompts_are_not_refused() {
-    // 100,000 tokens are 25 units, so a short query behind many such prompts waits long.
-    let mut queue = QueueState::new(1);
-    let mut mixed = load(2000, Duration::ZERO, 750 * MS, 250 * US, 25);
-    mixed.extend(load(10, 400 * MS, 750 * MS, 10 * US, 1));
-    let outcomes = simulate(&mut queue, &mixed);
-    assert!(
-        outcomes.iter().all(|outcome| matches!(outcome, Started(_))),
-        "{outcomes:?}"
+#[tokio::test(start_paused = true)]
+async fn steady_callers_that_keep_the_node_busy_are_not_refused() {
+    let node = SimulatedNode::new();
+    let caller = async |_| {
+        for _ in 0..30 {
+            assert_eq!(node.query(&A, SHORT).await, Outcome::Answered);
+        }
+    };
+    join_all((0..256).map(caller)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_uploads_cause_no_refusals() {
+    let node = SimulatedNode::new();
+    // 100 uploads are open at any time.
+    for ordinary_per_second in [5, 100] {
+        let (uploads, ordinary) = tokio::join!(
+            node.load(&A, SLOW_UPLOAD, 50, 10),
+            node.load(&A, LONG, ordinary_per_second, 10)
+        );
+        assert_all_answered(&uploads);
+        assert_all_answered(&ordinary);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bursts_do_not_prolong_an_overload() {
+    let node = SimulatedNode::new();
+    node.load(&A, LONG, 375, 5).await;
+    for round in 0..10 {
+        let burst = join_all((0..20).map(|_| node.query(&A, LONG)));
+        let (outcomes, ()) = tokio::join!(burst, sleep(300 * MS));
+        if round >= 3 {
+            assert_all_answered(&outcomes);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_uploads_do_not_prolong_an_overload() {
+    let node = SimulatedNode::new();
+    node.load(&A, LONG, 375, 5).await;
+    let (_, ordinary) = tokio::join!(
+        node.load(&A, SLOW_UPLOAD, 50, 5),
+        node.load(&A, LONG, 20, 5)
     );
+    assert_all_answered(&ordinary[20..]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_overloaded_account_causes_no_refusals_of_another() {
+    let node = SimulatedNode::new();
+    let other = Account::Tenant("b".into());
+    let (_, light) = tokio::join!(
+        node.load(&A, LONG, 375, 10),
+        node.load(&other, LONG, 10, 10)
+    );
+    assert_eq!(count(&light, Outcome::RefusedAtHeaders), 0);
+    assert_all_answered(&light[40..]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_deadlines_do_not_delay_short_ones() {
+    let node = SimulatedNode::new();
+    let patient = QueryKind {
+        timeout: Some(10 * SECOND),
+        ..SHORT
+    };
+    let hurried = QueryKind {
+        timeout: Some(20 * MS),
+        ..SHORT
+    };
+    let burst = join_all((0..1536).map(|_| node.query(&A, patient)));
+    let (burst, others) = tokio::join!(burst, node.load(&A, hurried, 100, 1));
+    assert_all_answered(&burst);
+    assert_all_answered(&others);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_parsed_query_neither_waits_again_nor_is_refused() {
+    // The query goes on at once, waits for a leader, or waits for an engine.
+    let pauses: [Option<fn(&QueryProgress)>; 3] = [
+        None,
+        Some(QueryProgress::release_kept_slot),
+        Some(QueryProgress::close),
+    ];
+    for pause in pauses {
+        let limiter = ConcurrencyLimiter::new(1);
+        let progress = QueryProgress::default();
+        let limit = within(40 * MS);
+        progress.keep(limiter.enter(&A, limit, &progress).await.unwrap());
+        let mut next = Box::pin(enter(&limiter, &A, within(SECOND)));
+        assert!(futures_util::poll!(&mut next).is_pending());
+        if let Some(pause) = pause {
+            pause(&progress);
+        }
+        sleep(50 * MS).await;
+        let slot = limiter.enter(&A, limit, &progress).await.unwrap();
+        assert_eq!(limiter.0.lock().running, 1 + usize::from(pause.is_some()));
+        drop(slot);
+        drop(next.await.unwrap());
+        assert_eq!(limiter.0.lock().running, 0);
+    }
+}
+
+/// Waits for a slot as a call that is no query.
+async fn enter(
+    limiter: &ConcurrencyLimiter,
+    account: &Account,
+    limit: WaitLimit,
+) -> Result<QuerySlot, NoSlot> {
+    limiter
+        .enter(account, limit, &QueryProgress::default())
+        .await
 }
 
 const A: Account = Account::Anonymous;
@@ -242,12 +311,12 @@ fn within(timeout: Duration) -> WaitLimit {
 #[tokio::test(start_paused = true)]
 async fn query_waits_for_a_slot_until_its_deadline() {
     let queue = ConcurrencyLimiter::new(1);
-    let running = queue.enter(&A, 1, within(MS)).await.unwrap();
+    let running = enter(&queue, &A, within(MS)).await.unwrap();
     for (timeout, waited) in [(Some(40 * MS), 30 * MS), (None, DEFAULT_WAIT)] {
         let began = Instant::now();
         let limit = WaitLimit::new(began, timeout);
         assert_eq!(
-            queue.enter(&A, 1, limit).await.unwrap_err(),
+            enter(&queue, &A, limit).await.unwrap_err(),
             NoSlot::Overloaded
         );
         assert!(
@@ -255,9 +324,9 @@ async fn query_waits_for_a_slot_until_its_deadline() {
             "{:?}",
             began.elapsed()
         );
-        assert_eq!(queue.0.lock().queues[&A].units, 0);
+        assert_eq!(queue.0.lock().queues[&A].waiting.len(), 0);
     }
-    let (next, ()) = tokio::join!(queue.enter(&A, 1, within(40 * MS)), async {
+    let (next, ()) = tokio::join!(enter(&queue, &A, within(40 * MS)), async {
         tokio::time::sleep(20 * MS).await;
         drop(running);
     });
@@ -270,15 +339,19 @@ async fn query_past_its_deadline_is_rejected() {
     let limit = within(10 * MS);
     tokio::time::sleep(9 * MS).await;
     drop(
-        queue
-            .enter(&A, 1, limit)
+        enter(&queue, &A, limit)
             .await
             .expect("late, but no query is before it"),
     );
     tokio::time::sleep(MS).await;
-    assert_eq!(queue.check(&A, limit).unwrap_err(), NoSlot::DeadlinePassed);
     assert_eq!(
-        queue.enter(&A, 1, limit).await.unwrap_err(),
+        queue
+            .admit(&A, limit, &QueryProgress::default())
+            .unwrap_err(),
+        NoSlot::DeadlinePassed
+    );
+    assert_eq!(
+        enter(&queue, &A, limit).await.unwrap_err(),
         NoSlot::DeadlinePassed
     );
     assert_eq!(queue.0.lock().running, 0);
@@ -287,15 +360,15 @@ async fn query_past_its_deadline_is_rejected() {
 #[tokio::test(start_paused = true)]
 async fn cancelled_query_frees_its_queue_entry_and_slot() {
     let queue = ConcurrencyLimiter::new(1);
-    let running = queue.enter(&A, 1, within(MS)).await.unwrap();
+    let running = enter(&queue, &A, within(MS)).await.unwrap();
     assert!(
-        tokio::time::timeout(MS, queue.enter(&A, 7, within(40 * MS)))
+        tokio::time::timeout(MS, enter(&queue, &A, within(40 * MS)))
             .await
             .is_err()
     );
-    assert_eq!(queue.0.lock().queues[&A].units, 0);
+    assert_eq!(queue.0.lock().queues[&A].waiting.len(), 0);
     // This query gets the slot, but is dropped before it is polled again.
-    let mut gone = Box::pin(queue.enter(&A, 7, within(40 * MS)));
+    let mut gone = Box::pin(enter(&queue, &A, within(40 * MS)));
     assert!(futures_util::poll!(&mut gone).is_pending());
     drop(running);
     assert_eq!(queue.0.lock().running, 1);
@@ -310,7 +383,7 @@ async fn simultaneous_queries_are_received_before_one_runs() {
     let asked = std::cell::Cell::new(0);
     let answers = futures_util::future::join_all((0..60).map(|_| async {
         asked.set(asked.get() + 1);
-        let _slot = queue.enter(&A, 1, within(40 * MS)).await.unwrap();
+        let _slot = enter(&queue, &A, within(40 * MS)).await.unwrap();
         assert_eq!(asked.get(), 60);
     }));
     answers.await;
@@ -321,7 +394,7 @@ fn very_long_timeouts_are_accepted() {
     for timeout in [Duration::from_secs(99_999_999 * 3600), Duration::MAX] {
         assert!(
             ConcurrencyLimiter::new(1)
-                .check(&A, within(timeout))
+                .admit(&A, within(timeout), &QueryProgress::default())
                 .is_ok()
         );
     }
@@ -333,7 +406,7 @@ async fn each_account_gets_its_part_of_the_slots_at_once() {
     let b = Account::Tenant("b".into());
     let fill = async |account| {
         let mut running = Vec::new();
-        while let Ok(slot) = queue.enter(account, 1, within(4 * MS)).await {
+        while let Ok(slot) = enter(&queue, account, within(4 * MS)).await {
             running.push(slot);
         }
         running

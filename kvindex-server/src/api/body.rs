@@ -1,7 +1,7 @@
 //! JSON request bodies, limited in size. Errors name the invalid field.
 
 use axum::RequestExt;
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Path, Query, Request};
 use axum::http::Uri;
 use bytes::BytesMut;
@@ -22,6 +22,10 @@ use crate::config::ApiLimits;
 
 /// Name of the general size limit, for error messages.
 const MAX_BODY_KEY: &str = "limits.max_body";
+
+/// A body's buffer grows to its announced length at once, but to at most this multiple of the
+/// received bytes, so that a header alone reserves no memory.
+const MAX_GROWTH: usize = 16;
 
 /// The part of an HTTP request that carries the message. Sources are types rather than values, so
 /// that each message is compiled with only the decoder that it needs.
@@ -133,8 +137,8 @@ async fn read_events(api: &Api, request: Request) -> Result<Bytes, ApiError> {
 }
 
 /// Reads and parses the body of a query. Its size is limited to `call_limit` or `limits.max_body`,
-/// whichever is smaller. Parsing a long body counts as a running query against the node's
-/// concurrency limit.
+/// whichever is smaller. Parsing a long body takes a slot of the node's concurrency limit, which the
+/// query keeps for matching.
 pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     api: &Api,
     request: Request,
@@ -151,12 +155,13 @@ pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     let arrived = Arrived::for_request(&request);
     let bytes = read(request.into_body(), call_limit.min(max_body), reason).await?;
     let work = bytes.len() * SLOW_BYTE_WORK;
-    let _slot = if work > LONG_WORK {
-        Some(api.query_slot(&caller, 1, work, arrived).await?)
-    } else {
-        None
-    };
-    parse(&bytes)
+    if work <= LONG_WORK {
+        return parse(&bytes);
+    }
+    let slot = api.query_slot(&caller, work, arrived).await?;
+    let message = parse(&bytes)?;
+    caller.budget().progress().keep(slot);
+    Ok(message)
 }
 
 /// Returns the caller, which the authentication middleware adds to every request.
@@ -180,6 +185,10 @@ pub(crate) async fn read_small_body(api: &Api, body: Body) -> Result<Bytes, ApiE
 /// bytes are read and dropped, so that a client slightly above the limit receives the error instead
 /// of a broken connection.
 async fn read(body: Body, limit: usize, reason: &str) -> Result<Bytes, ApiError> {
+    let announced = body
+        .size_hint()
+        .exact()
+        .map(|length| limit.min(length as usize));
     let mut chunks = body.into_data_stream();
     let mut bytes = BytesMut::new();
     let mut received = 0usize;
@@ -187,6 +196,12 @@ async fn read(body: Body, limit: usize, reason: &str) -> Result<Bytes, ApiError>
         let chunk = chunk?;
         received = received.saturating_add(chunk.len());
         if received <= limit {
+            if let Some(announced) = announced
+                && received > bytes.capacity()
+            {
+                // Doubling the buffer would take up to twice the memory that the caller is charged.
+                bytes = with_capacity(&bytes, announced.min(received * MAX_GROWTH));
+            }
             bytes.extend_from_slice(&chunk);
         } else if received > limit.saturating_mul(2) {
             break;
@@ -197,6 +212,12 @@ async fn read(body: Body, limit: usize, reason: &str) -> Result<Bytes, ApiError>
         return Err(ApiError::new(ApiErrorKind::TooLarge, message));
     }
     Ok(bytes.freeze())
+}
+
+fn with_capacity(bytes: &[u8], capacity: usize) -> BytesMut {
+    let mut larger = BytesMut::with_capacity(capacity);
+    larger.extend_from_slice(bytes);
+    larger
 }
 
 /// Checks a JSON message against the limits, then parses it.

@@ -107,7 +107,7 @@ impl Api {
         let decode_us = arrived.micros();
         self.wait_fresh(request.consistency).await?;
         let query = self.charge_query(caller, request)?;
-        let slot = self.query_slot(caller, 1, query.cost.work, arrived).await?;
+        let slot = self.query_slot(caller, query.cost.work, arrived).await?;
         let (answer, lookup) = self.find_now(caller, &query, decode_us)?;
         expect_encoding(caller).await;
         drop(slot);
@@ -145,7 +145,7 @@ impl Api {
         };
         let queries: Vec<_> = request.requests.iter().map(charge).collect();
         let work = queries.iter().flatten().map(|query| query.cost.work).sum();
-        let slot = self.query_slot(caller, found, work, arrived).await?;
+        let slot = self.query_slot(caller, work, arrived).await?;
         let mut answers = Vec::with_capacity(found);
         for query in queries {
             answers.push(match query {
@@ -281,7 +281,7 @@ impl Api {
         let mut cost = Cost::for_query(request.prompt.as_ref(), &request.candidates, in_index);
         cost.add_pool_lookup(request.prompt.as_ref());
         self.charge_cost(caller, validated.tenant, cost)?;
-        let slot = self.query_slot(caller, 1, cost.work, arrived).await?;
+        let slot = self.query_slot(caller, cost.work, arrived).await?;
         let freshness = self.freshness(caller, FreshnessDetail::Summary);
         let explained =
             self.with_memory(caller, cost, || self.node.explain(&validated.query()))??;

@@ -10,7 +10,7 @@ use kvindex_proto::v1;
 use super::Api;
 use super::arrived::Arrived;
 use super::error::ApiError;
-use crate::access::{Caller, QuerySlot, Resource, units};
+use crate::access::{Caller, QuerySlot, Resource};
 use crate::node::TrustedMatch;
 
 /// Work of matching one stream and describing it in an answer.
@@ -100,23 +100,21 @@ impl Api {
     }
 
     /// Waits for a query slot (a permit of the node's concurrency limit), but no longer than the
-    /// caller's timeout allows.
+    /// caller's timeout allows. A query that had a slot for parsing does not wait again.
     pub(crate) async fn query_slot(
         &self,
         caller: &Caller,
-        queries: usize,
         work: usize,
         arrived: Arrived,
-    ) -> Result<QuerySlot<'_>, ApiError> {
-        let entered = self.limiter.enter(
-            caller.budget().account(),
-            units(queries, work),
-            arrived.wait_limit(),
-        );
+    ) -> Result<QuerySlot, ApiError> {
+        let budget = caller.budget();
+        let entered = self
+            .limiter
+            .enter(budget.account(), arrived.wait_limit(), budget.progress());
         let slot = entered
             .await
             .map_err(|refused| self.no_slot_error(refused))?;
-        caller.budget().expect_work(work).await;
+        budget.expect_work(work).await;
         Ok(slot)
     }
 
@@ -126,8 +124,8 @@ impl Api {
         &self,
         caller: &Caller,
         arrived: Arrived,
-    ) -> Result<QuerySlot<'_>, ApiError> {
-        let slot = self.query_slot(caller, 1, 0, arrived).await?;
+    ) -> Result<QuerySlot, ApiError> {
+        let slot = self.query_slot(caller, 0, arrived).await?;
         caller.budget().continue_long().await;
         Ok(slot)
     }

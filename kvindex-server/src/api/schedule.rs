@@ -296,7 +296,7 @@ impl ScheduleCall<'_> {
         }
         cost.work += self.work_of_candidates();
         api.charge_cost(caller, &key.tenant, cost)?;
-        let slot = api.query_slot(caller, 1, cost.work, arrived).await?;
+        let slot = api.query_slot(caller, cost.work, arrived).await?;
         let Some(query) = query else {
             return Ok(self.submission_with(None, 0));
         };
