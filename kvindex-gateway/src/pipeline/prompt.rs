@@ -64,6 +64,17 @@ impl PreparedPrompt {
         self.query.as_ref().map_or(0, Message::encoded_len)
     }
 
+    /// Returns the tokens that a scheduler reserves for the prompt. An engine rejects a prompt that
+    /// is too long at once. Reserving its prefill would drive other conversations from that engine
+    /// until the rejection is reported.
+    pub(super) fn reserved_tokens(&self) -> u64 {
+        if self.outcome == Coverage::Blind(BlindReason::TooLong) {
+            1
+        } else {
+            self.tokens
+        }
+    }
+
     pub(super) fn has_tokens(&self) -> bool {
         self.query.as_ref().is_some_and(|query| {
             !query.token_ids_le.is_empty() || !query.sequence_hashes.is_empty()

@@ -311,7 +311,7 @@ impl Routing<'_> {
         } else {
             0
         };
-        Request::unmatched(self.prompt.tokens as u32)
+        Request::unmatched(self.prompt.reserved_tokens() as u32)
             .with_sequences(self.request.demand.sequences)
             .with_max_output_tokens(self.request.demand.max_output_tokens)
             .with_precedence(self.precedence())
@@ -344,7 +344,7 @@ impl Routing<'_> {
             total_tokens: if prompt.outcome == Coverage::Matched {
                 0
             } else {
-                prompt.tokens
+                prompt.reserved_tokens()
             },
             conversation: conversation.unwrap_or_default(),
             streamed: local.is_streamed,
@@ -634,7 +634,7 @@ impl Routing<'_> {
                 .steps()
                 .map(|step| reserved_step(&step))
                 .collect(),
-            prompt_tokens: self.prompt.tokens,
+            prompt_tokens: self.prompt.reserved_tokens(),
             cached_tokens: route.plan.first().scheduled.cached_tokens,
             unmatched: self.prompt.outcome.reason().unwrap_or_default().into(),
             sequences: self.request.demand.sequences,

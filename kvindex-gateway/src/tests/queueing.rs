@@ -387,22 +387,57 @@ async fn waiting_request_gets_an_engine_that_joins() {
     join_all(FRONTS.map(run)).await;
 }
 
+const TOO_LONG: &str = "This model's maximum context length is 600000 tokens.";
+
+/// Starts a rig whose front knows that the engines accept 600,000 tokens.
+async fn rig_with_length_limit(front: Front) -> Rig {
+    let rig = Rig::start(front, patient_options()).await;
+    for worker in &rig.engines {
+        let cards = json!({"data": [{"id": "m", "max_model_len": 600_000}]});
+        worker.engine.answer("/v1/models", Json(cards));
+    }
+    wait::until("the front has the engines' limits", async || {
+        rig.fleet
+            .all()
+            .iter()
+            .all(|engine| engine.model.served.is_some())
+    })
+    .await;
+    rig
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prompt_that_is_too_long_reserves_no_prefill() {
+    let run = async |front| {
+        let rig = rig_with_length_limit(front).await;
+        let error = Json(json!({"error": {"message": TOO_LONG}}));
+        for worker in &rig.engines {
+            worker
+                .engine
+                .answer("/tokenize", (StatusCode::BAD_REQUEST, error.clone()));
+            worker
+                .engine
+                .answer_with(PATH, |_| std::future::pending::<StatusCode>());
+        }
+        let request = prompt(&"a".repeat(LONG));
+        let reserved = wait::until("the request is reserved", async || {
+            let engines = status(&rig).await.engines;
+            wait::satisfies(engines, |engines| {
+                engines.iter().any(|engine| engine.requests > 0)
+            })
+        });
+        tokio::select! {
+            reply = rig.post_beside_others(PATH, &[], &request) => panic!("{reply:?}"),
+            engines = reserved => assert!(engines.iter().all(|engine| engine.backlog_tokens <= 1), "{engines:?}"),
+        }
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_prompt_that_is_too_long_for_every_engine_skips_the_queue() {
-    const TOO_LONG: &str = "This model's maximum context length is 600000 tokens.";
     let run = async |front| {
-        let rig = Rig::start(front, patient_options()).await;
-        for worker in &rig.engines {
-            let cards = json!({"data": [{"id": "m", "max_model_len": 600_000}]});
-            worker.engine.answer("/v1/models", Json(cards));
-        }
-        wait::until("the front has the engines' limits", async || {
-            rig.fleet
-                .all()
-                .iter()
-                .all(|engine| engine.model.served.is_some())
-        })
-        .await;
+        let rig = rig_with_length_limit(front).await;
         let _running = occupy_only_engine(&rig).await;
         let reject_rendering = |status, message: &str| {
             let status = StatusCode::from_u16(status).unwrap();
