@@ -356,7 +356,8 @@ def test_a_narrow_screen_needs_no_horizontal_scrolling_with_all_unfolded(
 def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(page, fleet):
     node = fleet[0]
     node.call("/v1/workers", {"worker_id": "support-0", "model": "support"})
-    for number in range(30):
+    # The verdict needs 30 samples. Queries before the engine's first event are not checked.
+    for number in range(60):
         tokens = list(range(320)) + [1000 + number] * 40
         found = node.call(
             "/v1/match",
@@ -381,7 +382,8 @@ def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(page, flee
         )
         for worker in found["workers"]:
             report_served(node, "support-0", sample_id=worker["sample_id"])
-    report_served(node, "support-0", unmatched="multimodal", prompt_tokens=400)
+    for _ in range(2):
+        report_served(node, "support-0", unmatched="multimodal", prompt_tokens=400)
     page.wait_for("#notices", "from token 48 on")
     page.wait_for("#hit-models", "unmatched (multimodal): 3")
     page.wait_for("#hit-models", "cached at the chosen engine")
