@@ -78,7 +78,7 @@
 //!
 //! # Memory
 //!
-//! In a large fleet, an entry takes about 45 bytes. The index drops a block when the engine does,
+//! In a large fleet, an entry takes about 30 bytes. The index drops a block when the engine does,
 //! so it grows with the engines' caches, and it has no limit of its own. To set one, call
 //! [`KvIndex::evict_to`] regularly. The streams that lose blocks then have an incomplete coverage.
 //!
