@@ -201,7 +201,8 @@ monitoring:
       grafana_dashboard: "1"
 
 # No CPU limit, because throttling would delay heartbeats. The index may take half of the memory limit above 320 MiB:
-# 1.8 GiB of 4 GiB (docs/sizing.md). A full index can need the whole limit, so change the request and the limit together.
+# 1.8 GiB of 4 GiB. Plan 320 MiB + 256 KiB for each event stream + 60 bytes for each entry (docs/sizing.md).
+# A full index can need the whole limit, so change the request and the limit together.
 # By that guide, one core serves 100 busy engines at 60 % load.
 resources:
   requests:

@@ -19,7 +19,7 @@ const ENTRIES_PER_THREE_SHARDS: u64 = 100_000_000;
 pub(super) fn check(listed: &v1::ListWorkersResponse) -> Option<Finding> {
     let entries = listed.workers.iter().filter_map(entries_when_full);
     let entries = entries.reduce(u64::saturating_add)?;
-    let planned = PlannedMemory::for_entries(entries);
+    let planned = PlannedMemory::for_fleet(stream_count(listed), entries);
     let index_mib = planned.index_bytes.div_ceil(MIB);
     let what =
         format!("the engines' full caches make {entries} entries, or {index_mib} MiB of index");
@@ -48,11 +48,10 @@ pub(super) fn check(listed: &v1::ListWorkersResponse) -> Option<Finding> {
 
 /// Returns a warning if the fleet is too large for the cluster's number of shards.
 pub(super) fn check_shards(listed: &v1::ListWorkersResponse, shards: usize) -> Option<Finding> {
-    let workers = &listed.workers;
-    let streams: usize = workers.iter().map(|worker| worker.streams.len()).sum();
-    let entries = workers.iter().filter_map(entries_when_full);
+    let streams = stream_count(listed);
+    let entries = listed.workers.iter().filter_map(entries_when_full);
     let entries = entries.fold(0, u64::saturating_add);
-    let full_shards = (3 * streams as u64 / STREAMS_PER_THREE_SHARDS)
+    let full_shards = (3 * streams / STREAMS_PER_THREE_SHARDS)
         .max(entries.saturating_mul(3) / ENTRIES_PER_THREE_SHARDS);
     if shards == 0 || full_shards < shards as u64 {
         return None;
@@ -67,6 +66,11 @@ pub(super) fn check_shards(listed: &v1::ListWorkersResponse, shards: usize) -> O
         (3 * full_shards).min(MAX_SHARDS)
     );
     Some(Finding::warning("shards", what, next))
+}
+
+fn stream_count(listed: &v1::ListWorkersResponse) -> u64 {
+    let workers = listed.workers.iter();
+    workers.map(|worker| worker.streams.len() as u64).sum()
 }
 
 /// Returns the number of index entries (one per cached block and rank) that a worker needs when its
@@ -139,14 +143,14 @@ mod tests {
 
     #[test]
     fn fleet_that_will_outgrow_the_cap_gets_the_memory_limit_that_it_needs() {
-        assert_eq!(finding(16, 1100 * MIB).verdict, CheckStatus::Ok);
-        let too_small = format!("{:?}", finding(16, 1000 * MIB));
+        assert_eq!(finding(16, 800 * MIB).verdict, CheckStatus::Ok);
+        let too_small = format!("{:?}", finding(16, 700 * MIB));
         assert!(too_small.contains("25000000 entries"), "{too_small}");
         assert!(
-            too_small.contains("memory limit of 2514 MiB"),
+            too_small.contains("memory limit of 1776 MiB"),
             "{too_small}"
         );
         assert!(!too_small.contains("--page-size"), "{too_small}");
-        assert!(format!("{:?}", finding(1, 1100 * MIB)).contains("--page-size 16"));
+        assert!(format!("{:?}", finding(1, 800 * MIB)).contains("--page-size 16"));
     }
 }

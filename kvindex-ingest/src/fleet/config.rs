@@ -2,7 +2,7 @@
 
 use crate::config::IngestConfig;
 
-/// Default memory cap in bytes. At about 46 bytes for each block of an engine, it holds 23 million
+/// Default memory cap in bytes. At about 30 bytes for each block of an engine, it holds 35 million
 /// blocks.
 const DEFAULT_MAX_BYTES: usize = 1 << 30;
 
@@ -21,7 +21,7 @@ pub(super) const MIN_MAX_BYTES: usize = 4 << 20;
 #[non_exhaustive]
 pub struct FleetConfig {
     /// Memory cap of the index in bytes: at least 4 MiB, and 1 GiB by default. Each block of each
-    /// engine takes about 46 bytes. Events that are not applied yet have their own limit,
+    /// engine takes about 30 bytes. Events that are not applied yet have their own limit,
     /// [`IngestConfig::budget`].
     pub max_bytes: usize,
     /// Timeouts and buffers of the event streams.

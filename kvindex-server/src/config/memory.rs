@@ -6,19 +6,21 @@ use std::path::PathBuf;
 use super::ClusterConfig;
 use super::forms::size;
 
-/// Memory used by everything that does not grow with the index: process, log store, connections.
+/// Memory that does not grow with the fleet: process, log store, connections.
 const BASE_BYTES: u64 = 320 << 20;
-/// Peak memory beyond [`BASE_BYTES`], as a multiple of the index size. `docs/sizing.md` measures
-/// 1.5 while snapshots are written and read.
+/// Memory to plan as a multiple of the index size, for snapshots, bursts of events and the
+/// allocator's overhead. `docs/sizing.md` has the measured peaks.
 const PEAK_FACTOR: u64 = 2;
 /// Like [`PEAK_FACTOR`], for a node that keeps its log and its snapshots in memory. Together they
 /// take up to twice the index.
 const PEAK_FACTOR_IN_MEMORY: u64 = 4;
 
 /// Memory to plan for an entry of the index, in bytes; see `docs/sizing.md`.
-const BYTES_PER_ENTRY: u64 = 46;
+const BYTES_PER_ENTRY: u64 = 30;
+/// Memory to plan for an event stream: its sockets, its buffers and its engine's metrics.
+const BYTES_PER_STREAM: u64 = 256 << 10;
 
-/// The memory that the sizing guide plans for an index, in bytes.
+/// The memory that the sizing guide plans for a fleet, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlannedMemory {
     /// Memory for the index itself.
@@ -28,14 +30,16 @@ pub struct PlannedMemory {
 }
 
 impl PlannedMemory {
-    /// Returns the memory for an index with this many entries.
+    /// Returns the memory for a fleet with this many event streams and index entries.
     #[must_use]
-    pub fn for_entries(entries: u64) -> Self {
+    pub fn for_fleet(streams: u64, entries: u64) -> Self {
         let index_bytes = entries.saturating_mul(BYTES_PER_ENTRY);
-        let peak_bytes = index_bytes.saturating_mul(PEAK_FACTOR);
+        let limit_bytes = BASE_BYTES
+            .saturating_add(streams.saturating_mul(BYTES_PER_STREAM))
+            .saturating_add(index_bytes.saturating_mul(PEAK_FACTOR));
         Self {
             index_bytes,
-            limit_bytes: peak_bytes.saturating_add(BASE_BYTES),
+            limit_bytes,
         }
     }
 }
