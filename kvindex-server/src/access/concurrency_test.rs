@@ -187,6 +187,18 @@ async fn a_burst_is_not_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_few_slow_queries_cause_no_refusals_of_those_behind_them() {
+    let node = SimulatedNode::new();
+    let slow = QueryKind {
+        work: 100 * MS,
+        ..SHORT
+    };
+    let (slow, short) = tokio::join!(node.load(&A, slow, 2, 5), node.load(&A, SHORT, 500, 5));
+    assert_all_answered(&slow);
+    assert_all_answered(&short);
+}
+
+#[tokio::test(start_paused = true)]
 async fn steady_callers_that_keep_the_node_busy_are_not_refused() {
     let node = SimulatedNode::new();
     let caller = async |_| {
