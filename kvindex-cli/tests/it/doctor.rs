@@ -187,7 +187,7 @@ fn doctor_fails_while_no_engine_can_serve() {
     let node = KVINDEX.serve(&[]);
     let examine = || examined(&["--server", &node.url], as_is);
     // A fleet may be scaled to zero.
-    let Finished { code, out, .. } = node.run(&["doctor"]);
+    let Finished { code, out, .. } = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
     assert_eq!(code, 0, "{out}");
     assert_contains(
         &crate::node::unwrapped(&out),
