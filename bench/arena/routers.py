@@ -6,6 +6,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from bench.node.dynamo import DYNAMO
 from rig import KVINDEX, gateway, processes, tools, web
 from rig.engines import BLOCK_SIZE, MODEL
 from rig.node import Node
@@ -14,8 +15,6 @@ from rig.processes import ports, until
 
 SMG = tools.Tool("smg", wheels=("smg==1.13.0",))
 VLLM_ROUTER = tools.Tool("vllm-router", wheels=("vllm-router==0.1.17",))
-# PyPI has only a placeholder of `aisimulate`. The router needs it only for an experimental model of prefill times.
-DYNAMO = tools.Tool("dynamo", wheels=("ai-dynamo==1.6.1",), without=("aisimulate",))
 DYNAMO_WORKER = Path(__file__).with_name("dynamo_worker.py")
 
 

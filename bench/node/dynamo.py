@@ -6,11 +6,12 @@ import time
 
 import msgpack
 
-from bench.arena.routers import DYNAMO
-from rig import processes, web
+from rig import processes, tools, web
 from rig.processes import ports, until
 from rig.publisher import BLOCK_SIZE
 
+# PyPI has only a placeholder of `aisimulate`. Dynamo needs it only for an experimental model of prefill times.
+DYNAMO = tools.Tool("dynamo", wheels=("ai-dynamo==1.6.1",), without=("aisimulate",))
 MODEL = "m"
 VLLM_VERSION = "0.35.0"
 

@@ -14,8 +14,8 @@ import sys
 import time
 from collections import deque
 
-from bench.arena.routers import DYNAMO
 from bench.node.dynamo import (
+    DYNAMO,
     DynamoIndexer,
     batch,
     matched_tokens,

@@ -14,8 +14,8 @@ import random
 import time
 from statistics import median
 
-from bench.arena.routers import DYNAMO
 from bench.node.dynamo import (
+    DYNAMO,
     MODEL,
     DynamoIndexer,
     batch,

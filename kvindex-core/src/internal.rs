@@ -1,8 +1,11 @@
 //! Internal items for the other kvindex crates. Anything here may change in any release, including
 //! a patch release.
 
+mod least_match;
 #[cfg(feature = "replication")]
 pub mod replication;
+mod role;
+mod scrape;
 
 pub use crate::index::HeldBlock;
 pub use crate::index::outcome::ChangeEvent;
@@ -20,6 +23,9 @@ pub use crate::sharded::{
 };
 pub use crate::stream_ref::StreamRef;
 pub use crate::version::{Version, has_test_rules};
+pub use least_match::{TEMPLATE_BLOCKS, least_match_of_prefix};
+pub use role::Role;
+pub use scrape::EngineScrape;
 
 /// Histograms of durations.
 pub mod durations {

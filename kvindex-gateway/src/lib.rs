@@ -23,14 +23,18 @@
 mod block_buffer;
 mod budget;
 mod connectors;
+mod demand;
 mod fleet;
+mod form;
 mod headers;
 mod models;
 mod paths;
 pub mod picker;
 mod pipeline;
+mod prompt_memory;
 mod records;
 mod refusal;
+mod response;
 mod router;
 mod server;
 mod serving;

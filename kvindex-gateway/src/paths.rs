@@ -6,9 +6,10 @@
 //! first, and the second nests fields that clients must not set.
 
 use axum::http::{HeaderMap, Uri, header};
-use kvindex_engines::{Api, RequestForm};
+use kvindex_engines::Api;
 use strum::VariantArray;
 
+use crate::form::RequestForm;
 use crate::refusal::{Refusal, RefusalReason};
 
 /// The path at which a stored response is read and deleted.

@@ -1,12 +1,12 @@
 //! The engines that may serve a request.
 
+use kvindex_core::internal::Role;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::engine_set::{EngineId, EngineSet};
 use crate::matches::Matches;
 use crate::pulls::HostPrefixes;
-use crate::role::Role;
 
 /// The engines that may serve one request, and how much of its prompt each has cached.
 #[derive(Debug, Clone, Default)]

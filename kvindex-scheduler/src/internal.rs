@@ -2,9 +2,8 @@
 
 use crate::candidates::Candidates;
 
-pub use crate::known_prefix::{
-    LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart, least_match_of_prefix,
-};
+pub use crate::known_prefix::{LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart};
+pub use kvindex_core::internal::least_match_of_prefix;
 
 /// Returns the bytes that `candidates` has allocated.
 #[must_use]

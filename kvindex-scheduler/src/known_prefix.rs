@@ -1,13 +1,10 @@
 //! Rules for prompts whose block hashes are known only for a prefix: when to *render* the prompt
-//! again (have an engine apply the chat template and tokenize it), and how long a match must be to
-//! show that an engine holds the prefix. Shared by gateways, hit statistics and the routing
-//! benchmark.
+//! again (have an engine apply the chat template and tokenize it). Shared by gateways and the
+//! routing benchmark.
 //!
 //! For example, a conversation grows by 5,000 tokens in each of 20 turns. Turns 1, 2, 4, 8 and 16
 //! are rendered: 155,000 of the 1,050,000 tokens that are sent. Turn 15 is matched by the 40,000
 //! tokens of turn 8. See `docs/decisions/0063-render-when-doubled.md`.
-
-use crate::prefix::TEMPLATE_BLOCKS;
 
 /// Length in tokens from which a prompt counts as long: an engine needs 6 ms or more to render it.
 /// A shorter prompt is rendered before it is routed, even if its prefix is known.
@@ -19,12 +16,6 @@ const GROWTH: u64 = 2;
 /// used for routing. It is below half, so that a prompt that grows without new turns is rendered in
 /// the background when it doubles, before routing would have to wait for the rendering.
 const LEAST_PERCENT: u64 = 40;
-/// Minimum allowance for the tokens that a chat template appends to a prompt. Matters with small
-/// blocks.
-const TEMPLATE_TOKENS: u32 = 64;
-/// A prefix's length in tokens is estimated from its length in bytes, so it may be off by
-/// `1 / POSITION_ERROR` of that length.
-const POSITION_ERROR: u32 = 16;
 
 /// The leading part of a request that was rendered for an earlier request. Both lengths use the
 /// same unit, such as bytes of text.
@@ -87,14 +78,6 @@ impl RenderedPart {
             RenderTime::Never
         }
     }
-}
-
-/// Returns the minimum match that shows that an engine holds a prefix of `tokens`. All arguments
-/// are in tokens.
-#[must_use]
-pub fn least_match_of_prefix(tokens: u32, block_size: u32) -> u32 {
-    let template = TEMPLATE_TOKENS.max(block_size.saturating_mul(TEMPLATE_BLOCKS));
-    tokens.saturating_sub(template.max(tokens / POSITION_ERROR))
 }
 
 #[cfg(test)]

@@ -101,7 +101,6 @@ mod pulls;
 mod queue;
 mod reports;
 mod request;
-mod role;
 mod scheduler;
 mod work;
 
@@ -109,6 +108,8 @@ pub use assignment::{Assignment, Decision, Placement, Reason, Submission, Target
 pub use candidates::{Candidate, Candidates, Offer};
 pub use engine_set::{EngineId, EngineSet};
 pub use error::NoEngine;
+#[doc(inline)]
+pub use kvindex_core::internal::{EngineScrape, Role};
 pub use matches::{Cached, Matches};
 pub use plan::{InvalidPlan, Plan, Pull, Step};
 pub use policy::{Policy, UnknownPolicy};
@@ -116,11 +117,10 @@ pub use prefix::Prefix;
 pub use pulls::{
     Connection, ConnectionOutcome, HostPrefixes, PeerStatus, PeerTier, PullOutcome, PullReport,
 };
-pub use reports::{AdmissionLoad, Ending, EngineLoad, EngineScrape, QueueLoad};
+pub use reports::{AdmissionLoad, Ending, EngineLoad, QueueLoad};
 pub use request::{
     DEFAULT_QUEUE_TIMEOUT, DeadlineAction, FlowId, Hint, Precedence, Request, RequestId,
 };
-pub use role::Role;
 pub use scheduler::Scheduler;
 
 /// Compiles the README's example.

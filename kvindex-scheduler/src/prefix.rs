@@ -6,8 +6,6 @@ use std::sync::Arc;
 const SAMPLES_PER_DOUBLING: usize = 64;
 /// Number of anchors per doubling of the prompt length.
 const ANCHORS_PER_DOUBLING: usize = 4;
-/// Maximum number of trailing chat-template blocks in a prompt that the next turn does not repeat.
-pub(crate) const TEMPLATE_BLOCKS: u32 = 2;
 
 /// A sample of a prompt's block hashes. The common prefix length computed from two samples is exact
 /// up to 128 blocks, and at most 1.6 % too short beyond that. A prompt of 100,000 tokens takes

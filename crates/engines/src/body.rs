@@ -14,10 +14,10 @@ use crate::transfer_options::TransferOptions;
 /// [`TransferOptions`].
 pub const TRANSFER: &str = "kv_transfer_params";
 /// vLLM's field for extra arguments.
-pub(crate) const EXTRA_ARGS: &str = "vllm_xargs";
+pub const EXTRA_ARGS: &str = "vllm_xargs";
 /// The sampling parameters of vLLM's generate call, and the field in them that holds the extra
 /// arguments.
-pub(crate) const SAMPLING: &str = "sampling_params";
+pub const SAMPLING: &str = "sampling_params";
 const SAMPLING_EXTRA_ARGS: &str = "extra_args";
 /// SGLang's field for the data-parallel rank.
 const ROUTED_RANK: &str = "routed_dp_rank";
@@ -227,7 +227,7 @@ impl RequestBody {
     }
 
     /// Like [`raw`](Self::raw), as a string. O(bytes).
-    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+    pub fn text(&self, name: &str) -> Option<&str> {
         std::str::from_utf8(self.raw(name)?).ok()
     }
 

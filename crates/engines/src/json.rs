@@ -9,15 +9,17 @@ use std::borrow::Cow;
 
 /// The characters between two parts of an array or an object.
 const SEPARATORS: [char; 6] = [',', ':', ' ', '\t', '\n', '\r'];
+/// Maximum length of a JSON value that is parsed as a number. A 64-bit integer has up to 20 digits.
+const MAX_NUMBER_BYTES: usize = 32;
 
 /// Calls `visit` with the text of each item of a valid array. Does nothing for other values.
-pub(crate) fn for_each_item<'a>(json: &'a str, visit: impl FnMut(&'a str)) {
+pub fn for_each_item<'a>(json: &'a str, visit: impl FnMut(&'a str)) {
     items(json).for_each(visit);
 }
 
 /// Calls `visit` with the name and the text of each field of a valid object. Returns false for
 /// other values, and if a name is not valid Unicode.
-pub(crate) fn for_each_field<'a>(json: &'a str, mut visit: impl FnMut(&str, &'a str)) -> bool {
+pub fn for_each_field<'a>(json: &'a str, mut visit: impl FnMut(&str, &'a str)) -> bool {
     let Some(fields) = json.strip_prefix('{') else {
         return false;
     };
@@ -32,7 +34,7 @@ pub(crate) fn for_each_field<'a>(json: &'a str, mut visit: impl FnMut(&str, &'a 
 }
 
 /// Returns the text of an array's item.
-pub(crate) fn item_at(array: &str, position: usize) -> Option<&str> {
+pub fn item_at(array: &str, position: usize) -> Option<&str> {
     items(array).nth(position)
 }
 
@@ -99,6 +101,18 @@ fn unquote(json: &str) -> Option<Cow<'_, str>> {
     }
     let text = json.strip_prefix('"')?.strip_suffix('"')?;
     Some(Cow::Borrowed(text))
+}
+
+/// Parses an integer as leniently as the engines, which also accept `4.0` and `"4"`.
+pub fn integer(json: &str) -> Option<i64> {
+    if json.len() > MAX_NUMBER_BYTES {
+        return None;
+    }
+    let digits = json.trim_matches('"').trim();
+    digits.parse().ok().or_else(|| {
+        let number: f64 = digits.parse().ok()?;
+        (number.fract() == 0.0).then_some(number as i64)
+    })
 }
 
 #[cfg(test)]

@@ -12,8 +12,7 @@
 //! 2. [`PromptRequest::read`] finds the prompt in the request, and hashes its leading parts into an
 //!    [`Outline`].
 //! 3. [`Renderer::token_ids`] has an engine render the request. The engine is the authority: this
-//!    crate has no tokenizer and no chat template. [`PromptMemory`] remembers the result, for
-//!    requests with the same prefix.
+//!    crate has no tokenizer and no chat template.
 //!
 //! These token ids end before the request's first image. [`MediaRequest`] and [`Renderer::media`]
 //! render a request including its media.
@@ -36,22 +35,18 @@ mod body;
 mod client;
 mod client_name;
 mod completion;
-mod demand;
 mod describe;
 mod detokenize;
 mod embedded_media;
 mod event_sources;
 pub mod fields;
 mod flags;
-mod form;
-mod json;
+pub mod json;
 pub mod large_work;
 mod load;
 mod media;
-mod media_map;
 #[cfg(test)]
 mod media_test;
-mod memory;
 mod meter;
 mod metrics;
 mod models;
@@ -63,35 +58,32 @@ mod prompt;
 mod pull_counters;
 mod reader;
 mod render;
-mod response;
 pub mod token_lists;
 mod transfer_options;
 mod transfer_report;
-mod usage;
+mod truncation;
 pub mod workers;
 
 pub use anchors::AnchorHasher;
 pub use api::Api;
 pub use blind_reason::BlindReason;
-pub use body::{BodyError, MAX_MODEL_BYTES, RequestBody, TRANSFER};
+pub use body::{BodyError, EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody, SAMPLING, TRANSFER};
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError, InvalidEngineAddress};
 pub use client_name::{ClientName, InvalidClientName};
 pub use completion::UnusableEvents;
-pub use demand::{Demand, Truncation, VLLM_PRIORITY_HEADER};
 pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
 pub use detokenize::{DetokenizeError, detokenize};
 pub use event_sources::{EventSocket, EventSource};
 pub use flags::{EngineFlag, FlagState, engine_command};
-pub use form::{FormError, RequestForm};
 pub use load::{RankLoad, ScheduledRank, ScrapedLoad};
 pub use media::{MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, RenderedMedia};
-pub use memory::{BlockHashing, KnownPrefix, PrefixSource, PromptMemory, Renewal};
 pub use meter::ReadMeter;
 pub use metrics::{EngineMetrics, MetricsError, PromptCounters};
 pub use models::{
     EngineModel, ModelSelection, NameListing, ServedModels, UnknownModel, select_model,
 };
-pub use outline::{Outline, PrefixKey};
+pub use needle::Needle;
+pub use outline::{BYTES_PER_TOKEN, EmbeddedMedia, MEDIA_BYTES, Outline, PrefixKey};
 pub use parts::{CauseText, Edit, PartChange, PartKind, PartPath, RequestPart, Section, changes};
 pub use peer_connection::{ConnectingRequest, SIDECAR_SOURCE_HEADER, pull_params};
 pub use prompt::{
@@ -100,6 +92,6 @@ pub use prompt::{
 pub use pull_counters::PullCounters;
 pub use reader::{AskedEngine, EngineReader};
 pub use render::Renderer;
-pub use response::{ResponseEvent, ResponseReader, ResponseUsage};
 pub use transfer_options::TransferOptions;
 pub use transfer_report::{ReportGap, TransferReport, read_vllm_transfer_config};
+pub use truncation::Truncation;

@@ -9,7 +9,7 @@
 //! | only rank 5 | one for rank 5; rank 4 is unknown |
 //! | no ranks, or more than two | one for both together |
 
-use kvindex_scheduler::{EngineId, EngineScrape};
+use kvindex_core::internal::EngineScrape;
 use serde::{Deserialize, Serialize};
 
 /// The load of one data-parallel rank, or of a whole engine.
@@ -23,11 +23,11 @@ pub struct RankLoad {
 
 /// A rank behind an engine's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ScheduledRank {
+pub struct ScheduledRank<Id> {
     /// The data-parallel rank.
     pub dp_rank: u32,
     /// The rank's id in the scheduler.
-    pub engine: EngineId,
+    pub engine: Id,
 }
 
 /// The load of each rank for which a scrape reports both running and waiting requests. Empty if the
@@ -61,10 +61,10 @@ impl ScrapedLoad {
 
     /// Calls `record` with each set of gauges and the scheduler ids of the ranks that it covers.
     /// `ranks` are all ranks behind the metrics endpoint.
-    pub fn for_each_scrape(
+    pub fn for_each_scrape<Id: Copy + Ord>(
         &self,
-        mut ranks: Vec<ScheduledRank>,
-        mut record: impl FnMut(&[EngineId], EngineScrape),
+        mut ranks: Vec<ScheduledRank<Id>>,
+        mut record: impl FnMut(&[Id], EngineScrape),
     ) {
         if self.0.is_empty() || ranks.is_empty() {
             return;
@@ -104,8 +104,6 @@ impl ScrapedLoad {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvindex_scheduler::Scheduler;
-    use std::time::Duration;
 
     /// Builds a scrape in which rank `n` runs `n` requests, and an entry without a rank runs 100.
     fn page(ranks: &[Option<u32>]) -> ScrapedLoad {
@@ -118,10 +116,9 @@ mod tests {
 
     /// Returns `ranks=running` for each scrape of an address with the ranks 4 and 5.
     fn scrapes(page: &ScrapedLoad) -> String {
-        let mut scheduler = Scheduler::default();
         let ranks = [5, 4].map(|dp_rank| ScheduledRank {
             dp_rank,
-            engine: scheduler.add_engine(Duration::ZERO),
+            engine: 100 - dp_rank,
         });
         let mut seen = Vec::new();
         page.for_each_scrape(ranks.to_vec(), |engines, scrape| {

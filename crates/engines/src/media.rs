@@ -61,10 +61,13 @@ pub enum MediaError {
 #[derive(Debug)]
 pub struct MediaRequest {
     pub(crate) api: Api,
-    pub(crate) body: Bytes,
+    /// The body for the engine's render route.
+    pub body: Bytes,
     pub(crate) max_response_bytes: usize,
-    pub(crate) outline: Outline,
-    pub(crate) cache_salt: Option<String>,
+    /// The outline of the client's request.
+    pub outline: Outline,
+    /// The request's `cache_salt`.
+    pub cache_salt: Option<String>,
 }
 
 /// An image, audio clip or video in a rendered prompt.
@@ -222,7 +225,7 @@ impl MediaFeatures {
 
 impl MediaItem {
     /// Returns the position after the item's last placeholder token.
-    pub(crate) fn end(&self) -> usize {
+    pub fn end(&self) -> usize {
         self.offset + self.length
     }
 }

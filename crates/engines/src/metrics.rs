@@ -4,8 +4,8 @@
 //! A scrape is read as it arrives, and only the few lines that kvindex uses are kept.
 
 use http::StatusCode;
+use kvindex_core::internal::EngineScrape;
 use kvindex_net::{MetricSample, metric_samples};
-use kvindex_scheduler::EngineScrape;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -5,13 +5,14 @@ use std::sync::OnceLock;
 
 /// A string to search for. Its finder is built once, because building it takes longer than
 /// searching a short response.
-pub(crate) struct Needle {
+pub struct Needle {
     text: &'static str,
     finder: OnceLock<Finder<'static>>,
 }
 
 impl Needle {
-    pub(crate) const fn new(text: &'static str) -> Self {
+    /// Creates a needle for `text`.
+    pub const fn new(text: &'static str) -> Self {
         Self {
             text,
             finder: OnceLock::new(),
@@ -22,7 +23,8 @@ impl Needle {
         self.finder.get_or_init(|| Finder::new(self.text))
     }
 
-    pub(crate) fn is_in(&self, text: &[u8]) -> bool {
+    /// Returns true if `text` contains the string.
+    pub fn is_in(&self, text: &[u8]) -> bool {
         self.finder().find(text).is_some()
     }
 }

@@ -37,14 +37,14 @@ const PIECE_BYTES: usize = 4096;
 const MIN_KEY_DISTANCE: usize = 64;
 const MAX_KEY_DENSITY: usize = 4096;
 /// An image counts as this much text: about 500 tokens.
-pub(crate) const MEDIA_BYTES: usize = 2048;
+pub const MEDIA_BYTES: usize = 2048;
 /// Maximum number of media items per request that are sent to an engine for rendering. Each adds a
 /// prefix key, and real requests have a few hundred at most.
 const MAX_EMBEDDED_MEDIA: usize = 1024;
 /// Parts that are nested deeper count as media. A tool's result with text parts has depth 2.
 const MAX_DEPTH: usize = 4;
 /// Typical bytes of text per token.
-pub(crate) const BYTES_PER_TOKEN: usize = 4;
+pub const BYTES_PER_TOKEN: usize = 4;
 
 /// Identifies a request from its start to some point.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -76,11 +76,11 @@ pub(crate) struct MediaPosition {
 
 /// An image or other media whose bytes are in the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct EmbeddedMedia {
+pub struct EmbeddedMedia {
     /// Number of messages before the one with the media.
-    pub(crate) message: usize,
+    pub message: usize,
     /// The key after the media.
-    pub(crate) end: PrefixKey,
+    pub end: PrefixKey,
     /// The size of the media's JSON part in the request.
     pub(crate) json_bytes: usize,
 }
@@ -121,7 +121,7 @@ pub struct Outline {
     /// given by URL.
     pub(crate) linked_media: Option<MediaPosition>,
     /// The embedded media before `linked_media`.
-    pub(crate) embedded: Vec<EmbeddedMedia>,
+    pub embedded: Vec<EmbeddedMedia>,
 }
 
 impl Outline {
@@ -182,7 +182,7 @@ impl Outline {
     }
 
     /// Returns true if `key` is the key after an embedded media.
-    pub(crate) fn ends_media(&self, key: PrefixKey) -> bool {
+    pub fn ends_media(&self, key: PrefixKey) -> bool {
         let end_bytes = |media: &EmbeddedMedia| media.end.bytes;
         self.embedded
             .binary_search_by_key(&key.bytes, end_bytes)
@@ -190,14 +190,14 @@ impl Outline {
     }
 
     /// Returns the number of embedded media that end after a position.
-    pub(crate) fn media_after(&self, bytes: usize) -> usize {
+    pub fn media_after(&self, bytes: usize) -> usize {
         let is_later = |media: &&EmbeddedMedia| media.end.bytes > bytes;
         self.embedded.iter().filter(is_later).count()
     }
 
     /// Returns the key where rendering with media stops: before the first media item that is not
     /// embedded, or else at the request's end.
-    pub(crate) fn embedded_end(&self) -> PrefixKey {
+    pub fn embedded_end(&self) -> PrefixKey {
         self.linked_media.map_or(self.end, |media| media.text_end)
     }
 }

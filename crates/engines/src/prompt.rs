@@ -7,11 +7,11 @@ use serde::Deserialize;
 
 use crate::api::Api;
 use crate::body::RequestBody;
-use crate::demand::Truncation;
 use crate::json::{first_items, item_at};
 use crate::outline::{MediaPosition, Outline, PromptForm};
 use crate::parts::PartField;
 use crate::token_lists;
+use crate::truncation::Truncation;
 
 /// Maximum size of a request that is rendered, without its media: two million tokens.
 pub const MAX_RENDERED_BYTES: usize = 8 << 20;

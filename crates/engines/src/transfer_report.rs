@@ -10,9 +10,9 @@
 //! | SGLang's `/server_info` | its whole command line |
 
 use http::{HeaderMap, StatusCode};
+use kvindex_core::internal::Role;
 use kvindex_net::look_up;
 use kvindex_net::{Host, MetricSample, metric_samples};
-use kvindex_scheduler::Role;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;

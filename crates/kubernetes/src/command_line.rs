@@ -4,7 +4,7 @@
 //! run in this pod. It also supplies all other settings if the engine is still loading its model,
 //! has no HTTP server, or is too old.
 
-use kvindex_scheduler::Role;
+use kvindex_core::internal::Role;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 

@@ -3,7 +3,7 @@
 //! engine that spans several pods, a *follower* receives its requests through another pod, its
 //! *leader*, and takes its description and its address from that pod.
 
-use kvindex_scheduler::Role;
+use kvindex_core::internal::Role;
 use std::collections::BTreeMap;
 
 use kvindex_core::command::GapPolicy;

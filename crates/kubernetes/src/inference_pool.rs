@@ -10,7 +10,7 @@ use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, reflector};
 use kube::{Api, Client, ResourceExt};
-use kvindex_scheduler::Role;
+use kvindex_core::internal::Role;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

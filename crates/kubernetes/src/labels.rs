@@ -27,7 +27,7 @@ pub(crate) fn parse_engine_label(label: &str) -> Result<EngineKind, UnknownEngin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvindex_scheduler::Role;
+    use kvindex_core::internal::Role;
 
     #[test]
     fn role_and_engine_labels_accept_known_spellings() {

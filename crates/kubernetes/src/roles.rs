@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvindex_scheduler::Role;
+use kvindex_core::internal::Role;
 
 use super::engine_pod::EnginePod;
 use super::labels::LLM_D_LABEL;

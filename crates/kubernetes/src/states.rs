@@ -1,7 +1,7 @@
 //! Tracks whether each discovered engine is loading, sends events, or is ready but silent. Logs
 //! every change of state.
 
-use kvindex_scheduler::Role;
+use kvindex_core::internal::Role;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -2,8 +2,8 @@
 
 use kvindex_client::Client;
 use kvindex_client::v1::{self, EngineStatus, TrustState};
+use kvindex_core::internal::Role;
 use kvindex_ingest::TrustReason;
-use kvindex_scheduler::Role;
 use kvindex_server::preflight::Finding;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -6,11 +6,13 @@
 //! leave it out if it is 0. So a missing field means 0 only if the same engine has recently sent
 //! the field in the same kind of response, and never with the value 0.
 
-use kvindex_engines::{Api, ResponseUsage};
+use kvindex_engines::Api;
 use kvindex_resilience::ResponseForm;
 use parking_lot::Mutex;
 
 use super::Engine;
+
+use crate::response::ResponseUsage;
 
 /// Maximum number of consecutive responses without `cached_tokens` that count as cache misses.
 /// After that, the engine has probably restarted without the flag that enables the field. If it

@@ -83,7 +83,7 @@ impl LocalScheduler {
         })
     }
 
-    fn scheduled_ranks(&self, engine: &Engine) -> Vec<ScheduledRank> {
+    fn scheduled_ranks(&self, engine: &Engine) -> Vec<ScheduledRank<EngineId>> {
         let ids = self.ids.lock();
         let ranks = rank_keys(engine).filter_map(|key| {
             Some(ScheduledRank {

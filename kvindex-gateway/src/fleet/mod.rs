@@ -22,7 +22,7 @@ use futures_util::future::join_all;
 use kvindex_client::{Client, v1};
 use kvindex_core::EngineKind;
 use kvindex_core::hash::{HashScheme, ItemForm};
-use kvindex_engines::{BlockHashing, EngineCall, EngineClient, EngineReader, ServedModels};
+use kvindex_engines::{EngineCall, EngineClient, EngineReader, ServedModels};
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::ServerTrust;
 use kvindex_scheduler::Role;
@@ -49,6 +49,7 @@ pub(crate) use state::{Effort, LiveState, LoadGuard};
 pub(crate) use supervisor::Supervisor;
 use workers::{ListAge, WorkerList};
 
+use crate::prompt_memory::BlockHashing;
 use crate::refusal::Refusal;
 
 /// Interval at which the list of workers is refreshed.

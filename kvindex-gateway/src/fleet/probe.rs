@@ -7,7 +7,7 @@
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvindex_engines::{EngineCall, ResponseEvent, ResponseReader};
+use kvindex_engines::EngineCall;
 use kvindex_resilience::Failure;
 use kvindex_resilience::{EngineKey, PROBE_TIMEOUT, Probe};
 use serde_json::json;
@@ -16,6 +16,8 @@ use tokio::time::timeout;
 
 use super::closed_port::is_closed_port;
 use super::{Engine, Fleet};
+
+use crate::response::{ResponseEvent, ResponseReader};
 
 /// Maximum size of the response to a probe.
 const MAX_PROBE_BYTES: usize = 1 << 20;

@@ -131,12 +131,10 @@ impl EligibleEngines {
                 continue;
             }
             is_any_awake = true;
-            #[deny(clippy::wildcard_enum_match_arm)]
             let has_role = match engine.role {
                 Role::Encode => false,
                 Role::Prefill => request.can_be_split(engine),
                 Role::Aggregate | Role::Decode => true,
-                _ => false,
             };
             if !has_role {
                 left_out.push(numbered);

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use kvindex_client::v1;
 use kvindex_core::EngineKind;
-use kvindex_engines::{Api, BlockHashing, PartialPrompt, PrefixSource, PromptRequest, large_work};
+use kvindex_engines::{Api, PartialPrompt, PromptRequest, large_work};
 use kvindex_scheduler::internal::least_match_of_prefix;
 use prost::Message;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use super::request::ClientRequest;
 use super::route::Route;
 use super::short_prompts::outcome_without_rendering;
 use crate::fleet::Engine;
+use crate::prompt_memory::{BlockHashing, PrefixSource};
 use crate::records::{BlindReason, Coverage, MatchedPart, OtherRequest};
 
 /// Maximum number of prompt tokens in a query. Sending and hashing millions would delay other

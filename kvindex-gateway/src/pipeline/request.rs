@@ -3,10 +3,7 @@
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use kvindex_core::EngineKind;
-use kvindex_engines::{
-    Api, ClientName, Demand, RequestBody, RequestForm, TransferOptions, Truncation,
-    VLLM_PRIORITY_HEADER, large_work,
-};
+use kvindex_engines::{Api, ClientName, RequestBody, TransferOptions, Truncation, large_work};
 use kvindex_scheduler::FlowId;
 use std::error::Error;
 use std::time::Instant;
@@ -20,8 +17,10 @@ use super::model_names::RequestedName;
 use super::queueing::{HeaderAuthor, QueueOptions, TrafficClass, credential_flow};
 use super::transfers::{PairCaller, suits_pull};
 use super::waking::wait_until_awake;
+use crate::demand::{Demand, VLLM_PRIORITY_HEADER};
 use crate::fleet::Engine;
 use crate::fleet::ResponseForm;
+use crate::form::RequestForm;
 use crate::records::{OtherRequest, RequestRecord, StatusRules};
 use crate::refusal::{Refusal, RefusalReason};
 

@@ -2,11 +2,12 @@
 //! prefix from another (the *source*). Also decides which component calls the two engines of a
 //! prefill/decode *pair*.
 
-use kvindex_engines::{Api, Demand, RequestBody};
+use kvindex_engines::{Api, RequestBody};
 use kvindex_scheduler::Plan;
 
 use super::candidates::EligibleEngines;
 use super::route::RouteTarget;
+use crate::demand::Demand;
 use crate::fleet::Engine;
 
 /// Request fields that make a pull appear to fail, each with its harmless value as JSON. The first

@@ -84,7 +84,7 @@ pub(super) struct EventBuffer {
 
 impl EventBuffer {
     /// Adds a chunk of the stream, and returns the bytes to forward now. `incomplete_bytes` comes
-    /// from a [`ResponseReader`](kvindex_engines::ResponseReader) that has read the chunk. A chunk
+    /// from a [`ResponseReader`](crate::response::ResponseReader) that has read the chunk. A chunk
     /// of whole events is not copied.
     pub(super) fn push(&mut self, piece: &Bytes, incomplete_bytes: usize) -> Bytes {
         let mut passing = piece.len().saturating_sub(incomplete_bytes);
@@ -134,7 +134,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    use kvindex_engines::ResponseReader;
+    use crate::response::ResponseReader;
 
     fn push_in_pieces(
         (buffer, reader): &mut (EventBuffer, ResponseReader),

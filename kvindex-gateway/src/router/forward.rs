@@ -9,9 +9,7 @@ use axum::http::StatusCode;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
-use kvindex_engines::{
-    EngineAddress, EngineCall, EngineError, RequestBody, ResponseEvent, ResponseReader,
-};
+use kvindex_engines::{EngineAddress, EngineCall, EngineError, RequestBody};
 use kvindex_resilience::Failure;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +24,7 @@ use crate::headers::{HeaderList, RANK, is_reserved};
 use crate::pipeline::{InFlight, Route, RouteTarget};
 use crate::records::StatusRules;
 use crate::refusal::{Refusal, RefusalReason};
+use crate::response::{ResponseEvent, ResponseReader};
 
 /// Maximum number of bytes buffered before the first output. Opening events and comments are far
 /// smaller.

@@ -6,10 +6,10 @@
 //! contexts. The list needs no KV events. It also detects the eviction of a context's tail, which
 //! an index lookup misses if it covers only the start of the prompt.
 
+use kvindex_core::internal::least_match_of_prefix;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use crate::known_prefix::least_match_of_prefix;
 use crate::prefix::Prefix;
 use crate::request::{Request, RequestId};
 

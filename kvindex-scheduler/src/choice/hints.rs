@@ -6,10 +6,11 @@
 //! whole prompt counts as work for that engine. For a cache that the index cannot see, the lookup
 //! covers nothing, but a match still counts if it exceeds the estimate.
 
+use kvindex_core::internal::least_match_of_prefix;
+
 use super::Chooser;
 use crate::assignment::Reason;
 use crate::engine_set::EngineId;
-use crate::known_prefix::least_match_of_prefix;
 use crate::queue::Pending;
 use crate::request::{Hint, Request};
 

@@ -8,6 +8,7 @@ mod pulls;
 mod shortlist;
 mod usable;
 
+use kvindex_core::internal::Role;
 use std::cmp::Ordering;
 use std::time::Duration;
 
@@ -26,7 +27,6 @@ use crate::queue::{
     Destination, Destinations, Pending, PlannedLoad, Queue, SHEDDING_WAIT, WaitRule,
 };
 use crate::request::Hint;
-use crate::role::Role;
 use crate::work::{TRANSFER_SHARE, Work};
 pub(crate) use other_policies::OtherPolicies;
 use pulls::{Holders, PricedPull};

@@ -8,10 +8,11 @@
 //! agent's many turns would otherwise make its own history look popular.
 
 use foldhash::HashMap;
+use kvindex_core::internal::TEMPLATE_BLOCKS;
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 
-use crate::prefix::{Anchor, Prefix, TEMPLATE_BLOCKS};
+use crate::prefix::{Anchor, Prefix};
 
 /// A prefix's target number of copies, as a multiple of its proportional share of the engines. The
 /// surplus gives each request a choice of engines.

@@ -1,6 +1,7 @@
 //! One engine's account in the ledger (the scheduler's record of requests in flight): the requests
 //! that were sent to the engine, corrected by its metrics.
 
+use kvindex_core::internal::EngineScrape;
 use std::time::Duration;
 
 use super::announcements::Announcements;
@@ -9,7 +10,6 @@ use super::conversations::context_left;
 use super::prefills::Prefills;
 use super::recent_prompts::RecentPrompts;
 use crate::prefix::Prefix;
-use crate::reports::EngineScrape;
 use crate::request::{Request, RequestId};
 use crate::work::Work;
 

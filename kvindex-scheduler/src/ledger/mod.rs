@@ -17,13 +17,13 @@ mod scrapes;
 mod stalls;
 
 use foldhash::HashMap;
+use kvindex_core::internal::least_match_of_prefix;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::assignment::Placement;
 use crate::engine_set::{EngineId, EngineSet};
-use crate::known_prefix::least_match_of_prefix;
 use crate::reports::Ending;
 use crate::request::{Hint, Request, RequestId};
 use crate::work::Work;

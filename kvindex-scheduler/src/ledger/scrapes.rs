@@ -12,6 +12,7 @@
 //! stops accepting announcements for an engine at which they are repeatedly missing
 //! (`announcements.rs`).
 
+use kvindex_core::internal::EngineScrape;
 use std::cmp::Reverse;
 use std::time::Duration;
 
@@ -19,7 +20,6 @@ use super::Ledger;
 use super::engine::RankScrape;
 use super::flight::Flight;
 use crate::engine_set::{EngineId, EngineSet};
-use crate::reports::EngineScrape;
 use crate::request::RequestId;
 
 /// The time that a request may need to appear in its engine's metrics: it is sent and tokenized

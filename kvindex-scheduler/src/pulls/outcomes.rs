@@ -12,6 +12,7 @@
 //! **The size** is the increase of the puller's counter of pulled tokens. If the engine's metrics
 //! have no such counter, the size is derived from the response's `cached_tokens`.
 
+use kvindex_core::internal::least_match_of_prefix;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -22,7 +23,6 @@ use super::price::TimeRange;
 use crate::assignment::Placement;
 use crate::engine_set::EngineId;
 use crate::estimate::{Estimator, duration};
-use crate::known_prefix::least_match_of_prefix;
 use crate::ledger::Ledger;
 use crate::reports::Ending;
 use crate::request::{Request, RequestId};

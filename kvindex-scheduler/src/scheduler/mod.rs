@@ -5,6 +5,7 @@ mod admission;
 mod dispatch;
 mod pulls;
 
+use kvindex_core::internal::EngineScrape;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::pulls::{Observer, Pulls};
 use crate::queue::{
     Backpressure, Destinations, Pending, Queue, RequestSize, SHEDDING_WAIT, WaitRule,
 };
-use crate::reports::{AdmissionLoad, Ending, EngineLoad, EngineScrape, QueueLoad};
+use crate::reports::{AdmissionLoad, Ending, EngineLoad, QueueLoad};
 use crate::request::{Request, RequestId};
 use crate::work::Work;
 

@@ -2,10 +2,10 @@
 //! keys under which engines store blocks there. docs/pools.md describes the fields.
 
 use kvindex_core::engine::{Release, parse_version};
+use kvindex_core::internal::Role;
 use kvindex_core::internal::mirror::HashProfile;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::worker::DEFAULT_TENANT;
-use kvindex_scheduler::Role;
 use serde::Deserialize;
 use std::time::Duration;
 

@@ -5,8 +5,8 @@
 //! The counters come from the engines, so the ratio of cached to prompt tokens is the true hit
 //! rate, regardless of what responses report. A value that an engine does not report has no series.
 
+use kvindex_core::internal::Role;
 use kvindex_engines::PullCounters;
-use kvindex_scheduler::Role;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;

@@ -1,8 +1,8 @@
 //! Compares a worker's definition with its engine's description, and finds missing engine flags.
 
 use kvindex_core::engine::parse_version;
+use kvindex_core::internal::Role;
 use kvindex_engines::{EngineDescription, EngineFlag, EventSource, FlagState, ReportGap};
-use kvindex_scheduler::Role;
 
 use crate::node::{EngineProblem, ScrapeOutcome};
 use kvindex_engines::UnusableEvents;

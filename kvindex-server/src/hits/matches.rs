@@ -1,9 +1,8 @@
 //! The matches of a sampled query at all streams of its model.
 
 use foldhash::HashSet;
-use kvindex_core::internal::StreamRef;
+use kvindex_core::internal::{Role, StreamRef};
 use kvindex_core::{Filter, KvIndex, Query, QueryError, StreamId};
-use kvindex_scheduler::Role;
 
 use super::history::{StreamKey, stream_key};
 

@@ -8,11 +8,10 @@
 //! the report arrives first.
 
 use foldhash::HashMap;
-use kvindex_core::internal::{HeldPrefix, StreamRef};
+use kvindex_core::internal::{HeldPrefix, StreamRef, least_match_of_prefix};
 use kvindex_core::{DpRank, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
 use kvindex_ingest::TrustState;
 use kvindex_proto::v1::RequestState;
-use kvindex_scheduler::internal::least_match_of_prefix;
 use kvindex_traffic::{TimeStep, Window};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The best workers of each prefill/decode (P/D) group, so that a router can select a prefill and a
 //! decode worker with one call.
 
-use kvindex_scheduler::Role;
+use kvindex_core::internal::Role;
 use std::collections::BTreeMap;
 
 use super::TrustedMatch;

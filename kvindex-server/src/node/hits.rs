@@ -1,8 +1,7 @@
 //! Connects the hit statistics to the node's index, workers and metrics.
 
-use kvindex_core::internal::PreparedQuery;
+use kvindex_core::internal::{PreparedQuery, Role};
 use kvindex_core::{Prompt, Query, WorkerId, WorkerSpec};
-use kvindex_scheduler::Role;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;

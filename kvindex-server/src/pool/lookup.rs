@@ -1,9 +1,9 @@
 //! Finds the part of a prompt that a pool (a shared Mooncake store) holds, and how far it extends
 //! each worker's match. Blocks are looked up at the pool's metadata server, the *master*.
 
+use kvindex_core::internal::Role;
 use kvindex_core::internal::mirror::{Digest, HashProfile};
 use kvindex_core::{Query, WorkerMatch};
-use kvindex_scheduler::Role;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

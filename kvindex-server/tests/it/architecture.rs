@@ -363,32 +363,45 @@ fn modules_of_the_core_import_in_one_direction() {
     }
 }
 
-/// Adds the source files in `folder` that start a task whose end is not observed. Ignores tests.
-fn read_spawners(folder: &Path, files: &mut BTreeSet<PathBuf>) {
+/// Adds the source files in `folder` whose code contains `needle`. Ignores tests.
+fn find_files(folder: &Path, needle: &str, files: &mut BTreeSet<PathBuf>) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
         if path.is_dir() {
-            read_spawners(&path, files);
+            find_files(&path, needle, files);
         } else if name.ends_with(".rs") && !name.contains("test") {
             let text = std::fs::read_to_string(&path).unwrap();
-            if text
-                .split("\nmod tests {")
-                .next()
-                .unwrap()
-                .contains("tokio::spawn(")
-            {
+            let code = text.split("\nmod tests {").next().unwrap();
+            if code.contains(needle) {
                 files.insert(path);
             }
         }
     }
 }
 
+/// `deny.toml` keeps the router's crates out of the index, except for the server's scheduler.
+#[test]
+fn only_the_schedule_call_imports_the_router() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut files = BTreeSet::new();
+    find_files(&source, "kvindex_scheduler", &mut files);
+    assert!(!files.is_empty());
+    let schedule_call = ["schedule", "api/schedule.rs", "api/convert/schedule.rs"];
+    for allowed in schedule_call {
+        files.retain(|file| !file.starts_with(source.join(allowed)));
+    }
+    assert!(
+        files.is_empty(),
+        "{files:?} import the scheduler; move what they need to `kvindex_core::internal`"
+    );
+}
+
 #[test]
 fn background_tasks_are_supervised() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = BTreeSet::new();
-    read_spawners(&source, &mut files);
+    find_files(&source, "tokio::spawn(", &mut files);
     // These tasks serve one call or one connection, whose other end notices a failure.
     let allowed = [
         "api/body_limits.rs",

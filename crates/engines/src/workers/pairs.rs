@@ -3,8 +3,8 @@
 //! Only known faults are reported. Engines whose connectors or weights are unknown are assumed to
 //! be compatible.
 
+use kvindex_core::internal::Role;
 use kvindex_core::{DpRank, EngineKind};
-use kvindex_scheduler::Role;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Connector, KvIdentity, KvProperty, WorkerDefinition, pull_key};

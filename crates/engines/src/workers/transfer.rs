@@ -7,9 +7,9 @@
 //! operator sets only one property of the identity, the label of the weights. So a label adds to
 //! the other properties, and never hides a difference in them.
 
+use kvindex_core::internal::Role;
 use kvindex_core::{DpRank, EngineKind, WorkerSpec};
 use kvindex_net::Host;
-use kvindex_scheduler::Role;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use strum::VariantArray;

@@ -13,7 +13,7 @@ mod transfers;
 use axum::http::StatusCode;
 use kvindex_client::internal::into_attempt;
 use kvindex_client::{Reservation, v1};
-use kvindex_engines::{Api, ResponseEvent, ResponseReader, ResponseUsage};
+use kvindex_engines::Api;
 use kvindex_resilience::{AttemptWork, Blame, Outcome};
 use kvindex_scheduler::{Ending, FlowId, Placement, Plan, Request};
 use std::sync::Arc;
@@ -31,6 +31,7 @@ use crate::fleet::{
     Attempts, AwaitedParty, Effort, Engine, ResponseForm, ResponseKind, Supervisor, cached_tokens,
 };
 use crate::records::{RequestEnd, RequestRecord, StatusRules, TokenUsage};
+use crate::response::{ResponseEvent, ResponseReader, ResponseUsage};
 use stage::Stage;
 pub(crate) use transfers::PairHalf;
 use transfers::PullProgress;

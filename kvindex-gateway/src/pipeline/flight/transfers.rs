@@ -2,12 +2,12 @@
 //! from another (the *source*), and the transfer within a *pair* of a prefill and a decode engine.
 
 use kvindex_client::Reservation;
-use kvindex_engines::{ResponseEvent, ResponseReader, ResponseUsage};
 use kvindex_resilience::{Blame, Failure, Outcome, ResponseForm};
 use std::sync::Arc;
 
 use super::InFlight;
 use crate::pipeline::Reservations;
+use crate::response::{ResponseEvent, ResponseReader, ResponseUsage};
 
 /// One of the two engines of a pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,8 +10,8 @@
 use axum::http::HeaderMap;
 use kvindex_core::EngineKind;
 use kvindex_engines::{
-    Api, BlockHashing, EngineAddress, KnownPrefix, MAX_MEDIA_REQUEST_BYTES, MediaError,
-    MediaRequest, PromptError, PromptRequest, RenderedMedia, RequestBody, large_work,
+    Api, EngineAddress, MAX_MEDIA_REQUEST_BYTES, MediaError, MediaRequest, PromptError,
+    PromptRequest, RenderedMedia, RequestBody, large_work,
 };
 use kvindex_scheduler::internal::RenderTime;
 use std::sync::Arc;
@@ -22,6 +22,7 @@ use super::media_credit::MediaCredit;
 use super::{CALL_OVERHEAD, OVERTIME, OpenCall, Rendering, Tokenizer};
 use crate::pipeline::candidates::EligibleEngines;
 use crate::pipeline::conversations::CountedPart;
+use crate::prompt_memory::{BlockHashing, KnownPrefix};
 
 /// Maximum concurrent media render calls per engine. Each may delay the engine's own requests, but
 /// with a limit of one, the second of two conversations that begin together would not be rendered.

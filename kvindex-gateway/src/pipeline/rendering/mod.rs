@@ -16,8 +16,8 @@ mod token_queries;
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use kvindex_engines::{
-    BlockHashing, EngineAddress, EngineClient, KnownPrefix, MAX_RENDERED_BYTES, PromptError,
-    PromptMemory, PromptRequest, Renderer, Renewal, large_work,
+    EngineAddress, EngineClient, MAX_RENDERED_BYTES, PromptError, PromptRequest, Renderer,
+    large_work,
 };
 use kvindex_net::LogThrottle;
 use kvindex_scheduler::internal::{LONG_PROMPT_TOKENS, RenderTime};
@@ -31,6 +31,7 @@ use super::GatewayOptions;
 use super::candidates::EligibleEngines;
 use crate::budget::Budget;
 use crate::fleet::{Engine, LiveState};
+use crate::prompt_memory::{BlockHashing, KnownPrefix, PromptMemory, Renewal};
 use crate::records::BlindReason;
 pub(super) use media::{KnownMedia, MediaJob};
 pub(super) use media_credit::MediaCredit;

@@ -207,7 +207,6 @@ impl ResolvedSet {
         }
     }
 
-    #[deny(clippy::wildcard_enum_match_arm)]
     pub(crate) fn with_role(&self, role: Role) -> EngineSet {
         let prefill = self.candidates.prefill_engines();
         match role {
@@ -218,7 +217,6 @@ impl ResolvedSet {
                 .candidates
                 .engines()
                 .difference(&prefill.union(&self.decode)),
-            _ => EngineSet::default(),
         }
     }
 

@@ -22,7 +22,6 @@ const SPELLINGS: [(&str, Role); 11] = [
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
-#[non_exhaustive]
 pub enum Role {
     /// Both prefill and decode.
     #[default]

@@ -16,14 +16,12 @@
 //! may reorder the parts of a message, so all media of one message form one *span*, and no offset
 //! maps into a span.
 
+use kvindex_engines::{EmbeddedMedia, MEDIA_BYTES, MediaItem};
 use std::ops::Range;
-
-use crate::media::MediaItem;
-use crate::outline::{EmbeddedMedia, MEDIA_BYTES};
 
 /// The positions of the media in a rendered prompt.
 #[derive(Debug)]
-pub(crate) struct MediaMap {
+pub(super) struct MediaMap {
     /// The media spans, in prompt order. Never empty.
     spans: Box<[Span]>,
     /// The prompt's end.
@@ -34,16 +32,16 @@ pub(crate) struct MediaMap {
 /// A position in a prompt, both as a byte offset (in which each media item counts as `MEDIA_BYTES`)
 /// and as a token offset.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct MapPoint {
-    pub(crate) bytes: usize,
-    pub(crate) tokens: usize,
+pub(super) struct MapPoint {
+    pub(super) bytes: usize,
+    pub(super) tokens: usize,
 }
 
 type Span = Range<MapPoint>;
 
 impl MediaMap {
     /// Creates the map of a prompt. `media` and `items` must not be empty.
-    pub(crate) fn new(media: &[EmbeddedMedia], items: &[MediaItem], end: MapPoint) -> Self {
+    pub(super) fn new(media: &[EmbeddedMedia], items: &[MediaItem], end: MapPoint) -> Self {
         let mut spans = Vec::new();
         if media.len() == items.len() {
             let mut later_items = items;
@@ -67,13 +65,13 @@ impl MediaMap {
     }
 
     /// Returns true if `bytes` is in the text after a span.
-    pub(crate) fn has_position(&self, bytes: usize) -> bool {
+    pub(super) fn has_position(&self, bytes: usize) -> bool {
         self.text_at(bytes).is_some()
     }
 
     /// Returns the number of tokens before offset `bytes`, excluding later media. `counted` is the
     /// token count of a request that ended there, if known.
-    pub(crate) fn tokens_before(&self, bytes: usize, counted: Option<usize>) -> usize {
+    pub(super) fn tokens_before(&self, bytes: usize, counted: Option<usize>) -> usize {
         let Some(Range { start, end }) = self.text_at(bytes) else {
             return 0;
         };
@@ -86,12 +84,12 @@ impl MediaMap {
     }
 
     /// Estimates the tokens of `count` more media items from this prompt's average.
-    pub(crate) fn tokens_of_media(&self, count: usize) -> usize {
+    pub(super) fn tokens_of_media(&self, count: usize) -> usize {
         count * self.tokens_per_media
     }
 
     /// Returns the map's heap size in bytes.
-    pub(crate) fn memory_bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         size_of_val(&*self.spans)
     }
 

@@ -10,9 +10,16 @@
 //! whole request. Only keys after a media item point to the second prompt, and these keys hash the
 //! item's bytes. So a request never matches the blocks of an image that it does not contain.
 
+mod media_map;
+#[cfg(test)]
+mod media_test;
+
 use kvindex_core::hash::{HashScheme, ItemForm};
 use kvindex_core::query::{PromptItem, Tokens};
 use kvindex_core::{Prompt, Query};
+use kvindex_engines::{
+    BYTES_PER_TOKEN, MEDIA_BYTES, MediaRequest, Outline, PrefixKey, PromptRequest, RenderedMedia,
+};
 use kvindex_scheduler::internal::{LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
@@ -20,10 +27,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use crate::media::{MediaRequest, RenderedMedia};
-use crate::media_map::{MapPoint, MediaMap};
-use crate::outline::{BYTES_PER_TOKEN, MEDIA_BYTES, Outline, PrefixKey};
-use crate::prompt::PromptRequest;
+use media_map::{MapPoint, MediaMap};
 
 /// Memory for block hashes: 250 million tokens in blocks of 16.
 const MAX_HASH_BYTES: u64 = 128 << 20;
@@ -39,42 +43,42 @@ const MIN_DISTANCE: usize = 1024;
 
 /// How an index splits a model's prompts into blocks and hashes them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BlockHashing {
+pub(crate) struct BlockHashing {
     /// Tokens per block.
-    pub block_size: u32,
+    pub(crate) block_size: u32,
     /// What the hashes cover besides tokens.
-    pub scheme: HashScheme,
+    pub(crate) scheme: HashScheme,
 }
 
 /// The prefix of a request, as it was rendered for an earlier one. It is an estimate: a template
 /// may render an earlier turn differently once another one follows.
 #[derive(Debug, Clone)]
-pub struct KnownPrefix {
+pub(crate) struct KnownPrefix {
     /// Sequence hashes of its blocks.
-    pub hashes: Vec<u64>,
+    pub(crate) hashes: Vec<u64>,
     /// Tokens per block.
-    pub block_size: u32,
+    pub(crate) block_size: u32,
     /// Length of the prefix's text in bytes.
-    pub text_bytes: usize,
+    pub(crate) text_bytes: usize,
     /// Estimate of the whole prompt's tokens.
-    pub total_tokens: u64,
+    pub(crate) total_tokens: u64,
     /// Approximate upper bound on the whole prompt's tokens: each byte after the prefix counts as
     /// one token.
-    pub most_tokens: u64,
+    pub(crate) most_tokens: u64,
     /// When the request should be rendered, if it is long.
-    pub render_time: RenderTime,
+    pub(crate) render_time: RenderTime,
     /// The remembered prompt that contains the prefix.
-    pub source: PrefixSource,
+    pub(crate) source: PrefixSource,
 }
 
 /// The remembered prompt from which a [`KnownPrefix`] was taken.
 #[derive(Debug, Clone)]
-pub struct PrefixSource(Arc<RenderedPrompt>);
+pub(crate) struct PrefixSource(Arc<RenderedPrompt>);
 
 /// A guard that is held while a request is rendered to replace a [`PrefixSource`], so that
 /// concurrent requests skip rendering.
 #[derive(Debug)]
-pub struct Renewal(Arc<RenderedPrompt>);
+pub(crate) struct Renewal(Arc<RenderedPrompt>);
 
 /// The key of a prompt or a prefix in the caches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -130,7 +134,7 @@ impl Weighter<ScopedKey, Arc<RenderedPrompt>> for ByBytes {
 /// Each call has a *scope*, such as a hash of the client's credential. Prompts of other scopes are
 /// never found.
 #[derive(Debug)]
-pub struct PromptMemory {
+pub(crate) struct PromptMemory {
     prompts: Cache<ScopedKey, Arc<RenderedPrompt>, ByBytes>,
     prefixes: Cache<ScopedKey, RememberedPrefix>,
 }
@@ -147,14 +151,13 @@ impl Default for PromptMemory {
 impl PrefixSource {
     /// Records that the prefix missed an engine's cache. The next request with this prefix is then
     /// rendered.
-    pub fn record_missed(&self) {
+    pub(crate) fn record_missed(&self) {
         self.0.was_missed.store(true, Relaxed);
     }
 
     /// Acquires the exclusive right to render a request with the prefix. Returns `None` while
     /// another request holds it.
-    #[must_use]
-    pub fn renew(&self) -> Option<Renewal> {
+    pub(crate) fn renew(&self) -> Option<Renewal> {
         if self.0.is_being_renewed.swap(true, Relaxed) {
             return None;
         }
@@ -171,13 +174,12 @@ impl Drop for Renewal {
 impl BlockHashing {
     /// Returns the sequence hashes of a prompt's whole blocks. `token_ids` are little-endian words.
     /// O(tokens).
-    #[must_use]
-    pub fn hashes(self, token_ids: &[u8], salt: Option<&str>) -> Vec<u64> {
+    pub(crate) fn hashes(self, token_ids: &[u8], salt: Option<&str>) -> Vec<u64> {
         self.hash_prompt(Prompt::tokens(Tokens::LeBytes(token_ids), salt, &[]))
     }
 
     /// Like [`Self::hashes`], for a prompt with media.
-    pub(crate) fn media_hashes(self, rendered: &RenderedMedia, salt: Option<&str>) -> Vec<u64> {
+    fn media_hashes(self, rendered: &RenderedMedia, salt: Option<&str>) -> Vec<u64> {
         let mut items = Vec::new();
         for item in &rendered.items {
             let offset = item.offset as u64;
@@ -192,8 +194,7 @@ impl BlockHashing {
     }
 
     /// Returns true if the hashes distinguish images.
-    #[must_use]
-    pub fn covers_media(self) -> bool {
+    pub(crate) fn covers_media(self) -> bool {
         self.scheme.items != ItemForm::Hidden
     }
 
@@ -215,7 +216,7 @@ impl BlockHashing {
 impl PromptMemory {
     /// Stores the block hashes of a rendered request, and removes the entries for earlier turns of
     /// the same conversation. O(tokens).
-    pub fn remember(
+    pub(crate) fn remember(
         &self,
         scope: u64,
         request: &PromptRequest,
@@ -240,7 +241,7 @@ impl PromptMemory {
     }
 
     /// Like [`Self::remember`], for a request with its media. Only [`Self::recall_media`] finds it.
-    pub fn remember_media(
+    pub(crate) fn remember_media(
         &self,
         scope: u64,
         request: &MediaRequest,
@@ -310,8 +311,7 @@ impl PromptMemory {
 
     /// Returns the longest known prefix of a request, considering only the text before the first
     /// media item. O(keys + blocks).
-    #[must_use]
-    pub fn recall(
+    pub(crate) fn recall(
         &self,
         scope: u64,
         outline: &Outline,
@@ -324,8 +324,7 @@ impl PromptMemory {
     /// Returns the longest known prefix of a request, provided that the prefix includes the first
     /// media item. Requests never wait for media to be rendered, so the render time is never
     /// [`RenderTime::Now`]. O(keys + blocks).
-    #[must_use]
-    pub fn recall_media(
+    pub(crate) fn recall_media(
         &self,
         scope: u64,
         outline: &Outline,
@@ -469,9 +468,8 @@ impl RenderedPrompt {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::prompt::pack;
-    use crate::{Api, RequestBody};
     use kvindex_core::EngineKind;
+    use kvindex_engines::{Api, RequestBody};
     use serde_json::json;
 
     fn hashing() -> BlockHashing {
@@ -494,7 +492,7 @@ mod tests {
         let ids: Vec<_> = texts.concat().bytes().map(u32::from).collect();
         (
             PromptRequest::read(Api::Chat, &body, EngineKind::Vllm).unwrap(),
-            pack(&ids).into(),
+            ids.into_iter().flat_map(u32::to_le_bytes).collect(),
         )
     }
 

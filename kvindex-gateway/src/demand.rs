@@ -2,18 +2,14 @@
 //! and priority.
 
 use kvindex_core::EngineKind;
-
-use crate::api::Api;
-use crate::body::{RequestBody, SAMPLING};
-use crate::json::{for_each_field, for_each_item, item_at};
+use kvindex_engines::json::{for_each_field, for_each_item, integer, item_at};
+use kvindex_engines::{Api, RequestBody, SAMPLING, Truncation};
 
 /// vLLM's header that overrides the `priority` field.
-pub const VLLM_PRIORITY_HEADER: &str = "x-vllm-priority";
+pub(crate) const VLLM_PRIORITY_HEADER: &str = "x-vllm-priority";
 /// Cap on a request's sequence count. It equals the limit of the `Schedule` RPC, and vLLM's default
 /// limit for `n`.
 const MAX_SEQUENCES: u32 = 16_384;
-/// Maximum length of a JSON value that is parsed as a number. A 64-bit integer has up to 20 digits.
-const MAX_NUMBER_BYTES: usize = 32;
 /// Fields that set the number of completions per prompt.
 const CHOICE_FIELDS: [&str; 2] = ["n", "best_of"];
 /// Fields that may make vLLM fork a request into several, which `sequences` does not count.
@@ -29,85 +25,28 @@ const LIMIT_FIELDS: [&str; 4] = [
 
 /// The work that a request demands of an engine. An invalid field counts as missing, because the
 /// engine will reject the request.
-///
-/// ```
-/// use kvindex_engines::{Api, Demand, RequestBody};
-///
-/// let body = RequestBody::parse(&r#"{"prompt": ["a", "b"], "n": 3, "max_tokens": 50}"#.into())?;
-/// let demand = Demand::read(Some(Api::Completions), &body);
-/// assert_eq!((demand.sequences, demand.max_output_tokens), (6, Some(50)));
-/// # Ok::<(), kvindex_engines::BodyError>(())
-/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Demand {
+pub(crate) struct Demand {
     /// The number of sequences that the engine runs: prompts × choices, from 1 to 16,384.
-    pub sequences: u32,
+    pub(crate) sequences: u32,
     /// Whether the request is certain to be one sequence. False if its number of choices cannot be
     /// parsed.
-    pub is_one_sequence: bool,
+    pub(crate) is_one_sequence: bool,
     /// Maximum output tokens per sequence, if the request sets a limit.
-    pub max_output_tokens: Option<u32>,
+    pub(crate) max_output_tokens: Option<u32>,
     /// The number of prompts, at least 1.
-    pub prompts: u32,
+    pub(crate) prompts: u32,
     /// For a list of prompts, the size of its JSON minus that of the longest prompt; 0 for a single
     /// prompt.
-    pub shorter_prompts_bytes: usize,
+    pub(crate) shorter_prompts_bytes: usize,
     /// Whether the answer must have the log probabilities of the prompt's tokens. Only the engine
     /// that computes the prompt has them.
-    pub scores_prompt: bool,
+    pub(crate) scores_prompt: bool,
     /// The requested truncation. Only vLLM applies it.
     truncation: Truncation,
     /// The values of the `priority` field and of vLLM's priority header.
     body_priority: Option<i64>,
     header_priority: Option<i64>,
-}
-
-/// How an engine truncates each prompt of a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Truncation {
-    /// The engine rejects a prompt that is too long.
-    Never,
-    /// The engine keeps this many tokens.
-    To(u32),
-    /// The engine keeps as many tokens as fit.
-    ToFit,
-}
-
-impl Truncation {
-    /// Reads vLLM's truncation field for `api`. vLLM ignores the fields of other APIs.
-    pub(crate) fn read(api: Option<Api>, body: &RequestBody) -> Self {
-        match api {
-            None | Some(Api::Chat | Api::Completions) => {
-                match body.text("truncate_prompt_tokens").and_then(integer) {
-                    Some(-1) => Self::ToFit,
-                    Some(tokens) => u32::try_from(tokens).map_or(Self::Never, Self::To),
-                    None => Self::Never,
-                }
-            }
-            Some(Api::Responses) if body.text("truncation") == Some(r#""auto""#) => Self::ToFit,
-            Some(_) => Self::Never,
-        }
-    }
-
-    /// Returns the truncation that an engine of this kind applies.
-    #[deny(clippy::wildcard_enum_match_arm)]
-    pub(crate) fn at(self, kind: EngineKind) -> Self {
-        match kind {
-            EngineKind::Vllm => self,
-            // Other engines are not known to truncate prompts.
-            EngineKind::Sglang | EngineKind::Other => Self::Never,
-            _ => Self::Never,
-        }
-    }
-
-    /// Returns the explicit truncation length in tokens, if the request sets one.
-    #[must_use]
-    pub fn tokens(self) -> Option<u32> {
-        match self {
-            Self::To(tokens) => Some(tokens),
-            Self::Never | Self::ToFit => None,
-        }
-    }
 }
 
 /// The number and size of the prompts in one field.
@@ -137,8 +76,7 @@ impl Default for Demand {
 impl Demand {
     /// Reads a request. `api` is `None` for other routes, such as embeddings. O(bytes) for a list
     /// of prompts.
-    #[must_use]
-    pub fn read(api: Option<Api>, body: &RequestBody) -> Self {
+    pub(crate) fn read(api: Option<Api>, body: &RequestBody) -> Self {
         let option = |name: &str| {
             let value = integer(sampling_option(api, body, name)?)?;
             (value > 0).then(|| u32::try_from(value).unwrap_or(u32::MAX))
@@ -179,14 +117,12 @@ impl Demand {
     }
 
     /// Returns how an engine of this kind truncates the request's prompts.
-    #[must_use]
-    pub fn truncation_at(&self, kind: EngineKind) -> Truncation {
+    pub(crate) fn truncation_at(&self, kind: EngineKind) -> Truncation {
         self.truncation.at(kind)
     }
 
     /// Adds the value of [`VLLM_PRIORITY_HEADER`].
-    #[must_use]
-    pub fn with_priority_header(self, value: Option<&str>) -> Self {
+    pub(crate) fn with_priority_header(self, value: Option<&str>) -> Self {
         Self {
             header_priority: value.and_then(|value| value.trim().parse().ok()),
             ..self
@@ -197,9 +133,8 @@ impl Demand {
     /// Defaults to 0.
     ///
     /// vLLM serves lower values of `priority` first, and SGLang by default higher ones.
-    #[must_use]
     #[deny(clippy::wildcard_enum_match_arm)]
-    pub fn priority_at(&self, kind: EngineKind) -> i64 {
+    pub(crate) fn priority_at(&self, kind: EngineKind) -> i64 {
         match kind {
             EngineKind::Vllm => {
                 let priority = self.header_priority.or(self.body_priority);
@@ -262,18 +197,6 @@ fn measure_prompts(json: &str) -> PromptList {
     }
 }
 
-/// Parses an integer as leniently as the engines, which also accept `4.0` and `"4"`.
-fn integer(json: &str) -> Option<i64> {
-    if json.len() > MAX_NUMBER_BYTES {
-        return None;
-    }
-    let digits = json.trim_matches('"').trim();
-    digits.parse().ok().or_else(|| {
-        let number: f64 = digits.parse().ok()?;
-        (number.fract() == 0.0).then_some(number as i64)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -281,6 +204,13 @@ mod tests {
 
     fn read(api: Option<Api>, text: &'static str) -> Demand {
         Demand::read(api, &RequestBody::parse(&text.into()).unwrap())
+    }
+
+    #[test]
+    fn batch_with_choices_is_read() {
+        let request = r#"{"prompt": ["a", "b"], "n": 3, "max_tokens": 50}"#;
+        let demand = read(Some(Api::Completions), request);
+        assert_eq!((demand.sequences, demand.max_output_tokens), (6, Some(50)));
     }
 
     #[test]

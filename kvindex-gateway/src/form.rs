@@ -4,12 +4,9 @@
 //! Multipart parsers differ in corner cases, so a form is refused if an engine could parse
 //! different field names from it.
 
-use crate::body::BodyError;
 use bytes::Bytes;
+use kvindex_engines::{BodyError, EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody, TransferOptions};
 use memchr::memmem;
-
-use crate::body::{EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody};
-use crate::transfer_options::TransferOptions;
 
 const MEDIA_TYPE: &str = "multipart/form-data";
 /// Maximum length of a boundary. RFC 2046 allows 70 bytes.
@@ -24,17 +21,17 @@ const TRUE_WORDS: [&str; 6] = ["true", "t", "yes", "y", "on", "1"];
 /// The form fields that matter for routing. If a field is repeated, the last value wins, as in the
 /// engines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RequestForm {
+pub(crate) struct RequestForm {
     /// The model's name; `None` if it is missing, or longer than [`MAX_MODEL_BYTES`].
-    pub model: Option<String>,
+    pub(crate) model: Option<String>,
     /// Whether the client asks for a streamed response.
-    pub is_streamed: bool,
+    pub(crate) is_streamed: bool,
 }
 
 /// Why a form cannot be used. Its text never repeats the form.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs)] // The texts explain the variants.
-pub enum FormError {
+pub(crate) enum FormError {
     #[error("content-type: a form needs one boundary")]
     NoBoundary,
     #[error("the form has no part with the boundary of its content-type")]
@@ -55,8 +52,7 @@ pub enum FormError {
 
 impl RequestForm {
     /// Returns true if a body with this `content-type` is a form.
-    #[must_use]
-    pub fn is_content_type(content_type: &str) -> bool {
+    pub(crate) fn is_content_type(content_type: &str) -> bool {
         let media_type = content_type.split(';').next().unwrap_or_default();
         media_type.trim().eq_ignore_ascii_case(MEDIA_TYPE)
     }
@@ -66,7 +62,7 @@ impl RequestForm {
     /// # Errors
     /// If the form is invalid or ambiguous, or sets a reserved key that `options` does not allow.
     /// The error never quotes the form.
-    pub fn parse(
+    pub(crate) fn parse(
         content_type: &str,
         body: &Bytes,
         options: &TransferOptions,

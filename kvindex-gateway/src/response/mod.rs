@@ -12,11 +12,13 @@
 //! event: response.failed …            Error(500), End
 //! ```
 
-use http::StatusCode;
+mod usage;
+
+use axum::http::StatusCode;
 use memchr::memchr2;
 use std::collections::VecDeque;
 
-use crate::usage::UsageScanner;
+use usage::UsageScanner;
 
 /// Number of leading bytes of a response that are kept to find its id.
 const HEAD_BYTES: usize = 1024;
@@ -49,7 +51,7 @@ const DATA_STARTS: [(&str, EventKind); 3] = [
 
 /// An event observed in a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ResponseEvent {
+pub(crate) enum ResponseEvent {
     /// The engine has computed the prompt. Emitted once, before any `Output`.
     FirstToken,
     /// The engine has sent a part of its answer.
@@ -70,15 +72,15 @@ pub enum ResponseEvent {
 
 /// The tokens of a request by the engine's own count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ResponseUsage {
+pub(crate) struct ResponseUsage {
     /// All tokens of the prompt, also the cached ones.
-    pub tokens: Option<u64>,
+    pub(crate) tokens: Option<u64>,
     /// Tokens that the engine had cached.
-    pub cached: Option<u64>,
+    pub(crate) cached: Option<u64>,
     /// Generated tokens; `None` unless the numbers are final.
-    pub output: Option<u64>,
+    pub(crate) output: Option<u64>,
     /// Whether no later event can change the numbers.
-    pub is_final: bool,
+    pub(crate) is_final: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,17 +115,8 @@ enum StreamPosition {
 }
 
 /// An incremental parser for a response with a 2xx status. Uses less than 2 KiB.
-///
-/// ```
-/// use kvindex_engines::{ResponseEvent, ResponseReader};
-///
-/// let mut reader = ResponseReader::default();
-/// reader.read(b"data: {\"choices\": []}\n\ndata: [DO");
-/// assert_eq!(reader.next_event(), Some(ResponseEvent::FirstToken));
-/// assert_eq!(reader.incomplete_bytes(), 9);
-/// ```
 #[derive(Debug, Default)]
-pub struct ResponseReader {
+pub(crate) struct ResponseReader {
     format: BodyFormat,
     position: StreamPosition,
     /// Whether the last byte was a CR, so that a following LF belongs to the same line ending.
@@ -180,7 +173,7 @@ impl BodyFormat {
 impl ResponseReader {
     /// Reads the next piece of the body. Retrieve the resulting events with
     /// [`next_event`](Self::next_event). O(bytes).
-    pub fn read(&mut self, piece: &[u8]) {
+    pub(crate) fn read(&mut self, piece: &[u8]) {
         match self.format {
             BodyFormat::Events => self.read_events(piece),
             BodyFormat::Other => self.read_other(piece),
@@ -189,7 +182,7 @@ impl ResponseReader {
     }
 
     /// Records the end of the body. A last event counts even if it lacks its empty line.
-    pub fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         if matches!(
             self.position,
             StreamPosition::InLine | StreamPosition::AfterLine
@@ -200,25 +193,22 @@ impl ResponseReader {
     }
 
     /// Returns the oldest event that was not returned yet.
-    pub fn next_event(&mut self) -> Option<ResponseEvent> {
+    pub(crate) fn next_event(&mut self) -> Option<ResponseEvent> {
         self.unread.pop_front()
     }
 
     /// Returns how many of the last bytes belong to an event or a comment that is not complete.
-    #[must_use]
-    pub fn incomplete_bytes(&self) -> usize {
+    pub(crate) fn incomplete_bytes(&self) -> usize {
         self.incomplete_bytes
     }
 
     /// Returns the number of complete server-sent events so far.
-    #[must_use]
-    pub fn event_count(&self) -> u64 {
+    pub(crate) fn event_count(&self) -> u64 {
         self.event_count
     }
 
     /// Returns the first id in the response.
-    #[must_use]
-    pub fn id(&self) -> Option<String> {
+    pub(crate) fn id(&self) -> Option<String> {
         let head = String::from_utf8_lossy(&self.head);
         let (id, _) = head
             .split_once(r#""id":"#)?
@@ -426,6 +416,14 @@ mod tests {
                 Usage(usage) => Some(usage),
                 _ => None,
             })
+    }
+
+    #[test]
+    fn complete_event_is_returned_before_an_incomplete_one() {
+        let mut reader = ResponseReader::default();
+        reader.read(b"data: {\"choices\": []}\n\ndata: [DO");
+        assert_eq!(reader.next_event(), Some(FirstToken));
+        assert_eq!(reader.incomplete_bytes(), 9);
     }
 
     #[test]

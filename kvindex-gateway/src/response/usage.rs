@@ -17,10 +17,9 @@
 //! A stream is a series of such JSON texts. The scanner ignores the framing between them, such as
 //! `data:`.
 
-use http::StatusCode;
+use axum::http::StatusCode;
+use kvindex_engines::Needle;
 use memchr::{memchr, memchr3};
-
-use crate::needle::Needle;
 
 /// Maximum bytes of a string that are kept for comparison. No key of interest is longer.
 const MAX_KEY_BYTES: usize = 32;
@@ -92,7 +91,7 @@ struct UsageCounts {
 
 /// An incremental scanner for a response's token counts and error status. Uses less than 300 bytes.
 #[derive(Debug, Default)]
-pub(crate) struct UsageScanner {
+pub(super) struct UsageScanner {
     position: ScanPosition,
     /// The open containers that may lead to counts; at most five.
     path: Vec<Container>,
@@ -167,19 +166,19 @@ impl UsageCounts {
 impl UsageScanner {
     /// Returns true if a complete event contains no counts, and so need not be scanned. This holds
     /// for nearly all events of a stream.
-    pub(crate) fn may_skip(&self, event: &[u8]) -> bool {
+    pub(super) fn may_skip(&self, event: &[u8]) -> bool {
         self.position == ScanPosition::LineStart && !USAGE_KEYS.iter().any(|key| key.is_in(event))
     }
 
     /// Returns the status of the error seen since the last call, or 500 if the error indicated
     /// none.
-    pub(crate) fn take_error_status(&mut self) -> StatusCode {
+    pub(super) fn take_error_status(&mut self) -> StatusCode {
         let status = self.error_code.take().or(self.error_type.take());
         status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 
     /// Reads the next piece. O(bytes).
-    pub(crate) fn read(&mut self, piece: &[u8]) {
+    pub(super) fn read(&mut self, piece: &[u8]) {
         let mut rest = piece;
         while let Some(&byte) = rest.first() {
             let used = match self.position {
@@ -199,21 +198,21 @@ impl UsageScanner {
     }
 
     /// Returns the number of prompt tokens, including cached ones.
-    pub(crate) fn prompt_tokens(&self) -> Option<u64> {
+    pub(super) fn prompt_tokens(&self) -> Option<u64> {
         self.found.prompt_tokens()
     }
 
-    pub(crate) fn cached_tokens(&self) -> Option<u64> {
+    pub(super) fn cached_tokens(&self) -> Option<u64> {
         self.found.cached.or(self.found.cache_read)
     }
 
-    pub(crate) fn output_tokens(&self) -> Option<u64> {
+    pub(super) fn output_tokens(&self) -> Option<u64> {
         self.found.output
     }
 
     /// Returns true after the last event of a Responses API stream, which is the only event with a
     /// usage object.
-    pub(crate) fn has_last_response(&self) -> bool {
+    pub(super) fn has_last_response(&self) -> bool {
         self.has_last_response
     }
 
