@@ -11,6 +11,7 @@ from itertools import groupby
 from pathlib import Path
 
 BENCH = Path(__file__).parent
+ROUTER_BENCH = BENCH.parent / "router/bench"
 SUMMARY = BENCH.parent / "docs/benchmarks.md"
 TARGETS = BENCH / "targets.md"
 LINKS = ("400 Gbit/s", "100 Gbit/s", "25 Gbit/s")
@@ -35,9 +36,14 @@ def print_results(conditions, tables):
     print(f'{{"conditions": {encode(conditions)}, "tables": {{\n{body}\n}}}}')
 
 
+def find_in_benchmarks(pattern):
+    """Returns the matching paths in the folders of all benchmarks, the index's and the router's."""
+    return [*BENCH.glob(f"*/{pattern}"), *ROUTER_BENCH.glob(f"*/{pattern}")]
+
+
 def result_path(file):
     """Returns the path of a result file. Its name is unique among all benchmarks."""
-    [path] = BENCH.glob(f"*/results/{file}")
+    [path] = find_in_benchmarks(f"results/{file}")
     return path
 
 
@@ -455,7 +461,7 @@ def ratios_plot(rows):
 
 def rendered_files():
     """Yields the path and the up-to-date text of each page and plot."""
-    for page in BENCH.glob("*/README.md"):
+    for page in find_in_benchmarks("README.md"):
         yield page, MARKED.sub(fill, page.read_text())
     yield SUMMARY, MARKED_SUMMARY.sub(fill_summary, SUMMARY.read_text())
     targets = MARKED.sub(fill, TARGETS.read_text())
@@ -464,11 +470,11 @@ def rendered_files():
     for page in [BENCH.parent / "docs/bench.md"]:
         yield page, MARKED_OUTPUT.sub(lambda _: output, page.read_text())
     yield (
-        BENCH / "arena/results/arena.svg",
+        ROUTER_BENCH / "arena/results/arena.svg",
         arena_plot(load("arena.json")["tables"]["routers"]),
     )
     agents = load("admission-agents.json")["tables"]["agents"]
-    yield BENCH / "routing/results/admission.svg", admission_plot(agents)
+    yield ROUTER_BENCH / "routing/results/admission.svg", admission_plot(agents)
     figures = load("indexes.json")["tables"]["figures"]
     yield BENCH / "index/results/ratios.svg", ratios_plot(figures)
 

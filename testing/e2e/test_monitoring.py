@@ -168,7 +168,7 @@ def test_alerts_name_only_reasons_that_exist():
     # A reason is the name of a variant, in snake case.
     enums = re.findall(
         r"enum (?:Blind|Refusal)Reason \{(.*?)^\}",
-        sources("kvindex-gateway") + sources("crates/engines"),
+        sources("router/gateway") + sources("crates/engines"),
         re.M | re.S,
     )
     known = {

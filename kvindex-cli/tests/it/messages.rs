@@ -126,12 +126,12 @@ const SOURCES: [&str; 10] = [
     "kvindex-cli",
     "kvindex-client",
     "kvindex-core",
-    "kvindex-demo",
-    "kvindex-gateway",
     "kvindex-ingest",
-    "kvindex-scheduler",
     "kvindex-server",
     "proto",
+    "router/gateway",
+    "router/resilience",
+    "router/scheduler",
 ];
 
 /// Adds the files of the binary below `folder`, without those of tests.
@@ -162,7 +162,7 @@ fn names_repository_file(text: &str) -> bool {
         "bench/",
         "testing/",
         "crates/",
-        "kvindex-demo/",
+        "kvindex-cli/demo/",
     ];
     // A Markdown link belongs to a generated page of the site.
     let mut words = text.split_whitespace().filter(|word| !word.contains("]("));

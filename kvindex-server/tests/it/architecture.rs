@@ -8,7 +8,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Returns the `src` folders of `kvindex-*` and `crates/*`.
+/// Returns the `src` folders of the product's crates.
 fn product_sources() -> Vec<PathBuf> {
     let folders_in = |folder: PathBuf| {
         std::fs::read_dir(folder)
@@ -23,9 +23,16 @@ fn product_sources() -> Vec<PathBuf> {
             .unwrap()
             .starts_with("kvindex-")
     };
+    let nested = [
+        "kvindex-cli/demo",
+        "router/gateway",
+        "router/resilience",
+        "router/scheduler",
+    ];
     let crates = folders_in(root())
         .filter(is_product)
-        .chain(folders_in(root().join("crates")));
+        .chain(folders_in(root().join("crates")))
+        .chain(nested.map(|folder| root().join(folder)));
     let sources: Vec<_> = crates.map(|folder| folder.join("src")).collect();
     assert!(sources.len() >= 14, "{sources:?}");
     sources
@@ -71,8 +78,8 @@ fn every_file_in_the_code_maps_exists() {
     let root = root();
     let pages = [
         "ARCHITECTURE.md",
-        "kvindex-gateway/README.md",
-        "kvindex-scheduler/README.md",
+        "router/gateway/README.md",
+        "router/scheduler/README.md",
     ];
     let files = pages
         .map(|page| named_files(&std::fs::read_to_string(root.join(page)).unwrap()))
@@ -134,12 +141,12 @@ fn no_crate_has_two_types_with_one_name() {
 #[test]
 fn types_on_the_request_path_share_a_name_only_if_they_mean_the_same() {
     let sources = [
-        "kvindex-gateway/src",
+        "router/gateway/src",
         "kvindex-client/src",
-        "kvindex-scheduler/src",
+        "router/scheduler/src",
         "kvindex-server/src/schedule",
         "crates/engines/src",
-        "crates/resilience/src",
+        "router/resilience/src",
         "crates/traffic/src",
     ];
     // A client has a breaker for each node, and a gateway for each engine.
@@ -305,7 +312,7 @@ fn cluster_and_replication_have_layers() {
 
 #[test]
 fn gateway_has_layers() {
-    let imports = imports_of_crate(&root().join("kvindex-gateway/src"));
+    let imports = imports_of_crate(&root().join("router/gateway/src"));
     // With these imports, any arrow in the other direction is a cycle.
     for (upper, lower) in [
         ("router", "pipeline"),

@@ -181,7 +181,7 @@ def api():
 
 def registered_metrics():
     """Yields names and help texts from the sources, because /metrics omits a metric until it has a series."""
-    for crate in "kvindex-server", "kvindex-gateway", "crates/net":
+    for crate in "kvindex-server", "router/gateway", "crates/net":
         for file in (ROOT / crate / "src").rglob("*.rs"):
             code = file.read_text().split("\nmod tests {")[0]
             if "prometheus_client" not in code or file.stem.endswith("_test"):
@@ -189,7 +189,7 @@ def registered_metrics():
             prefix = re.search(r'with_prefix\("(?:kvindex_)?(?!kvindex)(\w+)"', code)
             prefix = (
                 "picker_"
-                if crate == "kvindex-gateway"
+                if crate == "router/gateway"
                 else f"{prefix[1]}_"
                 if prefix
                 else ""

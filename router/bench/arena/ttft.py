@@ -1,0 +1,413 @@
+"""Compares real routers in front of real vLLM servers. Takes about two hours.
+
+cargo build --release -p kvindex-cli
+KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.ttft > router/bench/arena/results/arena.json
+
+The servers' forward pass is a sleep, except for the load `real model`. All tokenizers are the fast ones.
+
+A run is one load with one router and one seed. Each router starts afresh, and gets the same texts and empty caches.
+
+Each run is added to a file when it ends, and is not repeated while its load, settings and programs stay the same. So
+the same command resumes after an interruption, and measures only kvindex again after a new build.
+"""
+
+import argparse
+import hashlib
+import json
+import math
+import os
+import re
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import accumulate
+from pathlib import Path
+from statistics import geometric_mean, mean, stdev
+
+from bench.report import print_results
+from rig import TARGET, processes, tools, web
+from rig.processes import until
+from router.bench.arena.loads import LOADS, ask_briefly, play
+from router.bench.arena.routers import PEERS, ROUTERS
+
+DEFAULT_ROUTERS = ["round robin", "SMG, tuned", "Dynamo, tuned", "kvindex"]
+# Dynamo was not tuned on this load. In three seeds, its defaults took 0.62 s there, and its tuned settings 0.69 s.
+ROUTERS_BY_LOAD = {
+    "long answers": ["round robin", "SMG, tuned", "Dynamo, defaults", "kvindex"]
+}
+# The peers were tuned on seed 1.
+DEFAULT_SEEDS = [2, 3, 4, 5, 6]
+# The highest mean time to first token of kvindex that counts as a success, as a multiple of the best peer's, in the
+# geometric mean of the loads.
+TARGET_RATIO = 0.95
+# The factors of Student's t for an interval of 95 %, by the number of seeds. More seeds use the last one.
+T_FACTORS = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 7: 2.45, 8: 2.36}
+# A run is disturbed if other programs use a larger share of the machine. An idle one has a few percent.
+DISTURBED_SHARE = 0.1
+
+
+@dataclass(frozen=True)
+class Case:
+    load: str
+    router: str
+    seed: int
+
+    def __str__(self):
+        return f"{self.load}; {self.router}; seed {self.seed}"
+
+
+def routers_for(load, options):
+    return options.routers or ROUTERS_BY_LOAD.get(load, DEFAULT_ROUTERS)
+
+
+def plan(options):
+    """Yields all cases. The routers take turns to go first, so that a drift of the machine favours none of them."""
+    for load in options.loads:
+        routers = routers_for(load, options)
+        for turn, seed in enumerate(options.seeds):
+            first = turn % len(routers)
+            for router in routers[first:] + routers[:first]:
+                yield Case(load, router, seed)
+
+
+class Runs:
+    """A file with a line of JSON for each finished run. The last line of a case counts."""
+
+    def __init__(self, path, versions):
+        """`versions` has the version of each router's program."""
+        self.path = path
+        self.versions = versions
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+        lines = path.read_text().splitlines()
+        self.by_key = {run["key"]: run for run in map(json.loads, lines)}
+
+    def get(self, case):
+        return self.by_key.get(self._key(case))
+
+    def add(self, case, figures):
+        run = {**vars(case), **figures, "key": self._key(case)}
+        self.by_key[run["key"]] = run
+        with self.path.open("a") as file:
+            print(json.dumps(run), file=file)
+
+    def _key(self, case):
+        settings = [LOADS[case.load], ROUTERS[case.router], case.seed]
+        programs = [tools.VLLM.folder.name, self.versions[case.router]]
+        return hashlib.sha256(repr(settings + programs).encode()).hexdigest()[:16]
+
+
+@dataclass(frozen=True)
+class CpuTicks:
+    """Clock ticks of all cores since the machine started."""
+
+    total: int
+    # Includes the time that a hypervisor gave to other machines.
+    busy: int
+    # Of this process, and of the running processes that it has started.
+    own: int
+
+    @classmethod
+    def read(cls):
+        """See proc_stat(5) and proc_pid_stat(5) for the fields."""
+        machine = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
+        idle = sum(machine[3:5])
+        sessions = {
+            process.pid for scope in processes.scopes for process in scope.processes
+        }
+        own = 0
+        for path in Path("/proc").glob("[0-9]*/stat"):
+            with suppress(FileNotFoundError, ProcessLookupError):
+                fields = path.read_text().rpartition(")")[2].split()
+                session = int(fields[3])
+                if session in sessions or path.parent.name == str(os.getpid()):
+                    own += int(fields[11]) + int(fields[12])
+        return cls(total=sum(machine), busy=sum(machine) - idle, own=own)
+
+    def shares_since(self, earlier):
+        total = self.total - earlier.total
+        busy = self.busy - earlier.busy
+        own = self.own - earlier.own
+        return {"busy": busy / total, "busy_with_others": max(busy - own, 0) / total}
+
+
+class Counter:
+    """The growth of one of vLLM's counters at each engine."""
+
+    def __init__(self, engines, name):
+        self.engines = engines
+        self.series = f"vllm:{name}"
+        self.start = self._read()
+
+    def growth(self):
+        pairs = zip(self.start, self._read(), strict=True)
+        return [round(now - start) for start, now in pairs]
+
+    def _read(self):
+        return [web.metric(engine.address, self.series) for engine in self.engines]
+
+
+def wait_until_all_engines_are_used(addresses, engines):
+    """Peers add engines in the background, also after they report that they are ready."""
+    requests = Counter(engines, "request_success_total")
+    destinations = addresses * 2 * len(engines)
+
+    def has_used_all():
+        with ThreadPoolExecutor(len(destinations)) as pool:
+            list(pool.map(ask_briefly, destinations))
+        return all(requests.growth())
+
+    until("the router has used every engine", has_used_all)
+
+
+def measure(case, engines):
+    """Runs a case and returns its figures. Times are in seconds."""
+    load = LOADS[case.load]
+    router = ROUTERS[case.router]
+    if not load.fleet.has_model:
+        for engine in engines:
+            engine.set_step_seconds(load.step_seconds)
+            engine.set_token_seconds(1 / load.tokens_per_second)
+    with processes.scope("arena/" + re.sub(r"\W+", "-", str(case))):
+        addresses = router.start(engines, load.fleet)
+        wait_until_all_engines_are_used(addresses, engines)
+        for engine in engines:
+            engine.clear_cache()
+        requests = Counter(engines, "request_success_total")
+        prompt_tokens = Counter(engines, "prompt_tokens_total")
+        cached_tokens = Counter(engines, "prompt_tokens_cached_total")
+        ticks_before = CpuTicks.read()
+        answers = play(addresses, load, case.seed)
+        cpu_shares = CpuTicks.read().shares_since(ticks_before)
+        if load.fleet.has_events:
+            router.check(addresses[0], sum(cached_tokens.growth()))
+    return {
+        **times(answers),
+        "hit_rate": sum(cached_tokens.growth()) / sum(prompt_tokens.growth()),
+        "requests_by_engine": requests.growth(),
+        "most_open_requests": most_open_requests(answers),
+        **cpu_shares,
+    }
+
+
+def times(answers):
+    """Returns figures of the time to first token, and as `whole` the mean time to the last token."""
+    first_tokens = sorted(answer.first_token - answer.sent for answer in answers)
+    return {
+        "mean": mean(first_tokens),
+        "p90": first_tokens[len(first_tokens) * 9 // 10],
+        "longest": first_tokens[-1],
+        "whole": mean(answer.ended - answer.sent for answer in answers),
+    }
+
+
+def most_open_requests(answers):
+    changes = [(answer.sent, 1) for answer in answers]
+    changes += [(answer.ended, -1) for answer in answers]
+    return max(accumulate(change for _, change in sorted(changes)))
+
+
+def is_disturbed(run):
+    return run["busy_with_others"] > DISTURBED_SHARE
+
+
+def describe(run):
+    text = (
+        f"first token {run['mean']:.3f} s, whole {run['whole']:.2f} s, hits {run['hit_rate']:.0%}, "
+        f"requests {run['requests_by_engine']}, at most {run['most_open_requests']} open, "
+        f"machine {run['busy']:.0%} busy, {run['busy_with_others']:.0%} with other programs"
+    )
+    if is_disturbed(run):
+        text += "; disturbed, so run again with --repeat-disturbed"
+    return text
+
+
+def measure_all(cases, runs):
+    """Starts each fleet once, and only if a case needs it."""
+    by_fleet = {}
+    for case in cases:
+        by_fleet.setdefault(LOADS[case.load].fleet, []).append(case)
+    for fleet, fleet_cases in by_fleet.items():
+        print(f"starting vLLM for {len(fleet_cases)} runs", file=sys.stderr)
+        with processes.scope(f"arena/engines-{fleet.cache_tokens}"):
+            engines = fleet.start()
+            for case in fleet_cases:
+                figures = measure(case, engines)
+                runs.add(case, figures)
+                print(f"{case}: {describe(figures)}", file=sys.stderr)
+
+
+class Series:
+    """The runs of one router on one load, in the order of the seeds."""
+
+    def __init__(self, load, router, runs):
+        self.load = load
+        self.router = router
+        self.runs = runs
+
+    def values(self, figure):
+        return [run[figure] for run in self.runs]
+
+    def mean(self, figure):
+        return mean(self.values(figure))
+
+    def row(self):
+        return {
+            "load": self.load,
+            "router": self.router,
+            **with_range("mean, s", self.mean("mean"), self.values("mean")),
+            "p90, s": self.mean("p90"),
+            "longest, s": max(self.values("longest")),
+            "whole request, s": self.mean("whole"),
+            "hit rate, %": 100 * self.mean("hit_rate"),
+            "machine busy, %": 100 * self.mean("busy"),
+        }
+
+    def ratios(self, peer, figure):
+        """Returns its figure ÷ the peer's for each seed."""
+        pairs = zip(self.values(figure), peer.values(figure), strict=True)
+        return [own / other for own, other in pairs]
+
+    def comparison(self, peer):
+        ratio, low, high = interval(self.ratios(peer, "mean"))
+        whole = interval(self.ratios(peer, "whole"))
+        return {
+            "load": self.load,
+            "router": self.router,
+            "peer": peer.router,
+            **with_interval("TTFT ÷ peer", ratio, low, high),
+            "result": verdict(low, high),
+            **with_interval("whole request ÷ peer", *whole),
+        }
+
+
+def interval(ratios):
+    """Returns the geometric mean, and the ends of its interval of 95 %. One seed has none."""
+    centre = geometric_mean(ratios)
+    if len(ratios) == 1:
+        return centre, None, None
+    factor = T_FACTORS[min(len(ratios), max(T_FACTORS))]
+    error = stdev(map(math.log, ratios)) / math.sqrt(len(ratios))
+    margin = math.exp(factor * error)
+    return centre, centre / margin, centre * margin
+
+
+def verdict(low, high):
+    if low is None or low <= 1 <= high:
+        return "no significant difference"
+    return "lower" if high < 1 else "higher"
+
+
+def with_interval(name, ratio, low, high):
+    return {name: ratio, f"{name} (low)": low, f"{name} (high)": high}
+
+
+def total_row(rows):
+    """Returns the result of all loads. `rows` compare one router with the best peer of each."""
+    ratio = geometric_mean(row["TTFT ÷ peer"] for row in rows)
+    later = sum(row["result"] == "higher" for row in rows)
+    return {
+        "router": rows[0]["router"],
+        "TTFT ÷ best peer, geometric mean": ratio,
+        "target": TARGET_RATIO,
+        "loads with a later first token": later,
+        "reached": ratio <= TARGET_RATIO and not later,
+    }
+
+
+def with_range(name, value, by_seed):
+    return {name: value, f"{name} (min)": min(by_seed), f"{name} (max)": max(by_seed)}
+
+
+def print_summary(runs, options):
+    tables = {"routers": []}
+    reported = []
+    for load in options.loads:
+        all_series = []
+        for router in routers_for(load, options):
+            of_router = [runs.get(Case(load, router, seed)) for seed in options.seeds]
+            all_series.append(Series(load, router, of_router))
+            reported += of_router
+        tables["routers"] += [series.row() for series in all_series]
+        peers = [series for series in all_series if series.router in PEERS]
+        best = min(peers, key=lambda peer: peer.mean("mean"), default=None)
+        plain = next((peer for peer in peers if peer.router == "round robin"), None)
+        for series in all_series:
+            for table, peer in ("best peer", best), ("round robin", plain):
+                if peer and series not in peers:
+                    tables.setdefault(table, []).append(series.comparison(peer))
+    by_router = {}
+    for row in tables.get("best peer", []):
+        by_router.setdefault(row["router"], []).append(row)
+    if by_router:
+        tables["all loads"] = [total_row(rows) for rows in by_router.values()]
+    conditions = {
+        "seeds": ", ".join(map(str, options.seeds)),
+        "cores": os.cpu_count(),
+        "runs": len(reported),
+        "runs that other programs disturbed": sum(map(is_disturbed, reported)),
+    }
+    print_results(conditions, tables)
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--loads",
+        nargs="+",
+        choices=LOADS,
+        default=list(LOADS),
+        metavar="LOAD",
+        help=f"default: {list(LOADS)}",
+    )
+    parser.add_argument(
+        "--routers",
+        nargs="+",
+        choices=ROUTERS,
+        metavar="ROUTER",
+        help=f"any of {list(ROUTERS)}; default: kvindex, round robin and the best peers",
+    )
+    parser.add_argument(
+        "--seeds",
+        nargs="+",
+        type=int,
+        default=DEFAULT_SEEDS,
+        help="default: %(default)s",
+    )
+    parser.add_argument(
+        "--runs",
+        type=Path,
+        default=TARGET / "arena-runs.jsonl",
+        help="the file of finished runs; delete it to measure everything again (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--repeat-disturbed",
+        action="store_true",
+        help="repeat the finished runs during which other programs kept the machine busy",
+    )
+    return parser.parse_args()
+
+
+def main():
+    options = parse_arguments()
+    for tool in tools.VLLM, tools.MODEL_FILES, tools.MODEL_WEIGHTS, tools.FASTOKENS:
+        tool.install()
+    cases = list(plan(options))
+    routers = {case.router for case in cases}
+    versions = {router: ROUTERS[router].install() for router in routers}
+    runs = Runs(options.runs, versions)
+
+    def is_due(case):
+        run = runs.get(case)
+        return run is None or (options.repeat_disturbed and is_disturbed(run))
+
+    processes.isolate_network()
+    measure_all(filter(is_due, cases), runs)
+    print_summary(runs, options)
+
+
+if __name__ == "__main__":
+    main()
