@@ -467,7 +467,7 @@ def rendered_files():
     targets = MARKED.sub(fill, TARGETS.read_text())
     yield TARGETS, MARKED_TARGETS.sub(lambda _: f"\n\n{targets_table()}\n\n", targets)
     output = f"\n\n```text\n{result_path('real-model.txt').read_text()}```\n\n"
-    for page in [BENCH.parent / "docs/bench.md"]:
+    for page in [BENCH.parent / "docs/router/measure-the-gain.md"]:
         yield page, MARKED_OUTPUT.sub(lambda _: output, page.read_text())
     yield (
         ROUTER_BENCH / "arena/results/arena.svg",

@@ -43,7 +43,7 @@ PROMPT_ENDING = list(range(1, PROMPT_TOKENS))
 PACKER = msgpack.Packer()
 # Packed once, because packing would take most of the run's time.
 PACKED_ENDING = b"".join(map(PACKER.pack, PROMPT_ENDING))
-# Twice the rate of 1,000 engines in docs/sizing.md.
+# Twice the rate of 1,000 engines in docs/operate/sizing.md.
 BLOCKS_PER_S = 200_000
 QUERY_PAUSE_S = 0.001
 # Blocks of a round as a share of the entries at the cap. An eviction frees 5 %, so a round has about two.

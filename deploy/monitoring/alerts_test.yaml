@@ -21,7 +21,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexinstancedown'
+              runbook_url: 'docs/operate/runbook.md#kvindexinstancedown'
               summary: '10.0.0.1:9590 is down or keeps restarting: not_scraped'
   - name: no node can be scraped
     interval: 1m
@@ -39,7 +39,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexalldown'
+              runbook_url: 'docs/operate/runbook.md#kvindexalldown'
               summary: 'No instance of kvindex-peers can be scraped'
   - name: 10 % of the calls fail with internal or unavailable; readyz is not counted
     interval: 1m
@@ -60,7 +60,7 @@ tests:
               severity: 'critical'
             exp_annotations:
               description: 'The codes internal and unavailable are errors of kvindex, not of its callers.'
-              runbook_url: 'docs/runbook.md#kvindexcallsfail'
+              runbook_url: 'docs/operate/runbook.md#kvindexcallsfail'
               summary: '10% of calls fail'
   - name: 20 % of the calls exceed a limit
     interval: 1m
@@ -79,7 +79,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexcallsrefused'
+              runbook_url: 'docs/operate/runbook.md#kvindexcallsrefused'
               summary: 'Nodes refuse their clients: limit'
   - name: nearly all matches take between 10 and 25 ms
     interval: 1m
@@ -101,7 +101,7 @@ tests:
               severity: 'warning'
             exp_annotations:
               description: 'Routers then go without matches: that of SGLang after 100 ms, and the clients of kvindex after 20 to 500 ms, by prompt length.'
-              runbook_url: 'docs/runbook.md#kvindexmatchslow'
+              runbook_url: 'docs/operate/runbook.md#kvindexmatchslow'
               summary: 'Match takes 496ms at 10.0.0.1:9590 (p99)'
   - name: one connection per second is refused
     interval: 1m
@@ -120,7 +120,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexcallsrefused'
+              runbook_url: 'docs/operate/runbook.md#kvindexcallsrefused'
               summary: 'Nodes refuse their clients: connections'
   - name: one of two streams is suspect
     interval: 1m
@@ -140,7 +140,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexmatchesunreliable'
+              runbook_url: 'docs/operate/runbook.md#kvindexmatchesunreliable'
               summary: 'Matches may be too long or too short: suspect'
   - name: a stream has missed events, and its prefixes are not recovered
     interval: 1m
@@ -157,7 +157,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              runbook_url: 'docs/operate/runbook.md#kvindexpromptsdonotmatch'
               summary: 'Queries miss prompts that engines have cached: unplaced_blocks'
   - name: a stream is 10 s behind on one of two nodes
     interval: 1m
@@ -178,7 +178,7 @@ tests:
               severity: 'warning'
               worker: 'a'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexmatchesunreliable'
+              runbook_url: 'docs/operate/runbook.md#kvindexmatchesunreliable'
               summary: 'Matches may be too long or too short: lag'
   - name: worker a is pending on both nodes, worker b only on one
     interval: 1m
@@ -203,7 +203,7 @@ tests:
               severity: 'warning'
               worker: 'a'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              runbook_url: 'docs/operate/runbook.md#kvindexeventsmissing'
               summary: 'The events of some engines do not arrive: pending'
   - name: two gaps within 10 minutes
     interval: 1m
@@ -220,7 +220,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexblockslost'
+              runbook_url: 'docs/operate/runbook.md#kvindexblockslost'
               summary: 'The index loses blocks, so matches are too short: gaps'
   - name: one payload per minute cannot be decoded
     interval: 1m
@@ -241,7 +241,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexblockslost'
+              runbook_url: 'docs/operate/runbook.md#kvindexblockslost'
               summary: 'The index loses blocks, so matches are too short: unreadable'
   - name: a second publisher connected
     interval: 1m
@@ -260,7 +260,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexmatchesunreliable'
+              runbook_url: 'docs/operate/runbook.md#kvindexmatchesunreliable'
               summary: 'Matches may be too long or too short: other_publisher'
   - name: the hashes of two streams differ
     interval: 1m
@@ -277,7 +277,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              runbook_url: 'docs/operate/runbook.md#kvindexpromptsdonotmatch'
               summary: 'Queries miss prompts that engines have cached: hashes_differ'
   - name: many pulls of one model fail, and few of another
     interval: 1m
@@ -307,7 +307,7 @@ tests:
               severity: 'warning'
               tenant: 'default'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexroutingdegraded'
+              runbook_url: 'docs/operate/runbook.md#kvindexroutingdegraded'
               summary: 'Requests succeed, but miss caches that they could use: pulls'
   - name: engines serve prompts without events
     interval: 1m
@@ -328,7 +328,7 @@ tests:
               severity: 'warning'
               tenant: 'default'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              runbook_url: 'docs/operate/runbook.md#kvindexpromptsdonotmatch'
               summary: 'Queries miss prompts that engines have cached: stale_stream'
   - name: the API server denies access
     interval: 1m
@@ -348,7 +348,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexenginesmissing'
+              runbook_url: 'docs/operate/runbook.md#kvindexenginesmissing'
               summary: 'The list of workers may lack engines: discovery_condition'
   - name: blocks are evicted continuously
     interval: 1m
@@ -365,7 +365,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexblockslost'
+              runbook_url: 'docs/operate/runbook.md#kvindexblockslost'
               summary: 'The index loses blocks, so matches are too short: memory_cap'
   - name: new blocks are rejected continuously
     interval: 1m
@@ -382,7 +382,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexblockslost'
+              runbook_url: 'docs/operate/runbook.md#kvindexblockslost'
               summary: 'The index loses blocks, so matches are too short: refused'
   - name: the certificate expires in one day
     interval: 1m
@@ -401,7 +401,7 @@ tests:
               severity: 'critical'
             exp_annotations:
               description: 'After that, TLS connections to this port fail.'
-              runbook_url: 'docs/runbook.md#kvindexcertificateexpires'
+              runbook_url: 'docs/operate/runbook.md#kvindexcertificateexpires'
               summary: 'The certificate of the public port at 10.0.0.1:9590 expires in 1d 0h 0m 0s'
   - name: a new certificate is rejected
     interval: 1m
@@ -420,7 +420,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexconfigrefused'
+              runbook_url: 'docs/operate/runbook.md#kvindexconfigrefused'
               summary: '10.0.0.1:9590 has rejected a changed file: certificate'
   - name: the index has no worker
     interval: 1m
@@ -439,7 +439,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexenginesmissing'
+              runbook_url: 'docs/operate/runbook.md#kvindexenginesmissing'
               summary: 'The list of workers may lack engines: no_workers'
   - name: one stream stays suspect
     interval: 1m
@@ -458,7 +458,7 @@ tests:
               severity: 'warning'
               worker: 'a'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              runbook_url: 'docs/operate/runbook.md#kvindexeventsmissing'
               summary: 'The events of some engines do not arrive: suspect'
   - name: the self-check finds events_stalled
     interval: 1m
@@ -477,7 +477,7 @@ tests:
               severity: 'warning'
               tenant: 'default'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              runbook_url: 'docs/operate/runbook.md#kvindexeventsmissing'
               summary: 'The events of some engines do not arrive: events_stalled'
   - name: the self-check finds events_stopped
     interval: 1m
@@ -496,7 +496,7 @@ tests:
               severity: 'warning'
               tenant: 'default'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              runbook_url: 'docs/operate/runbook.md#kvindexeventsmissing'
               summary: 'The events of some engines do not arrive: events_stopped'
   - name: the self-check finds prompt_mismatch
     interval: 1m
@@ -515,7 +515,7 @@ tests:
               severity: 'warning'
               tenant: 'default'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              runbook_url: 'docs/operate/runbook.md#kvindexpromptsdonotmatch'
               summary: 'Queries miss prompts that engines have cached: prompt_mismatch'
   - name: the self-check finds unknown_model
     interval: 1m
@@ -532,7 +532,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexpromptsdonotmatch'
+              runbook_url: 'docs/operate/runbook.md#kvindexpromptsdonotmatch'
               summary: 'Queries miss prompts that engines have cached: unknown_model'
   - name: warnings, a scale-down to zero, an idle engine and a short-lived certificate are quiet
     interval: 1m
@@ -575,7 +575,7 @@ tests:
               peer: '10.0.0.2:9591'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexquorumatrisk'
+              runbook_url: 'docs/operate/runbook.md#kvindexquorumatrisk'
               summary: 'The cluster may not survive another failure: peer_unreachable'
   - name: a changed configuration file is rejected
     interval: 1m
@@ -594,7 +594,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexconfigrefused'
+              runbook_url: 'docs/operate/runbook.md#kvindexconfigrefused'
               summary: '10.0.0.1:9590 has rejected a changed file: configuration'
   - name: a static worker cannot be registered for 40 minutes
     interval: 1m
@@ -612,7 +612,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              runbook_url: 'docs/operate/runbook.md#kvindexeventsmissing'
               summary: 'The events of some engines do not arrive: static_workers'
       - {eval_time: 55m, alertname: KvindexEventsMissing, exp_alerts: []}
   - name: no node knows the leader of shard 3, one node knows that of shard 4
@@ -637,7 +637,7 @@ tests:
               shard: '3'
             exp_annotations:
               description: 'Changes for its workers cannot be committed, and local answers become outdated. After 30 s, dialects answer without matches.'
-              runbook_url: 'docs/runbook.md#kvindexshardwithoutleader'
+              runbook_url: 'docs/operate/runbook.md#kvindexshardwithoutleader'
               summary: 'Shard 3 has no leader with a quorum'
   - name: one of two nodes receives no entries
     interval: 1m
@@ -657,7 +657,7 @@ tests:
               severity: 'warning'
             exp_annotations:
               description: 'The node is disconnected from its peers or overloaded. After 30 s, its dialects answer without matches.'
-              runbook_url: 'docs/runbook.md#kvindexanswersold'
+              runbook_url: 'docs/operate/runbook.md#kvindexanswersold'
               summary: 'Local answers of 10.0.0.1:9590 are 1.8M ms out of date'
   - name: one node differs in one shard
     interval: 1m
@@ -678,7 +678,7 @@ tests:
               severity: 'warning'
               shard: '3'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexnodesdiverged'
+              runbook_url: 'docs/operate/runbook.md#kvindexnodesdiverged'
               summary: 'Nodes have held different data: differs'
   - name: one node copies a shard
     interval: 1m
@@ -697,7 +697,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexnodesdiverged'
+              runbook_url: 'docs/operate/runbook.md#kvindexnodesdiverged'
               summary: 'Nodes have held different data: repaired'
   - name: two new terms per minute
     interval: 1m
@@ -716,7 +716,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexquorumatrisk'
+              runbook_url: 'docs/operate/runbook.md#kvindexquorumatrisk'
               summary: 'The cluster may not survive another failure: elections'
   - name: two of three nodes are voters
     interval: 1m
@@ -737,7 +737,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexquorumatrisk'
+              runbook_url: 'docs/operate/runbook.md#kvindexquorumatrisk'
               summary: 'The cluster may not survive another failure: voters_missing'
   - name: the disk hangs
     interval: 1m
@@ -758,7 +758,7 @@ tests:
               severity: 'critical'
             exp_annotations:
               description: 'The node is not ready and stores nothing. A single node accepts no changes.'
-              runbook_url: 'docs/runbook.md#kvindexdiskfails'
+              runbook_url: 'docs/operate/runbook.md#kvindexdiskfails'
               summary: '10.0.0.1:9590 cannot write to its data directory (hangs)'
   - name: 5 % of the disk is free
     interval: 1m
@@ -778,7 +778,7 @@ tests:
               severity: 'warning'
             exp_annotations:
               description: 'The node stops at the first failed write.'
-              runbook_url: 'docs/runbook.md#kvindexdiskfills'
+              runbook_url: 'docs/operate/runbook.md#kvindexdiskfills'
               summary: 'Only 5% of the data disk of 10.0.0.1:9590 is free'
   - name: three starts within 30 minutes
     interval: 1m
@@ -796,7 +796,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexinstancedown'
+              runbook_url: 'docs/operate/runbook.md#kvindexinstancedown'
               summary: '10.0.0.1:9590 is down or keeps restarting: restarts'
   - name: a node lacks descriptors for twelve streams
     interval: 1m
@@ -814,7 +814,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexmatchesunreliable'
+              runbook_url: 'docs/operate/runbook.md#kvindexmatchesunreliable'
               summary: 'Matches may be too long or too short: unfollowed'
   - name: two of five ready engines have sent no events
     interval: 1m
@@ -835,7 +835,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexeventsmissing'
+              runbook_url: 'docs/operate/runbook.md#kvindexeventsmissing'
               summary: 'The events of some engines do not arrive: silent_pod'
   - name: no node runs discovery
     interval: 1m
@@ -854,7 +854,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexenginesmissing'
+              runbook_url: 'docs/operate/runbook.md#kvindexenginesmissing'
               summary: 'The list of workers may lack engines: discovery_inactive'
   - name: a changed access file is rejected
     interval: 1m
@@ -873,7 +873,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexconfigrefused'
+              runbook_url: 'docs/operate/runbook.md#kvindexconfigrefused'
               summary: '10.0.0.1:9590 has rejected a changed file: access_file'
   - name: the token of the only router lacks a right
     interval: 1m
@@ -890,7 +890,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexcallsrefused'
+              runbook_url: 'docs/operate/runbook.md#kvindexcallsrefused'
               summary: 'Nodes refuse their clients: token'
   - name: 20 % of the picks are blind for two reasons; images are not counted
     interval: 1m
@@ -913,7 +913,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexroutingdegraded'
+              runbook_url: 'docs/operate/runbook.md#kvindexroutingdegraded'
               summary: 'Requests succeed, but miss caches that they could use: blind'
   - name: the gateway ignores half of the picks
     interval: 1m
@@ -932,7 +932,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexroutingdegraded'
+              runbook_url: 'docs/operate/runbook.md#kvindexroutingdegraded'
               summary: 'Requests succeed, but miss caches that they could use: ignored'
   - name: a picker refuses every request, and has never picked
     interval: 1m
@@ -952,7 +952,7 @@ tests:
               reason: 'gateway_mode'
               severity: 'critical'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexrequestsfail'
+              runbook_url: 'docs/operate/runbook.md#kvindexrequestsfail'
               summary: 'Requests at kvindex-picker fail: refused'
   - name: an engine fails for a minute, and later for good
     interval: 1m
@@ -971,7 +971,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexenginefails'
+              runbook_url: 'docs/operate/runbook.md#kvindexenginefails'
               summary: 'The engine 10.0.2.7:8000 serves too few of its requests: ejected'
   - name: one engine rejects half of its requests, and another a few
     interval: 1m
@@ -996,7 +996,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexenginefails'
+              runbook_url: 'docs/operate/runbook.md#kvindexenginefails'
               summary: 'The engine 10.0.2.7:8000 serves too few of its requests: rejects'
   - name: a picker loses its engines
     interval: 1m
@@ -1014,7 +1014,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexrequestsfail'
+              runbook_url: 'docs/operate/runbook.md#kvindexrequestsfail'
               summary: 'Requests at kvindex-picker fail: no_engine'
   - name: one picker fails, then the other; pickers are not nodes
     interval: 1m
@@ -1034,7 +1034,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexinstancedown'
+              runbook_url: 'docs/operate/runbook.md#kvindexinstancedown'
               summary: '10.0.1.1:9003 is down or keeps restarting: not_scraped'
       - {eval_time: 15m, alertname: KvindexAllDown, exp_alerts: []}
       - eval_time: 30m
@@ -1045,7 +1045,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexalldown'
+              runbook_url: 'docs/operate/runbook.md#kvindexalldown'
               summary: 'No instance of kvindex-picker can be scraped'
   - name: the last picker is deleted
     interval: 1m
@@ -1061,7 +1061,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexalldown'
+              runbook_url: 'docs/operate/runbook.md#kvindexalldown'
               summary: 'No instance of kvindex-picker can be scraped'
       - {eval_time: 70m, alertname: KvindexAllDown, exp_alerts: []}
   - name: a fifth of the requests to one model fail; those to another are invalid or shed; a third model has one failure in ten minutes
@@ -1092,7 +1092,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              runbook_url: 'docs/runbook.md#kvindexrequestsfail'
+              runbook_url: 'docs/operate/runbook.md#kvindexrequestsfail'
               summary: 'Requests at kvindex-picker fail: errors'
   - name: the requests to one model wait for 30 s, and those to another for 2 s
     interval: 1m
@@ -1118,7 +1118,7 @@ tests:
               tenant: 'default'
             exp_annotations:
               description: 'The engines cannot keep up, so requests wait in the queue.'
-              runbook_url: 'docs/runbook.md#kvindexrequestswaitlong'
+              runbook_url: 'docs/operate/runbook.md#kvindexrequestswaitlong'
               summary: 'Requests to a wait 30s on average'
   - name: engines without KV events only inform
     interval: 1m

@@ -156,7 +156,7 @@ fn keys() -> String {
         "\nFlags override the environment, which overrides the file. Texts, logs and errors name a key with its section, \
          such as `limits.max_index`, which is valid in the file too. Sizes and durations have units: `\"12GiB\"`, \
          `\"500ms\"`, `\"10s\"`. `kvindex config show` prints the values in effect and their sources. Static workers \
-         (`[[workers]]`) can only be defined in the file: [examples](../engine-settings.md#engines-in-the-configuration-file).\n\n\
+         (`[[workers]]`) can only be defined in the file: [examples](../engines/configuration.md#engines-in-the-configuration-file).\n\n\
          A running node reloads its file when the content changes and on SIGHUP. Changes of static workers and of keys \
          marked * apply at once; the log lists the others, which apply after a restart. If the file is invalid, the node \
          logs the error and keeps its configuration. If a static worker cannot be registered, unregistered or followed \

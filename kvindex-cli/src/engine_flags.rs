@@ -59,8 +59,13 @@ mod tests {
         let folders = [
             ".",
             "docs",
-            "docs/how-to",
+            "docs/debug",
+            "docs/engines",
+            "docs/operate",
             "docs/reference",
+            "docs/router",
+            "docs/router/reference",
+            "docs/use",
             "deploy",
             "python",
         ];
@@ -88,8 +93,8 @@ mod tests {
         }
         for expected in [
             "README.md vllm",
-            "engine-settings.md vllm",
-            "engine-settings.md sglang",
+            "configuration.md vllm",
+            "configuration.md sglang",
         ] {
             assert!(found.iter().any(|seen| seen == expected), "{expected}");
         }

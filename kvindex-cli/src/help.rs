@@ -383,7 +383,16 @@ mod tests {
             DisplayHelp, DisplayVersion, InvalidSubcommand, UnknownArgument,
         };
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let folders = [".", "docs", "docs/how-to", "deploy"];
+        let folders = [
+            ".",
+            "docs",
+            "docs/debug",
+            "docs/engines",
+            "docs/operate",
+            "docs/router",
+            "docs/use",
+            "deploy",
+        ];
         let files = folders
             .iter()
             .flat_map(|folder| root.join(folder).read_dir().unwrap())

@@ -3,7 +3,7 @@
 //! A node follows the KV events of vLLM and SGLang engines, keeps the prefix index, replicates it
 //! with Raft, and answers queries over gRPC and HTTP. Embed one if your program needs all of that
 //! in its own process. For only an index, the crates `kvindex-ingest` and `kvindex-core` are much
-//! smaller; `docs/embedding.md` compares them.
+//! smaller; `docs/use/embedding.md` compares them.
 //!
 //! # Example
 //!
@@ -96,15 +96,15 @@ pub use engines::{EngineKeyError, Engines};
 pub use kvindex_net::TaskFailure;
 pub use schedule::SchedulerState;
 
-/// Compiles and runs the examples in `docs/embedding.md`. A published crate cannot do that, because
-/// its package lacks the page.
+/// Compiles and runs the examples in `docs/use/embedding.md`. A published crate cannot do that,
+/// because its package lacks the page.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/embedding.md")]
+#[doc = include_str!("../../docs/use/embedding.md")]
 struct Embedding;
 
 /// Compiles and runs the examples in the project's README, and compiles the one in
-/// `docs/service.md`.
+/// `docs/use/service.md`.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
-#[doc = include_str!("../../docs/service.md")]
+#[doc = include_str!("../../docs/use/service.md")]
 struct StartPages;

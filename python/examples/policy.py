@@ -1,4 +1,4 @@
-"""Chooses an engine by prefix match and load. docs/own-router.md explains each rule."""
+"""Chooses an engine by prefix match and load. docs/use/route-by-match.md explains each rule."""
 
 import random
 import time

@@ -1,4 +1,4 @@
-"""Other projects' clients, unchanged, against a node's dialects. docs/dialects.md lists them."""
+"""Other projects' clients, unchanged, against a node's dialects. docs/use/dialects.md lists them."""
 
 import json
 import random

@@ -111,7 +111,7 @@ def test_prometheus_scrapes_with_the_settings_of_the_service_monitor(tls):
     (endpoint,) = monitor["spec"]["endpoints"]
     secret = endpoint["authorization"]["credentials"]
     created = f"create secret generic {secret['name']} --from-file={secret['key']}="
-    assert created in (ROOT / "docs/kubernetes.md").read_text()
+    assert created in (ROOT / "docs/operate/kubernetes.md").read_text()
     ca = tls.secrets / "public" / endpoint["tlsConfig"]["ca"]["secret"]["key"]
     prometheus = Prometheus(
         {"kvindex": [f"127.0.0.1:{tls.metrics_port}"]},
@@ -129,7 +129,7 @@ def test_prometheus_scrapes_with_the_settings_of_the_service_monitor(tls):
 
 
 def test_first_commands_of_the_runbook_work(tls):
-    runbook = (ROOT / "docs/runbook.md").read_text().replace("\\\n", "")
+    runbook = (ROOT / "docs/operate/runbook.md").read_text().replace("\\\n", "")
     remote = re.search(r"^kvindex (doctor --server .*)", runbook, re.M)[1]
     own = {
         "https://127.0.0.1:9590": f"https://{tls.address}",

@@ -27,8 +27,8 @@ MAINTAINER_NOTE = re.compile(
 START_NODE = (
     "kvindex serve &\nuntil curl -fs 127.0.0.1:9590/readyz; do sleep 0.1; done\n"
 )
-SERVICE = "service.md"
-PUSH_EVENTS = "how-to/push-events.md"
+SERVICE = "use/service.md"
+PUSH_EVENTS = "engines/push-events.md"
 
 
 @pytest.mark.parametrize(
@@ -131,16 +131,15 @@ def test_navigation_has_every_page_except_decisions():
     files = {
         str(path.relative_to(DOCS))
         for path in DOCS.rglob("*.md")
-        if not path.is_relative_to(DOCS / "decisions")
+        if "decisions" not in path.relative_to(DOCS).parts
     }
     assert files == {*PAGES, "SUMMARY.md"}
 
 
 def test_index_of_decisions_has_every_decision():
-    folder = DOCS / "decisions"
-    links, _ = read_markdown(folder / "README.md")
-    decisions = {str(path.relative_to(folder)) for path in folder.rglob("0*.md")}
-    assert decisions - set(links) == set()
+    links, _ = read_markdown(DOCS / "decisions/README.md")
+    linked = {(DOCS / "decisions" / link).resolve() for link in links}
+    assert set(DOCS.rglob("0*.md")) - linked == set()
 
 
 def test_pages_name_only_existing_settings_and_metrics():

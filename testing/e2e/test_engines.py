@@ -702,7 +702,7 @@ def test_explain_names_the_field_and_the_text_that_changed(deployment, kind, fol
 @on_engines("vllm")
 @pytest.mark.parametrize("heading", ["The OpenAI SDK", "The Anthropic SDK"])
 def test_the_example_of_an_sdk_prints_what_its_page_shows(deployment, heading):
-    section = pages.section("docs/clients.md", heading)
+    section = pages.section("docs/router/clients.md", heading)
     (code,) = pages.code_blocks(section, "python")
     code = code.replace("127.0.0.1:8080", deployment.fronts.router.address)
     code = code.replace("Qwen/Qwen3-8B", MODEL)

@@ -1,4 +1,4 @@
-"""Grows the chart's cluster from one node to five voters on real Kubernetes, by the steps of docs/kubernetes.md."""
+"""Grows the chart's cluster from one node to five voters on real Kubernetes, by the steps of docs/operate/kubernetes.md."""
 
 import json
 
@@ -11,7 +11,7 @@ from rig.processes import until
 
 
 def documented(text):
-    assert f"`{text}`" in (ROOT / "docs/kubernetes.md").read_text()
+    assert f"`{text}`" in (ROOT / "docs/operate/kubernetes.md").read_text()
     return text
 
 

@@ -41,7 +41,7 @@ NEW_LEADER = "suspect"
 
 @pytest.fixture(scope="module")
 def kubernetes(release_files):
-    """A cluster with the trial installation of docs/gateway.md. Only the image and the pickers' flags are set."""
+    """A cluster with the trial installation of docs/router/kubernetes-gateway.md. Only the image and the pickers' flags are set."""
     kubernetes = Kubernetes()
     kubernetes.kubectl("apply", "--filename", MANIFESTS / "definitions.yaml")
     kubernetes.add_node()

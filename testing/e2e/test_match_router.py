@@ -27,7 +27,9 @@ PATIENT = ("--timeout", 60)
 
 
 def test_the_page_shows_the_whole_policy():
-    (shown,) = code_blocks(section("docs/own-router.md", "The policy"), "python")
+    (shown,) = code_blocks(
+        section("docs/use/route-by-match.md", "The policy"), "python"
+    )
     assert (EXAMPLES / "policy.py").read_text().endswith(shown)
 
 

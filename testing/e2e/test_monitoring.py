@@ -71,14 +71,19 @@ def sources(crate):
 
 def test_each_alert_links_to_its_entry_in_the_runbook():
     assert set(
-        re.findall(r"^### (Kvindex\w+)$", (ROOT / "docs/runbook.md").read_text(), re.M)
+        re.findall(
+            r"^### (Kvindex\w+)$", (ROOT / "docs/operate/runbook.md").read_text(), re.M
+        )
     ) == set(ALERTS)
     for name, rule in ALERTS.items():
-        assert rule["annotations"]["runbook_url"] == f"docs/runbook.md#{name.lower()}"
+        assert (
+            rule["annotations"]["runbook_url"]
+            == f"docs/operate/runbook.md#{name.lower()}"
+        )
 
 
 def test_each_cause_has_a_case_and_a_remedy():
-    runbook = (ROOT / "docs/runbook.md").read_text()
+    runbook = (ROOT / "docs/operate/runbook.md").read_text()
     fired = {
         (case["alertname"], alert["exp_labels"].get("cause"))
         for test in yaml.safe_load(TESTS_FILE.read_text())["tests"]

@@ -22,7 +22,7 @@ def test_the_page_shows_the_whole_example():
     def lines(code):
         return [line for line in code.splitlines() if line]
 
-    tour = section("docs/own-router-schedule.md", "A complete router")
+    tour = section("docs/router/schedule-api.md", "A complete router")
     shown = "".join(code_blocks(tour, "python"))
     assert lines(shown) == lines((EXAMPLES / "schedule_router.py").read_text())
 

@@ -164,7 +164,7 @@ def test_the_router(own_network, folder):
     (serve,) = blocks("Four ways to use it", "sh")
     route, request = blocks("A router in front of your engines", "sh")
     (shown_start,) = blocks("A router in front of your engines", "text")
-    guide = pages.section("docs/engines.md", "Send a request")
+    guide = pages.section("docs/router/quickstart.md", "Send a request")
     (shown_response,) = pages.code_blocks(guide, "text")
     advised_command = on_one_line(serve.replace(MODEL, "MODEL"))
     reader = Reader(folder)

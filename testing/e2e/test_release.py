@@ -65,7 +65,7 @@ def server(release_files, venv):
     )
     until("the node is ready", lambda: web.call(address, "/readyz"), process=process)
     env = {"KVINDEX_SERVER": address, "PATH": f"{venv}:{os.environ['PATH']}"}
-    script = code_blocks("docs/how-to/push-events.md", "sh", address)
+    script = code_blocks("docs/engines/push-events.md", "sh", address)
     assert (
         '"matched_tokens":8,'
         in processes.run("bash", "-ec", script, env=env, cwd=processes.folder()).stdout
@@ -307,7 +307,7 @@ def test_the_rust_example(server):
 @pytest.mark.needs(tools.GO)
 def test_the_go_example(server, folder):
     (folder / "main.go").write_text(
-        code_blocks("docs/how-to/query-from-go.md", "go", server)
+        code_blocks("docs/use/query-from-go.md", "go", server)
     )
     env = {"CGO_ENABLED": 0, "GOCACHE": tools.GO / "cache", "HOME": folder}
     processes.run(

@@ -106,7 +106,7 @@ def test_the_field_is_named_in_each_api(node, field, others):
     assert [cause["field"] for cause in explain(node, log)["causes"]] == [field]
 
 
-GUIDE = pages.section("docs/debugging.md", "Rank the causes in a request log")
+GUIDE = pages.section("docs/debug/cache-misses.md", "Rank the causes in a request log")
 
 
 def agent_that_reorders_its_tools():

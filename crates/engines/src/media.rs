@@ -7,7 +7,7 @@
 //! [`MediaRequest`] continues up to the first media item that is not embedded.
 //!
 //! Source: `MultiModalFeatures` in vLLM's `entrypoints/scale_out`. See
-//! `docs/decisions/0077-images.md`.
+//! `docs/router/decisions/0077-images.md`.
 
 use bytes::Bytes;
 use kvindex_core::EngineKind;

@@ -477,7 +477,7 @@ impl FlagList {
         if !is_sglang && config.enable_kv_cache_events != Some(true) {
             return Err(NoEvents::NotEnabled);
         }
-        // docs/engine-settings.md lists which endpoints an engine binds.
+        // docs/engines/configuration.md lists which endpoints an engine binds.
         let endpoint = config.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT);
         let host = endpoint
             .strip_prefix("tcp://")

@@ -514,7 +514,7 @@ metadata:
     app.kubernetes.io/instance: kvindex
 spec:
   # Alert rules for symptoms that need a person. If several signals show one symptom, the label `cause` names the signal.
-  # Each links to its entry in docs/runbook.md. testing/e2e/test_monitoring.py tests them.
+  # Each links to its entry in docs/operate/runbook.md. testing/e2e/test_monitoring.py tests them.
   # The names of Prometheus jobs must contain kvindex. Those of routers must end in -router, those of pickers in -picker,
   # and those of nodes in neither.
   groups:

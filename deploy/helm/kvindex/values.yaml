@@ -33,7 +33,7 @@ router:
   clientCertSecretName: ""
   pulls: true
   extraArgs: []             # flags of `kvindex router`
-  # With an embedded node, the index may take about 0.7 GiB of this limit (docs/sizing.md).
+  # With an embedded node, the index may take about 0.7 GiB of this limit (docs/operate/sizing.md).
   resources:
     requests: {cpu: 250m, memory: 512Mi}
     limits: {memory: 2Gi}
@@ -66,10 +66,10 @@ engines:
   # For engines with --api-key: a Secret whose key `key` has it. Nodes reload it; routers and pickers read it at their start.
   keySecretName: ""
 
-# Mooncake stores that engines share, written as [[pools]]: see docs/pools.md and examples/infernex.yaml.
+# Mooncake stores that engines share, written as [[pools]]: see docs/engines/mooncake-pools.md and examples/infernex.yaml.
 pools: []
 
-# The endpoint picker for a Gateway API gateway: see docs/picker.md.
+# The endpoint picker for a Gateway API gateway: see docs/router/production.md.
 picker:
   enabled: false
   replicaCount: 2
@@ -79,17 +79,17 @@ picker:
     targetPorts: [8000]
     # With FailOpen and no picker, clients can name a source of KV. Do not use it with peer tiers or P/D connectors.
     failureMode: FailClose
-  # Limit the gateway's HTTP/2 stream window to the picker to 256 KiB, or unread responses fill its memory: docs/gateway.md.
+  # Limit the gateway's HTTP/2 stream window to the picker to 256 KiB, or unread responses fill its memory: docs/router/kubernetes-gateway.md.
   gateways: []              # parentRefs; if set, the chart creates an HTTPRoute to the pool
   drainSeconds: 600         # maximum time for open responses when a picker stops
   tlsSecretName: ""         # tls.crt and tls.key for gateways; default: self-signed
-  # For the picker's own calls to engines, which then all use TLS: see docs/picker.md, "TLS".
+  # For the picker's own calls to engines, which then all use TLS: see docs/router/production.md, "TLS".
   engineCASecretName: ""    # ca.crt; default: any certificate is accepted
   engineServerName: ""      # name in all engines' certificates; default: each pod's IP address
   # For calls to the index. If it uses TLS, its secret must also contain ca.crt.
   tokenSecretName: ""       # key: token, with the rights read and schedule
   clientCertSecretName: ""  # tls.crt and tls.key
-  pulls: true               # engines with a peer tier pull prefixes from each other: see docs/transfers.md
+  pulls: true               # engines with a peer tier pull prefixes from each other: see docs/router/kv-transfer.md
   extraArgs: []             # flags of `kvindex picker serve`
   resources:
     requests: {cpu: 500m, memory: 512Mi}
@@ -127,7 +127,7 @@ tls:
     duration: 2160h
     renewBefore: 720h
 
-# Bearer tokens: a Secret with the access file of docs/security.md. Without it, every client that can reach the port may
+# Bearer tokens: a Secret with the access file of docs/operate/security.md. Without it, every client that can reach the port may
 # query, and changes are accepted only inside a node's pod (kubectl exec, kubectl port-forward).
 access:
   secretName: ""
@@ -141,9 +141,9 @@ serviceAccount:
   annotations: {}
 
 persistence:
-  enabled: true             # false: see docs/kubernetes.md, "Without volumes"
+  enabled: true             # false: see docs/operate/kubernetes.md, "Without volumes"
   storageClass: ""          # "": the cluster's default. A local disk is recommended
-  size: 10Gi                # to change it after installation see docs/kubernetes.md, "Larger volumes"
+  size: 10Gi                # to change it after installation see docs/operate/kubernetes.md, "Larger volumes"
   whenDeleted: Retain       # Retain or Delete: what happens to the volumes when the release is uninstalled
 
 podDisruptionBudget:
@@ -194,14 +194,14 @@ monitoring:
   prometheusRule:
     enabled: false
     labels: {}
-    runbookBase: ""         # URL of docs/runbook.md, used in runbook_url
+    runbookBase: ""         # URL of docs/operate/runbook.md, used in runbook_url
   dashboard:
     enabled: false
     labels:
       grafana_dashboard: "1"
 
 # No CPU limit, because throttling would delay heartbeats. The index may take half of the memory limit above 320 MiB:
-# 1.8 GiB of 4 GiB. Plan 320 MiB + 256 KiB for each event stream + 60 bytes for each entry (docs/sizing.md).
+# 1.8 GiB of 4 GiB. Plan 320 MiB + 256 KiB for each event stream + 60 bytes for each entry (docs/operate/sizing.md).
 # A full index can need the whole limit, so change the request and the limit together.
 # By that guide, one core serves 100 busy engines at 60 % load.
 resources:

@@ -10,7 +10,8 @@ use crate::units::counted;
 const CHECK: &str = "index size";
 const MIB: u64 = 1 << 20;
 
-/// Number of event streams at which `docs/sizing.md` recommends more than the default three shards.
+/// Number of event streams at which `docs/operate/sizing.md` recommends more than the default three
+/// shards.
 const STREAMS_PER_THREE_SHARDS: u64 = 1000;
 const ENTRIES_PER_THREE_SHARDS: u64 = 100_000_000;
 

@@ -41,10 +41,10 @@ fn cluster_gives_equal_answers_and_the_router_hits_more_than_round_robin() {
     assert!(last_line(&out).contains("kvindex bench HOST"), "{out}");
     // The guide shows this output. Only some figures vary between runs.
     let without_figures = |text: &str| unwrapped(&text.replace(char::is_numeric, ""));
-    let guide = without_figures(include_str!("../../../docs/laptop.md"));
+    let guide = without_figures(include_str!("../../../docs/router/laptop.md"));
     for line in out.lines().filter(|line| !line.ends_with(" ago.")) {
         let line = without_figures(line);
-        assert!(guide.contains(&line), "docs/laptop.md lacks: {line}");
+        assert!(guide.contains(&line), "docs/router/laptop.md lacks: {line}");
     }
     let hits = |routing| {
         let row = out

@@ -89,7 +89,7 @@ async fn guide_shows_real_output_and_the_node_counts_nothing() {
         &server,
     ];
     let Finished { out, err, .. } = run_with_input(&command, &guide_log());
-    let guide = include_str!("../../../docs/debugging.md");
+    let guide = include_str!("../../../docs/debug/cache-misses.md");
     assert!(guide.contains(&format!("```text\n{out}```")), "{out}{err}");
 
     let hits = run(&["hits", "-o", "json", "--server", &server]).out;

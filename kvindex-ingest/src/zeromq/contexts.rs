@@ -57,7 +57,7 @@ fn check_descriptors() -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    /// docs/security.md states that engine connections are not encrypted.
+    /// docs/operate/security.md states that engine connections are not encrypted.
     #[test]
     fn bundled_libzmq_has_no_encryption() {
         assert_eq!(zmq::has("curve"), Some(false));

@@ -1,5 +1,5 @@
 //! API of Dynamo's standalone indexer. Its routing group corresponds to kvindex's tenant; like
-//! Dynamo, kvindex ignores `tenant_id`. Sources and deliberate differences: docs/dialects.md.
+//! Dynamo, kvindex ignores `tenant_id`. Sources and deliberate differences: docs/use/dialects.md.
 
 use axum::http::StatusCode;
 use kvindex_core::SequenceHash;

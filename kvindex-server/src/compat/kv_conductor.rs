@@ -1,7 +1,7 @@
 //! API of kv-conductor, the index that MindIE Motor's scheduler and InferNex's hermes-router call.
 //!
 //! Source: `motor/kv_conductor/src/protocols.rs` in Ascend/MindIE-Motor, commit aefde3e6.
-//! docs/dialects.md lists the deliberate differences.
+//! docs/use/dialects.md lists the deliberate differences.
 
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS};
 use kvindex_proto::v1;

@@ -18,7 +18,7 @@ use kvindex_net::{AddressScope, HostPort};
 /// Number of shards of a new cluster if none is configured. Each of three nodes then leads one.
 ///
 /// The default is small because each shard needs its own Raft round each time that received events
-/// are proposed. `docs/sizing.md` says which fleets need more.
+/// are proposed. `docs/operate/sizing.md` says which fleets need more.
 pub const DEFAULT_SHARDS: u16 = 3;
 /// Largest number of shards.
 pub const MAX_SHARDS: u64 = 256;

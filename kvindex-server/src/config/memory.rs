@@ -9,13 +9,13 @@ use super::forms::size;
 /// Memory that does not grow with the fleet: process, log store, connections.
 const BASE_BYTES: u64 = 320 << 20;
 /// Memory to plan as a multiple of the index size, for snapshots, bursts of events and the
-/// allocator's overhead. `docs/sizing.md` has the measured peaks.
+/// allocator's overhead. `docs/operate/sizing.md` has the measured peaks.
 const PEAK_FACTOR: u64 = 2;
 /// Like [`PEAK_FACTOR`], for a node that keeps its log and its snapshots in memory. Together they
 /// take up to twice the index.
 const PEAK_FACTOR_IN_MEMORY: u64 = 4;
 
-/// Memory to plan for an entry of the index, in bytes; see `docs/sizing.md`.
+/// Memory to plan for an entry of the index, in bytes; see `docs/operate/sizing.md`.
 const BYTES_PER_ENTRY: u64 = 30;
 /// Memory to plan for an event stream: its sockets, its buffers and its engine's metrics.
 const BYTES_PER_STREAM: u64 = 256 << 10;

@@ -1,5 +1,6 @@
 //! Pools (Mooncake KV-cache stores that engines share), defined in the file as `[[pools]]`, and the
-//! keys under which engines store blocks there. docs/pools.md describes the fields.
+//! keys under which engines store blocks there. docs/engines/mooncake-pools.md describes the
+//! fields.
 
 use kvindex_core::engine::{Release, parse_version};
 use kvindex_core::internal::Role;

@@ -22,7 +22,7 @@ use crate::compat_workers::{Guarded, has_counted, register_at, stored_blocks};
 
 /// Applies the configuration that the guide shows.
 fn enable(config: &mut Config) {
-    let guide = include_str!("../../../docs/how-to/sglang-router.md");
+    let guide = include_str!("../../../docs/use/sglang-router.md");
     let (_, rest) = guide.split_once("```toml").unwrap();
     let (toml, _) = rest.split_once("```").unwrap();
     config.dialects = Config::from_toml(toml).unwrap().dialects;

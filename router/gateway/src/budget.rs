@@ -7,7 +7,7 @@
 //! Unused connections and uploads share the memory that accepted requests leave free. When that
 //! runs out, the unused connections are evicted first, and then the lease with the largest product
 //! of bytes and waiting time. A fast upload has a small product, however many uploads another
-//! client leaves open. See docs/decisions/0056-refuse-on-arrival.md.
+//! client leaves open. See docs/router/decisions/0056-refuse-on-arrival.md.
 
 use futures_util::task::AtomicWaker;
 use kvindex_resilience::{Charge, LoadShedder, Overloaded};

@@ -4,9 +4,9 @@
 //! start.
 //!
 //! - [`LoadShedder`] decides which requests are accepted. See
-//!   `docs/decisions/0056-refuse-on-arrival.md`.
+//!   `docs/router/decisions/0056-refuse-on-arrival.md`.
 //! - [`Breakers`] decides where a request is retried, when it leaves an engine, and when an engine
-//!   is ejected and returns. See `docs/decisions/0062-evidence-against-an-engine.md`.
+//!   is ejected and returns. See `docs/router/decisions/0062-evidence-against-an-engine.md`.
 
 #![forbid(unsafe_code)]
 

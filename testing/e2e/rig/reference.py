@@ -103,7 +103,7 @@ MAIN_CALLS = [
 ]
 API_INTRODUCTION = """\
 A router needs one call, `Match`, and `Tokenize` if it has no token ids. To try the examples, start a node and \
-[push some events](../how-to/push-events.md). Their responses are shortened.
+[push some events](../engines/push-events.md). Their responses are shortened.
 
 A node serves this reference as `/openapi.json`. gRPC has the same calls and fields on the same port: {links}. The JSON \
 here differs from protobuf's own, which tools such as grpcurl use: field names are in snake case, enum values are words \

@@ -1,4 +1,4 @@
-# For InferNex's chart with its defaults, aggregated or disaggregated: see docs/how-to/replace-infernex.md.
+# For InferNex's chart with its defaults, aggregated or disaggregated: see docs/use/replace-infernex.md.
 # The nodes get the name and the calls of InferNex's cache-indexer.
 service:
   name: cache-indexer-service
@@ -10,7 +10,7 @@ config:
   compat:
     dialects: [infernex]
 # For l3_hit_ratio, describe the Mooncake store; the nodes find its master by its label. `kvindex pool check` corrects
-# these values: see docs/pools.md.
+# these values: see docs/engines/mooncake-pools.md.
 # pools:
 #   - id: mooncake
 #     model: Qwen/Qwen3-8B

@@ -1,5 +1,5 @@
 # Alert rules for symptoms that need a person. If several signals show one symptom, the label `cause` names the signal.
-# Each links to its entry in docs/runbook.md. testing/e2e/test_monitoring.py tests them.
+# Each links to its entry in docs/operate/runbook.md. testing/e2e/test_monitoring.py tests them.
 # The names of Prometheus jobs must contain kvindex. Those of routers must end in -router, those of pickers in -picker,
 # and those of nodes in neither.
 groups:
@@ -20,7 +20,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is down or keeps restarting: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexinstancedown
+          runbook_url: docs/operate/runbook.md#kvindexinstancedown
       # Deleted pods have no series, so the rule remembers the job for an hour.
       - alert: KvindexAllDown
         expr: |
@@ -31,7 +31,7 @@ groups:
           severity: critical
         annotations:
           summary: "No instance of {{ $labels.job }} can be scraped"
-          runbook_url: docs/runbook.md#kvindexalldown
+          runbook_url: docs/operate/runbook.md#kvindexalldown
       - alert: KvindexCallsFail
         expr: |
           sum by (namespace, job) (rate(kvindex_api_calls_total{code=~"internal|unavailable", method!~"readyz|healthz|metrics"}[5m]))
@@ -42,7 +42,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of calls fail"
           description: "The codes internal and unavailable are errors of kvindex, not of its callers."
-          runbook_url: docs/runbook.md#kvindexcallsfail
+          runbook_url: docs/operate/runbook.md#kvindexcallsfail
       - alert: KvindexCallsRefused
         expr: |
           label_replace(
@@ -65,7 +65,7 @@ groups:
           severity: warning
         annotations:
           summary: "Nodes refuse their clients: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexcallsrefused
+          runbook_url: docs/operate/runbook.md#kvindexcallsrefused
       - alert: KvindexMatchSlow
         expr: |
           histogram_quantile(0.99, sum by (namespace, job, instance, le) (rate(kvindex_api_call_seconds_bucket{method=~"match|schedule"}[5m]))) > 0.1
@@ -75,7 +75,7 @@ groups:
         annotations:
           summary: "Match takes {{ $value | humanizeDuration }} at {{ $labels.instance }} (p99)"
           description: "Routers then go without matches: that of SGLang after 100 ms, and the clients of kvindex after 20 to 500 ms, by prompt length."
-          runbook_url: docs/runbook.md#kvindexmatchslow
+          runbook_url: docs/operate/runbook.md#kvindexmatchslow
       - alert: KvindexEnginesMissing
         expr: |
           label_replace(
@@ -99,7 +99,7 @@ groups:
           severity: warning
         annotations:
           summary: "The list of workers may lack engines: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexenginesmissing
+          runbook_url: docs/operate/runbook.md#kvindexenginesmissing
       - alert: KvindexEventsMissing
         expr: |
           label_replace(
@@ -133,7 +133,7 @@ groups:
           severity: warning
         annotations:
           summary: "The events of some engines do not arrive: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexeventsmissing
+          runbook_url: docs/operate/runbook.md#kvindexeventsmissing
       - alert: KvindexMatchesUnreliable
         expr: |
           label_replace(
@@ -159,7 +159,7 @@ groups:
           severity: warning
         annotations:
           summary: "Matches may be too long or too short: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexmatchesunreliable
+          runbook_url: docs/operate/runbook.md#kvindexmatchesunreliable
       - alert: KvindexBlocksLost
         expr: |
           label_replace(
@@ -185,7 +185,7 @@ groups:
           severity: warning
         annotations:
           summary: "The index loses blocks, so matches are too short: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexblockslost
+          runbook_url: docs/operate/runbook.md#kvindexblockslost
       - alert: KvindexPromptsDoNotMatch
         expr: |
           label_replace(
@@ -209,7 +209,7 @@ groups:
           severity: warning
         annotations:
           summary: "Queries miss prompts that engines have cached: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexpromptsdonotmatch
+          runbook_url: docs/operate/runbook.md#kvindexpromptsdonotmatch
       # Without a quorum, a running node keeps its last leader, but its data ages. A restarted node has neither.
       - alert: KvindexShardWithoutLeader
         expr: |
@@ -221,7 +221,7 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} has no leader with a quorum"
           description: "Changes for its workers cannot be committed, and local answers become outdated. After 30 s, dialects answer without matches."
-          runbook_url: docs/runbook.md#kvindexshardwithoutleader
+          runbook_url: docs/operate/runbook.md#kvindexshardwithoutleader
       - alert: KvindexQuorumAtRisk
         expr: |
           label_replace(
@@ -241,7 +241,7 @@ groups:
           severity: warning
         annotations:
           summary: "The cluster may not survive another failure: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexquorumatrisk
+          runbook_url: docs/operate/runbook.md#kvindexquorumatrisk
       - alert: KvindexAnswersOld
         expr: |
           max by (namespace, job, instance) (kvindex_shard_age_ms) > 10000
@@ -251,7 +251,7 @@ groups:
         annotations:
           summary: "Local answers of {{ $labels.instance }} are {{ $value | humanize }} ms out of date"
           description: "The node is disconnected from its peers or overloaded. After 30 s, its dialects answer without matches."
-          runbook_url: docs/runbook.md#kvindexanswersold
+          runbook_url: docs/operate/runbook.md#kvindexanswersold
       - alert: KvindexNodesDiverged
         expr: |
           label_replace(
@@ -267,7 +267,7 @@ groups:
           severity: warning
         annotations:
           summary: "Nodes have held different data: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexnodesdiverged
+          runbook_url: docs/operate/runbook.md#kvindexnodesdiverged
       - alert: KvindexDiskFails
         expr: |
           kvindex_data_dir_fault == 1
@@ -277,7 +277,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write to its data directory ({{ $labels.fault }})"
           description: "The node is not ready and stores nothing. A single node accepts no changes."
-          runbook_url: docs/runbook.md#kvindexdiskfails
+          runbook_url: docs/operate/runbook.md#kvindexdiskfails
       - alert: KvindexDiskFills
         expr: |
           kvindex_data_dir_free_bytes / kvindex_data_dir_total_bytes < 0.1
@@ -287,7 +287,7 @@ groups:
         annotations:
           summary: "Only {{ $value | humanizePercentage }} of the data disk of {{ $labels.instance }} is free"
           description: "The node stops at the first failed write."
-          runbook_url: docs/runbook.md#kvindexdiskfills
+          runbook_url: docs/operate/runbook.md#kvindexdiskfills
       # Issuers renew a certificate after a half or two thirds of its lifetime, which may be only hours.
       - alert: KvindexCertificateExpires
         expr: |
@@ -300,7 +300,7 @@ groups:
         annotations:
           summary: "The certificate of the {{ $labels.listener }} port at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "After that, TLS connections to this port fail."
-          runbook_url: docs/runbook.md#kvindexcertificateexpires
+          runbook_url: docs/operate/runbook.md#kvindexcertificateexpires
       - alert: KvindexConfigRefused
         expr: |
           label_replace(
@@ -320,7 +320,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has rejected a changed file: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexconfigrefused
+          runbook_url: docs/operate/runbook.md#kvindexconfigrefused
   # rate() drops the names of the series of routers and pickers, but the label instance tells them apart.
   - name: kvindex router and picker
     rules:
@@ -348,7 +348,7 @@ groups:
           severity: critical
         annotations:
           summary: "Requests at {{ $labels.job }} fail: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexrequestsfail
+          runbook_url: docs/operate/runbook.md#kvindexrequestsfail
       - alert: KvindexRequestsWaitLong
         expr: |
           sum by (namespace, job, tenant, model) (rate(kvindex_schedule_queue_seconds_sum[5m]))
@@ -359,7 +359,7 @@ groups:
         annotations:
           summary: "Requests to {{ $labels.model }} wait {{ $value | humanizeDuration }} on average"
           description: "The engines cannot keep up, so requests wait in the queue."
-          runbook_url: docs/runbook.md#kvindexrequestswaitlong
+          runbook_url: docs/operate/runbook.md#kvindexrequestswaitlong
       - alert: KvindexEngineFails
         expr: |
           label_replace(
@@ -376,7 +376,7 @@ groups:
           severity: warning
         annotations:
           summary: "The engine {{ $labels.engine }} serves too few of its requests: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexenginefails
+          runbook_url: docs/operate/runbook.md#kvindexenginefails
       - alert: KvindexRoutingDegraded
         expr: |
           label_replace(
@@ -399,4 +399,4 @@ groups:
           severity: warning
         annotations:
           summary: "Requests succeed, but miss caches that they could use: {{ $labels.cause }}"
-          runbook_url: docs/runbook.md#kvindexroutingdegraded
+          runbook_url: docs/operate/runbook.md#kvindexroutingdegraded

@@ -80,7 +80,7 @@ labels:
 {{- end -}}
 
 {{- define "kvindex.image" -}}
-{{- $_ := required "image.repository is required, because no public image exists: push the image to your registry (docs/kubernetes.md), then add --set image.repository=REGISTRY/kvindex. For an upgrade, add --reuse-values or repeat your -f files" .Values.image.repository -}}
+{{- $_ := required "image.repository is required, because no public image exists: push the image to your registry (docs/operate/kubernetes.md), then add --set image.repository=REGISTRY/kvindex. For an upgrade, add --reuse-values or repeat your -f files" .Values.image.repository -}}
 {{- if .Values.image.digest -}}
 {{ .Values.image.repository }}@{{ .Values.image.digest }}
 {{- else -}}

@@ -83,7 +83,7 @@ metadata:
 spec:
   {{- $rules := .Files.Get "files/alerts.yaml" }}
   {{- with .Values.monitoring.prometheusRule.runbookBase }}
-  {{- $rules = $rules | replace "runbook_url: docs/runbook.md" (printf "runbook_url: %s" .) }}
+  {{- $rules = $rules | replace "runbook_url: docs/operate/runbook.md" (printf "runbook_url: %s" .) }}
   {{- end }}
   {{- $rules | nindent 2 }}
 {{- end }}

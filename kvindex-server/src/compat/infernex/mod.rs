@@ -1,5 +1,5 @@
 //! API of InferNex's cache-indexer: the fraction of a prompt that each pod caches on its device
-//! (L1) and in the shared KV-cache pool (L3). See docs/dialects.md for the contract.
+//! (L1) and in the shared KV-cache pool (L3). See docs/use/dialects.md for the contract.
 //! `match_sort.rs` implements the first version of the API.
 
 mod match_sort;

@@ -1,5 +1,5 @@
 //! API of Mooncake's conductor, in JSON and MessagePack. Sources and deliberate differences:
-//! docs/dialects.md.
+//! docs/use/dialects.md.
 
 pub(super) mod answer;
 pub(super) mod listing;

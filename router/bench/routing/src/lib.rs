@@ -1,6 +1,6 @@
 //! Runs traces and generated scenarios on simulated engines, with kvindex's scheduler and with the
-//! formulas of other routers, with faults, and with pulls. `router/bench/routing/README.md` has the method
-//! and the results.
+//! formulas of other routers, with faults, and with pulls. `router/bench/routing/README.md` has the
+//! method and the results.
 
 pub mod client;
 mod connections;

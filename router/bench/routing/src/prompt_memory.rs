@@ -13,8 +13,8 @@ use crate::trace::Request;
 
 /// A gateway does not render a prompt below 2 KiB, which is about this many tokens.
 const SHORT_PROMPT_TOKENS: u64 = 512;
-/// Seconds for a call to an engine's tokenizer, and for each token of it. `router/bench/gateway/README.md`
-/// measures 361 ms for 100,000 tokens.
+/// Seconds for a call to an engine's tokenizer, and for each token of it.
+/// `router/bench/gateway/README.md` measures 361 ms for 100,000 tokens.
 const RENDER_CALL_S: f64 = 0.003;
 const RENDER_TOKEN_S: f64 = 3.6e-6;
 /// A gateway delays a rendering for which no request waits by this many seconds for each token.

@@ -14,7 +14,7 @@
 //! with the fields of `offloading` and of `nixl`, and then one to C with the fields from B's
 //! response. A gets no request.
 //!
-//! See docs/decisions/0076-one-module-for-each-connector.md.
+//! See docs/router/decisions/0076-one-module-for-each-connector.md.
 
 #[cfg(test)]
 mod connectors_test;

@@ -4,7 +4,7 @@
 //! A sample of the engines (`sample.rs`) is asked without a credential, at most once a second for
 //! all clients together. Only the engines that refuse that call get a client's credential, and only
 //! that client sees their cards. `cards.rs` merges the answers. See
-//! docs/decisions/0059-router-in-place-of-an-engine.md.
+//! docs/router/decisions/0059-router-in-place-of-an-engine.md.
 
 mod cards;
 mod sample;

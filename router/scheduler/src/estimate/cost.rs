@@ -12,7 +12,7 @@
 //! engine and on a typical one, and `first` and `whole` are the mean TTFT and the mean total
 //! latency. Recent failures and loading a LoRA adapter add to the cost. A credit lowers it for a
 //! new engine, and for an engine that is already computing the prompt's prefix.
-//! `docs/routing.md` works through an example, and decision 0051 has the measurements.
+//! `docs/router/routing.md` works through an example, and decision 0051 has the measurements.
 
 use super::Estimator;
 use super::speeds::Batch;

@@ -1,4 +1,4 @@
-//! Computes the worked example of `docs/routing.md`, and compares it with the table on that
+//! Computes the worked example of `docs/router/routing.md`, and compares it with the table on that
 //! page.
 
 use std::sync::Arc;
@@ -106,11 +106,11 @@ fn documented_example_has_the_schedulers_numbers() {
             format!("| {name} | {a:.2} | {b:.2} | {c:.2} |\n")
         })
         .collect();
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/routing.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/router/routing.md");
     let page = std::fs::read_to_string(path).expect("the page is in the repository");
     assert!(
         page.contains(&table),
-        "put these rows into docs/routing.md, and update its text and picture:\n{table}"
+        "put these rows into docs/router/routing.md, and update its text and picture:\n{table}"
     );
 
     let offer = Offer {

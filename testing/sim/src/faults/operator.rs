@@ -1,5 +1,5 @@
-//! An operator who follows docs/operations.md in random order and without pauses. The operator sees
-//! only what a real one sees: the answers of commands, readiness, and the list of nodes.
+//! An operator who follows docs/operate/cluster.md in random order and without pauses. The operator
+//! sees only what a real one sees: the answers of commands, readiness, and the list of nodes.
 //!
 //! The invariant is that no such sequence loses a shard's quorum. A lost quorum shows as a step
 //! that never ends, or as a shard without a leader afterwards.

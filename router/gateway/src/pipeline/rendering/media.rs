@@ -5,7 +5,7 @@
 //! An engine may need half a second to render a new image, so requests never wait for it. Render
 //! calls take CPU time from the engines' own requests, so only a few run concurrently. A request
 //! over this limit is not rendered, and its next turn tries again. See
-//! `docs/decisions/0077-images.md`.
+//! `docs/router/decisions/0077-images.md`.
 
 use axum::http::HeaderMap;
 use kvindex_core::EngineKind;

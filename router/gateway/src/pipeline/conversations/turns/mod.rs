@@ -8,7 +8,7 @@
 //! | its response ends | [`TurnAttempt::end`] returns the loss | `cause.rs` |
 //!
 //! Only hashes, lengths and paths are kept. A replica knows only the turns that it has sent itself.
-//! See docs/decisions/0071-naming-what-broke-the-cache.md.
+//! See docs/router/decisions/0071-naming-what-broke-the-cache.md.
 
 mod cause;
 mod keys;
