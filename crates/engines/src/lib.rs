@@ -27,71 +27,47 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod anchors;
-mod answers;
-mod api;
-mod blind_reason;
-mod body;
 mod client;
-mod client_name;
-mod completion;
-mod describe;
-mod detokenize;
-mod embedded_media;
-mod event_sources;
-pub mod fields;
-mod flags;
-pub mod json;
 pub mod large_work;
-mod load;
-mod media;
-#[cfg(test)]
-mod media_test;
-mod meter;
-mod metrics;
-mod models;
-mod needle;
-mod outline;
-mod parts;
 mod peer_connection;
-mod prompt;
-mod pull_counters;
-mod reader;
-mod render;
-pub mod token_lists;
-mod transfer_options;
-mod transfer_report;
-mod truncation;
+mod probing;
+mod rendering;
+mod requests;
 pub mod workers;
 
-pub use anchors::AnchorHasher;
-pub use api::Api;
-pub use blind_reason::BlindReason;
-pub use body::{BodyError, EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody, SAMPLING, TRANSFER};
+pub use client::meter::ReadMeter;
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError, InvalidEngineAddress};
-pub use client_name::{ClientName, InvalidClientName};
-pub use completion::UnusableEvents;
-pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
-pub use detokenize::{DetokenizeError, detokenize};
-pub use event_sources::{EventSocket, EventSource};
-pub use flags::{EngineFlag, FlagState, engine_command};
-pub use load::{RankLoad, ScheduledRank, ScrapedLoad};
-pub use media::{MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, RenderedMedia};
-pub use meter::ReadMeter;
-pub use metrics::{EngineMetrics, MetricsError, PromptCounters};
-pub use models::{
+pub use peer_connection::{ConnectingRequest, SIDECAR_SOURCE_HEADER, pull_params};
+pub use probing::completion::UnusableEvents;
+pub use probing::describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
+pub use probing::event_sources::{EventSocket, EventSource};
+pub use probing::flags::{EngineFlag, FlagState, engine_command};
+pub use probing::load::{RankLoad, ScheduledRank, ScrapedLoad};
+pub use probing::metrics::{EngineMetrics, MetricsError, PromptCounters};
+pub use probing::pull_counters::PullCounters;
+pub use probing::reader::{AskedEngine, EngineReader};
+pub use probing::transfer_report::{ReportGap, TransferReport, read_vllm_transfer_config};
+pub use rendering::detokenize::{DetokenizeError, detokenize};
+pub use rendering::render::Renderer;
+pub use requests::anchors::AnchorHasher;
+pub use requests::api::Api;
+pub use requests::blind_reason::BlindReason;
+pub use requests::body::{BodyError, EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody, SAMPLING, TRANSFER};
+pub use requests::client_name::{ClientName, InvalidClientName};
+pub use requests::media::{
+    MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, RenderedMedia,
+};
+pub use requests::models::{
     EngineModel, ModelSelection, NameListing, ServedModels, UnknownModel, select_model,
 };
-pub use needle::Needle;
-pub use outline::{BYTES_PER_TOKEN, EmbeddedMedia, MEDIA_BYTES, Outline, PrefixKey};
-pub use parts::{CauseText, Edit, PartChange, PartKind, PartPath, RequestPart, Section, changes};
-pub use peer_connection::{ConnectingRequest, SIDECAR_SOURCE_HEADER, pull_params};
-pub use prompt::{
+pub use requests::needle::Needle;
+pub use requests::outline::{BYTES_PER_TOKEN, EmbeddedMedia, MEDIA_BYTES, Outline, PrefixKey};
+pub use requests::parts::{
+    CauseText, Edit, PartChange, PartKind, PartPath, RequestPart, Section, changes,
+};
+pub use requests::prompt::{
     HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, TOO_SHORT,
 };
-pub use pull_counters::PullCounters;
-pub use reader::{AskedEngine, EngineReader};
-pub use render::Renderer;
-pub use transfer_options::TransferOptions;
-pub use transfer_report::{ReportGap, TransferReport, read_vllm_transfer_config};
-pub use truncation::Truncation;
+pub use requests::transfer_options::TransferOptions;
+pub use requests::truncation::Truncation;
+pub use requests::{fields, json, token_lists};

@@ -11,7 +11,7 @@ use http::{HeaderValue, StatusCode};
 use serde_json::{Value, json};
 
 use crate::client::{EngineCall, EngineError};
-use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
+use crate::probing::reader::{AskedEngine, EngineReader, on_reader_thread};
 use crate::workers::PeerAddress;
 
 const RANK_HEADER: &str = "x-data-parallel-rank";

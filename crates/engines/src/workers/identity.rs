@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use strum::{IntoStaticStr, VariantArray};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::answers::is_name;
+use crate::client::answers::is_name;
 
 /// A property of an engine's weights or of the format of its KV.
 #[derive(

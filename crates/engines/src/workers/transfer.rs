@@ -16,7 +16,7 @@ use strum::VariantArray;
 
 use super::pull_key::{self, NoPulls, PullKey};
 use super::{Connector, FieldError, KvIdentity, KvProperty, RawWorker, WorkerDefinition};
-use crate::answers::is_name;
+use crate::client::answers::is_name;
 
 /// The port on which SGLang and vLLM's `MooncakeConnector` serve their bootstrap unless they are
 /// given another.

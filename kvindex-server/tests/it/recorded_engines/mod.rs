@@ -4,6 +4,7 @@
 //! the reference model.
 
 mod ask;
+mod hash_mirrors;
 mod judge;
 mod page;
 mod properties;

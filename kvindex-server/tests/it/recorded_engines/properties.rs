@@ -11,8 +11,8 @@ use kvindex_ingest::decode::decode;
 use kvindex_ingest::internal::HashSettings;
 
 use super::ask::{IndexResult, RecordedQuery, View, Way};
+use super::hash_mirrors::profile;
 use super::replay::{Replayed, Setting};
-use crate::hash_mirrors::profile;
 
 /// The matched tokens of one query at one engine.
 struct Compared {

@@ -1,0 +1,4 @@
+//! Has an engine convert a request to token ids, and token ids back to text.
+
+pub(crate) mod detokenize;
+pub(crate) mod render;

@@ -1,0 +1,9 @@
+//! What a node learns from its engines over HTTP, and the workers of its configuration file.
+
+mod budgets;
+mod describing;
+mod limits;
+mod pulls;
+mod states;
+mod static_workers;
+mod transfers;
