@@ -63,7 +63,6 @@ fn parse_group(text: &str) -> Result<v1::KvCacheGroup, String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -27,7 +27,6 @@ pub(crate) fn command_advice(kind: EngineKind) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use std::path::Path;
 

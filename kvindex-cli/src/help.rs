@@ -377,7 +377,6 @@ mod tests {
     }
 
     #[test]
-    #[allow(clippy::unwrap_used)]
     fn every_command_in_the_documentation_parses() {
         use clap::error::ErrorKind::{
             DisplayHelp, DisplayVersion, InvalidSubcommand, UnknownArgument,

@@ -64,7 +64,6 @@ pub(crate) fn check_ranks(workers: &[v1::Worker]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

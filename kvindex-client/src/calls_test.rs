@@ -1,7 +1,5 @@
 //! Hedged and retried calls. Each test decides when its calls end.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use super::*;

@@ -414,7 +414,6 @@ async fn send(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn progress(state: v1::RequestState) -> v1::RequestReport {

@@ -140,7 +140,6 @@ impl Interceptor for CallHeaders {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

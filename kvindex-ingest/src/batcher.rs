@@ -142,7 +142,6 @@ impl Batcher {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_core::command::Change;
     use kvindex_core::ids::Group;

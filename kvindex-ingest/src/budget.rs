@@ -220,7 +220,6 @@ impl Drop for BudgetShare {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use futures_util::FutureExt;
     use proptest::prelude::*;
 

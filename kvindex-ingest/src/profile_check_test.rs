@@ -1,5 +1,4 @@
 //! The check on events of real engines: the correct profile matches, every wrong one differs.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::EngineBlockHash;
 use kvindex_core::engine::Release;

@@ -1,5 +1,4 @@
 //! Mistakes of a user end in an error, a panic or a suspect stream, never in silence.
-#![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
 use std::time::Duration;

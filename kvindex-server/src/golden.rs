@@ -3,7 +3,6 @@
 //!
 //! A new field with `#[serde(default)]` needs no new file: give it its default in the examples. A
 //! new kind of message needs a new file, so run the test with `KVINDEX_WRITE_GOLDEN=1`.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::internal::replication::{decode_response, encode_response};
 use rmpv::Value;

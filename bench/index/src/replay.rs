@@ -245,7 +245,6 @@ impl Player<'_> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_emulator::trace::TracedRequest;
 

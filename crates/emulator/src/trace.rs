@@ -104,7 +104,6 @@ pub fn parse(lines: impl BufRead) -> Result<Vec<TracedRequest>, TraceError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use std::io::Write;
 

@@ -1,5 +1,5 @@
 //! Tests of reading engines' command lines.
-#![allow(clippy::unwrap_used)]
+
 use super::*;
 
 const EVENTS: &str = r#"{"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"tcp://*:6000","replay_endpoint":"tcp://*:6100"}"#;

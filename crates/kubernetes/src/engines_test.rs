@@ -1,5 +1,5 @@
 //! Tests of which pods are engines, and why others are not.
-#![allow(clippy::unwrap_used)]
+
 use std::sync::Arc;
 
 use super::*;

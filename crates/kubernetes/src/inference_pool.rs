@@ -260,7 +260,6 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use serde_json::json;
 

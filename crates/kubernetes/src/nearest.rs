@@ -103,7 +103,6 @@ fn suggest(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn suggestions(selector: &str, pods: &[&[(&str, &str)]]) -> Vec<(usize, String)> {

@@ -1,5 +1,5 @@
 //! Tests of which workers are registered, unregistered and kept.
-#![allow(clippy::unwrap_used)]
+
 use super::SettingsState::{Tried, Untried};
 use super::*;
 use crate::engines::evaluate;

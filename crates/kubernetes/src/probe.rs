@@ -61,7 +61,6 @@ async fn is_publisher(mut stream: TcpStream) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use tokio::net::{TcpListener, TcpSocket};
 

@@ -155,7 +155,6 @@ fn log_state(worker: &WorkerId, state: EngineState, port: Option<PortState>) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::engines::tests::engine;
 

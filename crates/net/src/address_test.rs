@@ -1,5 +1,4 @@
 //! Tests of parsing, formatting, errors and reach.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 

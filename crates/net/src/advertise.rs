@@ -164,7 +164,6 @@ fn choose(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn parse_ips(text: &str) -> Vec<IpAddr> {

@@ -1,5 +1,4 @@
 //! Tests connection attempts with a simulated clock: when each one starts, and which one is used.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use parking_lot::Mutex;

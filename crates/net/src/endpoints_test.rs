@@ -1,5 +1,4 @@
 //! Tests of endpoints.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 

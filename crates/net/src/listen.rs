@@ -58,7 +58,6 @@ fn is_ipv6_unavailable(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use tokio::net::TcpStream;
 

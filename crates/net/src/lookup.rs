@@ -248,7 +248,6 @@ impl Resolver {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use futures_util::FutureExt;
     use kvindex_testkit::wait;

@@ -1,5 +1,4 @@
 //! Tests state changes with sequences of calls, and with concurrent calls.
-#![allow(clippy::unwrap_used)]
 
 use super::CallOutcome::{Refused, TimedOut};
 use super::PathState::{Blocked, Limited, Normal};

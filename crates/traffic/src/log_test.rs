@@ -1,5 +1,4 @@
 //! The rules by which counts become figures.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 

@@ -46,7 +46,6 @@ impl TimeHistogram {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -287,7 +287,6 @@ fn node_address(node: u64, view: &ClusterView) -> anyhow::Result<&str> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use kvindex_client::v1;
 

@@ -88,7 +88,6 @@ fn entries_when_full(worker: &v1::Worker) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_server::preflight::CheckStatus;
 

@@ -319,7 +319,6 @@ fn tool_name(tool: &Json) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn described(previous: &str, now: &str) -> String {

@@ -307,7 +307,6 @@ impl ShutdownSignals {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use clap::FromArgMatches;
 

@@ -1,7 +1,5 @@
 //! Selection of endpoints by their state.
 
-#![allow(clippy::unwrap_used)]
-
 use super::endpoint::ProbeAnswer;
 use super::*;
 use crate::error::CallVerdict;

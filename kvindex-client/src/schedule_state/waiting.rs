@@ -383,7 +383,6 @@ impl Poller<'_> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use futures_util::FutureExt;
 

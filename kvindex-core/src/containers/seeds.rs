@@ -88,7 +88,6 @@ mod repeatable {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use std::hash::BuildHasher;
 

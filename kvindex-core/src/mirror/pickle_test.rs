@@ -1,6 +1,5 @@
 //! Compares pickles with the output of CPython 3.11, for cases that the engines' test vectors do
 //! not cover.
-#![allow(clippy::unwrap_used)]
 
 use sha2::{Digest as _, Sha256};
 

@@ -1,4 +1,3 @@
-#![allow(clippy::unwrap_used)]
 //! Cost of queries for hybrid models, and if one engine of a model announces many groups.
 
 use super::SCRATCH;

@@ -1,6 +1,5 @@
 //! Golden files of the messages between nodes and of a shard's snapshot. For a new version, set
 //! `KVINDEX_WRITE_GOLDEN=1` to write new files, and keep the old ones.
-#![allow(clippy::unwrap_used)]
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::{EntryPayload, Membership};

@@ -147,7 +147,6 @@ fn shared_owners(owners: &OwnerSet, others: &OwnerSet) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::{
         BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, IndexLimits, KvEvent, StreamId,

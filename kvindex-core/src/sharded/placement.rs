@@ -23,7 +23,6 @@ pub(crate) fn worker_shard(worker: &WorkerId, shards: u16) -> u16 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

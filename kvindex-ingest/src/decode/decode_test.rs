@@ -1,6 +1,5 @@
 //! Malformed, unusual and hostile payloads: each loses only the affected data, and none causes a
 //! panic.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::hash::ExtraKey;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_BLOCKS_PER_EVENT, MAX_NAME_BYTES, MAX_SALT_BYTES};

@@ -3,7 +3,6 @@
 //! (kvcache-ai/Mooncake at 3b5a594, August 2026): an array of integer milliseconds, events and
 //! rank 0. Each event is a map in the order below, with the engines' names (`type`, `block_hashes`,
 //! `parent_block_hash`) unless `emit_legacy_compat_fields` is off.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::{BlockRemoved, BlockStored, DpRank, EngineBlockHash, KvEvent, Tier};
 

@@ -1,7 +1,6 @@
 //! Batches of TensorRT-LLM, applied to a worker of the kind `other`. They are written from
 //! `tensorrt_llm/_torch/pyexecutor/kv_cache_events.py` (NVIDIA/TensorRT-LLM at 0076e939): an array
 //! of time, events and rank, in which each event is a map with a `type`. The engine has not run.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::query::Tokens;
 use kvindex_core::{

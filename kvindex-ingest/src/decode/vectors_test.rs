@@ -1,5 +1,4 @@
 //! Payloads from 31 vLLM and 17 SGLang releases, each compared with its expected content.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::ExtraKey;

@@ -144,7 +144,6 @@ impl CommandSink for CappedIndex {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use futures_util::FutureExt;
     use kvindex_core::DpRank;
     use kvindex_testkit::wait;

@@ -1,5 +1,4 @@
 //! A fleet that follows scripted engines over real sockets.
-#![allow(clippy::unwrap_used)]
 
 use std::fmt::Debug;
 use std::time::Duration;

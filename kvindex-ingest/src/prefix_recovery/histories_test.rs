@@ -1,6 +1,5 @@
 //! Random histories of a modelled engine, with duplicate copies, salts, a window group, and chunks
 //! in host memory. The engine evicts in any order, also a parent before its child.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 

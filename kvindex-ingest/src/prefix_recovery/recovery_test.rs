@@ -1,5 +1,4 @@
 //! What is recovered, what must not be, and what it may cost.
-#![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! One vLLM engine in an index, fed as a stream task would feed it.
-#![allow(clippy::unwrap_used)]
 
 use std::ops::Range;
 use std::sync::Arc;

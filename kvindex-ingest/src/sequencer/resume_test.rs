@@ -1,6 +1,5 @@
 //! Resumed streams, as sequences of inputs and expected actions: which cases count as the same
 //! generation, and which as a restart.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;

@@ -1,5 +1,4 @@
 //! Each rule of the sequencer, as a sequence of inputs and expected actions.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;

@@ -1,7 +1,6 @@
 //! Random engine restarts with losses, duplicates, reordering and failing replays. The applied
 //! batches must be exactly those of the engine's current run minus the declared gaps, in order,
 //! once.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,6 +1,5 @@
 //! What a stream buffers, for how long, and what the next leader receives of it, as sequences of
 //! inputs and expected results.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;

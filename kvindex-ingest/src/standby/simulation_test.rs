@@ -1,7 +1,6 @@
 //! Several nodes receive one engine's events over lossy connections, and one of them leads. The
 //! leader, the results of the sink, the connections and the engine's restarts are random. All nodes
 //! share one index, whose content is compared with the engine's batches.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::VecDeque;
 

@@ -105,7 +105,6 @@ impl RankFilter {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     /// An empty batch, `[0, [], rank]`.

@@ -1,5 +1,4 @@
 //! A stream's task with a scripted link and a paused clock.
-#![allow(clippy::unwrap_used)]
 
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

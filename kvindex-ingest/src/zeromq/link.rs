@@ -415,7 +415,6 @@ fn monitor_events(endpoint: &Endpoint) -> Vec<SocketEvent> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use kvindex_core::{WorkerId, WorkerSpec};
     use kvindex_testkit::wait;
 

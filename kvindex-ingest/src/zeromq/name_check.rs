@@ -90,7 +90,6 @@ impl NameCheck {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::iter::{once, repeat};
 
     use super::*;

@@ -120,7 +120,6 @@ impl ResolvedEndpoint {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn address(text: &str) -> SocketAddr {

@@ -1,5 +1,4 @@
 //! Tests of parsing access files, and of what is kept when the file changes.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use futures_util::FutureExt;

@@ -402,7 +402,6 @@ impl Drop for CallBudget {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use futures_util::future::join_all;
     use proptest::collection::vec;

@@ -1,5 +1,4 @@
 //! Tests of the queue under simulated loads, and of tasks that wait in it.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use futures_util::future::join_all;

@@ -181,7 +181,6 @@ fn prefix_bits(ip: IpAddr, bits: u32) -> u128 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn allows(entries: &[&str], host: &str) -> bool {

@@ -56,7 +56,6 @@ pub(super) fn check_local<B>(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     /// Covers remote clients, because tests over real sockets can only use loopback connections.

@@ -110,7 +110,6 @@ impl fmt::Debug for NewToken {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -52,7 +52,6 @@ async fn until_woken() {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::access::Caller;
 

@@ -399,7 +399,6 @@ fn count(body: &[u8], wanted: impl Fn(u8) -> bool) -> usize {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::api::table::named;
     use crate::config::Config;

@@ -1,5 +1,4 @@
 //! The table against the protocol files.
-#![allow(clippy::unwrap_used)]
 
 use prost_types::field_descriptor_proto::{Label, Type};
 

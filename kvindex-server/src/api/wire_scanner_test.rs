@@ -1,6 +1,5 @@
 //! Compares the scanner with the decoder: messages that pass the scanner are within the limits when
 //! decoded.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::config::Config;

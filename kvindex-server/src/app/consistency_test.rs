@@ -1,5 +1,4 @@
 //! What the API of a node answers while it is behind or cut off. The clock is paused.
-#![allow(clippy::unwrap_used)]
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;

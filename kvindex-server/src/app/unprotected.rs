@@ -94,7 +94,6 @@ pub(crate) fn warn(config: &Config, public: SocketAddr, metrics: Option<SocketAd
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     const NEAR: &str = "127.0.0.1:1";

@@ -1,5 +1,4 @@
 //! Whole nodes on a paused clock, with a slow disk or with one shard far behind the others.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;

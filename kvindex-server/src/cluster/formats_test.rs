@@ -1,6 +1,5 @@
 //! The server's parts of log entries, messages and snapshots. A node must read those of the release
 //! before it.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
 //! Runs whole nodes in tests with a paused clock. Disks can be slow, and messages can be lost.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

@@ -304,7 +304,6 @@ pub(super) fn in_range(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[derive(Debug, Deserialize)]

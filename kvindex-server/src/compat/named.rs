@@ -28,7 +28,6 @@ pub(super) fn model(headers: &HeaderMap, config: &DialectsConfig) -> Result<Stri
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use axum::http::HeaderValue;
 

@@ -1,5 +1,5 @@
 //! Tests of loading and checking a configuration.
-#![allow(clippy::unwrap_used, clippy::result_large_err)]
+#![allow(clippy::result_large_err)]
 
 use super::*;
 use clap::{Args, FromArgMatches};

@@ -103,7 +103,6 @@ impl ValueSyntax<Dialects> for DialectList {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use crate::config::Config;
 
     #[test]

@@ -442,7 +442,6 @@ impl<T: Default, F: ValueSyntax<T>> ValueSyntax<T> for OrZero<F> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -129,7 +129,7 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::result_large_err)]
+    #![allow(clippy::result_large_err)]
 
     use super::*;
     use crate::config::Flags;

@@ -120,7 +120,6 @@ fn peak_factor(cluster: &ClusterConfig) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -353,7 +353,6 @@ impl Section for Vec<PoolConfig> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::{PoolKeyForm, PoolKeys};
     use crate::config::Config;
 

@@ -25,7 +25,6 @@ pub(crate) fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, TomlError
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use crate::config::Config;
 
     #[test]

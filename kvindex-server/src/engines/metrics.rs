@@ -140,7 +140,6 @@ pub(crate) fn scrapes_registry(node: &Node) -> Registry {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::node::{ScrapeOutcome, ScrapeTarget};
     use kvindex_core::{WorkerId, WorkerSpec};

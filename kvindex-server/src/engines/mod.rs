@@ -368,7 +368,6 @@ fn remedy(error: &DescribeError, worker: &WorkerDefinition) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_engines::workers::RawWorker;
 

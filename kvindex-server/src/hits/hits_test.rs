@@ -1,6 +1,5 @@
 //! Transfers, retention and limits, with a simulated clock. The planted faults are in kvindex-cli's
 //! tests.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::hash::HashScheme;
 use kvindex_core::ids::Group;

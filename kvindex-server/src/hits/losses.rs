@@ -397,7 +397,6 @@ impl Losses {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::advice::findings;
     use super::super::counts::HitCounts;
     use super::*;

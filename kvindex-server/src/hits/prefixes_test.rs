@@ -1,6 +1,5 @@
 //! Tests the counters with queries to a real index: shared prefixes, their share of all queries,
 //! and that memory stays bounded over time and with many queries.
-#![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
 

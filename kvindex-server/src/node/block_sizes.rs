@@ -77,7 +77,6 @@ impl BlockSizes {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_engines::workers::{BLOCK_SIZE_LABEL, RawWorker};
 

@@ -251,7 +251,6 @@ impl Scrapes {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use tokio::time::advance;
 

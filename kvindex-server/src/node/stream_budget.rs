@@ -295,7 +295,6 @@ fn streams_beyond(descriptors: usize, registry: &Registry) -> UnfollowedStreams 
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::node::WorkerOrigin;
     use kvindex_core::command::GapPolicy;

@@ -389,7 +389,6 @@ pub(super) fn block_keys(digest: &Digest, templates: &[String]) -> impl Iterator
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::config::Config;
     use kvindex_net::{ConnectionBudget, HostPort};

@@ -255,7 +255,6 @@ impl Master {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_testkit::wait;
 

@@ -1,5 +1,4 @@
 //! The calls to a scheduler on another node, and its replies.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_proto::v1;
 use kvindex_scheduler::RequestId;

@@ -199,7 +199,6 @@ fn measure_prompts(json: &str) -> PromptList {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn read(api: Option<Api>, text: &'static str) -> Demand {

@@ -197,7 +197,6 @@ fn check_extra_args(json: &Bytes, options: &TransferOptions) -> Result<(), FormE
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     const CONTENT_TYPE: &str = "multipart/form-data; boundary=b";

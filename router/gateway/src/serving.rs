@@ -72,7 +72,6 @@ async fn flush_reports(client: &Client) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_client::{ClientConfig, v1};
     use std::future::pending;

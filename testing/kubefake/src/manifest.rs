@@ -93,7 +93,6 @@ fn key(object: &Value, namespace: &str) -> anyhow::Result<Key> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -132,8 +132,6 @@ impl BlockCache {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     /// Reference implementation: a list in eviction order, searched linearly.

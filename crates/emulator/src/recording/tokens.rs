@@ -89,7 +89,6 @@ impl TokenRule {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     // The expected values come from the Python implementation in the recorder.

@@ -1,6 +1,5 @@
 //! Tests of [`Questions`] against servers that give fixed responses. The end-to-end tests ask real
 //! engines.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_testkit::engine::ScriptedEngine;
 use serde_json::{Value, json};

@@ -451,7 +451,6 @@ fn sample_value(sample: &MetricSample<'_>) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn scan(page: &str, piece_bytes: usize) -> Result<String, MetricsError> {

@@ -1,6 +1,5 @@
 //! Tests of what engines tell about their transfers. The responses are excerpts from those of vLLM
 //! 0.35.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::command::GapPolicy;
 use kvindex_testkit::engine::{Json, ScriptedEngine};

@@ -352,7 +352,6 @@ fn read_ids(response: &[u8]) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::RequestBody;
     use kvindex_core::EngineKind;

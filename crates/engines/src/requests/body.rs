@@ -354,7 +354,6 @@ impl<'a> Visitor<'a> for FieldSplitter<'a> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -117,7 +117,6 @@ pub fn integer(json: &str) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use serde_json::value::RawValue;
     use std::collections::BTreeMap;
 

@@ -1,7 +1,5 @@
 //! Prompts with media: what an engine gets, and what it may answer.
 
-#![allow(clippy::unwrap_used)]
-
 use http::{HeaderMap, StatusCode};
 use kvindex_core::EngineKind;
 use kvindex_testkit::engine::{OTHER_PATHS, ScriptedEngine};

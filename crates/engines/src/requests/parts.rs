@@ -401,7 +401,6 @@ fn first_edit(old: &[RequestPart], new: &[RequestPart]) -> Edit {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use kvindex_core::EngineKind;
     use serde_json::{Value, json};
 

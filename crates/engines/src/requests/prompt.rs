@@ -393,7 +393,6 @@ pub(crate) fn unless_truncated(ids: Bytes, request: &PromptRequest) -> Result<By
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     /// Returns the token ids, the body to render, or the error's name, followed by the name of the

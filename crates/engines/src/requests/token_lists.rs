@@ -209,7 +209,6 @@ fn read_number_slowly(json: &[u8]) -> Option<(u32, &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use proptest::collection::vec;
     use proptest::prelude::*;

@@ -111,7 +111,6 @@ fn check_one(i: usize, raw: &RawGroup) -> Result<GroupSpec, FieldError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn group(group_idx: u32, kind: &str, block_size: u32, sliding_window: u32) -> RawGroup {

@@ -1,5 +1,4 @@
 //! Tests of the ranks' endpoints: computed ports, and ports that collide.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 

@@ -1,5 +1,4 @@
 //! Tests of which engines may pull from each other, and of which pairs cannot work.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::command::GapPolicy;
 use serde_json::{Value, json};

@@ -1,5 +1,4 @@
 //! Tests of worker definitions.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 

@@ -1,5 +1,5 @@
 //! Tests of converting objects as an API server sends them.
-#![allow(clippy::unwrap_used)]
+
 use super::*;
 use crate::config::DiscoveryConfig;
 use serde_json::json;

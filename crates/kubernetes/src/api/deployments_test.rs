@@ -1,6 +1,5 @@
 //! Runs discovery on the pods of other projects' own examples. `testing/deployments/README.md`
 //! describes the files.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

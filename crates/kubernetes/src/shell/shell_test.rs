@@ -1,5 +1,5 @@
 //! Tests of following shell scripts.
-#![allow(clippy::unwrap_used)]
+
 use super::*;
 
 const ENV: [(&str, &str); 4] = [

@@ -210,7 +210,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use std::future::poll_fn;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};

@@ -327,7 +327,6 @@ fn remedy(error: &io::Error) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::http::activity::OpenCall;
     use futures_util::FutureExt;

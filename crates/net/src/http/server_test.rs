@@ -1,6 +1,5 @@
 //! Tests servers on real sockets: which clients are served, which are rejected with which error,
 //! and the connection limit.
-#![allow(clippy::unwrap_used)]
 
 use axum::routing::get;
 use futures_util::future::BoxFuture;

@@ -57,7 +57,6 @@ fn limit_files(root: &Path, line: &str) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     /// Returns the limit found in a file system with these files.

@@ -224,7 +224,6 @@ pub fn node_answer(answer: Option<&v1::MatchResponse>, worker: &str) -> NodeAnsw
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::check::source::Case;
     use crate::engine::EngineOptions;

@@ -284,7 +284,6 @@ impl fmt::Display for ComparedLoad {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn count_tokens(chat: &PlannedChat) -> u32 {

@@ -222,7 +222,6 @@ impl RoutingComparison {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use axum::http::HeaderMap;
     use kvindex_testkit::engine::ScriptedEngine;

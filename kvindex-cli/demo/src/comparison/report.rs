@@ -306,7 +306,6 @@ impl fmt::Display for ComparisonReport {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn rounds(ttfts_ms: &[u64], cached_tokens: Option<u64>) -> Vec<RoundResult> {

@@ -122,7 +122,6 @@ impl RequestTrace {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::super::text::TextWriter;
     use super::*;
 

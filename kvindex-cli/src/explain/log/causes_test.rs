@@ -1,5 +1,4 @@
 //! Random logs with planted causes, and healthy logs in which text repeats. Each word is a token.
-#![allow(clippy::unwrap_used)]
 
 use clap::Parser;
 use fastrand::Rng;

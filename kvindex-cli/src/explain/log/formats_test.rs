@@ -1,5 +1,4 @@
 //! The same requests in the layouts and shapes of real log files.
-#![allow(clippy::unwrap_used)]
 
 use fastrand::Rng;
 use flate2::{Compression, write::GzEncoder};

@@ -147,7 +147,6 @@ impl Retries {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     /// Runs a call that is refused for `outage`. Returns the times of its attempts, in seconds, and

@@ -1,5 +1,3 @@
-#![allow(clippy::unwrap_used)]
-
 use kvindex_client::v1;
 
 use super::super::pulls::PullTotals;

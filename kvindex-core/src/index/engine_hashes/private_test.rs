@@ -1,6 +1,5 @@
 //! Compares private hashes with a plain map, and checks that their memory is freed.
 
-#![allow(clippy::unwrap_used)]
 use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;

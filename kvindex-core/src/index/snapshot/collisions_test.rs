@@ -1,6 +1,5 @@
 //! Random histories under a narrow hash. One replica applies all commands. Another one is restored
 //! from snapshots again and again, so its runs are divided differently. Both must stay equal.
-#![allow(clippy::unwrap_used)]
 
 use crate::command::{Batch, Change, StoredChain, StreamEvents};
 use crate::hash::{HashScheme, LocalBlockHash, SEQUENCE_HASH_MASK};

@@ -1,6 +1,5 @@
 //! A piece that cannot be imported costs the blocks of its workers, and nothing else. Extreme
 //! states are not such pieces.
-#![allow(clippy::unwrap_used)]
 
 use super::{ENVELOPE, Snapshot, SnapshotError};
 use crate::sharded::{LostBlocks, StreamRange};

@@ -1,5 +1,4 @@
 //! Tests of group commit: which requests wait for a flush, and the effect of a failure.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use futures_util::FutureExt;

@@ -1,5 +1,4 @@
 //! Tests of directories that contain no usable log.
-#![allow(clippy::unwrap_used)]
 
 use std::fs;
 use std::path::Path;

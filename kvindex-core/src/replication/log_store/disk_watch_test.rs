@@ -1,5 +1,4 @@
 //! Tests of disks that hang, and of logs whose files go away while they are open.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use futures_util::FutureExt;

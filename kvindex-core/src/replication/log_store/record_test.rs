@@ -1,5 +1,4 @@
 //! Golden file of the log's records: released formats stay readable.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use openraft::{EntryPayload, Membership};

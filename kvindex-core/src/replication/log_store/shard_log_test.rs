@@ -1,6 +1,5 @@
 //! Compares a shard's log with a model in memory, through random appends, truncations, purges and
 //! restarts.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_testkit::wait;
 use openraft::storage::{IOFlushed, RaftLogStorage};

@@ -374,7 +374,6 @@ impl LogBackend for SledBackend {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use std::io;
 

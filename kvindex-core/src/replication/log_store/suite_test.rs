@@ -1,5 +1,4 @@
 //! openraft's own test suite for log stores, with every backend.
-#![allow(clippy::unwrap_used)]
 
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};

@@ -336,7 +336,6 @@ fn write(bytes: BytesMut, message: &impl Serialize) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     const RECEIVER: NodeIdentity = NodeIdentity {

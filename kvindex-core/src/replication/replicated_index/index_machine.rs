@@ -128,7 +128,6 @@ impl StateMachine for IndexMachine {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::{IndexLimits, WorkerSpec};
 

@@ -366,7 +366,6 @@ fn is_new(at: Option<WirePosition>, own: Option<LogId>) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::replication::replicated_index::index_machine::IndexMachine;

@@ -719,7 +719,6 @@ fn engine_kind(kind: EngineKind) -> v1::EngineKind {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_core::ids::Generation;
     use kvindex_core::worker::PodRef;

@@ -1,5 +1,4 @@
 //! Whole nodes on a paused clock, whose state of a shard is made to differ.
-#![allow(clippy::unwrap_used)]
 
 use std::sync::atomic::Ordering::Relaxed;
 

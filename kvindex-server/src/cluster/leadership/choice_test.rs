@@ -1,5 +1,4 @@
 //! The choice of a leader for random connections, and its examples.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::{DpRank, WorkerId};
 use proptest::prelude::*;

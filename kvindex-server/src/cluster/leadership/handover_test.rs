@@ -1,5 +1,4 @@
 //! Whole nodes on a paused clock, whose connections to an engine come and go.
-#![allow(clippy::unwrap_used)]
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;

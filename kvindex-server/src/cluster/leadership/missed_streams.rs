@@ -51,7 +51,6 @@ impl MissedStreams {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use kvindex_core::{DpRank, WorkerId};
 

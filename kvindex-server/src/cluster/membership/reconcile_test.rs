@@ -1,5 +1,4 @@
 //! Follows a leader's steps from every combination of members, listed nodes and live nodes.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::internal::Version;
 use kvindex_core::internal::replication::{leader_status, learner_status};

@@ -1,6 +1,5 @@
 //! Tests of links to unresponsive addresses: how fast calls fail, and how few connections are
 //! attempted.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use futures_util::future::join_all;

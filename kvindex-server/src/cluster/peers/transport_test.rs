@@ -1,5 +1,4 @@
 //! Tests of peer calls over real sockets: results, faults and latency.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};

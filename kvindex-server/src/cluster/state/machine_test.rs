@@ -1,5 +1,6 @@
 //! Tests of the comparison of digests, and of a panic while a log entry or a pushed batch is
 //! applied.
+
 #![allow(clippy::unwrap_used)]
 
 use futures_util::FutureExt;

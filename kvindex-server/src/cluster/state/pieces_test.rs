@@ -1,4 +1,5 @@
 //! Tests of snapshots whose pieces divide a worker, and of pieces that cannot be imported.
+
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::command::GapPolicy;

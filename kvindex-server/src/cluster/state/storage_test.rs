@@ -1,6 +1,5 @@
 //! Tests of a data directory: a damaged identity, interrupted changes, and data that is moved
 //! aside.
-#![allow(clippy::unwrap_used)]
 
 use std::fs;
 use tempfile::TempDir;

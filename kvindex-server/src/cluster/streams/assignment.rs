@@ -460,7 +460,6 @@ fn wanted(node: &Node) -> BTreeMap<StreamId, DesiredStream> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use futures_util::FutureExt;
     use futures_util::future::{BoxFuture, pending};

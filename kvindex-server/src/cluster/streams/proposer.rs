@@ -298,7 +298,6 @@ impl CommandSink for Proposer {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use kvindex_core::command::{Batch, Change, StreamEvents};
     use kvindex_core::ids::{Generation, Group, Registration};
     use kvindex_core::internal::replication::decode;

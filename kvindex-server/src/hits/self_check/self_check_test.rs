@@ -1,6 +1,5 @@
 //! The self-check's verdict on simulated traffic, with faults and with healthy look-alikes. Queries
 //! and events take the real path through `ModelHits`, on a simulated clock.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::hash::HashScheme;
 use kvindex_core::ids::Group;

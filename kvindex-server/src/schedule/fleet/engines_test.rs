@@ -1,5 +1,4 @@
 //! What a call reuses, and what it notices, in a fleet that is too large to be read in each call.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::ids::{Generation, Registration};

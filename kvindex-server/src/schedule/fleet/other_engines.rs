@@ -136,7 +136,6 @@ impl OtherEngines {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     const SHARE: usize = MAX_OTHER_ENGINES / 2;

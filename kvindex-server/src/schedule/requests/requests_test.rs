@@ -1,5 +1,4 @@
 //! Callers that repeat calls, report late, lose responses or vanish, and a node that pauses.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_proto::v1::{self, RequestState};
 use kvindex_scheduler::{

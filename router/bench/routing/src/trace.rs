@@ -257,8 +257,6 @@ fn copy_sessions(requests: &mut Vec<Request>, copies: usize) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

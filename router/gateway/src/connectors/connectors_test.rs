@@ -1,5 +1,4 @@
 //! The fields and headers of each connector. `tests/pairs.rs` and `tests/pulls.rs` test the calls.
-#![allow(clippy::unwrap_used)]
 
 use kvindex_client::v1;
 use kvindex_engines::TRANSFER;

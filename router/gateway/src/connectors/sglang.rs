@@ -89,7 +89,6 @@ fn meta_infos(response: &mut Value) -> impl Iterator<Item = &mut serde_json::Map
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -125,7 +125,6 @@ async fn resolve(name: &str, port: u16) -> Result<SocketAddr, UnusableAddress> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[tokio::test]

@@ -16,7 +16,6 @@ pub(super) fn is_closed_port(error: &EngineError) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_engines::{EngineAddress, EngineCall, EngineClient};
     use tokio::net::TcpSocket;

@@ -469,7 +469,6 @@ fn mutation(set: HeaderList, remove_headers: Vec<String>) -> wire::HeaderMutatio
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn message(request: Incoming) -> ProcessingRequest {

@@ -167,7 +167,6 @@ pub(super) fn write(message: &ProcessingResponse, buffer: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::picker::wire::HttpBody;
     use crate::picker::wire::processing_request::Request as Incoming;

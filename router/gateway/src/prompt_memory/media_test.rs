@@ -1,7 +1,5 @@
 //! What the prompt memory gives to later requests with media.
 
-#![allow(clippy::unwrap_used)]
-
 use kvindex_core::EngineKind;
 use kvindex_core::hash::{HashScheme, ItemForm};
 use kvindex_engines::{

@@ -466,7 +466,6 @@ impl RenderedPrompt {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use kvindex_core::EngineKind;
     use kvindex_engines::{Api, RequestBody};

@@ -367,7 +367,6 @@ fn keep(kept: &mut Vec<u8>, bytes: &[u8], limit: usize) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::ResponseEvent::{End, Error, FirstToken, Output, Usage};
     use super::*;
 

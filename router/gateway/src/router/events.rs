@@ -131,7 +131,6 @@ impl EventBuffer {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     use crate::response::ResponseReader;

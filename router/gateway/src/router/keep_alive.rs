@@ -198,7 +198,6 @@ async fn extract_error(response: Response) -> Value {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::pipeline::MAX_SILENCE;
     use axum::http::StatusCode;

@@ -1,5 +1,4 @@
 //! Tests when the server closes an HTTP/1 connection. The clock is paused.
-#![allow(clippy::unwrap_used)]
 
 use axum::Router as Routes;
 use std::sync::Arc;

@@ -266,7 +266,6 @@ fn header_bytes(headers: &HeaderMap) -> usize {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::budget::DEFAULT_MEMORY_BUDGET_BYTES;
     use axum::routing::post;

@@ -1,6 +1,5 @@
 //! Picker and router with engines that a test controls, and with hostile clients. Each test runs
 //! against both.
-#![allow(clippy::unwrap_used)]
 
 mod access_log;
 mod admission;

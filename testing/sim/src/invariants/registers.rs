@@ -146,7 +146,6 @@ fn linearizable(history: &[Operation]) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn write(begin: u64, end: u64, value: u64) -> Operation {

@@ -89,7 +89,6 @@ fn fold(hash: RawHash) -> Result<u64, InvalidHash> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn folded(json: &str) -> Result<u64, String> {

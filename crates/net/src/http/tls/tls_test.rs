@@ -1,5 +1,4 @@
 //! Tests handshakes over loopback: accepted and rejected certificates, error texts, and reloading.
-#![allow(clippy::unwrap_used)]
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;

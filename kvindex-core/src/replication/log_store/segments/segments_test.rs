@@ -1,5 +1,4 @@
 //! Tests of logs with many small segments: deletion of old ones, and missing or damaged files.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use proptest::prelude::*;

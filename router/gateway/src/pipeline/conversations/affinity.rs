@@ -248,7 +248,6 @@ fn score(rank: &Rank, conversation: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use axum::http::HeaderMap;
     use kvindex_core::EngineKind;
     use kvindex_engines::{Api, RequestBody};

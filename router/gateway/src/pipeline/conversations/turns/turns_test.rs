@@ -1,5 +1,4 @@
 //! Generated conversations with planted changes, against engines that cache prefixes of bytes.
-#![allow(clippy::unwrap_used)]
 
 use axum::http::HeaderMap;
 use kvindex_client::v1::LossCause;
