@@ -25,6 +25,8 @@ mod lookup;
 mod path;
 mod port;
 mod prometheus;
+#[cfg(feature = "http")]
+mod refused_files;
 mod remote;
 mod tasks;
 #[cfg(feature = "trace")]
@@ -43,5 +45,7 @@ pub use lookup::{NameOwner, look_up, look_up_in_background};
 pub use path::{CallOutcome, PathHealth, PathState};
 pub use port::ReservedPort;
 pub use prometheus::{MetricSample, metric_samples, metric_value};
+#[cfg(feature = "http")]
+pub use refused_files::RefusedFiles;
 pub use remote::{Http2Settings, Remote, enable_keepalive};
 pub use tasks::{CaughtPanic, TaskFailure, Tasks, catch_panic, panic_message};

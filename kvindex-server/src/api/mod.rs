@@ -158,6 +158,12 @@ impl Api {
         self.node.block_sizes(tenant, model)
     }
 
+    /// Returns the tenant's model if it has exactly one, for a dialect's query without a model.
+    pub(crate) fn only_model(&self, tenant: &str) -> Option<String> {
+        let [model] = self.node.model_names(tenant).try_into().ok()?;
+        Some(model)
+    }
+
     /// Returns the limits on requests.
     pub(crate) fn limits(&self) -> &ApiLimits {
         &self.limits

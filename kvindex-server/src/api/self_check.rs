@@ -142,12 +142,6 @@ impl Api {
         });
     }
 
-    /// Returns the tenant's model if it has exactly one.
-    pub(crate) fn only_model(&self, tenant: &str) -> Option<String> {
-        let [model] = self.node.model_names(tenant).try_into().ok()?;
-        Some(model)
-    }
-
     /// Counts a query that a dialect answers without asking the index. `model` may be empty.
     pub(crate) fn record_skipped_query(&self, tenant: &str, model: &str, tokens: usize) {
         self.node.record_skipped_query(tenant, model, tokens as u64);

@@ -12,7 +12,7 @@ use kvindex_core::query::{NoMatch, WorkerExplanation};
 use kvindex_core::replication::ShardId;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{
-    DpRank, KvIndex, Prompt, Query, QueryError, SequenceHash, StreamId, WorkerMatch,
+    DpRank, KvIndex, Matches, Prompt, Query, QueryError, SequenceHash, StreamId, WorkerMatch,
 };
 
 use kvindex_proto::v1;
@@ -109,6 +109,34 @@ impl FindResult {
     }
 }
 
+/// The matches of a query with their trust states, from which [`Node::find`] builds its result.
+struct TrustedMatches {
+    prompt_tokens: usize,
+    workers: Vec<TrustedMatch>,
+    lengths: Vec<v1::MatchLength>,
+    /// The trust state of each stream in `lengths`.
+    length_states: Vec<TrustState>,
+}
+
+impl TrustedMatches {
+    /// Applies the query's `min_blocks` and `top_k`, which the index did not get for a rollup.
+    fn apply_limits(&mut self, query: &Query<'_>) {
+        self.workers
+            .retain(|worker| worker.matched.matched_blocks >= query.min_blocks);
+        self.workers.truncate(query.top_k.unwrap_or(usize::MAX));
+        self.lengths.retain(|length| {
+            let min_tokens = query.min_blocks as u64 * u64::from(length.block_size.max(1));
+            length.matched_tokens >= min_tokens
+        });
+    }
+
+    /// Returns the tokens of the longest match.
+    fn best_tokens(&self) -> usize {
+        let best = self.workers.first();
+        best.map_or(0, |worker| worker.matched.matched_tokens)
+    }
+}
+
 /// Result of [`Node::explain`].
 #[derive(Debug)]
 pub struct ExplainResult {
@@ -170,33 +198,63 @@ impl Node {
     /// Returns an error if the query contradicts itself.
     pub fn find(&self, query: &Query<'_>, options: FindOptions) -> Result<FindResult, QueryError> {
         let started = Instant::now();
-        let FindOptions {
-            group_rollup,
-            counted,
-            with_prefix_hash,
-        } = options;
-        let effective = &if group_rollup {
+        let index_query = if options.group_rollup {
             query_for_rollup(query.clone())
         } else {
             query.clone()
         };
         let index = self.index.load();
-        let mut prepared = PreparedQuery::new(&index, effective)?;
+
+        // Hash the prompt once, for all shards.
+        let mut prepared = PreparedQuery::new(&index, &index_query)?;
         let hash_us = hash(&mut prepared);
+
+        // Compute the lengths in each shard, select the best matches, and describe those.
         let matches = prepared.find(&index);
-        self.prefix_recovery
-            .offer(&index, query, || &matches.lengths);
-        let is_miss = matches
-            .workers
-            .first()
-            .is_none_or(|best| best.matched_tokens == 0);
-        let no_match = if is_miss {
+        let no_match = if is_miss(&matches) {
             prepared.no_match(&index)
         } else {
             None
         };
-        let sample =
-            counted.and_then(|context| self.hits().count_query(query, &mut prepared, context));
+        self.prefix_recovery
+            .offer(&index, query, || &matches.lengths);
+
+        // Add the trust states, and the best workers of each P/D group.
+        let mut answer = self.add_trust(matches, index_query.min_blocks);
+        let mut groups = Vec::new();
+        if options.group_rollup {
+            groups = best_of_groups(&answer.workers);
+            answer.apply_limits(query);
+        }
+
+        // Update the statistics. They do not change the matches.
+        self.record_answer(query, &answer, no_match.as_ref());
+        let mut sample = None;
+        if let Some(context) = options.counted {
+            sample = self.hits().count_query(query, &mut prepared, context);
+            self.record_routing_query(query, &answer, no_match.as_ref(), started);
+        }
+
+        let prefix_hash = if options.with_prefix_hash {
+            prefix_hash(&mut prepared, &index, answer.best_tokens())
+        } else {
+            None
+        };
+        Ok(FindResult {
+            prompt_tokens: answer.prompt_tokens,
+            workers: answer.workers,
+            lengths: answer.lengths,
+            groups,
+            sample,
+            prefix_hash,
+            no_match,
+            hash_us,
+            search_us: micros_since(started).saturating_sub(hash_us),
+        })
+    }
+
+    /// Adds what only the node knows to the index's matches: trust, draining and addresses.
+    fn add_trust(&self, matches: Matches, min_blocks: usize) -> TrustedMatches {
         let health = self.health_lookup();
         // `health` holds this lock too, so a plain read could deadlock with a waiting writer.
         let registry = self.registry.read_recursive();
@@ -213,73 +271,59 @@ impl Node {
                 matched,
             }
         };
-        let mut workers: Vec<TrustedMatch> = matches.workers.into_iter().map(trusted).collect();
+        let workers = matches.workers.into_iter().map(trusted).collect();
         let stamped = matches.lengths.stamped();
-        let (mut lengths, states) = stamped
-            .map(|streams| group_lengths(streams, effective.min_blocks, &registry, &health))
+        let (lengths, length_states) = stamped
+            .map(|streams| group_lengths(streams, min_blocks, &registry, &health))
             .unwrap_or_default();
-        drop(registry);
-        drop(health);
-        let groups = if group_rollup {
-            best_of_groups(&workers)
-        } else {
-            Vec::new()
-        };
-        if group_rollup {
-            workers.retain(|worker| worker.matched.matched_blocks >= query.min_blocks);
-            let min_tokens = |length: &v1::MatchLength| {
-                query.min_blocks as u64 * u64::from(length.block_size.max(1))
-            };
-            lengths.retain(|length| length.matched_tokens >= min_tokens(length));
-            workers.truncate(query.top_k.unwrap_or(usize::MAX));
-        }
-        let best = workers
-            .iter()
-            .map(|worker| worker.matched.matched_tokens)
-            .max()
-            .unwrap_or(0);
-        // With `stamp_lengths`, `states` covers all streams, including those in `workers`. Do not
-        // count them twice.
-        let row_states = workers
-            .iter()
-            .filter(|_| !query.stamp_lengths)
-            .map(|worker| worker.trust.state);
-        let states = states.into_iter().chain(row_states);
-        self.metrics.record_answer(
-            matches.prompt_tokens as u64,
-            best as u64,
-            count_states(states),
-        );
-        if let Some(reason) = &no_match {
-            self.metrics.record_no_match(reason);
-        }
-        let is_unknown_model = matches!(no_match, Some(NoMatch::UnknownModel { .. }));
-        if let (Some(_), Some(reason)) = (counted, &no_match) {
-            self.record_no_match(query, reason);
-        }
-        if counted.is_some() && !is_unknown_model {
-            let tokens = TokenSums {
-                prompt: matches.prompt_tokens as u64,
-                cached: best as u64,
-            };
-            self.traffic().add_query(query, tokens, started.elapsed());
-        }
-        let prefix_hash = if with_prefix_hash {
-            prefix_hash(&mut prepared, &index, best)
-        } else {
-            None
-        };
-        Ok(FindResult {
-            no_match,
-            prefix_hash,
+        TrustedMatches {
             prompt_tokens: matches.prompt_tokens,
             workers,
             lengths,
-            groups,
-            sample,
-            hash_us,
-            search_us: micros_since(started).saturating_sub(hash_us),
-        })
+            length_states,
+        }
+    }
+
+    /// Counts an answer in the node's metrics.
+    fn record_answer(
+        &self,
+        query: &Query<'_>,
+        answer: &TrustedMatches,
+        no_match: Option<&NoMatch>,
+    ) {
+        // The lengths cover all streams, including those in `workers`. Do not count them twice.
+        let states = if query.stamp_lengths {
+            count_states(answer.length_states.iter().copied())
+        } else {
+            count_states(answer.workers.iter().map(|worker| worker.trust.state))
+        };
+        let best_tokens = answer.best_tokens() as u64;
+        self.metrics
+            .record_answer(answer.prompt_tokens as u64, best_tokens, states);
+        if let Some(reason) = no_match {
+            self.metrics.record_no_match(reason);
+        }
+    }
+
+    /// Counts a router's query for the self-check and for the recent traffic.
+    fn record_routing_query(
+        &self,
+        query: &Query<'_>,
+        answer: &TrustedMatches,
+        no_match: Option<&NoMatch>,
+        started: Instant,
+    ) {
+        if let Some(reason) = no_match {
+            self.record_no_match(query, reason);
+        }
+        if matches!(no_match, Some(NoMatch::UnknownModel { .. })) {
+            return;
+        }
+        let tokens = TokenSums {
+            prompt: answer.prompt_tokens as u64,
+            cached: answer.best_tokens() as u64,
+        };
+        self.traffic().add_query(query, tokens, started.elapsed());
     }
 
     /// Returns the block size behind a query by engine hashes; `None` if no engine of the model has
@@ -567,6 +611,12 @@ impl Node {
 pub(crate) fn query_for_rollup(mut query: Query<'_>) -> Query<'_> {
     query.top_k = None;
     query.with_min_blocks(0)
+}
+
+/// Returns true if no worker holds any part of the prompt.
+fn is_miss(matches: &Matches) -> bool {
+    let best = matches.workers.first();
+    best.is_none_or(|worker| worker.matched_tokens == 0)
 }
 
 /// Hashes the prompt of a query. Returns the microseconds that it took.

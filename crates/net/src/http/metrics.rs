@@ -9,8 +9,8 @@ use prometheus_client::registry::Registry;
 use std::time::{SystemTime, UNIX_EPOCH};
 use strum::VariantArray;
 
-use super::refused_files::RefusedFiles;
 use crate::path::PathState;
+use crate::refused_files::RefusedFiles;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ListenerLabels {

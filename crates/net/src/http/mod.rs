@@ -11,7 +11,6 @@ mod limiter;
 mod metrics;
 mod origin;
 mod protocol_detection;
-mod refused_files;
 mod response_body;
 mod server;
 mod tls;
@@ -23,7 +22,6 @@ pub use dropped_logs::{count_dropped_log_lines_with, register_dropped_log_lines}
 pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use metrics::NetMetrics;
 pub use origin::{HostCheck, has_foreign_origin};
-pub use refused_files::RefusedFiles;
 pub use response_body::size_hint_with;
 pub use server::{
     ByteStream, ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve,

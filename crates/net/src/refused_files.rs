@@ -33,7 +33,7 @@ impl RefusedFiles {
         self.names.lock().iter().cloned().collect()
     }
 
-    pub(super) fn register(&self, registry: &mut Registry) {
+    pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register(
             "file_refused",
             "1 while a changed file on disk is refused: configuration, access_file, or a listener's certificate",
