@@ -171,7 +171,7 @@ impl BenchArgs {
         }
         contestants.push(Contestant::kvindex(client, router.address.clone()));
         for contestant in &contestants {
-            contestant.greet().await?;
+            contestant.warm_up().await?;
         }
         let speed =
             EngineSpeed::measure_slowest(&engine_client, &engines.addresses, engines.size).await?;

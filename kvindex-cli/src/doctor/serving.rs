@@ -33,7 +33,7 @@ type Statuses = BTreeMap<String, v1::EngineTraffic>;
 
 /// Why an engine cannot serve. The most urgent reason comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Obstacle {
+enum UnavailableReason {
     Unreachable,
     /// Configured, but not registered yet.
     Awaited,
@@ -44,7 +44,7 @@ enum Obstacle {
     OnlyPrefills,
 }
 
-impl Obstacle {
+impl UnavailableReason {
     fn description(self) -> &'static str {
         match self {
             Self::Unreachable => "unreachable",
@@ -79,9 +79,10 @@ impl Obstacle {
 pub(super) async fn check(client: &Client, listed: &v1::ListWorkersResponse) -> Vec<Finding> {
     let mut findings = ask(client, listed).await;
     let lines = awaited::lines(&listed.awaited_workers).into_iter();
-    findings.extend(
-        lines.map(|line| Finding::warning(SERVING_CHECK, line, Obstacle::Awaited.remedy())),
-    );
+    findings
+        .extend(lines.map(|line| {
+            Finding::warning(SERVING_CHECK, line, UnavailableReason::Awaited.remedy())
+        }));
     findings
 }
 
@@ -178,9 +179,9 @@ fn refusal(engine: &v1::EngineTraffic) -> Option<Finding> {
 /// Reports how many engines can serve, and which models have no such engine. `awaited` is the
 /// number of configured workers that are not registered yet.
 fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<Finding> {
-    let mut obstacles: BTreeMap<Obstacle, usize> = BTreeMap::new();
+    let mut unavailable: BTreeMap<UnavailableReason, usize> = BTreeMap::new();
     if awaited > 0 {
-        obstacles.insert(Obstacle::Awaited, awaited);
+        unavailable.insert(UnavailableReason::Awaited, awaited);
     }
     let mut served_models = BTreeSet::new();
     let mut other_models = BTreeMap::new();
@@ -190,22 +191,22 @@ fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<
         let status = statuses
             .get(&worker.worker_id)
             .map(v1::EngineTraffic::status);
-        if let Some(obstacle) = obstacle(worker, status.unwrap_or_default()) {
-            *obstacles.entry(obstacle).or_default() += 1;
-            other_models.entry(model).or_insert(obstacle);
-            if obstacle == Obstacle::Unreachable {
+        if let Some(reason) = unavailable_reason(worker, status.unwrap_or_default()) {
+            *unavailable.entry(reason).or_default() += 1;
+            other_models.entry(model).or_insert(reason);
+            if reason == UnavailableReason::Unreachable {
                 unreachable.push(worker.worker_id.as_str());
             }
         } else {
             served_models.insert(model);
         }
     }
-    let counts = obstacles
+    let counts = unavailable
         .iter()
-        .map(|(obstacle, count)| format!("{count} {}", obstacle.description()));
+        .map(|(reason, count)| format!("{count} {}", reason.description()));
     let counts = counts.into_iter().collect::<Vec<_>>().join(", ");
     if served_models.is_empty() {
-        return vec![match obstacles.keys().next() {
+        return vec![match unavailable.keys().next() {
             Some(first) => {
                 let what = format!("no engine can serve: {counts}");
                 Finding::failed(SERVING_CHECK, what, first.remedy())
@@ -219,7 +220,7 @@ fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<
         }];
     }
     let total = workers.len() + awaited;
-    let serving = total - obstacles.values().sum::<usize>();
+    let serving = total - unavailable.values().sum::<usize>();
     let mut what = format!("{serving} of {total} engines can serve");
     if !counts.is_empty() {
         what += &format!("; {counts}");
@@ -228,30 +229,30 @@ fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<
         Finding::ok(SERVING_CHECK, what)
     } else {
         let what = format!("{what}; {} does not answer", named(&unreachable));
-        Finding::failed(SERVING_CHECK, what, Obstacle::Unreachable.remedy())
+        Finding::failed(SERVING_CHECK, what, UnavailableReason::Unreachable.remedy())
     }];
-    for ((tenant, model), obstacle) in other_models {
+    for ((tenant, model), reason) in other_models {
         if !served_models.contains(&(tenant, model)) {
             let what = format!("no engine can serve the model {model} of tenant {tenant}");
-            findings.push(Finding::warning(SERVING_CHECK, what, obstacle.remedy()));
+            findings.push(Finding::warning(SERVING_CHECK, what, reason.remedy()));
         }
     }
     findings
 }
 
-fn obstacle(worker: &v1::Worker, status: EngineStatus) -> Option<Obstacle> {
+fn unavailable_reason(worker: &v1::Worker, status: EngineStatus) -> Option<UnavailableReason> {
     if worker.drained {
-        Some(Obstacle::Drained)
+        Some(UnavailableReason::Drained)
     } else if worker.pod_terminating {
-        Some(Obstacle::PodTerminating)
+        Some(UnavailableReason::PodTerminating)
     } else if worker.pod_unready {
-        Some(Obstacle::PodUnready)
+        Some(UnavailableReason::PodUnready)
     } else if status == EngineStatus::Asleep {
-        Some(Obstacle::Asleep)
+        Some(UnavailableReason::Asleep)
     } else if is_unreachable(worker, status) {
-        Some(Obstacle::Unreachable)
+        Some(UnavailableReason::Unreachable)
     } else if !Role::from_label(worker.role.as_deref()).responds() {
-        Some(Obstacle::OnlyPrefills)
+        Some(UnavailableReason::OnlyPrefills)
     } else {
         None
     }
@@ -357,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_engine_always_fails_and_other_obstacles_unless_another_engine_serves() {
+    fn dead_engine_always_fails_and_other_reasons_unless_another_engine_serves() {
         let up = worker("up", "m");
         let without_address = v1::Worker {
             address: None,

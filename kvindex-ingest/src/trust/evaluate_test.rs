@@ -123,12 +123,12 @@ fn restored_stream_is_suspect_until_the_engine_sends_events() {
     let restored = stamp(Some(3), Complete);
     let silent = trust(&restored, |status| status.phase = SyncPhase::Unverified);
     assert_eq!(silent.state, TrustState::Suspect);
-    let unfollowed = evaluate_trust(
+    let without_subscription = evaluate_trust(
         &restored,
         &EventSource::NotFollowed,
         NodeConditions::default(),
     );
-    assert_eq!(unfollowed.state, TrustState::Suspect);
+    assert_eq!(without_subscription.state, TrustState::Suspect);
 }
 
 #[test]

@@ -15,7 +15,7 @@ use kvindex_core::{
 };
 use serde_json::json;
 
-use super::peers::messages::{self, BootstrapPlan, Greeting};
+use super::peers::messages::{self, BootstrapPlan, Handshake};
 use super::*;
 use crate::config::Config;
 use crate::golden::{self, check_messages, shaped_like};
@@ -132,8 +132,8 @@ fn step() -> TimeStep {
     TimeStep::at(UNIX_EPOCH + Duration::from_secs(1_000_000))
 }
 
-fn greeting() -> Greeting {
-    Greeting {
+fn handshake() -> Handshake {
+    Handshake {
         member: Some((CLUSTER, NodeId(2))),
         address: address(),
         run: 5,
@@ -206,7 +206,7 @@ fn node_requests_version_1() {
         versions: VERSIONS,
     };
     let requests = [
-        NodeRequest::Hello(greeting()),
+        NodeRequest::Hello(handshake()),
         NodeRequest::Found(plan),
         join,
     ];
@@ -337,7 +337,7 @@ fn node_responses_version_1() {
         limit: 16,
     };
     let responses = [
-        NodeResponse::Hello(greeting()),
+        NodeResponse::Hello(handshake()),
         NodeResponse::Founding,
         NodeResponse::Joined {
             cluster: CLUSTER,

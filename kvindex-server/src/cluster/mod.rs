@@ -104,7 +104,7 @@ pub enum JoinError {
     },
     /// The stored data is damaged, and the cluster did not accept the node under a new id.
     #[error(
-        "server.data_dir is damaged: {damage}. The cluster cannot replace the data ({obstacle}), so the node keeps its \
+        "server.data_dir is damaged: {damage}. The cluster cannot replace the data ({reason}), so the node keeps its \
          files. Start the other nodes, and then this one. If most of them are lost, run `kvindex cluster recover` on \
          an intact one. If none is intact, restore copies of the directories, or empty them to start without workers \
          and blocks"
@@ -113,7 +113,7 @@ pub enum JoinError {
         /// The damaged file, and what is wrong with it.
         damage: String,
         /// Why the last join request failed.
-        obstacle: String,
+        reason: String,
     },
     /// There is no stored data to read.
     #[error("server.data_dir holds no data of a node")]
@@ -271,7 +271,7 @@ impl Cluster {
         if self.settings.is_alone() && self.replica().is_none() {
             self.join_or_bootstrap()
                 .await
-                .map_err(|obstacle| JoinError::NotCreated(obstacle.to_string()))?;
+                .map_err(|error| JoinError::NotCreated(error.to_string()))?;
         }
         Ok(())
     }

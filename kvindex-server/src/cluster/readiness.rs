@@ -26,12 +26,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 pub enum NotReady {
     /// The node has no id in a cluster yet.
     #[error(
-        "the node has not joined a cluster yet: {obstacle}; start all `cluster.size` nodes, and check that they \
+        "the node has not joined a cluster yet: {reason}; start all `cluster.size` nodes, and check that they \
          reach each other at `cluster.peers`"
     )]
     NotJoined {
         /// Result of the last attempt to join or to found a cluster.
-        obstacle: String,
+        reason: String,
     },
     /// The node is loading its stored snapshots and logs.
     #[error(
@@ -98,7 +98,7 @@ enum Phase {
     /// The node has not been ready yet.
     Starting {
         /// Result of the last attempt to join; unused once the node is a member.
-        obstacle: String,
+        reason: String,
     },
     /// The node has been ready at least once.
     Started,
@@ -118,8 +118,8 @@ pub(super) struct Lifecycle {
 
 impl Phase {
     fn initial() -> Self {
-        let obstacle = "it is looking for other nodes".into();
-        Self::Starting { obstacle }
+        let reason = "it is looking for other nodes".into();
+        Self::Starting { reason }
     }
 }
 
@@ -149,10 +149,10 @@ impl Lifecycle {
     }
 
     /// Records why the node cannot join. Returns true if the reason is new.
-    pub(super) fn set_obstacle(&self, new: &str) -> bool {
+    pub(super) fn set_join_error(&self, new: &str) -> bool {
         match &mut *self.phase.lock() {
-            Phase::Starting { obstacle } if obstacle != new => {
-                new.clone_into(obstacle);
+            Phase::Starting { reason } if reason != new => {
+                new.clone_into(reason);
                 true
             }
             _ => false,
@@ -230,9 +230,9 @@ pub(super) fn check(cluster: &Cluster) -> Result<(), NotReady> {
             entries: cluster.node.entry_count(),
         }),
         Phase::Started => check_running(cluster),
-        Phase::Starting { obstacle } => {
+        Phase::Starting { reason } => {
             check_running(cluster)?;
-            let replica = cluster.replica().ok_or(NotReady::NotJoined { obstacle })?;
+            let replica = cluster.replica().ok_or(NotReady::NotJoined { reason })?;
             let me = replica.identity().node;
             check_start(me, &cluster.directory(), &replica.status())?;
             cluster.lifecycle.set_started();

@@ -30,7 +30,7 @@ pub(super) fn find(
     let sources = reported.events.as_deref().unwrap_or_default();
     problems.extend(shared_endpoint(worker));
     if !worker.unseen_ranks.is_empty() && !is_decode(worker, reported) {
-        problems.extend(unfollowed_events(worker, reported));
+        problems.extend(missing_event_source(worker, reported));
     }
     if !worker.streams.is_empty() && !sources.is_empty() {
         problems.extend(replay_problem(worker, sources));
@@ -128,7 +128,7 @@ fn shared_endpoint(worker: &WorkerDefinition) -> Option<EngineProblem> {
 
 /// Returns a problem if the engine may publish events, but not at an endpoint that the node knows
 /// and is allowed to follow.
-fn unfollowed_events(
+fn missing_event_source(
     worker: &WorkerDefinition,
     reported: &EngineDescription,
 ) -> Option<EngineProblem> {

@@ -43,7 +43,7 @@ pub(crate) struct StreamCounts {
     pub(crate) all: usize,
     pub(crate) partial: usize,
     /// Streams that are `suspect` or not connected, and workers without events.
-    pub(crate) unfollowed: usize,
+    pub(crate) unreliable: usize,
 }
 
 /// What an engine's counters say about the blocks that it should have announced.
@@ -311,7 +311,7 @@ impl KnownEngines {
             0
         };
         self.work.at(step_at(now_ms)).merge(EngineWork {
-            unreliable_streams: (streams.unfollowed + recovering) as f64
+            unreliable_streams: (streams.unreliable + recovering) as f64
                 / streams.all.max(1) as f64,
             ..EngineWork::default()
         });

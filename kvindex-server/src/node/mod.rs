@@ -353,11 +353,14 @@ impl Node {
     pub(crate) fn subscriptions(&self) -> Vec<(Subscription, u64)> {
         let registry = self.registry.read();
         self.stream_budget.report(&registry);
-        let unfollowed = self.stream_budget.unfollowed(&registry).unwrap_or_default();
+        let over_budget = self
+            .stream_budget
+            .over_budget(&registry)
+            .unwrap_or_default();
         registry
             .all()
             .flat_map(|known| engines::subscriptions(known).map(|source| (source, known.since)))
-            .filter(|(source, _)| !unfollowed.contains(&source.stream))
+            .filter(|(source, _)| !over_budget.contains(&source.stream))
             .collect()
     }
 

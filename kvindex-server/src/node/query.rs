@@ -132,8 +132,11 @@ impl TrustedMatches {
 
     /// Returns the tokens of the longest match.
     fn best_tokens(&self) -> usize {
-        let best = self.workers.first();
-        best.map_or(0, |worker| worker.matched.matched_tokens)
+        let tokens = self
+            .workers
+            .iter()
+            .map(|worker| worker.matched.matched_tokens);
+        tokens.max().unwrap_or(0)
     }
 }
 
@@ -419,9 +422,9 @@ impl Node {
         let unsupported = self.reports().unsupported();
         let statuses = self.streams.lookup();
         let registry = self.registry.read();
-        let unfollowed = self.stream_budget.unfollowed(&registry);
+        let over_budget = self.stream_budget.over_budget(&registry);
         move |stream| {
-            let lacks_descriptors = unfollowed
+            let lacks_descriptors = over_budget
                 .as_ref()
                 .is_some_and(|streams| streams.contains(&stream));
             let source = match statuses(stream) {
@@ -484,17 +487,17 @@ impl Node {
         let mut problems: Vec<_> = self.reports.refusal(id).into_iter().collect();
         problems.extend(pair_fault.map(EngineProblem::from));
         problems.extend(self.silence_problem(worker));
-        let unfollowed = self.stream_budget.unfollowed(&self.registry.read());
-        let is_unfollowed = |source: &StreamSource| {
+        let over_budget = self.stream_budget.over_budget(&self.registry.read());
+        let is_over_budget = |source: &StreamSource| {
             let stream = StreamRef {
                 worker: id,
                 dp_rank: source.dp_rank,
             };
-            unfollowed
+            over_budget
                 .as_ref()
                 .is_some_and(|streams| streams.contains(&stream))
         };
-        if worker.streams.iter().any(is_unfollowed) {
+        if worker.streams.iter().any(is_over_budget) {
             problems.push(EngineProblem::error(
                 "this node has too few file descriptors to follow all streams of the worker",
                 format!("unregister workers, or {RAISE_OPEN_FILES}"),

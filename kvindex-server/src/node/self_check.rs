@@ -148,9 +148,9 @@ impl Node {
                 .len()
                 .max(usize::from(streams.is_empty()));
             counts.all += streams.len() + unseen;
-            counts.unfollowed += unseen;
+            counts.unreliable += unseen;
             for stream in streams {
-                counts.unfollowed += usize::from(!stream.is_followed);
+                counts.unreliable += usize::from(!stream.is_followed);
                 counts.partial += usize::from(stream.state == TrustState::Partial);
             }
         }

@@ -152,17 +152,17 @@ struct StreamGrowth {
 }
 
 /// The registered streams that a node has no descriptors for.
-pub(super) type UnfollowedStreams = hashbrown::HashSet<StreamId>;
+pub(super) type StreamsOverBudget = hashbrown::HashSet<StreamId>;
 
 /// A node's file descriptor budget for event streams.
 #[derive(Debug)]
 pub(crate) struct StreamBudget {
     descriptors: usize,
     tenant_limits: OnceLock<Arc<dyn TenantStreamLimits>>,
-    /// The last result of [`Self::unfollowed`], with the registry's version.
-    last_unfollowed: Mutex<(u64, Arc<UnfollowedStreams>)>,
+    /// The last result of [`Self::over_budget`], with the registry's version.
+    last_over_budget: Mutex<(u64, Arc<StreamsOverBudget>)>,
     needed_gauge: Gauge,
-    unfollowed_gauge: Gauge,
+    over_budget_gauge: Gauge,
 }
 
 impl StreamBudget {
@@ -170,9 +170,9 @@ impl StreamBudget {
         Self {
             descriptors,
             tenant_limits: OnceLock::new(),
-            last_unfollowed: Mutex::default(),
+            last_over_budget: Mutex::default(),
             needed_gauge: Gauge::default(),
-            unfollowed_gauge: Gauge::default(),
+            over_budget_gauge: Gauge::default(),
         }
     }
 
@@ -192,7 +192,7 @@ impl StreamBudget {
         registry.register(
             "streams_unfollowed",
             "Event streams that this node does not follow, for lack of file descriptors",
-            self.unfollowed_gauge.clone(),
+            self.over_budget_gauge.clone(),
         );
     }
 
@@ -220,11 +220,11 @@ impl StreamBudget {
 
     /// Returns the streams that do not fit; `None` in the usual case that all do. O(streams) after
     /// a change of workers.
-    pub(super) fn unfollowed(&self, registry: &Registry) -> Option<Arc<UnfollowedStreams>> {
+    pub(super) fn over_budget(&self, registry: &Registry) -> Option<Arc<StreamsOverBudget>> {
         if registry.stream_totals.all.descriptors <= self.descriptors {
             return None;
         }
-        let mut last = self.last_unfollowed.lock();
+        let mut last = self.last_over_budget.lock();
         if last.0 != registry.version {
             let streams = streams_beyond(self.descriptors, registry);
             *last = (registry.version, Arc::new(streams));
@@ -232,16 +232,16 @@ impl StreamBudget {
         Some(Arc::clone(&last.1))
     }
 
-    /// Updates the metrics, and logs a change of the number of unfollowed streams.
+    /// Updates the metrics, and logs a change of the number of streams over the budget.
     pub(super) fn report(&self, registry: &Registry) {
         let needed = registry.stream_totals.all.descriptors;
         self.needed_gauge.set(gauge_value(needed));
-        let unfollowed = self.unfollowed(registry).unwrap_or_default();
-        let streams = gauge_value(unfollowed.len());
-        if self.unfollowed_gauge.set(streams) == streams {
+        let over_budget = self.over_budget(registry).unwrap_or_default();
+        let streams = gauge_value(over_budget.len());
+        if self.over_budget_gauge.set(streams) == streams {
             return;
         }
-        match unfollowed.iter().min() {
+        match over_budget.iter().min() {
             Some(first) => tracing::error!(
                 streams,
                 %first,
@@ -259,7 +259,7 @@ fn gauge_value(count: usize) -> i64 {
 }
 
 /// Shares `descriptors` among the tenants, and returns the streams that get none.
-fn streams_beyond(descriptors: usize, registry: &Registry) -> UnfollowedStreams {
+fn streams_beyond(descriptors: usize, registry: &Registry) -> StreamsOverBudget {
     let mut workers: Vec<&RegisteredWorker> = registry.all().collect();
     workers.sort_by_key(|worker| Reverse(worker.registration.0));
     // Each tenant's list is in reverse order, so that `pop` returns its next stream.
@@ -274,7 +274,7 @@ fn streams_beyond(descriptors: usize, registry: &Registry) -> UnfollowedStreams 
     }
     let mut by_share: BinaryHeap<_> = waiting.keys().map(|tenant| Reverse((0, *tenant))).collect();
     let mut free = descriptors;
-    let mut unfollowed = UnfollowedStreams::default();
+    let mut over_budget = StreamsOverBudget::default();
     while let Some(Reverse((share, tenant))) = by_share.pop() {
         let Some((worker, source)) = waiting.get_mut(tenant).and_then(Vec::pop) else {
             continue;
@@ -283,14 +283,14 @@ fn streams_beyond(descriptors: usize, registry: &Registry) -> UnfollowedStreams 
         if cost <= free {
             free -= cost;
         } else {
-            unfollowed.insert(StreamId {
+            over_budget.insert(StreamId {
                 worker: worker.clone(),
                 dp_rank: source.dp_rank,
             });
         }
         by_share.push(Reverse((share + cost, tenant)));
     }
-    unfollowed
+    over_budget
 }
 
 #[cfg(test)]
@@ -332,9 +332,9 @@ mod tests {
     fn too_few_descriptors_are_shared_among_tenants() {
         let mut registry = registry(&[("c2", 50), ("c1", 50), ("b", 20), ("a", 2)]);
         let budget = StreamBudget::new(80);
-        let unfollowed = budget.unfollowed(&registry).unwrap();
+        let over_budget = budget.over_budget(&registry).unwrap();
         let count = |id: &str| {
-            unfollowed
+            over_budget
                 .iter()
                 .filter(|stream| stream.worker.as_str() == id)
                 .count()
@@ -343,7 +343,7 @@ mod tests {
         for id in ["b", "c1", "c2"] {
             registry.remove(&WorkerId::new(id).unwrap());
         }
-        assert!(budget.unfollowed(&registry).is_none());
+        assert!(budget.over_budget(&registry).is_none());
     }
 
     #[test]

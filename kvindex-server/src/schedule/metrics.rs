@@ -281,7 +281,7 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     let requests = Family::<Labels, Counter>::default();
     let expired = Family::<Labels, Counter>::default();
     let unforwarded = Family::<Labels, Counter>::default();
-    let unfollowed = Family::<Labels, Counter>::default();
+    let untracked_prefills = Family::<Labels, Counter>::default();
     let shed = Family::<Labels, Counter>::default();
     let overflows = Family::<Labels, Counter>::default();
     for model in models {
@@ -307,9 +307,9 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
         overflows
             .get_or_create(&labels)
             .inc_by(all.scheduler.queue_load().overflows + all.statistics.overflows);
-        unfollowed
+        untracked_prefills
             .get_or_create(&labels)
-            .inc_by(all.statistics.unfollowed);
+            .inc_by(all.statistics.untracked_prefills);
     }
     registry.register(
         "requests",
@@ -329,7 +329,7 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     registry.register(
         "unfollowed",
         "Requests whose prefill is not followed in the index, because the memory for hashes was used up",
-        unfollowed,
+        untracked_prefills,
     );
     registry.register(
         "shed",

@@ -43,7 +43,7 @@ pub(super) struct ScheduleStatistics {
     pub(super) overflows: u64,
     /// Requests whose prefill progress is not tracked, because their block hashes exceeded the
     /// node's memory budget.
-    pub(super) unfollowed: u64,
+    pub(super) untracked_prefills: u64,
     pulls: PullStatistics,
     ttft_ms: HashMap<EngineId, f64>,
     /// The time of each engine's last scrape, if it showed the engine idle.
@@ -70,7 +70,7 @@ impl Default for ScheduleStatistics {
             unforwarded: 0,
             shed: 0,
             overflows: 0,
-            unfollowed: 0,
+            untracked_prefills: 0,
             pulls: PullStatistics::default(),
             ttft_ms: HashMap::new(),
             read_idle_at: HashMap::new(),

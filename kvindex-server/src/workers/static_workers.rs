@@ -41,7 +41,7 @@ struct WaitLabels {
 
 /// Why a worker whose definition needs fields from its engine cannot be registered.
 #[derive(Debug)]
-enum Obstacle {
+enum RegistrationError {
     /// The engine did not return a description. Contains the reason.
     SilentEngine(String),
     /// The engine responded, but the worker was rejected. Contains the reason.
@@ -62,7 +62,7 @@ pub(crate) struct StaticWorkers {
     /// Workers that are no longer listed and not removed yet.
     to_unregister: BTreeMap<WorkerId, WorkerRemoval>,
     /// Registered workers whose event subscriptions failed.
-    unfollowed: Vec<FailedChange>,
+    failed_subscriptions: Vec<FailedChange>,
     /// Listed workers whose engines have not answered, with the last reason.
     silent: BTreeMap<WorkerId, String>,
     backoff: Duration,
@@ -92,7 +92,7 @@ impl StaticWorkers {
             listed: None,
             to_register: Vec::new(),
             to_unregister: BTreeMap::new(),
-            unfollowed: Vec::new(),
+            failed_subscriptions: Vec::new(),
             silent: BTreeMap::new(),
             backoff: FIRST_BACKOFF,
             last_logged: BTreeSet::new(),
@@ -184,15 +184,18 @@ impl StaticWorkers {
     }
 
     /// Completes a definition with the settings that its engine reports.
-    async fn complete(&self, worker: &WorkerDefinition) -> Result<WorkerDefinition, Obstacle> {
+    async fn complete(
+        &self,
+        worker: &WorkerDefinition,
+    ) -> Result<WorkerDefinition, RegistrationError> {
         let registered = self.reconciler.known_worker(&worker.spec.id);
         let completed = self
             .engines
             .ask_and_complete(worker, registered.as_ref())
             .await;
         let completed = completed.map_err(|error| match error {
-            CompletionError::NotDescribed { reason, .. } => Obstacle::SilentEngine(reason),
-            CompletionError::Unusable(error) => Obstacle::Refused(error.to_string()),
+            CompletionError::NotDescribed { reason, .. } => RegistrationError::SilentEngine(reason),
+            CompletionError::Unusable(error) => RegistrationError::Refused(error.to_string()),
         })?;
         if worker.check_reported_ranks(&completed).is_err() {
             // The engine reports so many ranks that the increase over its registered definition
@@ -202,13 +205,13 @@ impl StaticWorkers {
             let caught_up = cluster
                 .worker_barrier(&worker.spec.id, BARRIER_TIMEOUT)
                 .await;
-            caught_up.map_err(|error| Obstacle::Refused(error.to_string()))?;
+            caught_up.map_err(|error| RegistrationError::Refused(error.to_string()))?;
         }
         Ok(completed)
     }
 
     /// Queries the engines of all pending workers whose definitions need fields from them.
-    async fn ask_engines(&self) -> Vec<(WorkerId, Result<WorkerDefinition, Obstacle>)> {
+    async fn ask_engines(&self) -> Vec<(WorkerId, Result<WorkerDefinition, RegistrationError>)> {
         let ask = |worker: WorkerDefinition| async move {
             let completed = self.complete(&worker).await;
             (worker.spec.id, completed)
@@ -231,10 +234,12 @@ impl StaticWorkers {
         for (worker, completed) in self.ask_engines().await {
             match completed {
                 Ok(definition) => register.push(definition),
-                Err(Obstacle::SilentEngine(reason)) => {
+                Err(RegistrationError::SilentEngine(reason)) => {
                     silent.insert(worker, reason);
                 }
-                Err(Obstacle::Refused(reason)) => failed.push(FailedChange { worker, reason }),
+                Err(RegistrationError::Refused(reason)) => {
+                    failed.push(FailedChange { worker, reason });
+                }
             }
         }
         self.log_new_reasons(&silent);
@@ -266,13 +271,13 @@ impl StaticWorkers {
             .collect();
         self.to_register
             .retain(|worker| failed_workers.contains(&worker.spec.id));
-        let unfollowed = self.reconciler.cluster().failed_subscriptions().into_iter();
-        self.unfollowed = unfollowed
+        let subscriptions = self.reconciler.cluster().failed_subscriptions().into_iter();
+        self.failed_subscriptions = subscriptions
             .map(|(worker, reason)| FailedChange { worker, reason })
             .collect();
         self.backoff = if !self.silent.is_empty() {
             ENGINE_RETRY_INTERVAL
-        } else if failed.is_empty() && self.unfollowed.is_empty() {
+        } else if failed.is_empty() && self.failed_subscriptions.is_empty() {
             MAX_BACKOFF
         } else {
             (self.backoff * 2).min(MAX_BACKOFF)
@@ -321,13 +326,13 @@ impl StaticWorkers {
         let counts = [
             ("enter", self.to_register.len()),
             ("leave", self.to_unregister.len()),
-            ("follow", self.unfollowed.len()),
+            ("follow", self.failed_subscriptions.len()),
         ];
         for (change, count) in counts {
             let gauge = self.waiting.get_or_create(&WaitLabels { change });
             gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
         }
-        let pending: Vec<&FailedChange> = failed.iter().chain(&self.unfollowed).collect();
+        let pending: Vec<&FailedChange> = failed.iter().chain(&self.failed_subscriptions).collect();
         let waiting = pending
             .iter()
             .map(|pending| pending.worker.clone())

@@ -245,10 +245,10 @@ impl World {
     /// Returns the reason why each node is not ready.
     pub(crate) fn join_blockers(&self) -> String {
         let running = self.network.all_running();
-        let obstacles = running
+        let reasons = running
             .iter()
             .map(|one| format!("node {}: {:?}", one.process.node, one.cluster.readiness()));
-        obstacles.collect::<Vec<_>>().join("; ")
+        reasons.collect::<Vec<_>>().join("; ")
     }
 
     async fn register_all(self: Arc<Self>) {

@@ -20,7 +20,7 @@ const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ERROR_BYTES: usize = 1 << 20;
 const SHOWN_ERROR_CHARS: usize = 300;
 /// Prompt tokens of the warm-up request to each address.
-pub(super) const GREETING_TOKENS: u32 = 16;
+pub(super) const WARM_UP_TOKENS: u32 = 16;
 /// The fields of a chunk's `delta` that contain generated text.
 const TEXT_FIELDS: [&str; 3] = ["content", "reasoning", "reasoning_content"];
 
@@ -95,9 +95,9 @@ impl ChatClient {
 
     /// Sends a short warm-up request to each address, because an engine's first request is often
     /// slow. This also detects a wrong model or key early.
-    pub(super) async fn greet(&self, addresses: &[EngineAddress]) -> anyhow::Result<()> {
-        let greet = |address| self.ask(address, TextWriter::fresh_chat(GREETING_TOKENS, 1.0), 2);
-        try_join_all(addresses.iter().map(greet)).await?;
+    pub(super) async fn warm_up(&self, addresses: &[EngineAddress]) -> anyhow::Result<()> {
+        let warm_up = |address| self.ask(address, TextWriter::fresh_chat(WARM_UP_TOKENS, 1.0), 2);
+        try_join_all(addresses.iter().map(warm_up)).await?;
         Ok(())
     }
 

@@ -83,8 +83,8 @@ impl Contestant {
     ///
     /// # Errors
     /// Returns an error with the address if a request fails.
-    pub async fn greet(&self) -> anyhow::Result<()> {
-        self.client.greet(&self.addresses).await
+    pub async fn warm_up(&self) -> anyhow::Result<()> {
+        self.client.warm_up(&self.addresses).await
     }
 
     fn new(name: String, client: ChatClient, addresses: Vec<EngineAddress>) -> Self {

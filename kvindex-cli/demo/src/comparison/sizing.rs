@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use kvindex_engines::EngineAddress;
 use std::time::Duration;
 
-use super::chat::{ChatClient, GREETING_TOKENS};
+use super::chat::{ChatClient, WARM_UP_TOKENS};
 use super::text::TextWriter;
 
 /// Target share of time that the engines spend on prefill under round robin.
@@ -92,17 +92,17 @@ impl EngineSpeed {
         engine: &EngineAddress,
         fleet: FleetSize,
     ) -> anyhow::Result<Self> {
-        let greeting = TextWriter::fresh_chat(GREETING_TOKENS, 1.0);
-        let greeting = client.ask(engine, greeting, 2).await?;
+        let short_chat = TextWriter::fresh_chat(WARM_UP_TOKENS, 1.0);
+        let short_answer = client.ask(engine, short_chat, 2).await?;
         let longest = MAX_PROMPT_TOKENS.min(fleet.longest_request() / 2);
         let mut tokens_per_word = 1.0;
         let mut tokens = FIRST_PROBE_TOKENS;
         loop {
-            let added_words = TextWriter::words(tokens, tokens_per_word) - GREETING_TOKENS as usize;
+            let added_words = TextWriter::words(tokens, tokens_per_word) - WARM_UP_TOKENS as usize;
             let chat = TextWriter::fresh_chat(tokens, tokens_per_word);
             let answer = client.ask(engine, chat, PROBE_ANSWER_TOKENS).await?;
             // Subtract the warm-up request's count, to cancel out the chat template's tokens.
-            if let Some((long, short)) = answer.prompt_tokens.zip(greeting.prompt_tokens) {
+            if let Some((long, short)) = answer.prompt_tokens.zip(short_answer.prompt_tokens) {
                 let measured = long.saturating_sub(short) as f64 / added_words as f64;
                 tokens_per_word = measured.clamp(1.0, 5.0);
             }

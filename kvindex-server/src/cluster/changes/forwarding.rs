@@ -11,7 +11,7 @@ use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardId};
 
 use super::stream_claims::HeldClaim;
 use crate::cluster::Cluster;
-use crate::cluster::peers::messages::{Greeting, MemberRequest, NodeRequest, NodeResponse};
+use crate::cluster::peers::messages::{Handshake, MemberRequest, NodeRequest, NodeResponse};
 use crate::cluster::state::command::HostCommand;
 use crate::cluster::state::directory::{DirectoryAnswer, DirectoryChange};
 use crate::cluster::state::machine::DIRECTORY_SHARD;
@@ -363,17 +363,21 @@ impl Cluster {
 
     /// Returns true if a node responds at `address` and has the id `node`.
     pub(crate) async fn responds(&self, node: NodeId, address: &str) -> bool {
-        self.fetch_greeting(node, address).await.is_some()
+        self.fetch_handshake(node, address).await.is_some()
     }
 
-    /// Returns the greeting of the member `node`, if it responds at `address`.
-    pub(super) async fn fetch_greeting(&self, node: NodeId, address: &str) -> Option<Greeting> {
+    /// Returns the handshake of the member `node`, if it responds at `address`.
+    pub(super) async fn fetch_handshake(&self, node: NodeId, address: &str) -> Option<Handshake> {
         let me = self.replica()?.identity();
         if me.node == node {
-            return Some(self.greeting());
+            return Some(self.handshake());
         }
         match self
-            .call_peer(address, &NodeRequest::Hello(self.greeting()), PROBE_TIMEOUT)
+            .call_peer(
+                address,
+                &NodeRequest::Hello(self.handshake()),
+                PROBE_TIMEOUT,
+            )
             .await
         {
             Ok(NodeResponse::Hello(other)) if other.member == Some((me.cluster, node)) => {

@@ -45,15 +45,15 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
 /// version is newer than the current one.
 async fn possible_upgrade(cluster: &Cluster) -> Option<DirectoryChange> {
     let directory = cluster.directory();
-    let greetings = join_all(
+    let handshakes = join_all(
         directory
             .nodes()
-            .map(|(node, known)| cluster.fetch_greeting(node, &known.address.peer)),
+            .map(|(node, known)| cluster.fetch_handshake(node, &known.address.peer)),
     )
     .await;
-    let newest = greetings
+    let newest = handshakes
         .into_iter()
-        .map(|greeting| Some(greeting?.versions.newest));
+        .map(|handshake| Some(handshake?.versions.newest));
     // `None` is less than any version, so one member that did not respond prevents the upgrade.
     let version = newest.min().flatten()?;
     let nodes = directory.nodes().map(|(node, _)| node).collect();

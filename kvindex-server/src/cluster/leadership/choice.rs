@@ -97,7 +97,7 @@ pub(super) struct Voters {
 /// Reason for a transfer; see the table in the module's header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TransferCause {
-    Obstacle,
+    Ineligible,
     Election,
     Connections,
     Balance,
@@ -159,7 +159,7 @@ impl Voters {
             cause,
         };
         if self.leader.obstacle.is_some() {
-            return Some(to_best(TransferCause::Obstacle));
+            return Some(to_best(TransferCause::Ineligible));
         }
         if !best.is_caught_up || best.is_slow {
             return None;
@@ -279,7 +279,7 @@ impl Tenure {
         let outdone_since = self.outdone_since.take().unwrap_or(now);
         let transfer = choice?;
         let is_due = match transfer.cause {
-            TransferCause::Obstacle | TransferCause::Election => true,
+            TransferCause::Ineligible | TransferCause::Election => true,
             TransferCause::Connections => {
                 self.outdone_since = Some(outdone_since);
                 now - outdone_since >= MIN_ADVANTAGE

@@ -1,10 +1,10 @@
 //! Keeps the members of a cluster that lost its majority ("former members") apart from the cluster
 //! that was recovered from one surviving node.
 //!
-//! Both clusters have the same `cluster.peers`, so their nodes greet each other (exchange their
-//! identities). The cluster ids show which cluster is newer (see [`ClusterId::replaces`]), and that
-//! cluster always wins: its members and new nodes ignore the former members, and a former member
-//! stops.
+//! Both clusters have the same `cluster.peers`, so their nodes exchange handshakes, which carry
+//! their identities. The cluster ids show which cluster is newer (see [`ClusterId::replaces`]), and
+//! that cluster always wins: its members and new nodes ignore the former members, and a former
+//! member stops.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use std::time::Duration;
 use kvindex_core::internal::replication::Envelope;
 use kvindex_core::replication::ClusterId;
 
-use super::join::GreetingReplies;
+use super::join::HandshakeReplies;
 use crate::cluster::Cluster;
-use crate::cluster::peers::messages::Greeting;
+use crate::cluster::peers::messages::Handshake;
 
-/// Minimum interval between greeting rounds triggered by requests from former members.
-const GREETING_PAUSE: Duration = Duration::from_secs(1);
+/// Minimum interval between handshake rounds triggered by requests from former members.
+const HANDSHAKE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A node's cluster was replaced by a recovered one. The node must stop, and keeps its data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -34,14 +34,14 @@ pub struct Replaced {
     address: String,
 }
 
-/// Greets the peers whenever a former member sends a request. The greeting makes that member stop.
-/// Former members that form a majority send no greetings themselves, but their leaders keep sending
-/// requests to the surviving node's address.
+/// Sends handshakes to the peers whenever a former member sends a request. That makes it stop.
+/// Former members that form a majority send no handshakes themselves, but their leaders keep
+/// sending requests to the surviving node's address.
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     loop {
         cluster.former_member_seen.notified().await;
-        cluster.greet(cluster.greeting()).await;
-        tokio::time::sleep(GREETING_PAUSE).await;
+        cluster.exchange_handshakes(cluster.handshake()).await;
+        tokio::time::sleep(HANDSHAKE_PAUSE).await;
     }
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn note_request(cluster: &Cluster, envelope: Envelope) {
 }
 
 /// Stops this node if the cluster in `other` replaces the cluster in `own`.
-pub(super) fn stop_if_replaced(cluster: &Cluster, own: &Greeting, other: &Greeting) {
+pub(super) fn stop_if_replaced(cluster: &Cluster, own: &Handshake, other: &Handshake) {
     if let Some(ours) = sender_cluster(own)
         && let Some(theirs) = sender_cluster(other)
         && theirs.replaces(ours)
@@ -69,13 +69,13 @@ pub(super) fn stop_if_replaced(cluster: &Cluster, own: &Greeting, other: &Greeti
     }
 }
 
-/// Removes the greetings of former members, whose cluster was replaced by that of this node or of
+/// Removes the handshakes of former members, whose cluster was replaced by that of this node or of
 /// another peer.
-pub(super) fn ignore_former_members(replies: &mut GreetingReplies, own: &Greeting) {
-    let peers = replies.greetings.values().map(|(_, greeting)| greeting);
+pub(super) fn ignore_former_members(replies: &mut HandshakeReplies, own: &Handshake) {
+    let peers = replies.handshakes.values().map(|(_, handshake)| handshake);
     let clusters: Vec<ClusterId> = peers.chain([own]).filter_map(sender_cluster).collect();
-    replies.greetings.retain(|_, (address, greeting)| {
-        let Some(former) = sender_cluster(greeting) else {
+    replies.handshakes.retain(|_, (address, handshake)| {
+        let Some(former) = sender_cluster(handshake) else {
             return true;
         };
         let Some(recovered) = clusters.iter().find(|cluster| cluster.replaces(former)) else {
@@ -86,6 +86,6 @@ pub(super) fn ignore_former_members(replies: &mut GreetingReplies, own: &Greetin
     });
 }
 
-fn sender_cluster(greeting: &Greeting) -> Option<ClusterId> {
-    greeting.member.map(|(cluster, _)| cluster)
+fn sender_cluster(handshake: &Handshake) -> Option<ClusterId> {
+    handshake.member.map(|(cluster, _)| cluster)
 }

@@ -1,12 +1,12 @@
 //! Bootstrap and joining: a node without data founds a cluster with others, or joins an existing
 //! one. The *directory* is the cluster's replicated list of nodes.
 //!
-//! A node without data *greets* all configured peers: it exchanges its identity and settings with
-//! each. If one of them is a member, the node asks that member for a node id. If none is, and
-//! enough nodes are configured for the same cluster, the node with the lowest address founds the
-//! cluster. That node stores the *plan* (the founding nodes and the ids that it assigned them),
-//! waits for every other founder to store it, and only then starts the shards' first election. If
-//! it crashes in between, it continues from the stored plan.
+//! A node without data exchanges a handshake, its identity and settings, with each configured peer.
+//! If one of them is a member, the node asks that member for a node id. If none is, and enough
+//! nodes are configured for the same cluster, the node with the lowest address founds the cluster.
+//! That node stores the *plan* (the founding nodes and the ids that it assigned them), waits for
+//! every other founder to store it, and only then starts the shards' first election. If it crashes
+//! in between, it continues from the stored plan.
 //!
 //! Both sides of a join are here: `join` asks, and `accept_join` answers. Afterwards, a member
 //! announces a new address with `announce_address`, and notices its removal in `watch_membership`.
@@ -23,7 +23,7 @@ use crate::cluster::Cluster;
 use crate::cluster::changes::forwarding::ClusterError;
 use crate::cluster::peers::addresses;
 use crate::cluster::peers::messages::{
-    BootstrapPlan, CommandProgress, Greeting, MemberRequest, NodeRequest, NodeResponse,
+    BootstrapPlan, CommandProgress, Handshake, MemberRequest, NodeRequest, NodeResponse,
 };
 use crate::cluster::readiness::{self, NotReady};
 use crate::cluster::state::command::HostCommand;
@@ -37,8 +37,8 @@ use crate::node::is_cut_off;
 
 /// Delay before retrying a step of joining or bootstrapping.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
-/// Timeout of a greeting.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of a handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between checks that this node still belongs to the cluster.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node waits for its directory to be up to date. If this times out while the node
@@ -51,19 +51,18 @@ const LOG_EVERY_ROUNDS: u32 = 30;
 /// Why this node cannot join or create a cluster yet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct JoinObstacle(String);
+pub(crate) struct JoinAttemptError(String);
 
 /// Joins or founds a cluster, finishes the bootstrap on the founding node, and then watches this
 /// node's membership.
 pub(crate) async fn run(cluster: Arc<Cluster>) {
     let mut rounds = 0u32;
     while cluster.replica().is_none() {
-        if let Err(obstacle) = cluster.join_or_bootstrap().await {
+        if let Err(error) = cluster.join_or_bootstrap().await {
             rounds += 1;
-            if cluster.lifecycle.set_obstacle(&obstacle.0)
-                || rounds.is_multiple_of(LOG_EVERY_ROUNDS)
+            if cluster.lifecycle.set_join_error(&error.0) || rounds.is_multiple_of(LOG_EVERY_ROUNDS)
             {
-                tracing::info!(reason = %obstacle, "not a member of a cluster yet");
+                tracing::info!(reason = %error, "not a member of a cluster yet");
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -80,35 +79,35 @@ pub(crate) async fn run(cluster: Arc<Cluster>) {
     std::future::pending::<()>().await;
 }
 
-/// Results of greeting the configured peers.
+/// Results of the handshakes with the configured peers.
 #[derive(Debug, Default)]
-pub(super) struct GreetingReplies {
-    /// Address and greeting of each peer, keyed by its process nonce (`run`).
-    pub(super) greetings: BTreeMap<u64, (String, Greeting)>,
+pub(super) struct HandshakeReplies {
+    /// Address and handshake of each peer, keyed by its process nonce (`run`).
+    pub(super) handshakes: BTreeMap<u64, (String, Handshake)>,
     /// Address of a member which reports that this node was removed from the cluster.
     pub(super) removed_by: Option<String>,
-    /// Errors of the peers that sent no greeting.
+    /// Errors of the peers that sent no handshake.
     pub(super) errors: Vec<String>,
 }
 
-impl GreetingReplies {
+impl HandshakeReplies {
     /// Checks that this node supports the highest cluster version that any member of `cluster`
     /// reports.
     pub(super) fn check_cluster_version(&self, cluster: ClusterId) -> Result<(), VersionError> {
-        let greetings = self.greetings.values().map(|(_, greeting)| greeting);
+        let handshakes = self.handshakes.values().map(|(_, handshake)| handshake);
         let members =
-            greetings.filter(|greeting| greeting.member.is_some_and(|(id, _)| id == cluster));
+            handshakes.filter(|handshake| handshake.member.is_some_and(|(id, _)| id == cluster));
         let version = members
-            .filter_map(|greeting| greeting.cluster_version)
+            .filter_map(|handshake| handshake.cluster_version)
             .max();
         version.map_or(Ok(()), |version| Versions::OWN.check(version))
     }
 }
 
 impl Cluster {
-    pub(in crate::cluster) fn greeting(&self) -> Greeting {
+    pub(in crate::cluster) fn handshake(&self) -> Handshake {
         let identity = self.replica().map(|replica| replica.identity());
-        Greeting {
+        Handshake {
             member: identity.map(|identity| (identity.cluster, identity.node)),
             address: self.settings.address.clone(),
             run: self.process_nonce,
@@ -128,25 +127,26 @@ impl Cluster {
             .is_some_and(|replica| !replica.internal().lags().iter().any(is_cut_off))
     }
 
-    /// Greets all configured peers. Ignores this process itself, and the members of an old cluster
-    /// that a recovery has replaced.
-    pub(super) async fn greet(&self, own: Greeting) -> GreetingReplies {
+    /// Sends `own` to all configured peers, and returns their handshakes.
+    ///
+    /// Ignores this process itself, and the members of an old cluster that a recovery has replaced.
+    pub(super) async fn exchange_handshakes(&self, own: Handshake) -> HandshakeReplies {
         let addresses = addresses::addresses(&self.settings.peers).await;
         let request = NodeRequest::Hello(own.clone());
         let calls = addresses.iter().map(async |address| {
             (
                 address,
-                self.call_peer(address, &request, GREETING_TIMEOUT).await,
+                self.call_peer(address, &request, HANDSHAKE_TIMEOUT).await,
             )
         });
-        let mut replies = GreetingReplies::default();
+        let mut replies = HandshakeReplies::default();
         for (address, answer) in futures_util::future::join_all(calls).await {
             match answer {
-                Ok(NodeResponse::Hello(greeting)) if greeting.run != self.process_nonce => {
-                    former_members::stop_if_replaced(self, &own, &greeting);
+                Ok(NodeResponse::Hello(handshake)) if handshake.run != self.process_nonce => {
+                    former_members::stop_if_replaced(self, &own, &handshake);
                     replies
-                        .greetings
-                        .insert(greeting.run, (address.clone(), greeting));
+                        .handshakes
+                        .insert(handshake.run, (address.clone(), handshake));
                 }
                 Ok(NodeResponse::Hello(_)) => {}
                 Ok(NodeResponse::Removed) => replies.removed_by = Some(address.clone()),
@@ -162,23 +162,23 @@ impl Cluster {
 
     /// Makes one attempt to join or found a cluster, on a node without data. The error explains why
     /// the node must wait.
-    pub(in crate::cluster) async fn join_or_bootstrap(&self) -> Result<(), JoinObstacle> {
+    pub(in crate::cluster) async fn join_or_bootstrap(&self) -> Result<(), JoinAttemptError> {
         let _joining =
-            readiness::begin_join(self).map_err(|reason| JoinObstacle(reason.to_string()))?;
-        let GreetingReplies {
-            greetings, errors, ..
-        } = self.greet(self.greeting()).await;
-        let mut peers: Vec<_> = greetings.values().collect();
+            readiness::begin_join(self).map_err(|reason| JoinAttemptError(reason.to_string()))?;
+        let HandshakeReplies {
+            handshakes, errors, ..
+        } = self.exchange_handshakes(self.handshake()).await;
+        let mut peers: Vec<_> = handshakes.values().collect();
         // Prefer up-to-date members, because a removed or partitioned member cannot accept this
         // node.
-        peers.sort_by_key(|(_, greeting)| !greeting.led);
+        peers.sort_by_key(|(_, handshake)| !handshake.led);
         let members: Vec<_> = (peers.into_iter())
-            .filter_map(|(at, greeting)| Some((at, greeting.member?.0, greeting.shards)))
+            .filter_map(|(at, handshake)| Some((at, handshake.member?.0, handshake.shards)))
             .collect();
         if let Some((first, cluster, shards)) = members.first() {
             if let Some((second, other, _)) = members.iter().find(|(_, other, _)| other != cluster)
             {
-                return Err(JoinObstacle(format!(
+                return Err(JoinAttemptError(format!(
                     "{first} belongs to cluster {cluster} and {second} to {other}: remove one of them from cluster.peers"
                 )));
             }
@@ -186,10 +186,10 @@ impl Cluster {
             self.check_shards(*shards)?;
             return self.join(first).await;
         }
-        self.bootstrap(greetings, &errors).await
+        self.bootstrap(handshakes, &errors).await
     }
 
-    pub(super) async fn join(&self, address: &str) -> Result<(), JoinObstacle> {
+    pub(super) async fn join(&self, address: &str) -> Result<(), JoinAttemptError> {
         let request = NodeRequest::Join {
             address: self.settings.address.clone(),
             nonce: self.process_nonce,
@@ -198,14 +198,14 @@ impl Cluster {
         let answer = self
             .call_peer(address, &request, self.settings.change_timeout)
             .await
-            .map_err(|error| JoinObstacle(error.0))?;
+            .map_err(|error| JoinAttemptError(error.0))?;
         let NodeResponse::Joined {
             cluster,
             node,
             shards,
         } = answer
         else {
-            return Err(JoinObstacle(format!(
+            return Err(JoinAttemptError(format!(
                 "{address} did not accept this node: {}",
                 answer.into_reason()
             )));
@@ -223,14 +223,14 @@ impl Cluster {
         .await
     }
 
-    fn check_shards(&self, shards: u16) -> Result<(), JoinObstacle> {
+    fn check_shards(&self, shards: u16) -> Result<(), JoinAttemptError> {
         match self
             .settings
             .shards
             .filter(|configured| *configured != shards)
         {
             None => Ok(()),
-            Some(configured) => Err(JoinObstacle(format!(
+            Some(configured) => Err(JoinAttemptError(format!(
                 "the cluster has {shards} shards, but cluster.shards is {configured}: set it to {shards}, because a \
                  cluster's shard count never changes"
             ))),
@@ -238,86 +238,86 @@ impl Cluster {
     }
 
     /// Stores this node's identity in place of any earlier data, and starts its shards.
-    async fn become_member(&self, record: NodeRecord) -> Result<(), JoinObstacle> {
+    async fn become_member(&self, record: NodeRecord) -> Result<(), JoinAttemptError> {
         let _guard = self.join_lock.lock().await;
         if self.replica().is_some() {
             return Ok(());
         }
         self.storage
             .create(&record)
-            .map_err(|error| JoinObstacle(error.to_string()))?;
+            .map_err(|error| JoinAttemptError(error.to_string()))?;
         self.start_shards(&record)
             .await
-            .map_err(|error| JoinObstacle(error.to_string()))
+            .map_err(|error| JoinAttemptError(error.to_string()))
     }
 
     async fn bootstrap(
         &self,
-        replies: BTreeMap<u64, (String, Greeting)>,
+        replies: BTreeMap<u64, (String, Handshake)>,
         errors: &[String],
-    ) -> Result<(), JoinObstacle> {
+    ) -> Result<(), JoinAttemptError> {
         // A node discards its stored data only to join a running cluster, never to found a new one.
         if let Some(earlier) = self
             .storage
             .load()
-            .map_err(|error| JoinObstacle(error.to_string()))?
+            .map_err(|error| JoinAttemptError(error.to_string()))?
         {
-            return Err(JoinObstacle(format!(
+            return Err(JoinAttemptError(format!(
                 "no member of cluster {} responds, whose data is in server.data_dir (empty it to create a new cluster)",
                 earlier.identity.cluster
             )));
         }
-        let own = self.greeting();
-        let mut greetings: Vec<Greeting> = replies
+        let own = self.handshake();
+        let mut handshakes: Vec<Handshake> = replies
             .into_values()
-            .map(|(_, greeting)| greeting)
+            .map(|(_, handshake)| handshake)
             .collect();
-        for other in &greetings {
+        for other in &handshakes {
             if (other.shards, other.size) != (own.shards, own.size) {
-                return Err(JoinObstacle(format!(
+                return Err(JoinAttemptError(format!(
                     "{} is configured for a cluster of {} nodes with {} shards, this node for {} with {}: use the \
                      same cluster.size and cluster.shards on all nodes",
                     other.address, other.size, other.shards, own.size, own.shards
                 )));
             }
             if other.versions.oldest != own.versions.oldest {
-                return Err(JoinObstacle(format!(
+                return Err(JoinAttemptError(format!(
                     "{} would create a cluster of version {}, this node one of version {}: use the same release on all nodes",
                     other.address, other.versions.oldest, own.versions.oldest
                 )));
             }
         }
-        greetings.push(own.clone());
-        greetings.sort_by(|a, b| a.address.peer.cmp(&b.address.peer));
-        greetings.dedup_by(|a, b| a.address.peer == b.address.peer);
+        handshakes.push(own.clone());
+        handshakes.sort_by(|a, b| a.address.peer.cmp(&b.address.peer));
+        handshakes.dedup_by(|a, b| a.address.peer == b.address.peer);
         let size = usize::from(own.size);
-        if greetings.len() < size {
+        if handshakes.len() < size {
             let errors = if errors.is_empty() {
                 String::new()
             } else {
                 format!(" ({})", errors.join("; "))
             };
-            return Err(JoinObstacle(format!(
+            return Err(JoinAttemptError(format!(
                 "found {} of {size} nodes{errors}",
-                greetings.len()
+                handshakes.len()
             )));
         }
-        if greetings[0].run != self.process_nonce {
-            return Err(JoinObstacle(format!(
+        if handshakes[0].run != self.process_nonce {
+            return Err(JoinAttemptError(format!(
                 "waiting for {} to create the cluster",
-                greetings[0].address
+                handshakes[0].address
             )));
         }
-        let founder = |(id, greeting): (u64, &Greeting)| {
+        let founder = |(id, handshake): (u64, &Handshake)| {
             let known = KnownNode {
-                address: greeting.address.clone(),
-                nonce: greeting.run,
+                address: handshake.address.clone(),
+                nonce: handshake.run,
                 voter: true,
             };
             (NodeId(id), known)
         };
         let founders = (1..)
-            .zip(greetings.iter().take(size))
+            .zip(handshakes.iter().take(size))
             .map(founder)
             .collect();
         let cluster = ClusterId::founded(self.process_nonce, fingerprint(&founders));
@@ -352,8 +352,12 @@ impl Cluster {
             // then a replacement, and must not receive the founder's id.
             while self.directory().is_empty()
                 && !matches!(
-                    self.call_peer(address, &NodeRequest::Found(plan.clone()), GREETING_TIMEOUT)
-                        .await,
+                    self.call_peer(
+                        address,
+                        &NodeRequest::Found(plan.clone()),
+                        HANDSHAKE_TIMEOUT
+                    )
+                    .await,
                     Ok(NodeResponse::Founding)
                 )
             {
@@ -470,13 +474,13 @@ impl Cluster {
         let mut was_member = false;
         loop {
             tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL).await;
-            let greeting = self.greeting();
-            was_member |= greeting.led;
+            let handshake = self.handshake();
+            was_member |= handshake.led;
             let is_listed = !member.machine.directory().was_removed(node);
-            if is_listed && greeting.led {
+            if is_listed && handshake.led {
                 continue;
             }
-            let Some(by) = self.witness_of_removal(node, greeting).await else {
+            let Some(by) = self.witness_of_removal(node, handshake).await else {
                 continue;
             };
             let removed = format!("{node} was removed from its cluster (reported by {by})");
@@ -505,8 +509,8 @@ impl Cluster {
     /// Returns the name of a peer that confirms that this node has left all shards. The node's own
     /// log cannot show this: the shards stop replicating to it, and it may have been removed while
     /// it was down.
-    async fn witness_of_removal(&self, node: NodeId, greeting: Greeting) -> Option<String> {
-        if let Some(address) = self.greet(greeting).await.removed_by {
+    async fn witness_of_removal(&self, node: NodeId, handshake: Handshake) -> Option<String> {
+        if let Some(address) = self.exchange_handshakes(handshake).await.removed_by {
             return Some(address);
         }
         // Fall back to the directory, because `cluster.peers` may list none of the remaining
@@ -518,7 +522,7 @@ impl Cluster {
         (progress == Ok(CommandProgress::Complete)).then(|| "another member".to_owned())
     }
 
-    pub(in crate::cluster) fn handle_hello(&self, other: &Greeting) -> NodeResponse {
+    pub(in crate::cluster) fn handle_hello(&self, other: &Handshake) -> NodeResponse {
         // Refuse new nodes while this node is leaving the cluster, so that they neither wait for it
         // to accept them nor count it as a founder.
         if other.member.is_none() && readiness::is_departing(self) {
@@ -532,7 +536,7 @@ impl Cluster {
         {
             return NodeResponse::Removed;
         }
-        let own = self.greeting();
+        let own = self.handshake();
         former_members::stop_if_replaced(self, &own, other);
         NodeResponse::Hello(own)
     }
@@ -571,7 +575,7 @@ impl Cluster {
             .await
         {
             Ok(()) => NodeResponse::Founding,
-            Err(obstacle) => NodeResponse::Refused(obstacle.0),
+            Err(error) => NodeResponse::Refused(error.0),
         }
     }
 
@@ -581,13 +585,17 @@ impl Cluster {
     async fn check_still_joining(&self, address: &NodeAddress, nonce: u64) -> Result<(), String> {
         let peer = &address.peer;
         match self
-            .call_peer(peer, &NodeRequest::Hello(self.greeting()), GREETING_TIMEOUT)
+            .call_peer(
+                peer,
+                &NodeRequest::Hello(self.handshake()),
+                HANDSHAKE_TIMEOUT,
+            )
             .await
         {
             Ok(NodeResponse::Hello(other)) if other.run != nonce => {
                 Err(format!("another process runs at {peer}"))
             }
-            Ok(NodeResponse::Hello(Greeting {
+            Ok(NodeResponse::Hello(Handshake {
                 member: Some((cluster, node)),
                 ..
             })) => Err(format!("{peer} is already {node} of cluster {cluster}")),

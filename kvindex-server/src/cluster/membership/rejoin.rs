@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use kvindex_core::replication::{ClusterId, NodeIdentity};
 
-use crate::cluster::peers::messages::Greeting;
+use crate::cluster::peers::messages::Handshake;
 use crate::cluster::state::storage::StorageError;
 use crate::cluster::{Cluster, JoinError};
 
@@ -32,19 +32,19 @@ pub(crate) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
     } = record.identity;
     let me = Some((ours, node));
     let replies = cluster
-        .greet(Greeting {
+        .exchange_handshakes(Handshake {
             member: me,
             shards,
-            ..cluster.greeting()
+            ..cluster.handshake()
         })
         .await;
     if let Some(replaced) = cluster.replaced.get() {
         return Err(replaced.clone().into());
     }
     if let Some((address, _)) = replies
-        .greetings
+        .handshakes
         .values()
-        .find(|(_, greeting)| greeting.member == me)
+        .find(|(_, handshake)| handshake.member == me)
     {
         return Err(JoinError::DuplicateNode {
             node,
@@ -57,9 +57,9 @@ pub(crate) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
         return Ok(());
     }
     let clusters = replies
-        .greetings
+        .handshakes
         .values()
-        .filter_map(|(at, greeting)| Some((at, greeting.member?.0)));
+        .filter_map(|(at, handshake)| Some((at, handshake.member?.0)));
     let (own, others): (Vec<_>, Vec<_>) = clusters.partition(|(_, id)| *id == ours);
     if let (true, Some((address, theirs))) = (own.is_empty(), others.first()) {
         return Err(JoinError::OtherCluster {
@@ -109,8 +109,8 @@ async fn replace_damaged_data(
         let is_last_attempt = Instant::now() >= deadline;
         match request_new_id(cluster, ours).await {
             Ok(()) => return Ok(()),
-            Err(obstacle) if is_last_attempt => {
-                return Err(JoinError::DamagedWithoutCluster { damage, obstacle });
+            Err(reason) if is_last_attempt => {
+                return Err(JoinError::DamagedWithoutCluster { damage, reason });
             }
             Err(_) => sleep(RETRY_DELAY).await,
         }
@@ -120,9 +120,9 @@ async fn replace_damaged_data(
 /// Requests a new id from a member that has a leader in every shard. On failure, returns the
 /// reason.
 async fn request_new_id(cluster: &Cluster, ours: ClusterId) -> Result<(), String> {
-    let replies = cluster.greet(cluster.greeting()).await;
-    let running = replies.greetings.values().find(|(_, greeting)| {
-        greeting.led && greeting.member.is_some_and(|(theirs, _)| theirs == ours)
+    let replies = cluster.exchange_handshakes(cluster.handshake()).await;
+    let running = replies.handshakes.values().find(|(_, handshake)| {
+        handshake.led && handshake.member.is_some_and(|(theirs, _)| theirs == ours)
     });
     match running {
         Some((address, _)) => cluster

@@ -1,5 +1,5 @@
-//! Messages between nodes, apart from the shards' Raft messages: greetings, bootstrap, joining, and
-//! changes for the leader of a shard. They travel in the same
+//! Messages between nodes, apart from the shards' Raft messages: handshakes, bootstrap, joining,
+//! and changes for the leader of a shard. They travel in the same
 //! [`Envelope`](kvindex_core::internal::replication::Envelope) as those of the shards.
 
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use crate::node::{
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version
 /// must be able to read it, so its format never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Greeting {
+pub(crate) struct Handshake {
     /// The node's cluster and its id there; `None` before it is a member.
     pub(crate) member: Option<(ClusterId, NodeId)>,
     /// Addresses of the node.
@@ -55,8 +55,8 @@ pub(crate) struct BootstrapPlan {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum NodeRequest {
-    /// Asks for the greeting of the receiver.
-    Hello(Greeting),
+    /// Asks for the handshake of the receiver.
+    Hello(Handshake),
     /// Asks the receiver to found the cluster according to the plan.
     Found(BootstrapPlan),
     /// Asks for an id in the receiver's cluster.
@@ -122,7 +122,7 @@ pub(crate) enum MemberRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum NodeResponse {
-    Hello(Greeting),
+    Hello(Handshake),
     Founding,
     Joined {
         cluster: ClusterId,
@@ -138,7 +138,7 @@ pub(crate) enum NodeResponse {
     Unsure(String),
     /// The request was refused; a retry does not help.
     Refused(String),
-    /// Reply to a greeting from a node that was removed from this cluster.
+    /// Reply to a handshake from a node that was removed from this cluster.
     Removed,
     /// Digest at a checkpoint; `None` if the node has not recorded it. It names the node, because a
     /// new node may have taken over the address of a voter.

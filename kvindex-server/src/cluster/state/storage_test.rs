@@ -130,13 +130,13 @@ fn failed_write_of_the_identity_is_reported() {
     let folder = kvindex_testkit::temp_dir();
     let storage = directory(&folder);
     // A folder in the place of the temporary file fails the write, also for root.
-    let obstacle = folder.path().join("node.json.tmp");
-    fs::create_dir(&obstacle).unwrap();
+    let blocking_folder = folder.path().join("node.json.tmp");
+    fs::create_dir(&blocking_folder).unwrap();
     storage.create(&record(2)).unwrap_err();
-    fs::remove_dir(&obstacle).unwrap();
+    fs::remove_dir(&blocking_folder).unwrap();
     storage.create(&record(2)).unwrap();
 
-    fs::create_dir(&obstacle).unwrap();
+    fs::create_dir(&blocking_folder).unwrap();
     storage.store(&record(3)).unwrap_err();
     storage
         .logs()

@@ -205,7 +205,7 @@ impl Fleet {
             let streams = StreamCounts {
                 all: 1,
                 partial: usize::from(!load.is_complete),
-                unfollowed: usize::from(!load.is_followed),
+                unreliable: usize::from(!load.is_followed),
             };
             self.hits.record_streams(streams, self.now_ms);
         }

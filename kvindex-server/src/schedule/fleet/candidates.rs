@@ -138,7 +138,7 @@ impl CandidateList {
             }
         }
         Ok(ResolvedSet {
-            edition: roster.edition,
+            version: roster.version,
             positions: positions.into_iter().flatten().collect(),
             others: others.into(),
             ..ResolvedSet::from_candidates(candidates)
@@ -179,11 +179,11 @@ impl NamedRanks {
     }
 }
 
-/// The engines of a [`CandidateList`], resolved against one version (`edition`) of the `Roster`,
+/// The engines of a [`CandidateList`], resolved against one version of the `Roster`,
 /// the model's list of engines.
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedSet {
-    pub(crate) edition: u64,
+    pub(crate) version: u64,
     pub(crate) candidates: Arc<Candidates>,
     /// The candidates that are not registered workers. Holding these references prevents reuse of
     /// their ids.

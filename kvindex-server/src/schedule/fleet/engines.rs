@@ -230,7 +230,7 @@ impl SchedulerEngines {
     ) -> Result<(Arc<ResolvedSet>, Option<ListId>), CandidateError> {
         if let Some(set) = list
             .resolved
-            .take_if(|set| set.edition == fleet.roster.edition)
+            .take_if(|set| set.version == fleet.roster.version)
         {
             return Ok((set, Some(id)));
         }

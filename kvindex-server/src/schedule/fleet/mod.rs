@@ -234,7 +234,7 @@ impl ModelFleet {
     fn has_same_reports(&self, other: &Self) -> bool {
         let address = |report: &Option<Arc<EngineReport>>| report.as_ref().map(Arc::as_ptr);
         let own = self.reports.iter().map(address);
-        self.roster.edition == other.roster.edition && own.eq(other.reports.iter().map(address))
+        self.roster.version == other.roster.version && own.eq(other.reports.iter().map(address))
     }
 
     fn list_adapters(&self) -> LoadedAdapters {

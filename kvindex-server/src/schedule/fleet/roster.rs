@@ -57,7 +57,7 @@ pub(crate) struct Roster {
     /// The engines, sorted by worker id and rank.
     pub(crate) engines: Vec<FleetEngine>,
     /// Version number, incremented whenever `engines` changes.
-    pub(crate) edition: u64,
+    pub(crate) version: u64,
     /// All engines as a candidate set.
     pub(crate) all: Arc<ResolvedSet>,
     /// Whether P/D disaggregation is mandatory. True for SGLang, whose decode engines cannot
@@ -135,7 +135,7 @@ impl Roster {
                 });
             }
         }
-        next.edition = self.edition + u64::from(next.engines != self.engines);
+        next.version = self.version + u64::from(next.engines != self.engines);
         next.index_engines();
         let tables = numberings.into_iter().map(|numbering| StreamEngines {
             engines: next.translate(&numbering),

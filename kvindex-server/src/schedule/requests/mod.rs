@@ -517,7 +517,7 @@ impl OpenRequests {
             return None;
         }
         let Some(charge) = self.hash_budget.charge(blocks.hashes.len(), usage) else {
-            self.statistics.unfollowed += 1;
+            self.statistics.untracked_prefills += 1;
             return None;
         };
         Some(Arc::new(FollowedPrompt::new(id, blocks, charge)))

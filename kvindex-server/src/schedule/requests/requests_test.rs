@@ -382,8 +382,10 @@ fn all_models_share_one_budget_for_hashes() {
         assert_eq!(rig.all.next_prefills(16).len(), 1);
     }
     // Waiting requests stop at half of the budget, which is four of these prompts.
-    let unfollowed = rigs.each_ref().map(|rig| rig.all.statistics.unfollowed);
-    assert_eq!(unfollowed, [2, 5]);
+    let untracked_prefills = rigs
+        .each_ref()
+        .map(|rig| rig.all.statistics.untracked_prefills);
+    assert_eq!(untracked_prefills, [2, 5]);
     for rig in &mut rigs {
         rig.run_for(LEASE);
     }

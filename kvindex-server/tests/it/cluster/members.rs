@@ -346,7 +346,7 @@ async fn last_voter_without_a_data_directory_passes_its_vote_to_a_learner() {
     rig.base.cluster.size = 1;
     rig.start_as(0, in_memory).await.unwrap();
     rig.wait_ready().await;
-    // The second node must not found a cluster of its own if a greeting times out.
+    // The second node must not found a cluster of its own if a handshake times out.
     rig.base.cluster.size = 2;
     rig.start_as(1, in_memory).await.unwrap();
     rig.wait_ready().await;

@@ -304,9 +304,9 @@ async fn former_members_stop_and_all_other_nodes_ignore_them() {
     rig.stop_all().await;
 }
 
-/// If all nodes start at the same time, no greeting of the start is answered.
+/// If all nodes start at the same time, no handshake of the start is answered.
 #[tokio::test(flavor = "multi_thread")]
-async fn former_majority_stops_without_a_greeting_at_its_start() {
+async fn former_majority_stops_without_a_handshake_at_its_start() {
     let mut rig = TestCluster::start_three().await;
     rig.stop_all().await;
     recover(rig.data_dir(0)).await;

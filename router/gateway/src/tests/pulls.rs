@@ -56,8 +56,8 @@ impl Peers {
         })
         .await;
         rig.fleet.refresh().await.unwrap();
-        let greeting = json!({"model": "llama", "prompt": [0]});
-        assert_eq!(rig.post(KEY, &greeting).await.status, 200);
+        let warm_up = json!({"model": "llama", "prompt": [0]});
+        assert_eq!(rig.post(KEY, &warm_up).await.status, 200);
         Self {
             rig,
             source,
