@@ -64,7 +64,7 @@ def main(binary):
     print(f"machine code: {code / 1e6:.1f} MB; the limit is {LIMIT_BYTES / 1e6:.1f} MB")
     if code > LIMIT_BYTES:
         sys.exit(
-            'Too much machine code. See "Keep the build short" in CONTRIBUTING.md. If the growth is needed, raise '
+            'Too much machine code. See "Keep the build short" in DEVELOPMENT.md. If the growth is needed, raise '
             "LIMIT_BYTES in .ci/code_size.py."
         )
 

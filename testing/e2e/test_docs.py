@@ -24,6 +24,22 @@ BLOCK = re.compile(
 MAINTAINER_NOTE = re.compile(
     r"\brun in CI\b|\btest_readme\.py|\bTODO\b|\bFIXME\b", re.I
 )
+# A page's path and its anchor. In a URL or after a commit's hash, the path belongs to another tree.
+PAGE_ADDRESS = re.compile(r"(?<![\w:/])(?:/?\.\./)*(docs/[\w/-]+\.md)(?:#([\w-]+))?")
+# These files cite the pages of other projects.
+FILES_WITH_FOREIGN_ADDRESSES = (
+    "testing/deployments/",
+    "kvindex-ingest/src/decode/mooncake_test.rs",
+)
+# The folder of each part of the table of contents.
+FOLDERS = {
+    "Use the index": "use",
+    "Debug": "debug",
+    "Connect engines": "engines",
+    "Operate": "operate",
+    "Reference": "reference",
+    "Router": "router",
+}
 START_NODE = (
     "kvindex serve &\nuntil curl -fs 127.0.0.1:9590/readyz; do sleep 0.1; done\n"
 )
@@ -90,6 +106,22 @@ def test_links_in_markdown_files():
     )
 
 
+def test_addresses_outside_links_name_existing_pages():
+    """Alerts, the chart, scripts and comments name pages by their paths from the root."""
+    dead = []
+    addresses = 0
+    for name in processes.run("git", "-C", ROOT, "ls-files").stdout.splitlines():
+        if name.startswith(FILES_WITH_FOREIGN_ADDRESSES) or not (ROOT / name).exists():
+            continue
+        text = (ROOT / name).read_text(errors="ignore")
+        for page, anchor in PAGE_ADDRESS.findall(text):
+            addresses += 1
+            exists = (ROOT / page).is_file()
+            if not exists or (anchor and anchor not in read_markdown(ROOT / page)[1]):
+                dead.append(f"{name}: {page} {anchor}")
+    assert addresses > 100 and not dead, "\n".join(dead)
+
+
 @functools.cache
 def built_site():
     """Returns the folder of the site."""
@@ -101,7 +133,9 @@ def built_site():
 @pytest.mark.needs(tools.MDBOOK)
 def test_site_builds_with_search_and_without_dead_links():
     site = built_site()
-    assert "routing.html#waiting" in next(site.glob("searchindex*.js")).read_text()
+    assert (
+        "router/routing.html#waiting" in next(site.glob("searchindex*.js")).read_text()
+    )
     files = [file for file in site.rglob("*.html") if file.name != "404.html"]
     assert not (dead := list(dead_links(files, read_html, site))), "\n".join(dead)
 
@@ -134,6 +168,13 @@ def test_navigation_has_every_page_except_decisions():
         if "decisions" not in path.relative_to(DOCS).parts
     }
     assert files == {*PAGES, "SUMMARY.md"}
+
+
+def test_folders_mirror_the_table_of_contents():
+    _, *parts = (DOCS / "SUMMARY.md").read_text().split("\n# ")
+    for part in parts:
+        title = part.splitlines()[0]
+        assert set(re.findall(r"\]\(([^/)]*)", part)) == {FOLDERS[title]}, title
 
 
 def test_index_of_decisions_has_every_decision():
