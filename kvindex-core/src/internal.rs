@@ -24,7 +24,7 @@ pub use crate::sharded::{
 pub use crate::stream_ref::StreamRef;
 pub use crate::version::{Version, has_test_rules};
 pub use least_match::{TEMPLATE_BLOCKS, least_match_of_prefix};
-pub use role::Role;
+pub use role::EngineRole;
 pub use scrape::EngineScrape;
 
 /// Histograms of durations.

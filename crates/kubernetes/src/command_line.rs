@@ -4,7 +4,7 @@
 //! run in this pod. It also supplies all other settings if the engine is still loading its model,
 //! has no HTTP server, or is too old.
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -60,7 +60,7 @@ pub(crate) struct EngineFlags {
     pub(crate) ranks: RankLayout,
     /// The engine's P/D role according to SGLang's `--disaggregation-mode`, or the `kv_role` of
     /// vLLM's connector.
-    pub(crate) stage: Option<Role>,
+    pub(crate) stage: Option<EngineRole>,
     /// vLLM's KV connectors and weight settings, which vLLM itself reports only in development
     /// mode. `None` for SGLang, which always reports them, or if the engine may receive flags that
     /// the command line does not show.
@@ -431,13 +431,13 @@ impl FlagList {
         names.into_iter().map(str::to_owned).collect()
     }
 
-    fn stage(&self) -> Option<Role> {
+    fn stage(&self) -> Option<EngineRole> {
         let config = self.value(&[TRANSFER_FLAG]).unwrap_or_default();
         let config: Value = serde_json::from_str(config).unwrap_or_default();
         let mode = self.value(&["--disaggregation-mode"]);
         match mode.or(config["kv_role"].as_str())? {
-            "prefill" | "kv_producer" => Some(Role::Prefill),
-            "decode" | "kv_consumer" => Some(Role::Decode),
+            "prefill" | "kv_producer" => Some(EngineRole::Prefill),
+            "decode" | "kv_consumer" => Some(EngineRole::Decode),
             _ => None,
         }
     }

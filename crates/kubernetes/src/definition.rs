@@ -3,7 +3,7 @@
 //! engine that spans several pods, a *follower* receives its requests through another pod, its
 //! *leader*, and takes its description and its address from that pod.
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use std::collections::BTreeMap;
 
 use kvindex_core::command::GapPolicy;
@@ -296,12 +296,12 @@ fn describe(
         ),
     })?;
     let by_platform = roles::from_platform_labels(label, server, &context.stages);
-    let by_flags = roles::from_flags(server, &context.stages).map(Role::name);
+    let by_flags = roles::from_flags(server, &context.stages).map(EngineRole::name);
     let role_label = label(&keys.role)
         .or(by_platform)
         .or(facts.role.as_deref())
         .or(by_flags);
-    let role = if let Some(role) = Role::parse(role_label) {
+    let role = if let Some(role) = EngineRole::parse(role_label) {
         role.name().to_owned()
     } else {
         let word = role_label.unwrap_or_default().trim().to_ascii_lowercase();

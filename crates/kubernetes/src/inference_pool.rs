@@ -10,7 +10,7 @@ use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, reflector};
 use kube::{Api, Client, ResourceExt};
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,7 +43,7 @@ pub struct PoolPod {
     /// The pool's target ports that the pod uses, in ascending order.
     pub ports: Vec<u16>,
     /// The role in its labels.
-    pub role: Option<Role>,
+    pub role: Option<EngineRole>,
     /// The P/D group in its labels.
     pub group: Option<String>,
     /// Whether the pod is its P/D group's proxy rather than an engine.
@@ -238,8 +238,8 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
         .find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
     let label = |name: &str| pod.labels().get(name).cloned();
     let role = ROLE_LABELS.into_iter().find_map(label);
-    let role = role.map(|word| Role::from_label(Some(&word)));
-    if role == Some(Role::Encode) {
+    let role = role.map(|word| EngineRole::from_label(Some(&word)));
+    if role == Some(EngineRole::Encode) {
         return None;
     }
     let active = ACTIVE_PORTS

@@ -27,7 +27,7 @@ pub(crate) fn parse_engine_label(label: &str) -> Result<EngineKind, UnknownEngin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvindex_core::internal::Role;
+    use kvindex_core::internal::EngineRole;
 
     #[test]
     fn role_and_engine_labels_accept_known_spellings() {
@@ -39,13 +39,20 @@ mod tests {
             Some("aggreagted"),
             Some("Aggregated"),
         ] {
-            assert_eq!(Role::parse(label), Some(Role::Aggregate), "{label:?}");
+            assert_eq!(
+                EngineRole::parse(label),
+                Some(EngineRole::Aggregate),
+                "{label:?}"
+            );
         }
         assert_eq!(
-            (Role::parse(Some("prefill")), Role::parse(Some("Decode"))),
-            (Some(Role::Prefill), Some(Role::Decode))
+            (
+                EngineRole::parse(Some("prefill")),
+                EngineRole::parse(Some("Decode"))
+            ),
+            (Some(EngineRole::Prefill), Some(EngineRole::Decode))
         );
-        assert_eq!(Role::parse(Some("proxy")), None);
+        assert_eq!(EngineRole::parse(Some("proxy")), None);
         assert_eq!(parse_engine_label("vLLM-Ascend"), Ok(EngineKind::Vllm));
         assert_eq!(
             (parse_engine_label(""), parse_engine_label("SGLang")),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 
 use super::engine_pod::EnginePod;
 use super::labels::LLM_D_LABEL;
@@ -24,10 +24,15 @@ pub(super) fn from_platform_labels<'a>(
     stages: &Stages<'_>,
 ) -> Option<&'a str> {
     let counts = |value: &&str| {
-        Role::from_label(Some(value)) != Role::Decode || stages.llm_d_prefills.has_one_for(server)
+        EngineRole::from_label(Some(value)) != EngineRole::Decode
+            || stages.llm_d_prefills.has_one_for(server)
     };
-    let is_one_stage =
-        |value: &&str| matches!(Role::from_label(Some(value)), Role::Prefill | Role::Decode);
+    let is_one_stage = |value: &&str| {
+        matches!(
+            EngineRole::from_label(Some(value)),
+            EngineRole::Prefill | EngineRole::Decode
+        )
+    };
     let mut free = FREE_LABELS.into_iter().filter_map(&label);
     let llm_d = label(LLM_D_LABEL).filter(counts);
     llm_d.or_else(|| free.find(is_one_stage))
@@ -36,7 +41,7 @@ pub(super) fn from_platform_labels<'a>(
 /// Derives the role from a pod's command line. vLLM's `kv_producer` and `kv_consumer` may also
 /// refer to a KV store, so they count as prefill and decode only if another pod has the opposite
 /// role.
-pub(super) fn from_flags(pod: &EnginePod<'_>, stages: &Stages<'_>) -> Option<Role> {
+pub(super) fn from_flags(pod: &EnginePod<'_>, stages: &Stages<'_>) -> Option<EngineRole> {
     let flags = pod.flags()?;
     let is_paired = stages.producers.has_one_for(pod) && stages.consumers.has_one_for(pod);
     flags.stage.filter(|_| flags.is_sglang || is_paired)
@@ -59,10 +64,10 @@ impl<'a> Stages<'a> {
         };
         Self {
             llm_d_prefills: PodModels::new(pods, |pod| {
-                Role::from_label(pod.label(LLM_D_LABEL)) == Role::Prefill
+                EngineRole::from_label(pod.label(LLM_D_LABEL)) == EngineRole::Prefill
             }),
-            producers: with_stage(Role::Prefill),
-            consumers: with_stage(Role::Decode),
+            producers: with_stage(EngineRole::Prefill),
+            consumers: with_stage(EngineRole::Decode),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tracks whether each discovered engine is loading, sends events, or is ready but silent. Logs
 //! every change of state.
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -102,7 +102,7 @@ impl EngineStates {
 }
 
 fn decodes(engine: &FoundEngine) -> bool {
-    Role::from_label(engine.definition.spec.role.as_deref()) == Role::Decode
+    EngineRole::from_label(engine.definition.spec.role.as_deref()) == EngineRole::Decode
 }
 
 fn state_with_events(engine: &FoundEngine) -> EngineState {

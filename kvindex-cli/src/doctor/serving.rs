@@ -2,7 +2,7 @@
 
 use kvindex_client::Client;
 use kvindex_client::v1::{self, EngineStatus, TrustState};
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use kvindex_ingest::TrustReason;
 use kvindex_server::preflight::Finding;
 use std::collections::{BTreeMap, BTreeSet};
@@ -251,7 +251,7 @@ fn unavailable_reason(worker: &v1::Worker, status: EngineStatus) -> Option<Unava
         Some(UnavailableReason::Asleep)
     } else if is_unreachable(worker, status) {
         Some(UnavailableReason::Unreachable)
-    } else if !Role::from_label(worker.role.as_deref()).responds() {
+    } else if !EngineRole::from_label(worker.role.as_deref()).responds() {
         Some(UnavailableReason::OnlyPrefills)
     } else {
         None

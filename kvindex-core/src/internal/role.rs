@@ -2,19 +2,19 @@
 
 use serde::{Deserialize, Serialize};
 
-const SPELLINGS: [(&str, Role); 11] = [
-    ("", Role::Aggregate),
-    ("aggregate", Role::Aggregate),
-    ("prefill", Role::Prefill),
-    ("decode", Role::Decode),
-    ("encode", Role::Encode),
-    ("aggregated", Role::Aggregate),
+const SPELLINGS: [(&str, EngineRole); 11] = [
+    ("", EngineRole::Aggregate),
+    ("aggregate", EngineRole::Aggregate),
+    ("prefill", EngineRole::Prefill),
+    ("decode", EngineRole::Decode),
+    ("encode", EngineRole::Encode),
+    ("aggregated", EngineRole::Aggregate),
     // Old Helm charts of InferNex have this typo.
-    ("aggreagted", Role::Aggregate),
-    ("both", Role::Aggregate),
-    ("prefill-decode", Role::Aggregate),
-    ("encode-prefill-decode", Role::Aggregate),
-    ("encode-prefill", Role::Prefill),
+    ("aggreagted", EngineRole::Aggregate),
+    ("both", EngineRole::Aggregate),
+    ("prefill-decode", EngineRole::Aggregate),
+    ("encode-prefill-decode", EngineRole::Aggregate),
+    ("encode-prefill", EngineRole::Prefill),
 ];
 
 /// The part of a request that an engine handles.
@@ -22,7 +22,7 @@ const SPELLINGS: [(&str, Role); 11] = [
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
-pub enum Role {
+pub enum EngineRole {
     /// Both prefill and decode.
     #[default]
     Aggregate,
@@ -34,10 +34,10 @@ pub enum Role {
     Encode,
 }
 
-impl Role {
+impl EngineRole {
     /// Reads the role of a worker or the label of a pod, in the spellings of llm-d and InferNex and
-    /// in any letter case. No label means [`Role::Aggregate`]. Returns `None` for an unknown word,
-    /// such as `proxy`.
+    /// in any letter case. No label means [`EngineRole::Aggregate`]. Returns `None` for an unknown
+    /// word, such as `proxy`.
     #[must_use]
     pub fn parse(label: Option<&str>) -> Option<Self> {
         let label = label.unwrap_or_default().trim();
@@ -46,7 +46,7 @@ impl Role {
         Some(role)
     }
 
-    /// Like [`Role::parse`], but an unknown word means [`Role::Aggregate`].
+    /// Like [`EngineRole::parse`], but an unknown word means [`EngineRole::Aggregate`].
     #[must_use]
     pub fn from_label(label: Option<&str>) -> Self {
         Self::parse(label).unwrap_or_default()
@@ -77,14 +77,22 @@ mod tests {
 
     #[test]
     fn labels_are_read_in_any_case_and_unknown_ones_are_detected() {
-        for role in [Role::Aggregate, Role::Prefill, Role::Decode, Role::Encode] {
+        for role in [
+            EngineRole::Aggregate,
+            EngineRole::Prefill,
+            EngineRole::Decode,
+            EngineRole::Encode,
+        ] {
             let padded = format!(" {} ", role.name().to_uppercase());
-            assert_eq!(Role::parse(Some(role.name())), Some(role));
-            assert_eq!(Role::parse(Some(&padded)), Some(role));
+            assert_eq!(EngineRole::parse(Some(role.name())), Some(role));
+            assert_eq!(EngineRole::parse(Some(&padded)), Some(role));
         }
-        assert_eq!(Role::parse(None), Some(Role::Aggregate));
-        assert_eq!(Role::parse(Some("encode-prefill")), Some(Role::Prefill));
-        assert_eq!(Role::parse(Some("proxy")), None);
-        assert_eq!(Role::from_label(Some("proxy")), Role::Aggregate);
+        assert_eq!(EngineRole::parse(None), Some(EngineRole::Aggregate));
+        assert_eq!(
+            EngineRole::parse(Some("encode-prefill")),
+            Some(EngineRole::Prefill)
+        );
+        assert_eq!(EngineRole::parse(Some("proxy")), None);
+        assert_eq!(EngineRole::from_label(Some("proxy")), EngineRole::Aggregate);
     }
 }

@@ -3,7 +3,7 @@
 //! fields.
 
 use kvindex_core::engine::{Release, parse_version};
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use kvindex_core::internal::mirror::HashProfile;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::worker::DEFAULT_TENANT;
@@ -285,7 +285,12 @@ impl RawPool {
             "model",
             "already has a pool; the limit is one per tenant and model",
         )?;
-        let names = [Role::Prefill, Role::Decode, Role::Aggregate].map(Role::name);
+        let names = [
+            EngineRole::Prefill,
+            EngineRole::Decode,
+            EngineRole::Aggregate,
+        ]
+        .map(EngineRole::name);
         let is_role = |role: &String| names.contains(&role.as_str());
         require(
             roles.iter().all(is_role),

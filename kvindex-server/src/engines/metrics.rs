@@ -5,7 +5,7 @@
 //! The counters come from the engines, so the ratio of cached to prompt tokens is the true hit
 //! rate, regardless of what responses report. A value that an engine does not report has no series.
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use kvindex_engines::PullCounters;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -31,7 +31,7 @@ struct ScrapeSeries {
 }
 
 impl ScrapeSeries {
-    fn add(&self, scrape: &TargetScrape, role: Role) {
+    fn add(&self, scrape: &TargetScrape, role: EngineRole) {
         let Some(metrics) = scrape.metrics() else {
             return;
         };
@@ -51,7 +51,7 @@ impl ScrapeSeries {
         }
         // Skip decode workers. The prefill worker has already counted each prompt, and they would
         // count it again as cached.
-        if role == Role::Decode {
+        if role == EngineRole::Decode {
             return;
         }
         if let Some(pulls) = metrics.pulls {
@@ -131,7 +131,7 @@ pub(crate) fn scrapes_registry(node: &Node) -> Registry {
     let series = ScrapeSeries::default();
     for aged in node.scrapes().own_after(None) {
         if let Some(worker) = node.registered_worker(&aged.scrape.worker) {
-            let role = Role::from_label(worker.definition.spec.role.as_deref());
+            let role = EngineRole::from_label(worker.definition.spec.role.as_deref());
             series.add(&aged.scrape, role);
         }
     }
@@ -146,7 +146,7 @@ mod tests {
     use kvindex_engines::{EngineMetrics, PromptCounters};
 
     /// Returns the sample lines that are exported for a target with these metrics.
-    fn exported(metrics: EngineMetrics, role: Role) -> Vec<String> {
+    fn exported(metrics: EngineMetrics, role: EngineRole) -> Vec<String> {
         let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m\"");
         let scrape = TargetScrape {
             id: 0,
@@ -174,14 +174,14 @@ mod tests {
         };
         let labels = r#"{tenant="default",model="m\"",worker="w",address="a:1"}"#;
         assert_eq!(
-            exported(counting.clone(), Role::Prefill),
+            exported(counting.clone(), EngineRole::Prefill),
             [
                 format!("kvindex_engine_prompt_tokens_total{labels} 100"),
                 format!("kvindex_engine_cached_tokens_total{labels} 80"),
             ]
         );
-        assert!(exported(counting, Role::Decode).is_empty());
-        assert!(exported(EngineMetrics::default(), Role::Prefill).is_empty());
+        assert!(exported(counting, EngineRole::Decode).is_empty());
+        assert!(exported(EngineMetrics::default(), EngineRole::Prefill).is_empty());
     }
 
     #[test]
@@ -197,7 +197,7 @@ mod tests {
         };
         let labels = r#"{tenant="default",model="m\"",worker="w",address="a:1"}"#;
         assert_eq!(
-            exported(pulling.clone(), Role::Aggregate),
+            exported(pulling.clone(), EngineRole::Aggregate),
             [
                 format!("kvindex_engine_pulled_tokens_total{labels} 4000"),
                 format!("kvindex_engine_pull_transfers_total{labels} 2"),
@@ -205,6 +205,6 @@ mod tests {
                 format!("kvindex_engine_failed_pull_transfers_total{labels} 1"),
             ]
         );
-        assert!(exported(pulling, Role::Decode).is_empty());
+        assert!(exported(pulling, EngineRole::Decode).is_empty());
     }
 }

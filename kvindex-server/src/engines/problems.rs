@@ -1,7 +1,7 @@
 //! Compares a worker's definition with its engine's description, and finds missing engine flags.
 
 use kvindex_core::engine::parse_version;
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use kvindex_engines::{EngineDescription, EngineFlag, EventSource, FlagState, ReportGap};
 
 use crate::node::{EngineProblem, ScrapeOutcome};
@@ -75,8 +75,8 @@ fn silent_bootstrap(
 /// Returns true for a decode worker. Decode workers compute no prompts, so they often have neither
 /// a prefix cache nor events.
 fn is_decode(worker: &WorkerDefinition, reported: &EngineDescription) -> bool {
-    let defined = Role::from_label(worker.spec.role.as_deref());
-    reported.role.unwrap_or(defined) == Role::Decode
+    let defined = EngineRole::from_label(worker.spec.role.as_deref());
+    reported.role.unwrap_or(defined) == EngineRole::Decode
 }
 
 fn missing_flags(worker: &WorkerDefinition, reported: &EngineDescription) -> Vec<EngineProblem> {
@@ -203,7 +203,7 @@ fn differences(worker: &WorkerDefinition, reported: &EngineDescription) -> Vec<E
         problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
     }
     if let Some(role) = reported.role
-        && role != Role::from_label(spec.role.as_deref())
+        && role != EngineRole::from_label(spec.role.as_deref())
     {
         let role = role.name();
         let message = format!("the engine has the role {role}, but the worker does not");

@@ -1,7 +1,7 @@
 //! The matches of a sampled query at all streams of its model.
 
 use foldhash::HashSet;
-use kvindex_core::internal::{Role, StreamRef};
+use kvindex_core::internal::{EngineRole, StreamRef};
 use kvindex_core::{Filter, KvIndex, Query, QueryError, StreamId};
 
 use super::history::{StreamKey, stream_key};
@@ -35,7 +35,7 @@ impl FleetMatches {
                 dp_rank: id.dp_rank,
             })
         };
-        let only_decoders = Filter::default().with_role(Some(Role::Decode.name()));
+        let only_decoders = Filter::default().with_role(Some(EngineRole::Decode.name()));
         let no_prompt = Query::tokens(query.model, &[])
             .with_tenant(query.tenant)
             .with_top_k(0);

@@ -1,7 +1,7 @@
 //! The best workers of each prefill/decode (P/D) group, so that a router can select a prefill and a
 //! decode worker with one call.
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use std::collections::BTreeMap;
 
 use super::TrustedMatch;
@@ -33,7 +33,7 @@ pub(super) fn best_of_groups(workers: &[TrustedMatch]) -> Vec<GroupBest> {
             decode: None,
         };
         let group = groups.entry(name).or_insert_with(empty);
-        let Some(role) = Role::parse(spec.role.as_deref()) else {
+        let Some(role) = EngineRole::parse(spec.role.as_deref()) else {
             continue;
         };
         if group.prefill.is_none() && role.computes_prompts() {

@@ -1,6 +1,6 @@
 //! Connects the hit statistics to the node's index, workers and metrics.
 
-use kvindex_core::internal::{PreparedQuery, Role};
+use kvindex_core::internal::{EngineRole, PreparedQuery};
 use kvindex_core::{Prompt, Query, WorkerId, WorkerSpec};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -193,7 +193,9 @@ impl NodeHits<'_> {
             ..
         } in self.node.workers_of_model(tenant, model)
         {
-            if !drained && Role::from_label(definition.spec.role.as_deref()).computes_prompts() {
+            if !drained
+                && EngineRole::from_label(definition.spec.role.as_deref()).computes_prompts()
+            {
                 let streams = index
                     .worker_streams(&definition.spec.id)
                     .map(|it| it.streams)

@@ -1,7 +1,7 @@
 //! Finds the part of a prompt that a pool (a shared Mooncake store) holds, and how far it extends
 //! each worker's match. Blocks are looked up at the pool's metadata server, the *master*.
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use kvindex_core::internal::mirror::{Digest, HashProfile};
 use kvindex_core::{Query, WorkerMatch};
 use serde::{Deserialize, Serialize};
@@ -98,7 +98,11 @@ impl PoolAnswer {
     /// Converts the answer into the form that a scheduler uses; `None` if the pool's content is
     /// unknown.
     pub(crate) fn into_reach(self) -> Option<PoolReach> {
-        let mut roles = vec![Role::Aggregate, Role::Prefill, Role::Decode];
+        let mut roles = vec![
+            EngineRole::Aggregate,
+            EngineRole::Prefill,
+            EngineRole::Decode,
+        ];
         roles.retain(|role| self.pool.is_used_by(role.name()));
         Some(PoolReach {
             roles,
@@ -113,7 +117,7 @@ impl PoolAnswer {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PoolReach {
     /// The worker roles (aggregate, prefill or decode) that use the pool.
-    pub(crate) roles: Vec<Role>,
+    pub(crate) roles: Vec<EngineRole>,
     start: LookupStart,
     /// Token ranges that the pool holds, as in [`PoolContent`].
     ranges: Vec<Range<usize>>,
@@ -149,7 +153,7 @@ fn end_from(ranges: &[Range<usize>], start: usize) -> usize {
 }
 
 fn role_name(worker: &WorkerMatch) -> &'static str {
-    Role::from_label(worker.worker.role.as_deref()).name()
+    EngineRole::from_label(worker.worker.role.as_deref()).name()
 }
 
 impl PoolLookup {

@@ -3,7 +3,7 @@
 
 use kvindex_engines::{EngineMetrics, ScheduledRank};
 use kvindex_proto::v1;
-use kvindex_scheduler::{ConnectionOutcome, Role, Scheduler};
+use kvindex_scheduler::{ConnectionOutcome, EngineRole, Scheduler};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::time::Duration;
@@ -178,7 +178,7 @@ impl ModelScheduler {
         // prefill engines as pulled.
         let is_decode = at_address
             .iter()
-            .any(|engine| engine.role == Some(Role::Decode));
+            .any(|engine| engine.role == Some(EngineRole::Decode));
         let ranks: Vec<_> = at_address
             .iter()
             .map(|engine| ScheduledRank {

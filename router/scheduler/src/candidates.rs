@@ -1,6 +1,6 @@
 //! The engines that may serve a request.
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -78,7 +78,7 @@ pub struct Candidate {
     /// The engine.
     pub engine: EngineId,
     /// The engine's role. A decode engine whose group has no prefill engine serves whole requests.
-    pub role: Role,
+    pub role: EngineRole,
     /// The engine's P/D group. All engines without a group form one group.
     pub group: Option<Arc<str>>,
 }
@@ -89,14 +89,14 @@ impl Candidate {
     pub fn new(engine: EngineId) -> Self {
         Self {
             engine,
-            role: Role::Aggregate,
+            role: EngineRole::Aggregate,
             group: None,
         }
     }
 
     /// Sets the part of a request that the engine handles.
     #[must_use]
-    pub fn with_role(mut self, role: Role) -> Self {
+    pub fn with_role(mut self, role: EngineRole) -> Self {
         self.role = role;
         self
     }
@@ -115,11 +115,11 @@ impl Candidate {
 /// engine is listed twice, its first entry wins. Encoders are left out.
 ///
 /// ```
-/// use kvindex_scheduler::{Candidate, Candidates, EngineId, Role};
+/// use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineRole};
 ///
 /// let engines = [
-///     Candidate::new(EngineId(0)).with_role(Role::Prefill),
-///     Candidate::new(EngineId(1)).with_role(Role::Decode),
+///     Candidate::new(EngineId(0)).with_role(EngineRole::Prefill),
+///     Candidate::new(EngineId(1)).with_role(EngineRole::Decode),
 /// ];
 /// let pair: Candidates = engines.into_iter().collect();
 /// assert!(pair.prefill_engines().contains(EngineId(0)));
@@ -142,7 +142,7 @@ impl Candidates {
         &self.all
     }
 
-    /// Returns the engines with the role [`Role::Prefill`].
+    /// Returns the engines with the role [`EngineRole::Prefill`].
     #[must_use]
     pub fn prefill_engines(&self) -> &EngineSet {
         &self.prefill
@@ -178,10 +178,10 @@ impl FromIterator<Candidate> for Candidates {
                 continue;
             }
             match role {
-                Role::Aggregate => {}
-                Role::Prefill => candidates.prefill.insert(engine),
-                Role::Decode => candidates.decode.insert(engine),
-                Role::Encode => continue,
+                EngineRole::Aggregate => {}
+                EngineRole::Prefill => candidates.prefill.insert(engine),
+                EngineRole::Decode => candidates.decode.insert(engine),
+                EngineRole::Encode => continue,
             }
             candidates.all.insert(engine);
             groups.entry(group).or_default().push(engine);

@@ -109,7 +109,7 @@ pub use candidates::{Candidate, Candidates, Offer};
 pub use engine_set::{EngineId, EngineSet};
 pub use error::NoEngine;
 #[doc(inline)]
-pub use kvindex_core::internal::{EngineScrape, Role};
+pub use kvindex_core::internal::{EngineRole, EngineScrape};
 pub use matches::{Cached, Matches};
 pub use plan::{InvalidPlan, Plan, Pull, Step};
 pub use policy::{Policy, UnknownPolicy};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use kvindex_core::EngineKind;
 use kvindex_core::engine::UnsupportedEngine;
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
@@ -58,7 +58,7 @@ pub struct EngineDescription {
     /// Capacity of one rank's device cache in tokens.
     pub cache_tokens: Option<u64>,
     /// The role of a prefill or a decode engine. Only SGLang reports it.
-    pub role: Option<Role>,
+    pub role: Option<EngineRole>,
     /// Whether prefix caching is on.
     pub caches_prefixes: Option<bool>,
     /// Whether `/metrics` has the number of waiting or running requests.
@@ -498,8 +498,8 @@ impl EngineDescription {
         self.version = info.version;
         self.machines = info.nnodes;
         self.cache_tokens = info.max_total_num_tokens;
-        let role = Role::parse(info.disaggregation_mode.as_deref());
-        self.role = role.filter(|role| *role != Role::Aggregate);
+        let role = EngineRole::parse(info.disaggregation_mode.as_deref());
+        self.role = role.filter(|role| *role != EngineRole::Aggregate);
         self.caches_prefixes = info.disable_radix_cache.map(|is_off| !is_off);
         self.has_metrics = info.enable_metrics;
         self.reports_cached_tokens = info.enable_cache_report;

@@ -108,7 +108,7 @@ async fn ranks_of_sglang_use_the_next_ports() {
             "1 tcp://localhost:5558 tcp://localhost:6591",
         ];
         assert_eq!(sources(&description), expected, "{path}");
-        assert_eq!(description.role, Some(Role::Decode));
+        assert_eq!(description.role, Some(EngineRole::Decode));
     }
 }
 

@@ -10,7 +10,7 @@
 //! | SGLang's `/server_info` | its whole command line |
 
 use http::{HeaderMap, StatusCode};
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use kvindex_net::look_up;
 use kvindex_net::{Host, MetricSample, metric_samples};
 use serde::Deserialize;
@@ -148,7 +148,11 @@ impl TransferReport {
         }
     }
 
-    pub(crate) fn read_sglang_settings(&mut self, info: &SglangTransferInfo, role: Option<Role>) {
+    pub(crate) fn read_sglang_settings(
+        &mut self,
+        info: &SglangTransferInfo,
+        role: Option<EngineRole>,
+    ) {
         let settings = &mut self.settings;
         settings.lists_all_connectors = true;
         settings.connectors.extend(role.map(|_| Connector::Sglang));
@@ -334,7 +338,8 @@ impl EngineReader {
                     None => report.gap = report.gap.or(Some(ReportGap::Settings)),
                 }
             }
-            if worker.role() == Role::Prefill && worker.connectors().contains(&Connector::Mooncake)
+            if worker.role() == EngineRole::Prefill
+                && worker.connectors().contains(&Connector::Mooncake)
             {
                 let ids = timeout_at(deadline, engine_ids(&reader, engine, &worker)).await;
                 report.settings.engine_ids = ids.ok().flatten().unwrap_or_default();

@@ -3,7 +3,7 @@
 //! Only known faults are reported. Engines whose connectors or weights are unknown are assumed to
 //! be compatible.
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use kvindex_core::{DpRank, EngineKind};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -212,7 +212,7 @@ impl<'a> PairCheck<'a> {
                 continue;
             }
             let group = check.0.entry(PairGroup::for_worker(worker)).or_default();
-            let partners = if worker.role() == Role::Prefill {
+            let partners = if worker.role() == EngineRole::Prefill {
                 &mut group.prefills
             } else {
                 &mut group.decodes
@@ -243,7 +243,7 @@ impl<'a> PairCheck<'a> {
             return Some(PairFault::NoConnector);
         }
         let profile = PairProfile::from_worker(worker);
-        let is_prefill = worker.role() == Role::Prefill;
+        let is_prefill = worker.role() == EngineRole::Prefill;
         if is_prefill && let Some(fault) = missing_address(worker, &profile) {
             return Some(fault);
         }

@@ -7,7 +7,7 @@
 //! operator sets only one property of the identity, the label of the weights. So a label adds to
 //! the other properties, and never hides a difference in them.
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use kvindex_core::{DpRank, EngineKind, WorkerSpec};
 use kvindex_net::Host;
 use serde::{Deserialize, Serialize};
@@ -255,14 +255,14 @@ impl WorkerDefinition {
 
     /// Returns the worker's role; an unknown word counts as aggregate.
     #[must_use]
-    pub fn role(&self) -> Role {
-        Role::from_label(self.spec.role.as_deref())
+    pub fn role(&self) -> EngineRole {
+        EngineRole::from_label(self.spec.role.as_deref())
     }
 
     /// Returns true if the worker is a prefill or a decode worker.
     #[must_use]
     pub fn is_part_of_pair(&self) -> bool {
-        matches!(self.role(), Role::Prefill | Role::Decode)
+        matches!(self.role(), EngineRole::Prefill | EngineRole::Decode)
     }
 
     /// Returns the connectors that the engine may use in a pair, in their order. Empty if it has

@@ -2,7 +2,7 @@
 //! scheduler's engine ids.
 
 use kvindex_proto::v1;
-use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineSet, Role};
+use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineRole, EngineSet};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fmt;
@@ -47,7 +47,7 @@ struct ListedSet {
     /// The length of each name in bytes.
     lengths: Vec<usize>,
     dp_rank: Option<u32>,
-    role: Option<Role>,
+    role: Option<EngineRole>,
     group: Option<Arc<str>>,
 }
 
@@ -68,7 +68,10 @@ impl CandidateList {
             text: set.names.concat(),
             lengths: set.names.iter().map(String::len).collect(),
             dp_rank: set.dp_rank,
-            role: set.role.as_deref().map(|role| Role::from_label(Some(role))),
+            role: set
+                .role
+                .as_deref()
+                .map(|role| EngineRole::from_label(Some(role))),
             group: set.pd_group.as_deref().map(Arc::from),
         };
         Self(sets.iter().map(convert).collect())
@@ -199,7 +202,7 @@ impl ResolvedSet {
     pub(crate) fn from_candidates(candidates: Vec<Candidate>) -> Self {
         let decoding = candidates
             .iter()
-            .filter(|candidate| candidate.role == Role::Decode);
+            .filter(|candidate| candidate.role == EngineRole::Decode);
         Self {
             decode: decoding.map(|candidate| candidate.engine).collect(),
             candidates: Arc::new(candidates.into_iter().collect()),
@@ -207,13 +210,13 @@ impl ResolvedSet {
         }
     }
 
-    pub(crate) fn with_role(&self, role: Role) -> EngineSet {
+    pub(crate) fn with_role(&self, role: EngineRole) -> EngineSet {
         let prefill = self.candidates.prefill_engines();
         match role {
-            Role::Prefill => prefill.clone(),
-            Role::Decode => self.decode.clone(),
-            Role::Encode => EngineSet::default(),
-            Role::Aggregate => self
+            EngineRole::Prefill => prefill.clone(),
+            EngineRole::Decode => self.decode.clone(),
+            EngineRole::Encode => EngineSet::default(),
+            EngineRole::Aggregate => self
                 .candidates
                 .engines()
                 .difference(&prefill.union(&self.decode)),

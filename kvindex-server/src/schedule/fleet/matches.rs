@@ -3,7 +3,7 @@
 use hashbrown::HashMap;
 use kvindex_core::internal::{TierLengths, grouped_lengths};
 use kvindex_core::query::Lengths;
-use kvindex_scheduler::{Cached, EngineId, EngineSet, HostPrefixes, Matches, Role};
+use kvindex_scheduler::{Cached, EngineId, EngineRole, EngineSet, HostPrefixes, Matches};
 
 use super::ModelFleet;
 use super::candidates::ResolvedSet;
@@ -31,7 +31,7 @@ impl PromptMatches {
         lengths: &Lengths,
         pool: Option<PoolReach>,
     ) -> Self {
-        let roles: &[Role] = pool.as_ref().map_or(&[], |pool| &pool.roles[..]);
+        let roles: &[EngineRole] = pool.as_ref().map_or(&[], |pool| &pool.roles[..]);
         let mut pool_users = EngineSet::default();
         for role in roles {
             pool_users = pool_users.union(&set.with_role(*role));

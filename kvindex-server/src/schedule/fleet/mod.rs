@@ -13,7 +13,7 @@ pub(super) mod roster;
 
 use hashbrown::HashMap;
 use kvindex_core::StreamId;
-use kvindex_scheduler::{EngineId, EngineSet, Role, Scheduler};
+use kvindex_scheduler::{EngineId, EngineRole, EngineSet, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -221,7 +221,11 @@ impl ModelFleet {
         if disconnected.is_empty() {
             return down;
         }
-        for role in [Role::Aggregate, Role::Prefill, Role::Decode] {
+        for role in [
+            EngineRole::Aggregate,
+            EngineRole::Prefill,
+            EngineRole::Decode,
+        ] {
             let role_members = self.roster.all.with_role(role).difference(&self.withdrawn);
             let missing = role_members.intersection(&disconnected);
             if 2 * missing.len() <= role_members.len() {

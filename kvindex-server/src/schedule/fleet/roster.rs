@@ -4,7 +4,7 @@ use hashbrown::HashMap;
 use kvindex_core::ids::Registration;
 use kvindex_core::internal::StreamNumbering;
 use kvindex_core::{DpRank, EngineKind, StreamId};
-use kvindex_scheduler::{Candidate, EngineId, Role};
+use kvindex_scheduler::{Candidate, EngineId, EngineRole};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(crate) struct FleetEngine {
     /// Whether the worker is drained, or its pod is not ready.
     pub(crate) is_withdrawn: bool,
     /// The worker's role, if its definition sets one.
-    pub(crate) role: Option<Role>,
+    pub(crate) role: Option<EngineRole>,
     pub(crate) group: Option<Arc<str>>,
     pub(crate) registration: Registration,
     /// Capacity of the host tier in tokens; `None` if the engine has no host tier, or has not
@@ -43,7 +43,11 @@ impl FleetEngine {
 
     /// Returns the engine as a scheduling candidate. `role` and `group` apply only where its
     /// worker's definition sets none.
-    pub(crate) fn candidate(&self, role: Option<Role>, group: Option<&Arc<str>>) -> Candidate {
+    pub(crate) fn candidate(
+        &self,
+        role: Option<EngineRole>,
+        group: Option<&Arc<str>>,
+    ) -> Candidate {
         Candidate::new(self.id)
             .with_role(self.role.or(role).unwrap_or_default())
             .with_group(self.group.as_ref().or(group).cloned())
@@ -127,7 +131,7 @@ impl Roster {
                     role: spec
                         .role
                         .as_deref()
-                        .map(|role| Role::from_label(Some(role))),
+                        .map(|role| EngineRole::from_label(Some(role))),
                     group: spec.pd_group.as_deref().map(Arc::from),
                     registration: worker.registration,
                     host_tokens: worker.definition.host_tier_tokens(),

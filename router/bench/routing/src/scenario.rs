@@ -1,7 +1,7 @@
 //! All that a run needs, except its policy.
 
 use kvindex_emulator::model::{ModelSpec, Stages};
-use kvindex_scheduler::Role;
+use kvindex_scheduler::EngineRole;
 
 use crate::figures::{Figures, Run};
 use crate::index::EVENT_LAG_S;
@@ -121,7 +121,7 @@ pub(crate) enum EngineChange {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Member {
     pub(crate) spec: ModelSpec,
-    pub(crate) role: Role,
+    pub(crate) role: EngineRole,
     pub(crate) joins_at_s: f64,
 }
 
@@ -129,7 +129,7 @@ impl Member {
     pub(crate) fn from_start(spec: ModelSpec) -> Self {
         Self {
             spec,
-            role: Role::Aggregate,
+            role: EngineRole::Aggregate,
             joins_at_s: 0.0,
         }
     }

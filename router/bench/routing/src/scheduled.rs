@@ -12,8 +12,8 @@ use kvindex_emulator::model::{EngineModel, Metrics, Stages};
 use kvindex_scheduler::internal::least_match_of_prefix;
 use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
-    EngineId, EngineScrape, EngineSet, FlowId, Hint, HostPrefixes, Matches, Offer, PeerTier,
-    Precedence, Prefix, Reason, RequestId, Role, Scheduler,
+    EngineId, EngineRole, EngineScrape, EngineSet, FlowId, Hint, HostPrefixes, Matches, Offer,
+    PeerTier, Precedence, Prefix, Reason, RequestId, Scheduler,
 };
 
 use crate::client::{Delivery, Lookup, Path};
@@ -405,7 +405,7 @@ impl<'a> ScheduledRouter<'a> {
             // A decode engine counts what it gets from a prefill engine as pulled, so a node
             // ignores its counter.
             let role = self.scenario.fleet[first as usize].role;
-            let counts_pulls = self.scenario.has_host_tiers() && role != Role::Decode;
+            let counts_pulls = self.scenario.has_host_tiers() && role != EngineRole::Decode;
             let each = || rank_scrapes.iter();
             let usage = each().map(|rank| rank.usage).sum::<f64>() / rank_scrapes.len() as f64;
             let scrape = EngineScrape::default()

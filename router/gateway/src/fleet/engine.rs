@@ -11,7 +11,7 @@ use kvindex_engines::workers::PeerAddress;
 use kvindex_engines::{AskedEngine, EngineAddress, EngineModel, ServedModels};
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::NameOwner;
-use kvindex_scheduler::Role;
+use kvindex_scheduler::EngineRole;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub struct Engine {
     /// no others; `None` if there is no such address.
     pub(super) metrics_address: Option<String>,
     pub(crate) model: EngineModel,
-    pub(crate) role: Role,
+    pub(crate) role: EngineRole,
     /// Whether the worker's definition sets a role. If so, it overrides the pod's label.
     has_defined_role: bool,
     pub(crate) group: Option<Arc<str>>,
@@ -111,7 +111,7 @@ impl Engine {
                 kind,
                 served: worker.served.as_ref().map(names),
             },
-            role: Role::from_label(worker.role.as_deref()),
+            role: EngineRole::from_label(worker.role.as_deref()),
             has_defined_role: worker.role.is_some(),
             group: worker.pd_group.as_deref().map(Arc::from),
             proxy: worker.pd_proxy.clone(),
@@ -422,7 +422,7 @@ mod tests {
             uid: "a".into(),
             ip: [10, 0, 0, 1].into(),
             ports: vec![1],
-            role: Some(Role::Decode),
+            role: Some(EngineRole::Decode),
             group: Some("of pod".into()),
             is_proxy: false,
         }];
@@ -432,9 +432,13 @@ mod tests {
             ..worker("a", address, &[])
         };
         for (workers, role, group) in [
-            (vec![defined], Role::Aggregate, "of worker"),
-            (vec![worker("a", address, &[])], Role::Decode, "of pod"),
-            (vec![], Role::Decode, "of pod"),
+            (vec![defined], EngineRole::Aggregate, "of worker"),
+            (
+                vec![worker("a", address, &[])],
+                EngineRole::Decode,
+                "of pod",
+            ),
+            (vec![], EngineRole::Decode, "of pod"),
         ] {
             let engines = from_pods(&pods, &from_workers(workers.iter(), &table));
             assert_eq!(engines[0].role, role);

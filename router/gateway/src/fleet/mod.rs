@@ -25,7 +25,7 @@ use kvindex_core::hash::{HashScheme, ItemForm};
 use kvindex_engines::{EngineCall, EngineClient, EngineReader, ServedModels};
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::ServerTrust;
-use kvindex_scheduler::Role;
+use kvindex_scheduler::EngineRole;
 use parking_lot::RwLock;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -348,7 +348,7 @@ impl FleetState {
                 engine.cache_tokens = before.cache_tokens;
             }
             self.own_lists.complete(engine);
-            if !matches!(engine.role, Role::Prefill | Role::Decode) {
+            if !matches!(engine.role, EngineRole::Prefill | EngineRole::Decode) {
                 engine.proxy = None;
             } else if engine.proxy.is_none() {
                 engine.proxy.clone_from(&self.default_proxy);

@@ -60,7 +60,7 @@ impl Supervisor {
     }
 
     /// Replaces the engines. An engine keeps its breaker unless its address, its model or
-    /// `Role::responds` changes.
+    /// `EngineRole::responds` changes.
     pub(super) fn set_engines<'a>(&self, engines: impl Iterator<Item = &'a Arc<Engine>>) {
         let mut state = self.state.lock();
         let mut former = std::mem::take(&mut state.members);

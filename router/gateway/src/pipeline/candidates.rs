@@ -6,7 +6,7 @@ use kvindex_core::EngineKind;
 use kvindex_engines::MAX_MODEL_BYTES;
 use kvindex_engines::workers::Connector;
 use kvindex_resilience::{EngineKey, Failure, RetryTargets};
-use kvindex_scheduler::{EngineId, EngineSet, Offer, Role};
+use kvindex_scheduler::{EngineId, EngineRole, EngineSet, Offer};
 use std::sync::Arc;
 
 use super::length::PromptLength;
@@ -132,9 +132,9 @@ impl EligibleEngines {
             }
             is_any_awake = true;
             let has_role = match engine.role {
-                Role::Encode => false,
-                Role::Prefill => request.can_be_split(engine),
-                Role::Aggregate | Role::Decode => true,
+                EngineRole::Encode => false,
+                EngineRole::Prefill => request.can_be_split(engine),
+                EngineRole::Aggregate | EngineRole::Decode => true,
             };
             if !has_role {
                 left_out.push(numbered);
@@ -235,7 +235,7 @@ impl EligibleEngines {
                 self = self.without_unusable(request)?;
             }
         }
-        let responding = self.fitting(length.most + answer, Role::responds);
+        let responding = self.fitting(length.most + answer, EngineRole::responds);
         let prefilling = self.fitting(length.most + 1, |role| !role.responds());
         self.ranks = responding.union(&prefilling);
         Ok(self)
@@ -288,7 +288,7 @@ impl EligibleEngines {
 
     /// Returns the engines with a matching role whose reported limit is at least `tokens`. If there
     /// are none, returns the largest ones and those that reported no limit.
-    fn fitting(&self, tokens: u64, has_role: impl Fn(Role) -> bool) -> EngineSet {
+    fn fitting(&self, tokens: u64, has_role: impl Fn(EngineRole) -> bool) -> EngineSet {
         let role_engines = || {
             self.numbered()
                 .filter(|numbered| has_role(numbered.engine.role))
@@ -329,7 +329,8 @@ impl EligibleEngines {
     }
 
     pub(super) fn has_prefill_engine(&self) -> bool {
-        self.engines().any(|engine| engine.role == Role::Prefill)
+        self.engines()
+            .any(|engine| engine.role == EngineRole::Prefill)
     }
 
     /// Returns the kind of the first engine that runs vLLM or SGLang. One model rarely uses both.
@@ -383,7 +384,7 @@ fn collect_ranks<'a>(engines: impl IntoIterator<Item = &'a NumberedEngine>) -> E
 }
 
 fn needs_prefill_engine(engine: &Engine) -> bool {
-    engine.role == Role::Decode && engine.transfer.connectors.contains(&Connector::Sglang)
+    engine.role == EngineRole::Decode && engine.transfer.connectors.contains(&Connector::Sglang)
 }
 
 /// Returns the context length needed beyond the prompt. An engine refuses a request whose output

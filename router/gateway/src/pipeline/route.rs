@@ -7,8 +7,8 @@ use kvindex_core::EngineKind;
 use kvindex_engines::workers::PeerAddress;
 use kvindex_resilience::RetryTargets;
 use kvindex_scheduler::{
-    Cached, Decision, EngineId, Placement, Plan, Policy, Precedence, Pull, Reason, Request, Role,
-    Step, Target,
+    Cached, Decision, EngineId, EngineRole, Placement, Plan, Policy, Precedence, Pull, Reason,
+    Request, Step, Target,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -613,7 +613,7 @@ impl Routing<'_> {
         // Omit the rank for a request without a prompt, because the engine knows better which of
         // its ranks is free. Always set a prefill engine's rank, because the decode engine needs
         // it.
-        let needs_rank = self.prompt.caller.is_some() || rank.engine.role == Role::Prefill;
+        let needs_rank = self.prompt.caller.is_some() || rank.engine.role == EngineRole::Prefill;
         RouteTarget {
             engine: Arc::clone(&rank.engine),
             rank: if needs_rank { rank.header } else { None },

@@ -7,7 +7,7 @@
 use axum::Router as Routes;
 use axum::http::StatusCode;
 use axum::routing::get;
-use kvindex_scheduler::Role;
+use kvindex_scheduler::EngineRole;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -91,7 +91,9 @@ impl Readiness {
     }
 
     fn is_usable(engine: &Engine) -> bool {
-        if engine.is_withdrawn() || !matches!(engine.role, Role::Aggregate | Role::Decode) {
+        if engine.is_withdrawn()
+            || !matches!(engine.role, EngineRole::Aggregate | EngineRole::Decode)
+        {
             return false;
         }
         match engine.state.condition() {

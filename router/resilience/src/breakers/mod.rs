@@ -8,7 +8,7 @@ pub use requests::RetryTargets;
 
 use crate::breaker::{Breaker, PeerGroup};
 use crate::{Condition, EngineKey, GroupId, Hang, Presence, Rules};
-use kvindex_scheduler::Role;
+use kvindex_scheduler::EngineRole;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -48,13 +48,13 @@ impl Action {
 ///
 /// ```
 /// use kvindex_resilience::{Action, Blame, Breakers, Failure, GroupId, Outcome, Rules};
-/// use kvindex_scheduler::{FlowId, Role};
+/// use kvindex_scheduler::{FlowId, EngineRole};
 /// use std::time::Duration;
 ///
 /// let mut breakers = Breakers::new(Rules::default());
 /// let group = GroupId(0);
-/// let first = breakers.add(group, Role::Aggregate);
-/// let second = breakers.add(group, Role::Aggregate);
+/// let first = breakers.add(group, EngineRole::Aggregate);
+/// let second = breakers.add(group, EngineRole::Aggregate);
 /// let now = Duration::ZERO;
 ///
 /// let mut history = breakers.arrive(group, FlowId(1));
@@ -104,7 +104,7 @@ impl Breakers {
     }
 
     /// Adds an engine, which is ready. If its group or role changes, remove it and add it again.
-    pub fn add(&mut self, group: GroupId, role: Role) -> EngineKey {
+    pub fn add(&mut self, group: GroupId, role: EngineRole) -> EngineKey {
         let engine = EngineKey(self.next_key);
         self.next_key += 1;
         let responds = role.responds();

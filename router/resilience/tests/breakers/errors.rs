@@ -2,7 +2,7 @@
 
 use crate::rig::{GROUP, OTHER_USER, Rig, USER, failed};
 use kvindex_resilience::{Failure, Outcome, Presence, Probe, ResponseForm};
-use kvindex_scheduler::{Ending, FlowId, Role};
+use kvindex_scheduler::{Ending, EngineRole, FlowId};
 
 const LONE_ERROR: Outcome = Outcome::Failed {
     failure: Failure::Error,
@@ -164,7 +164,7 @@ fn scheduler_avoids_an_engine_only_while_a_peer_does_better() {
 #[test]
 fn at_most_half_of_the_reachable_engines_are_kept_out_the_oldest_first() {
     let mut rig = Rig::new(5);
-    rig.add(GROUP, Role::Prefill);
+    rig.add(GROUP, EngineRole::Prefill);
     let keys = rig.keys();
     rig.breakers
         .set_presence(rig.now, keys[0], Presence::Unreachable);

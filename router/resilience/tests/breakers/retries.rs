@@ -2,7 +2,7 @@
 
 use crate::rig::{GROUP, OTHER_USER, Rig, USER, failed};
 use kvindex_resilience::{Blame, Failure, Outcome, Presence, Probe, ResponseForm};
-use kvindex_scheduler::{FlowId, Role};
+use kvindex_scheduler::{EngineRole, FlowId};
 
 #[test]
 fn kind_of_failure_limits_the_engines_of_a_request() {
@@ -124,7 +124,7 @@ fn pair_behind_a_sidecar_counts_as_one_attempt_and_is_no_evidence() {
 #[test]
 fn prefill_engine_serves_a_request_again_and_does_not_confirm_the_errors_of_decode_engines() {
     let mut rig = Rig::new(2);
-    rig.add(GROUP, Role::Prefill);
+    rig.add(GROUP, EngineRole::Prefill);
     for _ in 0..5 {
         let mut history = rig.breakers.arrive(GROUP, USER);
         for decode in [0, 1] {

@@ -5,7 +5,7 @@ use kvindex_resilience::{
     MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT, Probe, ResponseForm, Rules,
     TICK, Verdict,
 };
-use kvindex_scheduler::{FlowId, Role};
+use kvindex_scheduler::{EngineRole, FlowId};
 use std::time::Duration;
 
 pub(crate) const GROUP: GroupId = GroupId(0);
@@ -49,12 +49,12 @@ impl Rig {
             now: Duration::ZERO,
         };
         for _ in 0..engines {
-            rig.add(GROUP, Role::Aggregate);
+            rig.add(GROUP, EngineRole::Aggregate);
         }
         rig
     }
 
-    pub(crate) fn add(&mut self, group: GroupId, role: Role) {
+    pub(crate) fn add(&mut self, group: GroupId, role: EngineRole) {
         self.engines.push(Engine {
             key: self.breakers.add(group, role),
             probe: Probe::Served,

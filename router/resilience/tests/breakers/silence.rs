@@ -5,7 +5,7 @@ use kvindex_resilience::MetricsView::{HidesWork, Missing, ShowsWork};
 use kvindex_resilience::ResponseForm::{Streamed, Whole};
 use kvindex_resilience::Verdict::{EndWithError, Leave, Stay};
 use kvindex_resilience::{Blame, Failure, GroupId, OpenAttempt, Outcome, Presence, Probe};
-use kvindex_scheduler::Role;
+use kvindex_scheduler::EngineRole;
 use std::time::Duration;
 
 fn first_engine_hangs(rig: &Rig) -> bool {
@@ -81,8 +81,8 @@ fn pause_of_all_engines_changes_nothing_even_if_it_is_a_little_staggered() {
 #[test]
 fn engine_of_another_model_or_role_is_no_witness() {
     let mut rig = rig_with_paused_stream(1);
-    rig.add(GroupId(1), Role::Aggregate);
-    rig.add(GROUP, Role::Prefill);
+    rig.add(GroupId(1), EngineRole::Aggregate);
+    rig.add(GROUP, EngineRole::Prefill);
     rig.resume(1);
     rig.resume(2);
     assert_eq!(rig.seconds_until(first_engine_hangs), None);
@@ -313,8 +313,8 @@ fn pause_of_most_engines_ends_no_begun_answer() {
 fn decode_engine_is_a_witness_for_the_only_prefill_engine() {
     for (decode_probe, leaves) in [(Probe::Served, true), (Probe::TimedOut, false)] {
         let mut rig = Rig::new(0);
-        rig.add(GROUP, Role::Prefill);
-        rig.add(GROUP, Role::Decode);
+        rig.add(GROUP, EngineRole::Prefill);
+        rig.add(GROUP, EngineRole::Decode);
         rig.open(0, Streamed);
         rig.pause(0);
         rig.engines[1].probe = decode_probe;

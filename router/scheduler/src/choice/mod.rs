@@ -8,7 +8,7 @@ mod pulls;
 mod shortlist;
 mod usable;
 
-use kvindex_core::internal::Role;
+use kvindex_core::internal::EngineRole;
 use std::cmp::Ordering;
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ struct PricedEngine {
     engine: EngineId,
     /// The engine's effective role. A decode engine without a prefill engine counts as aggregate:
     /// it does both prefill and decode.
-    role: Role,
+    role: EngineRole,
     /// The part of the engine's match (its cached prefix of the prompt) that comes only from other
     /// prompts in flight there, which the index does not show yet.
     in_flight: MatchesInFlight,
@@ -250,11 +250,11 @@ impl Chooser<'_> {
             ..
         } = self.pending;
         let role = if usable.prefill.contains(engine) {
-            Role::Prefill
+            EngineRole::Prefill
         } else if usable.decode.contains(engine) {
-            Role::Decode
+            EngineRole::Decode
         } else {
-            Role::Aggregate
+            EngineRole::Aggregate
         };
         let load = self.situation.ledger.engine(engine);
         let recent_prompts = &load.recent_prompts;
@@ -267,7 +267,7 @@ impl Chooser<'_> {
         // If the index cannot see the engine's cache, assume that the prompts sent there earlier
         // are cached. Exclude decode engines: they often have no prefix cache, and the assumed
         // match would let increasingly long prompts bypass the prefill engine.
-        if offer.unseen_caches.contains(engine) && role != Role::Decode {
+        if offer.unseen_caches.contains(engine) && role != EngineRole::Decode {
             let sent = recent_prompts.unseen_match(&request.prefix, load.cache_tokens);
             cached = cached.map(|tokens| tokens.max(sent));
         }
@@ -333,7 +333,7 @@ impl Chooser<'_> {
         let positions = 0..self.engines.len();
         let decoders = positions
             .clone()
-            .filter(|position| self.engines[*position].role == Role::Decode);
+            .filter(|position| self.engines[*position].role == EngineRole::Decode);
         let mut decoders: Vec<_> = decoders
             .map(|position| self.second_half(position))
             .collect();
@@ -375,13 +375,13 @@ impl Chooser<'_> {
         let Pending { request, offer, .. } = self.pending;
         let priced = &self.engines[position];
         match priced.role {
-            Role::Aggregate => Some(self.whole_route(position, &self.costs)),
-            Role::Decode => {
+            EngineRole::Aggregate => Some(self.whole_route(position, &self.costs)),
+            EngineRole::Decode => {
                 let is_short = request.tokens.saturating_sub(priced.assumed.device) <= SPLIT_TOKENS;
                 (is_short && !request.always_split)
                     .then(|| self.whole_route(position, &self.decode_costs))
             }
-            Role::Prefill => {
+            EngineRole::Prefill => {
                 let group_of =
                     |position: usize| offer.candidates.group_number(self.engines[position].engine);
                 let decoder = decoders
@@ -395,7 +395,7 @@ impl Chooser<'_> {
                     ..first_half
                 })
             }
-            Role::Encode => None,
+            EngineRole::Encode => None,
         }
     }
 

@@ -1,7 +1,7 @@
 //! The engines' metrics correct what callers report.
 
 use kvindex_scheduler::{
-    Ending, EngineId, EngineScrape, Placement, Plan, Request, RequestId, Role,
+    Ending, EngineId, EngineRole, EngineScrape, Placement, Plan, Request, RequestId,
 };
 use std::time::Duration;
 
@@ -272,7 +272,7 @@ fn invented_answers_stop_counting_in_place_of_real_requests() {
 #[test]
 fn pair_whose_prefill_ends_unseen_is_not_discounted() {
     let mut rig = Rig::new(2);
-    let pair = in_groups(&[(Role::Prefill, "a", 0), (Role::Decode, "a", 0)]);
+    let pair = in_groups(&[(EngineRole::Prefill, "a", 0), (EngineRole::Decode, "a", 0)]);
     rig.send(Request::unmatched(5000), &pair);
     for _ in 0..5 {
         rig.pass(SECOND);

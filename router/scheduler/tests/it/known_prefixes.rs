@@ -1,6 +1,8 @@
 //! Turns of which the index knows only a prefix.
 
-use kvindex_scheduler::{Cached, EngineId, EngineSet, Hint, Offer, Prefix, Reason, Request, Role};
+use kvindex_scheduler::{
+    Cached, EngineId, EngineRole, EngineSet, Hint, Offer, Prefix, Reason, Request,
+};
 
 use crate::rig::{BLOCK_TOKENS, Prompt, Rig, SECOND, cached, in_groups, only};
 
@@ -123,7 +125,7 @@ fn cleared_unseen_cache_has_nothing_of_what_was_sent_there() {
 
 #[test]
 fn conversation_that_grows_slowly_returns_to_the_prefill_engine_without_events() {
-    let offer = in_groups(&[(Role::Prefill, "g", 0), (Role::Decode, "g", 0)])
+    let offer = in_groups(&[(EngineRole::Prefill, "g", 0), (EngineRole::Decode, "g", 0)])
         .with_unseen_caches([0, 1].map(EngineId).into_iter().collect());
     let mut rig = Rig::new(2);
     let mut prompt = Prompt::new(1, 100);

@@ -1,7 +1,7 @@
 //! Fleets in which the scheduler does not price every engine. It must still find the one that
 //! matters.
 
-use kvindex_scheduler::{Ending, EngineId, Hint, Request, RequestId, Role};
+use kvindex_scheduler::{Ending, EngineId, EngineRole, Hint, Request, RequestId};
 
 use crate::rig::{Rig, SECOND, cached, empty, in_groups, only, request};
 
@@ -101,9 +101,9 @@ fn only_engine_that_becomes_free_takes_the_waiting_request() {
 fn prefill_engine_with_the_match_gets_a_decode_engine_of_its_group() {
     for_random_fleets(|mut case| {
         let names: Vec<_> = (0..case.size / 2).map(|group| group.to_string()).collect();
-        let pairs = names
-            .iter()
-            .map(|name| [Role::Prefill, Role::Decode].map(|role| (role, name.as_str(), 0)));
+        let pairs = names.iter().map(|name| {
+            [EngineRole::Prefill, EngineRole::Decode].map(|role| (role, name.as_str(), 0))
+        });
         let mut members: Vec<_> = pairs.flatten().collect();
         let prefill = case.special as usize % members.len() / 2 * 2;
         members[prefill].2 = 30_000;

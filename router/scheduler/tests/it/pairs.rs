@@ -1,6 +1,6 @@
 //! Prefill and decode engines.
 
-use kvindex_scheduler::Role::{Aggregate, Decode, Encode, Prefill};
+use kvindex_scheduler::EngineRole::{Aggregate, Decode, Encode, Prefill};
 use kvindex_scheduler::{EngineId, NoEngine, Offer, Policy, Request, RequestId};
 
 use crate::rig::{Rig, SECOND, empty, excluding, in_groups, request};

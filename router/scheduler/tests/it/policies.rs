@@ -1,6 +1,6 @@
 //! The policies other than the cost.
 
-use kvindex_scheduler::Role::{Decode, Prefill};
+use kvindex_scheduler::EngineRole::{Decode, Prefill};
 use kvindex_scheduler::{Offer, Policy, Prefix, Reason, Request};
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
 //! Pulls: when they are planned, what is learnt from them, and what follows a bad one.
 
 use kvindex_scheduler::{
-    Assignment, Connection, ConnectionOutcome, Decision, Ending, EngineId, EngineScrape, EngineSet,
-    Hint, Offer, PeerStatus, PeerTier, Placement, Plan, Pull, PullOutcome, PullReport, Reason,
-    Request, RequestId, Role,
+    Assignment, Connection, ConnectionOutcome, Decision, Ending, EngineId, EngineRole,
+    EngineScrape, EngineSet, Hint, Offer, PeerStatus, PeerTier, Placement, Plan, Pull, PullOutcome,
+    PullReport, Reason, Request, RequestId,
 };
 use std::time::Duration;
 
@@ -235,7 +235,7 @@ fn earlier_turn_is_pulled_beyond_the_matched_prefix_and_its_lack_blames_no_sourc
 #[test]
 fn prefill_engine_of_a_pair_pulls() {
     let mut rig = connected(3);
-    let pair = in_groups(&[(Role::Prefill, "a", 0), (Role::Decode, "a", 0)]);
+    let pair = in_groups(&[(EngineRole::Prefill, "a", 0), (EngineRole::Decode, "a", 0)]);
     let plan = rig
         .assign(request(1, TOKENS), &with_sources(pair, &[2]))
         .plan;

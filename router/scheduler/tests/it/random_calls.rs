@@ -3,8 +3,8 @@
 use fastrand::Rng;
 use kvindex_scheduler::{
     Assignment, Cached, Candidate, Connection, ConnectionOutcome, DeadlineAction, Decision, Ending,
-    EngineId, EngineScrape, EngineSet, FlowId, Hint, HostPrefixes, NoEngine, Offer, PeerTier,
-    Placement, Plan, Policy, Precedence, Pull, QueueLoad, Request, RequestId, Role, Scheduler,
+    EngineId, EngineRole, EngineScrape, EngineSet, FlowId, Hint, HostPrefixes, NoEngine, Offer,
+    PeerTier, Placement, Plan, Policy, Precedence, Pull, QueueLoad, Request, RequestId, Scheduler,
     Submission,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -196,7 +196,11 @@ impl Run {
         for _ in 0..size {
             let mut candidate = Candidate::new(run.scheduler.add_engine(run.now));
             if has_pairs {
-                let roles = [Role::Aggregate, Role::Prefill, Role::Decode];
+                let roles = [
+                    EngineRole::Aggregate,
+                    EngineRole::Prefill,
+                    EngineRole::Decode,
+                ];
                 candidate.role = run.random.choice(roles).unwrap();
                 let group = run.random.u32(..=size / 4);
                 candidate.group = (group > 0).then(|| group.to_string().into());
@@ -535,7 +539,7 @@ impl Run {
             }
             Ok(other) => panic!("{id:?} got {other:?}"),
             Err(NoEngine { .. }) => {
-                let can_decode = |candidate: &Candidate| candidate.role != Role::Prefill;
+                let can_decode = |candidate: &Candidate| candidate.role != EngineRole::Prefill;
                 assert!(!usable.iter().any(can_decode), "{id:?} had {usable:?}");
             }
         }
@@ -602,17 +606,20 @@ fn check_assignment(assignment: &Assignment, request: &Request, usable: &[Candid
     let first = find(assignment.plan.first().engine);
     if let Some(decode) = assignment.plan.decoder() {
         let second = find(decode.engine);
-        assert_eq!((first.role, second.role), (Role::Prefill, Role::Decode));
+        assert_eq!(
+            (first.role, second.role),
+            (EngineRole::Prefill, EngineRole::Decode)
+        );
         assert_eq!(first.group, second.group);
         assert_eq!(assignment.fallbacks, []);
     } else {
-        assert_ne!(first.role, Role::Prefill);
+        assert_ne!(first.role, EngineRole::Prefill);
     }
     assert!(assignment.plan.first().cached.all <= request.tokens);
     assert!(assignment.fallbacks.len() <= request.fallbacks);
     let mut seen = EngineSet::from_iter([first.engine]);
     for fallback in &assignment.fallbacks {
-        assert_ne!(find(*fallback).role, Role::Prefill);
+        assert_ne!(find(*fallback).role, EngineRole::Prefill);
         assert!(!seen.contains(*fallback), "{assignment:?}");
         seen.insert(*fallback);
     }

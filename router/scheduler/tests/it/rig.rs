@@ -4,7 +4,7 @@
 
 use kvindex_scheduler::{
     Assignment, Cached, Candidate, DEFAULT_QUEUE_TIMEOUT, Decision, Ending, EngineId, EngineLoad,
-    EngineScrape, Offer, Prefix, Request, RequestId, Role, Scheduler,
+    EngineRole, EngineScrape, Offer, Prefix, Request, RequestId, Scheduler,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -203,7 +203,7 @@ pub(crate) fn only(engine: u32) -> Offer {
 }
 
 /// Offers the engines from 0 upwards, each with its role, its group and its cached tokens.
-pub(crate) fn in_groups(members: &[(Role, &str, u32)]) -> Offer {
+pub(crate) fn in_groups(members: &[(EngineRole, &str, u32)]) -> Offer {
     let candidates = (0..).zip(members).map(|(number, member)| {
         Candidate::new(EngineId(number))
             .with_role(member.0)

@@ -16,7 +16,7 @@ use kvindex_resilience::{
 };
 use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
-    EngineId, EngineScrape, EngineSet, FlowId, Offer, Precedence, Prefix, RequestId, Role,
+    EngineId, EngineRole, EngineScrape, EngineSet, FlowId, Offer, Precedence, Prefix, RequestId,
     Scheduler,
 };
 
@@ -133,7 +133,7 @@ impl Gateway {
         let engines = 0..network.case.engine_count();
         let keys = engines
             .clone()
-            .map(|_| breakers.add(GROUP, Role::Aggregate))
+            .map(|_| breakers.add(GROUP, EngineRole::Aggregate))
             .collect();
         let mut candidates = Vec::new();
         for spec in fleet {

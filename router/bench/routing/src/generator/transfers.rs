@@ -4,7 +4,7 @@
 //! These come from dice of their own, so a seed has the same fleet and load in all tables.
 
 use kvindex_emulator::model::{ModelSpec, Stages};
-use kvindex_scheduler::Role;
+use kvindex_scheduler::EngineRole;
 
 use super::Draft;
 use super::dice::Dice;
@@ -81,10 +81,10 @@ impl Transfers {
             return;
         }
         for member in &mut scenario.fleet {
-            member.role = Role::Decode;
+            member.role = EngineRole::Decode;
         }
         let prefill_engine = |number| Member {
-            role: Role::Prefill,
+            role: EngineRole::Prefill,
             ..Member::from_start(ModelSpec {
                 stages: Stages::Prefill,
                 ..draft.fleet.spec(number)
@@ -123,7 +123,11 @@ fn prefill_engines(draft: &Draft) -> usize {
 fn add_update(scenario: &mut Scenario<'_>, grace_s: f64) {
     let at_s = UPDATE * scenario.traffic.measured.end;
     let mut replaced = Vec::new();
-    for role in [Role::Aggregate, Role::Prefill, Role::Decode] {
+    for role in [
+        EngineRole::Aggregate,
+        EngineRole::Prefill,
+        EngineRole::Decode,
+    ] {
         let engines = 0..scenario.fleet.len();
         let engines: Vec<_> = engines
             .filter(|engine| scenario.fleet[*engine].role == role)
