@@ -391,6 +391,7 @@ mod tests {
             "docs/router",
             "docs/use",
             "deploy",
+            "testing",
         ];
         let files = folders
             .iter()
