@@ -934,6 +934,39 @@ tests:
             exp_annotations:
               runbook_url: 'docs/operate/runbook.md#kvindexroutingdegraded'
               summary: 'Requests succeed, but miss caches that they could use: ignored'
+  - name: the gateway does not know the engine of half of the picks
+    interval: 1m
+    input_series:
+      - series: 'kvindex_picker_served_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",by="pick"}'
+        values: '0+300x40'
+      - series: 'kvindex_picker_served_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",by="retry"}'
+        values: '0+300x40'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexRoutingDegraded
+        exp_alerts:
+          - exp_labels:
+              cause: 'ignored'
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              runbook_url: 'docs/operate/runbook.md#kvindexroutingdegraded'
+              summary: 'Requests succeed, but miss caches that they could use: ignored'
+  - name: the gateway retries for a minute, until a dead engine has left the pool
+    interval: 1m
+    input_series:
+      - series: 'kvindex_picker_served_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",by="pick"}'
+        values: '0+300x40'
+      - series: 'kvindex_picker_served_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",by="retry"}'
+        values: '0x10 300x30'
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: KvindexRoutingDegraded
+        exp_alerts: []
+      - eval_time: 22m
+        alertname: KvindexRoutingDegraded
+        exp_alerts: []
   - name: a picker refuses every request, and has never picked
     interval: 1m
     input_series:

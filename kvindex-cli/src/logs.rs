@@ -24,6 +24,14 @@ use crate::failure;
 /// is not worth the cost.
 const DEFAULT_TRACED_SHARE: f64 = 0.01;
 
+const SILENT_TARGETS: [&str; 2] = [
+    // The spans of calls would duplicate the metrics.
+    CALL_TARGET,
+    // rustls warns of each invalid server name, without a limit or a remedy. The code that accepts
+    // the connection logs the failed handshake.
+    "rustls::msgs::handshake",
+];
+
 /// Maximum number of lines queued while the process that reads the output is slow: about 8 MB, or
 /// 16 s of access log at 1,000 requests per second.
 const QUEUED_LINES: usize = 16_384;
@@ -134,19 +142,20 @@ impl Drop for Logs {
     }
 }
 
-/// Parses a log filter. Call spans are disabled unless the filter names them, because logging them
-/// would duplicate the metrics.
+/// Parses a log filter. The [`SILENT_TARGETS`] are disabled unless the filter names them.
 pub(crate) fn parse(filter: &str) -> anyhow::Result<EnvFilter> {
-    let parsed = EnvFilter::try_new(filter).map_err(|error| {
+    let mut parsed = EnvFilter::try_new(filter).map_err(|error| {
         failure::usage(format!(
             "server.log_filter (--log-filter) = {filter:?}: {error}"
         ))
     })?;
-    let silent = format!("{CALL_TARGET}=off");
-    if filter.contains(CALL_TARGET) {
-        return Ok(parsed);
+    for target in SILENT_TARGETS {
+        if !filter.contains(target) {
+            let directive = format!("{target}=off").parse();
+            parsed = parsed.add_directive(directive.context("invalid log filter directive")?);
+        }
     }
-    Ok(parsed.add_directive(silent.parse().context("invalid log filter directive")?))
+    Ok(parsed)
 }
 
 /// Creates the tracer provider. Returns `None` if the environment names no collector or disables

@@ -34,6 +34,11 @@ def pytest_runtestloop(session):
         return
     unavailable = {}
     for item in session.items:
+        if reason := missing_paths(item):
+            item.add_marker(pytest.mark.skip(reason=reason))
+            # .ci/run repeats such lines below its table.
+            print(f"NOT CHECKED: {item.nodeid}: {reason}")
+            continue
         for tool in (tool for mark in item.iter_markers("needs") for tool in mark.args):
             if tool not in unavailable:
                 unavailable[tool] = install(tool)
@@ -42,6 +47,12 @@ def pytest_runtestloop(session):
     processes.isolate_network()
     # Runs the fixtures' teardown, which ends the processes.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+
+def missing_paths(item):
+    """Returns the reason to skip a test whose `provided` programs or files are not named, or else an empty text."""
+    needed = (each for mark in item.iter_markers("provided") for each in mark.args)
+    return "; ".join(each.missing for each in needed if each.missing)
 
 
 def install(tool):
@@ -55,10 +66,11 @@ def install(tool):
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_makereport():
+def pytest_runtest_makereport(item):
     """Turns skips into failures in CI, and adds the end of each process's log to a failure."""
     report = yield
-    if IS_CI and report.skipped and not hasattr(report, "wasxfail"):
+    is_expected = hasattr(report, "wasxfail") or missing_paths(item)
+    if IS_CI and report.skipped and not is_expected:
         report.outcome = "failed"
         report.longrepr = f"with CI=true no test is skipped: {report.longrepr}"
     if report.failed:

@@ -7,6 +7,7 @@ import textwrap
 
 import kubernetes_validate
 import pytest
+import yaml
 
 from rig import ROOT, chart, processes, tools
 
@@ -24,6 +25,8 @@ FOREIGN_KINDS = {
     "Certificate",
     "InferencePool",
     "HTTPRoute",
+    "DestinationRule",
+    "EnvoyFilter",
 }
 
 MONITORED = [
@@ -404,3 +407,86 @@ def test_common_labels_and_user_reach_every_object_but_no_selector():
         if pod := spec.get("template"):
             assert pod["metadata"]["labels"]["team"] == "ai"
             assert pod["spec"]["securityContext"]["runAsUser"] == 1000
+
+
+def test_pod_labels_and_annotations_reach_every_pod():
+    found = with_picker(
+        *ROUTERS,
+        'podLabels={"sidecar.istio.io/inject": "false"}',
+        'podAnnotations={"team": "ai"}',
+    )
+    pods = [spec["template"] for spec in found.values() if "template" in (spec or {})]
+    assert len(pods) == 3
+    for pod in pods:
+        assert pod["metadata"]["labels"]["sidecar.istio.io/inject"] == "false"
+        assert pod["metadata"]["annotations"]["team"] == "ai"
+
+
+def istio_objects(*flags, example="picker"):
+    """Returns the kind, the namespace and the name of each of Istio's objects."""
+    text = chart.template(*chart.examples()[example], *flags).stdout
+    return sorted(
+        (item["kind"], item["metadata"]["namespace"], item["metadata"]["name"])
+        for item in yaml.safe_load_all(text)
+        if item and "istio.io" in item["apiVersion"]
+    )
+
+
+@pytest.mark.parametrize("has_crds", [False, True])
+@pytest.mark.parametrize("value", ["auto", "true", "false"])
+def test_istios_objects_follow_the_value_or_else_the_crds(value, has_crds):
+    crds = ["--api-versions=networking.istio.io/v1alpha3"] if has_crds else []
+    expected = {"auto": has_crds, "true": True, "false": False}[value]
+    for flag in "--set", "--set-string":
+        assert bool(istio_objects(flag, f"picker.istio={value}", *crds)) == expected
+    assert not istio_objects(f"--set=picker.istio={value}", *crds, example="default")
+
+
+@pytest.mark.parametrize(
+    ("example", "settings", "namespaces"),
+    [
+        ("picker", [], [chart.NAMESPACE]),
+        ("picker", ["gateways[0].name=a", "gateways[0].namespace=edge"], ["edge"]),
+        ("picker", ["gatewayNamespaces={edge,edge}"], [chart.NAMESPACE, "edge"]),
+        ("existing-pool", [], [chart.NAMESPACE]),
+        ("existing-pool", ["gatewayNamespaces={kserve}"], ["kserve"]),
+    ],
+)
+def test_each_namespace_of_a_gateway_gets_a_filter_and_access(
+    example, settings, namespaces
+):
+    flags = [f"--set=picker.{setting}" for setting in ["istio=true", *settings]]
+    name = f"kvindex-picker.{chart.NAMESPACE}"
+    assert istio_objects(*flags, example=example) == [
+        ("DestinationRule", chart.NAMESPACE, "kvindex-picker"),
+        *(("EnvoyFilter", namespace, name) for namespace in namespaces),
+    ]
+    found = chart.objects(chart.template(*chart.examples()[example], *flags).stdout)
+    ingress = found["NetworkPolicy", "kvindex-picker"]["spec"]["ingress"]
+    own, *others = peers_by_port(ingress)["ext-proc"]
+    assert own == {"podSelector": {}}
+    assert [
+        peer["namespaceSelector"]["matchLabels"]["kubernetes.io/metadata.name"]
+        for peer in others
+    ] == [namespace for namespace in namespaces if namespace != chart.NAMESPACE]
+
+
+def test_releases_that_share_a_gateway_have_different_filters():
+    flags = ["--set=picker.istio=true", "--set=picker.gatewayNamespaces={edge}"]
+    releases = [
+        ["--namespace=a", "--set=fullnameOverride=x"],
+        ["--namespace=b", "--set=fullnameOverride=x"],
+        ["--namespace=picker-b", "--set=fullnameOverride=x"],
+        ["--namespace=b", "--set=fullnameOverride=x-picker"],
+    ]
+    found = [each for release in releases for each in istio_objects(*flags, *release)]
+    assert len(set(found)) == len(found)
+
+
+@pytest.mark.parametrize(
+    ("flags", "protocol"), [([], "https"), (["--plaintext"], "kubernetes.io/h2c")]
+)
+def test_service_and_destination_rule_fit_the_pickers_port(flags, protocol):
+    found = with_picker("picker.istio=true", f"picker.extraArgs={json.dumps(flags)}")
+    assert found["Service", "kvindex-picker"]["ports"][0]["appProtocol"] == protocol
+    assert (("DestinationRule", "kvindex-picker") in found) == (protocol == "https")

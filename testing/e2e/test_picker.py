@@ -406,10 +406,11 @@ def test_a_dead_engine_is_avoided():
     )
 
 
-def test_a_pick_that_envoy_ignores_is_counted_and_logged():
+def test_a_response_from_outside_the_pool_is_counted_and_logged():
     gateway = Gateway()
-    gateway.envoy = Envoy(gateway.pickers, gateway.engines[:1])
-    assert gateway.served() == 0
+    foreign = EchoEngine()
+    gateway.envoy = Envoy(gateway.pickers, [foreign])
+    assert gateway.json()["engine"] == foreign.address
     assert gateway.picker.metric('served_total{by="other"}') == 1
     processes.wait_for_log(gateway.picker.process, "ignored the pick")
 
@@ -651,6 +652,35 @@ def test_every_turn_hits_with_any_number_of_replicas(node, replicas):
         until("the index has the prompt", lambda: matched(node, text) >= len(text) - 16)
     assert hits == 7 * (2048 + 4096)
     assert all(picker.metric("matched_tokens_total") > 0 for picker in gateway.pickers)
+
+
+@pytest.mark.needs(tools.SHELL)
+@pytest.mark.parametrize("service", ["", "readiness", "inference-extension"])
+def test_each_name_of_the_health_service_reports_readiness(node, service):
+    picker = Picker(node, "--drain-delay", "10m")
+
+    def grpc_frame(message):
+        return f"\0\0\0\0{chr(len(message))}{message}"
+
+    def has_status(status):
+        """Field 1 of the request is the service, and field 1 of the response is its status."""
+        done = processes.run(
+            *(
+                tools.SHELL / "bin/curl",
+                "--http2-prior-knowledge",
+                "--data-binary",
+                "@-",
+            ),
+            *("--header", "content-type: application/grpc"),
+            f"http://{picker.admin}/grpc.health.v1.Health/Check",
+            input=grpc_frame(f"\x0a{chr(len(service))}{service}"),
+            check=False,
+        )
+        return done.stdout == grpc_frame(f"\x08{chr(status)}")
+
+    until("the status is SERVING", lambda: has_status(1))
+    picker.process.terminate()
+    until("the status is NOT_SERVING", lambda: has_status(2))
 
 
 def test_picker_try():

@@ -286,7 +286,7 @@ spec:
     app.kubernetes.io/instance: kvindex
     app.kubernetes.io/name: kvindex-picker
   ports:
-    - {name: grpc-ext-proc, port: 9002, targetPort: ext-proc, appProtocol: http2}
+    - {name: ext-proc, port: 9002, targetPort: ext-proc, appProtocol: https}
     - {name: http-admin, port: 9003, targetPort: admin}
 ---
 # Source: kvindex/templates/services.yaml

@@ -14,6 +14,9 @@ imagePullSecrets: []
 # Labels of all objects and pods.
 commonLabels: {}
 
+# The cluster's DNS domain. Only Istio's objects need it, because they name the pickers' Service in full.
+clusterDomain: cluster.local
+
 # The router, an OpenAI-compatible endpoint in front of the engines: see README.md.
 router:
   enabled: false
@@ -79,8 +82,12 @@ picker:
     targetPorts: [8000]
     # With FailOpen and no picker, clients can name a source of KV. Do not use it with peer tiers or P/D connectors.
     failureMode: FailClose
-  # Limit the gateway's HTTP/2 stream window to the picker to 256 KiB, or unread responses fill its memory: docs/router/kubernetes-gateway.md.
   gateways: []              # parentRefs; if set, the chart creates an HTTPRoute to the pool
+  # The namespaces of the gateways' pods, in addition to those of `gateways`. If neither names one: the release's.
+  gatewayNamespaces: []
+  # Creates a DestinationRule, and an EnvoyFilter in each of these namespaces. Without them, every request through an
+  # Istio gateway gets status 500. auto: if the cluster has Istio's CRDs, which `helm template` cannot see; true; false.
+  istio: auto
   drainSeconds: 600         # maximum time for open responses when a picker stops
   tlsSecretName: ""         # tls.crt and tls.key for gateways; default: self-signed
   # For the picker's own calls to engines, which then all use TLS: see docs/router/production.md, "TLS".
@@ -156,7 +163,7 @@ networkPolicy:
   clients:
     - podSelector: {}
   # The gateways' pods, which may call the pickers. Default: every pod of the namespace.
-  # The namespaces of picker.gateways are added.
+  # The namespaces of picker.gateways and picker.gatewayNamespaces are added.
   gateways:
     - podSelector: {}
   # The peers that may scrape /metrics; needed for a ServiceMonitor. Only these can reach the admin ports.
@@ -227,17 +234,17 @@ securityContext:
   capabilities:
     drop: ["ALL"]
 
-# These six values apply to all pods.
+# These eight values apply to all pods.
 podAntiAffinity: soft       # soft, hard or none: run the replicas on different machines
 topologySpread: true        # spread the replicas over zones, if there are several
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
 affinity: {}                # merged with podAntiAffinity
-
-# These five apply to nodes and routers.
 podAnnotations: {}
 podLabels: {}
+
+# These three apply to nodes and routers.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

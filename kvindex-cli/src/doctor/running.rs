@@ -376,6 +376,12 @@ fn lacks_earlier_blocks(trust: &v1::Trust) -> bool {
     trust.reason == kvindex_ingest::TrustReason::Incomplete.to_string()
 }
 
+fn waits_for_engine_to_connect(trust: &v1::Trust) -> bool {
+    trust
+        .reason
+        .contains(kvindex_ingest::TrustReason::EngineHasNotConnected.as_str())
+}
+
 /// Returns one note for all streams that lack earlier blocks. That is normal after a late join. A
 /// stream whose prefixes are not recovered has an alarm among its worker's problems, and is not
 /// counted.
@@ -416,10 +422,15 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
             TrustState::Pending if serving::is_connected(stream) => {
                 Finding::warning("streams", what, "an engine publishes no events before it caches a full block. If it has served such a prompt, check that the endpoint belongs to it")
             }
+            TrustState::Pending if waits_for_engine_to_connect(trust) => Finding::warning(
+                "streams",
+                what,
+                "let the engine connect to this node's host and that port, as llm-d's simulator does with --zmq-endpoint. If the engine binds tcp://*:PORT itself, register its host in place of the `*`",
+            ),
             TrustState::Pending => Finding::warning(
                 "streams",
                 what,
-                "start the engine with KV events enabled, and with an endpoint such as tcp://*:5557, because vLLM binds only to `*`. Then let the node connect to it (NetworkPolicy, firewall, a container's port mapping)",
+                "start the engine with KV events enabled, and with an endpoint such as tcp://*:5557, because vLLM binds only to `*`. Then let the node connect to it (NetworkPolicy, firewall, a container's port mapping). llm-d's simulator only connects, so register tcp://*:PORT for it",
             ),
             TrustState::Partial if lacks_earlier_blocks(trust) => continue,
             TrustState::Partial => Finding::warning("streams", what, "if this lasts, check the engine's event port and version, and the node's CPU"),

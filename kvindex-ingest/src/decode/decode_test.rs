@@ -549,3 +549,33 @@ fn lora_names_and_salts_are_bounded() {
     .unwrap();
     assert_eq!(batch.batch.events.len(), 1);
 }
+
+#[test]
+fn parent_zero_means_no_parent_only_on_the_device() {
+    // llm-d's simulator sends the medium `GPU`, and LMCache `cpu` or `CPU`.
+    let zero = Some(EngineBlockHash(0));
+    for (medium, parent) in [
+        (Text("GPU"), None),
+        (Nil, None),
+        (Text("cpu"), zero),
+        (Text("CPU"), zero),
+        (Text("disk"), zero),
+        (Text("cuda:0"), zero),
+    ] {
+        let map = stored(&[("parent_block_hash", Int(0)), ("medium", medium.clone())]);
+        let array = List(vec![
+            Text("BlockStored"),
+            ints([11, 12]),
+            Big(0),
+            ints([1, 2, 3, 4]),
+            Int(2),
+            Nil,
+            medium,
+        ]);
+        for event in [map, array] {
+            let decoded = between(event);
+            let stored = only_stored(&decoded);
+            assert_eq!(stored.parent, parent, "{:?}", stored.tier);
+        }
+    }
+}

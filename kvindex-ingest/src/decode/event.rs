@@ -296,6 +296,11 @@ impl EventFields {
         {
             self.tier = Tier::External;
         }
+        // llm-d's simulator gives a prompt's first block the parent 0. On other tiers, 0 means
+        // that the parent is unknown: LMCache sends it for a chunk in the middle of a prompt.
+        if self.tier == Tier::Device && self.parent == Some(EngineBlockHash(0)) {
+            self.parent = None;
+        }
         if self.has_token_pairs {
             self.pairs_to_lookahead();
         }

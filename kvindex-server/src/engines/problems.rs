@@ -134,6 +134,12 @@ fn missing_event_source(
 ) -> Option<EngineProblem> {
     let address = worker.engine_address()?;
     let kind = reported.kind?;
+    if reported.imitates_vllm() && reported.events.is_none() {
+        let message = "the server has vLLM's API, but reports neither a version nor where it publishes KV events";
+        let remedy = "give the endpoint with `kvindex register HOST:PORT --replace --endpoint ENDPOINT`. \
+                      llm-d's simulator connects to one node, which must bind it, so its endpoint is tcp://*:PORT";
+        return Some(EngineProblem::warning(message, remedy));
+    }
     let gain = EngineFlag::KvEvents.gain();
     if worker.spec.pod.is_some() {
         // Report only a pod that has no event stream although its events are not disabled. Disabled

@@ -1,10 +1,17 @@
-"""The routers that `ttft.py` compares, with their settings. Peers are installed from their makers' wheels."""
+"""The routers that `ttft.py` compares, with their settings.
+
+Peers are installed from their makers' wheels. llm-d's picker has none, so the variable EPP gives its path.
+"""
 
 import hashlib
 import json
 import sys
+import threading
 from dataclasses import dataclass
 from pathlib import Path
+from typing import ClassVar
+
+import zmq
 
 from bench.node.dynamo import DYNAMO
 from rig import KVINDEX, gateway, processes, tools, web
@@ -33,6 +40,11 @@ class Router:
         """Fails if the router was impaired in a run. The engines found `cached_tokens` in their caches."""
 
 
+def file_digest(path):
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
 @dataclass(frozen=True)
 class Kvindex(Router):
     """One node, and replicas of `kvindex router`."""
@@ -41,8 +53,7 @@ class Kvindex(Router):
     replicas: int = 1
 
     def install(self):
-        with KVINDEX.open("rb") as program:
-            return hashlib.file_digest(program, "sha256").hexdigest()
+        return file_digest(KVINDEX)
 
     def start(self, engines, fleet):
         node = Node()
@@ -175,6 +186,202 @@ class Dynamo(Router):
         )
 
 
+class PickerEnvoy(gateway.Envoy):
+    """The shipped configuration, with the one name of the health service that both pickers have."""
+
+    def _point_at(self, pickers, cluster):
+        super()._point_at(pickers, cluster)
+        check = cluster["health_checks"][0]["grpc_health_check"]
+        check["service_name"] = "envoy.service.ext_proc.v3.ExternalProcessor"
+
+
+@dataclass(frozen=True)
+class KvindexPicker(Router):
+    """One node, and `kvindex picker serve` behind Envoy."""
+
+    def install(self):
+        tools.ENVOY.install()
+        return file_digest(KVINDEX)
+
+    def start(self, engines, fleet):
+        node = Node()
+        for engine in engines:
+            engine.register(node)
+        picker = gateway.Picker(node, "--plaintext")
+        picker.wait("indexed_endpoints", len(engines))
+        return [PickerEnvoy([picker], engines).address]
+
+
+class LlmDPicker:
+    """llm-d's endpoint picker as a plain process, which reads its engines from a file."""
+
+    uses_tls = False
+
+    def __init__(self, plugins, profile, engines, scrape_interval):
+        self.port = next(ports)
+        metrics_port = next(ports)
+        self.metrics = f"127.0.0.1:{metrics_port}"
+        endpoints = [
+            {"name": engine.worker_id, "address": engine.host, "port": str(engine.port)}
+            for engine in engines
+        ]
+        file = processes.folder() / "endpoints.json"
+        file.write_text(json.dumps({"endpoints": endpoints}))
+        config = {
+            "apiVersion": "llm-d.ai/v1alpha1",
+            "kind": "EndpointPickerConfig",
+            "plugins": [*plugins, plugin("file-discovery", path=str(file))],
+            "schedulingProfiles": [{"name": "default", "plugins": profile}],
+            "dataLayer": {"discovery": {"pluginRef": "file-discovery"}},
+        }
+        self.process = processes.start(
+            "llm-d",
+            *(tools.LLM_D_PICKER.path, "--config-text", json.dumps(config)),
+            *("--grpc-port", self.port, "--metrics-port", metrics_port),
+            *("--grpc-health-port", next(ports), "--health-checking"),
+            *("--pool-name=arena", "--pool-namespace=arena"),
+            *("--secure-serving=false", "--tracing=false"),
+            f"--refresh-metrics-interval={scrape_interval}",
+        )
+
+
+def plugin(kind, **parameters):
+    return {"type": kind, "parameters": parameters}
+
+
+@dataclass(frozen=True)
+class LlmD(Router):
+    """llm-d's picker behind Envoy. `stages` are its filters and scorers, each as a plugin and its weight or None."""
+
+    stages: tuple
+    reads_events: bool = False
+    scrape_interval: str = "50ms"
+    # Maps the address of each Envoy to its picker.
+    _pickers: ClassVar[dict] = {}
+
+    def install(self):
+        tools.ENVOY.install()
+        return file_digest(tools.LLM_D_PICKER.path)
+
+    def start(self, engines, fleet):
+        events = f"tcp://127.0.0.1:{next(ports)}"
+        plugins = event_index(engines[0], events) if self.reads_events else [*ESTIMATES]
+        profile = []
+        for stage, weight in self.stages:
+            plugins.append(stage)
+            profile.append(
+                {"pluginRef": stage["type"]} | ({"weight": weight} if weight else {})
+            )
+        picker = LlmDPicker(plugins, profile, engines, self.scrape_interval)
+        if self.reads_events:
+            arguments = engines, events, picker.process
+            threading.Thread(target=relay_events, args=arguments, daemon=True).start()
+        until(
+            "llm-d listens",
+            lambda: web.send(picker.metrics, "/"),
+            process=picker.process,
+        )
+        address = PickerEnvoy([picker], engines).address
+        self._pickers[address] = picker
+        return [address]
+
+    def check(self, address, cached_tokens):
+        """If its index got no events, llm-d would still run, as an easy peer."""
+        if not self.reads_events:
+            return
+        series = "llm_d_router_epp_kv_cache_index_max_pod_hit_count_total"
+        foreseen = web.metric(self._pickers[address].metrics, series) * BLOCK_SIZE
+        batches = "llm_d_router_epp_kv_cache_events_messages_received_total"
+        has_events = web.metric(self._pickers[address].metrics, batches) > 0
+        assert has_events and foreseen >= cached_tokens / 2, (
+            f"llm-d foresaw only {foreseen:.0f} of {cached_tokens} cached tokens, "
+            f"or got no KV events; see its log in {processes.folder()}"
+        )
+
+
+# Without events, llm-d estimates the caches from the requests that it has routed.
+ESTIMATES = plugin("approx-prefix-cache-producer"), plugin("inflight-load-producer")
+EVENT_INDEX = "precise-prefix-cache-producer"
+
+
+def event_index(tokenizer, endpoint):
+    """Returns the plugins of llm-d's index of KV events, which binds `endpoint`."""
+    return [
+        plugin(
+            "token-producer",
+            modelName=MODEL,
+            vllm={"url": f"http://{tokenizer.address}"},
+        ),
+        plugin(
+            EVENT_INDEX,
+            tokenProcessorConfig={"blockSizeTokens": BLOCK_SIZE},
+            speculativeIndexing=True,
+            indexerConfig={"kvBlockIndexConfig": {"enableMetrics": True}},
+            kvEventsConfig={"zmqEndpoint": endpoint, "discoverPods": False},
+        ),
+        plugin("inflight-load-producer", prefixMatchInfoProducerName=EVENT_INDEX),
+    ]
+
+
+def relay_events(engines, destination, process):
+    """Forwards the engines' events while `process` runs, with the topic from which llm-d reads engine and model."""
+    context = zmq.Context()
+    sender = context.socket(zmq.PUB)
+    sender.connect(destination)
+    poller = zmq.Poller()
+    topics = {}
+    for engine in engines:
+        receiver = context.socket(zmq.SUB)
+        receiver.subscribe(b"")
+        receiver.connect(f"tcp://{engine.host}:{engine.event_port}")
+        poller.register(receiver, zmq.POLLIN)
+        topics[receiver] = f"kv@{engine.address}@{MODEL}".encode()
+    while process.poll() is None:
+        for receiver, _ in poller.poll(timeout=500):
+            _, *frames = receiver.recv_multipart()
+            sender.send_multipart([topics[receiver], *frames])
+    context.destroy(linger=0)
+
+
+def llm_d(*, sticky=None, request_weight=None, reads_events=False):
+    """Returns llm-d with a scorer for the prompt tokens that an engine would have to compute.
+
+    `sticky` are the parameters of a filter before it, which keeps only the engines with most of the prompt.
+    `request_weight` adds a scorer for open requests: the engine with the most loses that many tokens.
+    """
+    scale = 262_144
+    stages = []
+    if sticky:
+        source = {"prefixMatchInfoProducerName": EVENT_INDEX} if reads_events else {}
+        stages.append(
+            (plugin("prefix-cache-affinity-filter", **sticky, **source), None)
+        )
+    stages.append((plugin("token-load-scorer", queueThresholdTokens=scale), scale))
+    if request_weight:
+        stages.append((plugin("active-request-scorer"), request_weight))
+    # These plugins use no metrics of the engines, which need over a core to answer a scrape every 50 ms.
+    return LlmD(tuple(stages), reads_events, scrape_interval="1s")
+
+
+STICKY = {"affinityThreshold": 0.8, "maxTTFTPenaltyMs": 500}
+LLM_D = {
+    # The scorers and weights of its chart, llm-d-router 0.10.0.
+    "llm-d, chart": LlmD(
+        (
+            (plugin("queue-scorer"), 2),
+            (plugin("kv-cache-utilization-scorer"), 2),
+            (plugin("prefix-cache-scorer"), 3),
+        )
+    ),
+    # The best of five on seed 1 of `agents` and `documents`.
+    "llm-d, sticky": llm_d(sticky=STICKY),
+    # The best of the same five on seed 1 of `long answers`.
+    "llm-d, by load": llm_d(request_weight=6000),
+    "llm-d, sticky with events": llm_d(
+        sticky=STICKY, request_weight=500, reads_events=True
+    ),
+}
+
 # The tuned settings are the best of three for SMG and of five for Dynamo, on seed 1 of `agents` and `documents`.
 PEERS = {
     "SMG, tuned": smg(
@@ -186,10 +393,12 @@ PEERS = {
     "SMG, defaults": smg(),
     "Dynamo, defaults": Dynamo(),
     "vllm-router, defaults": SglangFork(VLLM_ROUTER, "--policy cache_aware", "/health"),
+    **LLM_D,
     "round robin": Kvindex("--policy round_robin"),
 }
 ROUTERS = PEERS | {
     "kvindex": Kvindex(),
     "kvindex, 3 replicas": Kvindex(replicas=3),
+    "kvindex, picker": KvindexPicker(),
     "Match example": MatchExample(),
 }

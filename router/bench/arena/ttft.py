@@ -36,6 +36,11 @@ DEFAULT_ROUTERS = ["round robin", "SMG, tuned", "Dynamo, tuned", "kvindex"]
 ROUTERS_BY_LOAD = {
     "long answers": ["round robin", "SMG, tuned", "Dynamo, defaults", "kvindex"]
 }
+# The routers of `--pickers`. llm-d's sticky filter leaves an engine idle on `long answers`.
+PICKERS = ["llm-d, chart", "llm-d, sticky", "kvindex, picker"]
+PICKERS_BY_LOAD = {
+    "long answers": ["llm-d, chart", "llm-d, by load", "kvindex, picker"]
+}
 # The peers were tuned on seed 1.
 DEFAULT_SEEDS = [2, 3, 4, 5, 6]
 # The highest mean time to first token of kvindex that counts as a success, as a multiple of the best peer's, in the
@@ -58,6 +63,8 @@ class Case:
 
 
 def routers_for(load, options):
+    if options.pickers:
+        return PICKERS_BY_LOAD.get(load, PICKERS)
     return options.routers or ROUTERS_BY_LOAD.get(load, DEFAULT_ROUTERS)
 
 
@@ -363,7 +370,13 @@ def parse_arguments():
         metavar="LOAD",
         help=f"default: {list(LOADS)}",
     )
-    parser.add_argument(
+    routers = parser.add_mutually_exclusive_group()
+    routers.add_argument(
+        "--pickers",
+        action="store_true",
+        help="compare kvindex's endpoint picker with llm-d's, whose path is in the variable EPP",
+    )
+    routers.add_argument(
         "--routers",
         nargs="+",
         choices=ROUTERS,
@@ -397,7 +410,10 @@ def main():
         tool.install()
     cases = list(plan(options))
     routers = {case.router for case in cases}
-    versions = {router: ROUTERS[router].install() for router in routers}
+    try:
+        versions = {router: ROUTERS[router].install() for router in routers}
+    except tools.Unavailable as error:
+        sys.exit(str(error))
     runs = Runs(options.runs, versions)
 
     def is_due(case):

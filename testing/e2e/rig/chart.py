@@ -59,6 +59,7 @@ def examples():
             "--set",
             "router.replicaCount=2,router.enginePorts={8000}",
         ],
+        "istio": [*files["picker"], "--set", "picker.istio=true"],
         "existing-pool": [
             "--set",
             "picker.enabled=true,picker.inferencePool.name=llama",

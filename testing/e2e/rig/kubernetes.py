@@ -11,6 +11,7 @@ import secrets
 import ssl
 import tarfile
 import urllib.request
+from pathlib import Path
 
 from rig import processes, release, sandbox, tools
 from rig.processes import until
@@ -84,18 +85,25 @@ class Kubernetes:
             if endpoint["conditions"]["ready"]
         )
 
-    def pods(self, selector):
+    def pods(self, selector, namespace="default"):
         """Returns the pods with these labels, including those that are starting or terminating."""
-        return self.get(f"/api/v1/namespaces/default/pods?labelSelector={selector}")[
-            "items"
-        ]
+        path = f"/api/v1/namespaces/{namespace}/pods?labelSelector={selector}"
+        return self.get(path)["items"]
+
+    def add_namespace(self, name):
+        """Returns when the namespace can have pods."""
+        self.apply(
+            {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}
+        )
+        account = f"/api/v1/namespaces/{name}/serviceaccounts/default"
+        until(f"{name} has its service account", lambda: self.get(account), PATIENCE)
 
     def kubectl(self, *arguments, **options):
         return self.run_client(tools.KUBERNETES / "bin/kubectl", *arguments, **options)
 
-    def run_client(self, *command, **options):
+    def run_client(self, *command, env=None, **options):
         """Runs a program that reads KUBECONFIG, and returns its output. Its caches stay out of the user's home."""
-        env = {"KUBECONFIG": self.kubeconfig, "HOME": self._config}
+        env = {"KUBECONFIG": self.kubeconfig, "HOME": self._config} | (env or {})
         return processes.run(*command, env=env, **options).stdout
 
     def apply(self, *objects):
@@ -116,6 +124,13 @@ class Kubernetes:
                 stdin=archive,
                 input=None,
             )
+
+    def add_image(self, name, files, entrypoint):
+        """Builds and loads an image. The arguments are those of `write_image`."""
+        path = self._config / "image.tar"
+        write_image(path, name, files, entrypoint)
+        self.import_image(path)
+        path.unlink()
 
     def signal(self, pod, name):
         """Sends a signal, such as KILL, to the first container of a pod."""
@@ -284,8 +299,9 @@ class Kubernetes:
             PATIENCE,
             containerd,
         )
-        write_pause_image(self._config / "pause.tar")
-        self.import_image(self._config / "pause.tar")
+        # The container that holds a pod's namespaces.
+        busybox = tools.KUBERNETES / "bin/busybox"
+        self.add_image(PAUSE_IMAGE, {"sleep": busybox}, ["/sleep", "365d"])
 
     def _ctr(self, *arguments, **options):
         return self.sandbox.run("ctr", "--namespace=k8s.io", *arguments, **options)
@@ -349,9 +365,11 @@ def has_condition(item, kind):
     )
 
 
-def write_pause_image(path):
-    """Writes the image of the container that holds a pod's namespaces."""
-    layer = tar({"sleep": (tools.KUBERNETES / "bin/busybox").read_bytes()})
+def write_image(path, name, files, entrypoint):
+    """Writes an image with one layer, in the format of `docker save`. `files` maps paths inside to paths outside."""
+    layer = tar(
+        {inside: Path(outside).read_bytes() for inside, outside in files.items()}
+    )
     config = {
         "architecture": release.ARCH,
         "os": "linux",
@@ -359,11 +377,9 @@ def write_pause_image(path):
             "type": "layers",
             "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"],
         },
-        "config": {"Entrypoint": ["/sleep", "365d"]},
+        "config": {"Entrypoint": entrypoint},
     }
-    manifest = [
-        {"Config": "config.json", "RepoTags": [PAUSE_IMAGE], "Layers": ["layer.tar"]}
-    ]
+    manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]
     documents = {
         "manifest.json": json.dumps(manifest).encode(),
         "config.json": json.dumps(config).encode(),

@@ -100,11 +100,11 @@ class Sandbox:
 
     def _connect(self, number):
         link = f"sandbox{number}"
-        outside = f"198.18.{number}.1"
+        self.outside_address = f"198.18.{number}.1"
         self.address = f"198.18.{number}.2"
         ip_outside(
             f"link add {link} up type veth peer name eth0 netns {self._process.pid}",
-            f"address add {outside}/24 dev {link}",
+            f"address add {self.outside_address}/24 dev {link}",
         )
         inside = [
             "link set lo up",
@@ -115,7 +115,7 @@ class Sandbox:
             "ip",
             "-batch",
             "-",
-            input="\n".join([*inside, f"route add default via {outside}"]),
+            input="\n".join([*inside, f"route add default via {self.outside_address}"]),
         )
 
 

@@ -226,6 +226,50 @@ class Tool:
             ) from None
 
 
+@dataclasses.dataclass(frozen=True)
+class Provided:
+    """A program or files that no package registry has. An environment variable gives the path."""
+
+    variable: str
+    description: str
+
+    @property
+    def missing(self):
+        """Returns what to do if the variable is not set, or else None."""
+        if os.environ.get(self.variable):
+            return None
+        return f"set {self.variable} to {self.description}"
+
+    @property
+    def paths(self):
+        """Returns the variable's paths, which colons separate. Raises `Unavailable`."""
+        if self.missing:
+            raise Unavailable(self.missing)
+        names = os.environ[self.variable].split(":")
+        paths = [Path(name) for name in names]
+        for path in paths:
+            if not path.is_absolute() or not path.exists():
+                raise Unavailable(f"{self.variable}: {path} must be absolute and exist")
+        return paths
+
+    @property
+    def path(self):
+        (path,) = self.paths
+        return path
+
+
+ISTIOD = Provided("ISTIOD", "the path of istiod, Istio's program pilot-discovery")
+CRDS = Provided(
+    "CRDS",
+    "the CRD files or folders of the Gateway API, its Inference Extension and Istio",
+)
+LLM_D_CRDS = Provided("LLM_D_CRDS", "the folder with the CRDs of llm-d-router")
+LLM_D_CHART = Provided(
+    "LLM_D_CHART", "the path of the chart llm-d-router-gateway, with its dependencies"
+)
+LLM_D_PICKER = Provided("EPP", "the path of llm-d-router's endpoint picker")
+LLM_D_SIMULATOR = Provided("SIM", "the path of llm-d-inference-sim")
+
 BUF = Tool("buf", conda=("buf=1.66",))
 CARGO_DENY = Tool("cargo-deny", conda=("cargo-deny=0.19",))
 NETWORK = Tool("network", debian=("iproute2", "nftables"))

@@ -83,6 +83,13 @@ impl EngineDescription {
             .check_version(self.version.as_deref())
     }
 
+    /// Returns true if the server calls itself vLLM but lacks `/version`, which every release of
+    /// vLLM has. Such a server, for example llm-d's simulator, does not accept vLLM's flags.
+    #[must_use]
+    pub fn imitates_vllm(&self) -> bool {
+        self.kind == Some(EngineKind::Vllm) && self.version.is_none()
+    }
+
     /// Takes the values of `/metrics` from an earlier description, if this one's scrape has failed.
     pub fn keep_metrics(&mut self, earlier: &Self) {
         if self.transfer.gap != Some(ReportGap::Metrics) {
@@ -397,7 +404,7 @@ impl Questions {
 
     /// Adds vLLM's metrics and its support for rendering, as far as they arrive before `deadline`.
     async fn ask_optional(&self, description: &mut EngineDescription, deadline: Instant) {
-        if description.kind.is_some() {
+        if description.kind.is_some() && !description.imitates_vllm() {
             // A slow check leaves half of the time to the metrics.
             let time_limit = deadline.duration_since(Instant::now()) / 2;
             let renders = timeout(time_limit, self.renders_messages()).await;

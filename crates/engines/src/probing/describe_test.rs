@@ -155,6 +155,16 @@ async fn version_alone_does_not_make_a_server_vllm() {
 }
 
 #[tokio::test]
+async fn server_without_a_version_lacks_no_flag_of_vllm() {
+    let renders = async |version: Value| {
+        let routes = json!({"/v1/models": models("vllm"), "/version": version});
+        described(routes).await.unwrap().renders_messages
+    };
+    assert_eq!(renders(json!({"version": "0.35.0"})).await, Some(false));
+    assert_eq!(renders(json!(404)).await, None);
+}
+
+#[tokio::test]
 async fn model_of_sglang_keeps_its_name_when_the_weights_are_updated() {
     let routes = json!({
         "/v1/models": {"data": [{"id": "/checkpoints/200", "owned_by": "sglang"}]},

@@ -200,10 +200,19 @@ fn is_wanted(name: &[u8]) -> bool {
         &[NIXL_SERIES, MOONCAKE_SERIES, OFFLOADING_SERIES, TIER_SERIES],
         &[SLEEP_STATE, CACHE_CONFIG],
     ];
+    let bare_counters = PROMPTS.into_iter().map(without_total);
     lists
         .into_iter()
         .flatten()
+        .copied()
+        .chain(bare_counters)
         .any(|wanted| wanted.as_bytes() == name)
+}
+
+/// Returns a counter's name without the suffix `_total`. Prometheus' Python library adds that
+/// suffix and its Go library does not, so llm-d's simulator exports vLLM's counters without it.
+fn without_total(name: &str) -> &str {
+    name.strip_suffix("_total").unwrap_or(name)
 }
 
 /// Prompt tokens since an engine's start, as in the `usage` of its responses.
@@ -364,26 +373,21 @@ impl CacheConfig {
 /// count a request once. Sources: vLLM's `v1/metrics/loggers.py` and SGLang's
 /// `observability/metrics_collector.py`.
 fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
-    let sum = |name: &str| {
-        let series = samples.iter().filter(|sample| sample.name == name);
-        series
-            .map(|sample| sample_value(sample) as u64)
-            .reduce(u64::saturating_add)
-    };
-    let is_external = |sample: &&MetricSample<'_>| match sample.name {
-        "vllm:external_prefix_cache_hits_total" => true,
-        // Releases without the breakdown have no label, or the value `total`.
-        "sglang:cached_tokens_total" => !matches!(
+    let sum = |name| sum_values(counter_series(samples, name));
+    // Releases without the breakdown have no label, or the value `total`.
+    let is_outside_device = |sample: &&MetricSample<'_>| {
+        !matches!(
             sample.label("cache_source"),
             None | Some("device" | "total")
-        ),
-        _ => false,
+        )
     };
-    let external = samples
-        .iter()
-        .filter(is_external)
-        .map(|sample| sample_value(sample) as u64)
-        .fold(0, u64::saturating_add);
+    let external = counter_series(samples, "sglang:cached_tokens_total")
+        .filter(is_outside_device)
+        .chain(counter_series(
+            samples,
+            "vllm:external_prefix_cache_hits_total",
+        ));
+    let external = sum_values(external).unwrap_or(0);
     let (tokens, cached) = if let Some(cached) = sum("vllm:prompt_tokens_cached_total") {
         (sum("vllm:prompt_tokens_total")?, cached)
     } else if let Some(local) = sum("vllm:prefix_cache_hits_total") {
@@ -414,6 +418,28 @@ fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
         external,
         requests,
     })
+}
+
+/// Returns the series of a counter. Its name without `_total` counts only if the scrape lacks the
+/// full name, so that a counter that is exported under both is read once.
+fn counter_series<'a>(
+    samples: &'a [MetricSample<'a>],
+    name: &'static str,
+) -> impl Iterator<Item = &'a MetricSample<'a>> {
+    let has_full_name = samples.iter().any(|sample| sample.name == name);
+    let name = if has_full_name {
+        name
+    } else {
+        without_total(name)
+    };
+    samples.iter().filter(move |sample| sample.name == name)
+}
+
+/// Returns `None` if there is no series.
+fn sum_values<'a>(series: impl Iterator<Item = &'a MetricSample<'a>>) -> Option<u64> {
+    series
+        .map(|sample| sample_value(sample) as u64)
+        .reduce(u64::saturating_add)
 }
 
 /// The label value that identifies a data-parallel rank in a scrape.
@@ -609,6 +635,13 @@ sglang:token_usage{dp_rank="10"} 0.5"#,
             assert_eq!(
                 read.map(|counters| (counters.tokens, counters.cached)),
                 expected,
+                "{page}"
+            );
+            let bare = page.replace("_total", "");
+            assert_eq!(read_page(&bare).prompts, read, "{bare}");
+            assert_eq!(
+                read_page(&format!("{page}\n{bare}")).prompts,
+                read,
                 "{page}"
             );
         }

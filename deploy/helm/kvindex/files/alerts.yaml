@@ -385,7 +385,7 @@ groups:
             "cause", "blind", "", ""
           )
           or label_replace(
-            sum by (namespace, job) (rate(kvindex_picker_served_total{by="other"}[5m]))
+            sum by (namespace, job) (rate(kvindex_picker_served_total{by=~"retry|other"}[5m]))
               / sum by (namespace, job) (rate(kvindex_picker_served_total[5m])) > 0.05,
             "cause", "ignored", "", ""
           )

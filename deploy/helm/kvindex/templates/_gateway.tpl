@@ -78,3 +78,21 @@ securityContext: {{ toJson $values.podSecurityContext }}
 - secret: {name: {{ . }}, items: [{key: ca.crt, path: engine-ca.crt}]}
 {{- end }}
 {{- end -}}
+
+{{- define "kvindex.pickerUsesTls" -}}
+{{- if not (has "--plaintext" .Values.picker.extraArgs) }}true{{ end -}}
+{{- end -}}
+
+{{/* Not empty if the release has Istio's objects for the pickers. */}}
+{{- define "kvindex.usesIstio" -}}
+{{- $value := toString .Values.picker.istio -}}
+{{- $hasCrds := contains "networking.istio.io/" (join " " .Capabilities.APIVersions) -}}
+{{- if and .Values.picker.enabled (or (eq $value "true") (and (eq $value "auto") $hasCrds)) }}true{{ end -}}
+{{- end -}}
+
+{{/* The namespaces of the gateways that call the pickers, as JSON. By default, the release's. */}}
+{{- define "kvindex.gatewayNamespaces" -}}
+{{- $namespaces := .Values.picker.gatewayNamespaces | default list -}}
+{{- range .Values.picker.gateways }}{{ $namespaces = append $namespaces (.namespace | default $.Release.Namespace) }}{{ end -}}
+{{- $namespaces | default (list .Release.Namespace) | uniq | toJson -}}
+{{- end -}}

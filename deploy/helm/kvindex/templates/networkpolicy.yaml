@@ -124,9 +124,9 @@ spec:
   ingress:
     - from:
         {{- required "networkPolicy.gateways must list the pods that may call the pickers" $policy.gateways | toYaml | nindent 8 }}
-        {{- range .Values.picker.gateways }}
-        {{- if ne (.namespace | default $.Release.Namespace) $.Release.Namespace }}
-        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ quote .namespace }}}}
+        {{- range include "kvindex.gatewayNamespaces" . | fromJsonArray }}
+        {{- if ne . $.Release.Namespace }}
+        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ quote . }}}}
         {{- end }}
         {{- end }}
       ports:

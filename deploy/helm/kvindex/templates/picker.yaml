@@ -38,7 +38,8 @@ spec:
   selector:
     {{- toYaml $labels | nindent 4 }}
   ports:
-    - {name: grpc-ext-proc, port: 9002, targetPort: ext-proc, appProtocol: http2}
+    {{- /* A sidecar would parse the TLS of a port that declares http2 or grpc as plain text. */}}
+    - {name: ext-proc, port: 9002, targetPort: ext-proc, appProtocol: {{ if include "kvindex.pickerUsesTls" . }}https{{ else }}kubernetes.io/h2c{{ end }}}
     - {name: http-admin, port: 9003, targetPort: admin}
 ---
 apiVersion: apps/v1
@@ -53,7 +54,11 @@ spec:
   template:
     metadata:
       labels:
-        {{- toYaml $metadata.labels | nindent 8 }}
+        {{- merge dict $metadata.labels .Values.podLabels | toYaml | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec:
       serviceAccountName: {{ $name }}
       terminationGracePeriodSeconds: {{ $picker.drainSeconds }}

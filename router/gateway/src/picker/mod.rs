@@ -36,12 +36,13 @@ use crate::pipeline::{GatewayOptions, Pipeline};
 use crate::server::Server;
 use crate::serving::{ServeError, serve_until_failure};
 use crate::status::admin_server;
-use crate::tls::ServingTls;
+use crate::tls::{HandshakeLog, ServingTls};
 pub(crate) use service::PROCESS_PATH;
 use service::SERVICE_NAME;
 
 /// Names under which the gRPC health service reports readiness. `liveness` is always `SERVING`.
-const READINESS: [&str; 3] = ["", "readiness", SERVICE_NAME];
+/// The manifests of the Gateway API Inference Extension probe `inference-extension`.
+const READINESS: [&str; 4] = ["", "readiness", "inference-extension", SERVICE_NAME];
 
 /// Maximum size of a health check request, which contains only a service name.
 const MAX_HEALTH_BYTES: usize = 1024;
@@ -126,7 +127,8 @@ impl Picker {
         let tls = self
             .options
             .tls
-            .start(&mut tasks, &self.pipeline.status.net)?;
+            .start(&mut tasks, &self.pipeline.status.net)?
+            .map(|acceptor| acceptor.with_failure_log(HandshakeLog::default()));
         let (routes, admin_server) = self.routes(health_service);
         let admin_server = admin_server.with_host_check(&admin, &[]);
         tasks.spawn(

@@ -246,19 +246,31 @@ impl Picker {
                     }
                 }
             }
-            None => {
-                let count = status.count_served(ServedBy::Other);
-                let picked = &pick.destinations[0].address.authority;
-                if count.is_power_of_two() {
-                    let message = "the gateway ignored the pick; check that its route uses this picker's pool";
-                    tracing::warn!(picked, served, count, message);
+            None => match self.pipeline.fleet.all().into_iter().find(is_served) {
+                Some(engine) => {
+                    status.count_served(ServedBy::Retry);
+                    // Istio retries a failed connection at any engine of the pool. It also goes
+                    // there if it does not know a new pod yet, so this must not eject the pick.
+                    let outcome = Outcome::Failed {
+                        failure: Failure::NotSent,
+                        may_retry: true,
+                    };
+                    pick.flight.move_to(&engine, outcome);
                 }
-                match self.pipeline.fleet.all().into_iter().find(is_served) {
-                    Some(engine) => pick.flight.move_to(&engine, Outcome::Cancelled),
-                    None => pick.flight.end_attempt(RequestEnd::Cancelled, false),
-                }
-            }
+                None => self.on_foreign_address(pick, served),
+            },
         }
+    }
+
+    fn on_foreign_address(&self, pick: &mut OpenPick, served: &str) {
+        let count = self.pipeline.status.count_served(ServedBy::Other);
+        if count.is_power_of_two() {
+            let picked = &pick.destinations[0].address.authority;
+            let message =
+                "the gateway ignored the pick; check that its route uses this picker's pool";
+            tracing::warn!(picked, served, count, message);
+        }
+        pick.flight.end_attempt(RequestEnd::Cancelled, false);
     }
 }
 

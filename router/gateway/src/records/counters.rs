@@ -26,7 +26,9 @@ type CountsByOutcome = Family<[(&'static str, &'static str); 2], Counter>;
 pub(crate) enum ServedBy {
     Pick,
     Fallback,
-    /// An engine that the picker did not choose.
+    /// Another engine of the pool, which the gateway chose itself.
+    Retry,
+    /// An address outside the pool.
     Other,
     /// The gateway did not report the engine.
     Unreported,
@@ -76,10 +78,9 @@ impl GatewayStatus {
                 .get_or_create(&[("reason", reason.into())])
                 .inc_by(0);
         }
-        status
-            .served
-            .get_or_create(&[("by", ServedBy::Other.into())])
-            .inc_by(0);
+        for by in [ServedBy::Retry, ServedBy::Other] {
+            status.served.get_or_create(&[("by", by.into())]).inc_by(0);
+        }
         for counts in [&status.requests, &status.prompt_tokens] {
             counts.get_or_create(&labels(Coverage::Matched)).inc_by(0);
         }

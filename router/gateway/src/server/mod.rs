@@ -19,6 +19,7 @@ use hyper_util::service::TowerToHyperService;
 use kvindex_net::ByteStream;
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -108,9 +109,11 @@ impl Server {
     async fn accept(&self, listener: TcpListener, stopping: &watch::Sender<()>) {
         loop {
             match listener.accept().await {
-                Ok((socket, _)) => {
+                Ok((socket, peer)) => {
                     let lease = self.lease_connection().await;
-                    let connection = self.clone().serve_socket(socket, stopping.subscribe());
+                    let connection = self
+                        .clone()
+                        .serve_socket(socket, peer, stopping.subscribe());
                     spawn_leased(lease, connection);
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
@@ -133,7 +136,12 @@ impl Server {
         }
     }
 
-    async fn serve_socket(self, socket: TcpStream, mut stopping: watch::Receiver<()>) {
+    async fn serve_socket(
+        self,
+        socket: TcpStream,
+        peer: SocketAddr,
+        mut stopping: watch::Receiver<()>,
+    ) {
         if socket.set_nodelay(true).is_err() || detect_vanished_client(&socket).is_err() {
             return; // already closed
         }
@@ -146,7 +154,7 @@ impl Server {
         };
         match accepted {
             Ok(socket) => self.serve_http(Box::new(socket), stopping).await,
-            Err(error) => tracing::debug!(%error, "TLS handshake failed"),
+            Err(error) => tls.log_failure(peer, &error),
         }
     }
 

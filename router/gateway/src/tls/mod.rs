@@ -1,8 +1,12 @@
 //! TLS for picker and router: the certificate that they serve, and the CAs that verify the engines'
 //! certificates.
 
+mod handshake_log;
+
 use kvindex_net::{ClientAuth, NetMetrics, PublicTls, Tasks, TlsError, TlsFile, TlsFiles};
 use std::error::Error;
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -11,6 +15,7 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::{Accept, TlsAcceptor};
 
 use crate::serving::ServeError;
+pub(crate) use handshake_log::HandshakeLog;
 
 /// Whether the port for requests uses TLS, and with which certificate. The admin port never does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,33 +38,56 @@ impl ServingTls {
         tasks: &mut Tasks,
         metrics: &NetMetrics,
     ) -> Result<Option<Acceptor>, ServeError> {
-        match self {
-            Self::Plaintext => Ok(None),
-            Self::SelfSigned => Ok(Some(Acceptor::Fixed(
-                self_signed().map_err(ServeError::SelfSigned)?,
-            ))),
+        let certificate = match self {
+            Self::Plaintext => return Ok(None),
+            Self::SelfSigned => Certificate::Fixed(self_signed().map_err(ServeError::SelfSigned)?),
             Self::Files(files) => {
                 let (certificate, reload) = PublicTls::load(files, ClientAuth::default(), metrics)?;
                 tasks.spawn("certificate reload", reload);
-                Ok(Some(Acceptor::Reloaded(certificate)))
+                Certificate::Reloaded(certificate)
             }
-        }
+        };
+        Ok(Some(Acceptor {
+            certificate,
+            failure_log: None,
+        }))
     }
 }
 
 /// Starts TLS on incoming connections.
 #[derive(Clone)]
-pub(crate) enum Acceptor {
+pub(crate) struct Acceptor {
+    certificate: Certificate,
+    failure_log: Option<Arc<HandshakeLog>>,
+}
+
+#[derive(Clone)]
+enum Certificate {
     Fixed(TlsAcceptor),
     Reloaded(PublicTls),
 }
 
 impl Acceptor {
+    /// Warns of failed handshakes. By default they are logged only at the debug level, because any
+    /// client can cause them.
+    pub(crate) fn with_failure_log(mut self, log: HandshakeLog) -> Self {
+        self.failure_log = Some(Arc::new(log));
+        self
+    }
+
     /// Starts a handshake with the current certificate.
     pub(crate) fn accept(&self, socket: TcpStream) -> Accept<TcpStream> {
-        match self {
-            Self::Fixed(acceptor) => acceptor.accept(socket),
-            Self::Reloaded(certificate) => certificate.public().accept(socket),
+        match &self.certificate {
+            Certificate::Fixed(acceptor) => acceptor.accept(socket),
+            Certificate::Reloaded(certificate) => certificate.public().accept(socket),
+        }
+    }
+
+    /// Logs the error of a handshake.
+    pub(crate) fn log_failure(&self, peer: SocketAddr, error: &io::Error) {
+        tracing::debug!(%peer, %error, "TLS handshake failed");
+        if let Some(log) = &self.failure_log {
+            log.warn(peer, error);
         }
     }
 }

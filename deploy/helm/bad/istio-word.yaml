@@ -1,0 +1,2 @@
+# refused with: /picker/istio
+picker: {istio: enabled}

@@ -1,0 +1,680 @@
+---
+# Source: kvindex/templates/networkpolicy.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: kvindex
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex
+      app.kubernetes.io/instance: kvindex
+  policyTypes: ["Ingress", "Egress"]
+  ingress:
+    # Peers can change everything, so only nodes of this release may connect.
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex
+      ports:
+        - {port: peers, protocol: TCP}
+    - from:
+        - podSelector: {}
+      ports:
+        - {port: http, protocol: TCP}
+    - from:
+        - podSelector: {matchLabels: {"app.kubernetes.io/instance":"kvindex","app.kubernetes.io/name":"kvindex-picker"}}
+      ports:
+        - {port: http, protocol: TCP}
+  egress:
+    # DNS at any address, because node-local DNS caches are not pods.
+    - ports:
+        - {port: 53, protocol: UDP}
+        - {port: 53, protocol: TCP}
+    - to:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex
+      ports:
+        - {port: peers, protocol: TCP}
+        # For commands that are run in a pod and name another node.
+        - {port: http, protocol: TCP}
+    # Engines: events, replay and their API.
+    - to:
+        - podSelector: {}
+      ports:
+        - {port: 5557, endPort: 5620, protocol: TCP}
+        - {port: 6557, endPort: 6620, protocol: TCP}
+        - {port: 8000, endPort: 8000, protocol: TCP}
+        - {port: 30000, endPort: 30000, protocol: TCP}
+        - {port: 8998, endPort: 8998, protocol: TCP}
+        - {port: 9003, endPort: 9003, protocol: TCP}
+        - {port: 8000, protocol: TCP}
+    # The API server, which no pod selector matches.
+    - ports:
+        - {port: 443, protocol: TCP}
+        - {port: 6443, protocol: TCP}
+---
+# Source: kvindex/templates/networkpolicy.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: kvindex-picker
+  namespace: ai-inference
+  labels:
+    app.kubernetes.io/name: kvindex-picker
+    app.kubernetes.io/instance: kvindex
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex-picker
+      app.kubernetes.io/instance: kvindex
+  policyTypes: ["Ingress", "Egress"]
+  ingress:
+    - from:
+        - podSelector: {}
+      ports:
+        - {port: ext-proc, protocol: TCP}
+  egress:
+    # DNS at any address, because node-local DNS caches are not pods.
+    - ports:
+        - {port: 53, protocol: UDP}
+        - {port: 53, protocol: TCP}
+    # The index. Pickers connect to the pods, so this is not service.port.
+    - to:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex
+      ports:
+        - {port: 9590, protocol: TCP}
+    # Engines: tokenizer and metrics.
+    - to:
+        - podSelector: {}
+      ports:
+        - {port: 8000, protocol: TCP}
+    # The API server, which no pod selector matches.
+    - ports:
+        - {port: 443, protocol: TCP}
+        - {port: 6443, protocol: TCP}
+---
+# Source: kvindex/templates/poddisruptionbudget.yaml
+# Only one pod at a time, because two of three nodes are needed to commit changes.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kvindex
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+spec:
+  maxUnavailable: 1
+  # A pod that is not ready may be evicted, because it does not contribute to the majority.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex
+      app.kubernetes.io/instance: kvindex
+---
+# Source: kvindex/templates/poddisruptionbudget.yaml
+# Only one picker at a time, because no request is served without one.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kvindex-picker
+  namespace: ai-inference
+  labels:
+    app.kubernetes.io/name: kvindex-picker
+    app.kubernetes.io/instance: kvindex
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex-picker
+      app.kubernetes.io/instance: kvindex
+
+---
+# Source: kvindex/templates/picker.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-picker
+  name: kvindex-picker
+  namespace: ai-inference
+---
+# Source: kvindex/templates/rbac.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: kvindex
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+automountServiceAccountToken: false
+---
+# Source: kvindex/templates/config.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: kvindex
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+data:
+  kvindex.toml: |
+    # Written by the Helm chart from its values.
+    
+    [cluster]
+    listen = "[::]:9591"
+    peers = "dns:kvindex-peers.ai-inference.svc:9591"
+    size = 3
+    
+    [discovery]
+    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router)"
+    source = "kubernetes"
+    
+    [server]
+    data_dir = "/var/lib/kvindex/node"
+    listen = "[::]:9590"
+    log_format = "json"
+
+---
+# Source: kvindex/templates/picker.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-picker
+  name: kvindex-picker
+  namespace: ai-inference
+rules:
+  - {apiGroups: [""], resources: ["pods"], verbs: ["get", "list", "watch"]}
+  - {apiGroups: ["inference.networking.k8s.io"], resources: ["inferencepools"], verbs: ["get", "list", "watch"]}
+  - {apiGroups: ["inference.networking.x-k8s.io", "llm-d.ai"], resources: ["inferenceobjectives"], verbs: ["get", "list", "watch"]}
+---
+# Source: kvindex/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: kvindex
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+rules:
+  - apiGroups: [""]
+    resources: ["pods", "services"]
+    verbs: ["get", "list", "watch"]
+  - apiGroups: ["discovery.k8s.io"]
+    resources: ["endpointslices"]
+    verbs: ["get", "list", "watch"]
+---
+# Source: kvindex/templates/picker.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-picker
+  name: kvindex-picker
+  namespace: ai-inference
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: kvindex-picker}
+subjects:
+  - {kind: ServiceAccount, name: kvindex-picker, namespace: ai-inference}
+---
+# Source: kvindex/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: kvindex
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: kvindex
+subjects:
+  - kind: ServiceAccount
+    name: kvindex
+    namespace: ai-inference
+
+---
+# Source: kvindex/templates/picker.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-picker
+  name: kvindex-picker
+  namespace: ai-inference
+spec:
+  selector:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-picker
+  ports:
+    - {name: ext-proc, port: 9002, targetPort: ext-proc, appProtocol: https}
+    - {name: http-admin, port: 9003, targetPort: admin}
+---
+# Source: kvindex/templates/services.yaml
+# For clients that use one connection, such as curl and the callers of dialects.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvindex
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+spec:
+  type: ClusterIP
+  ipFamilyPolicy: PreferDualStack
+  selector:
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+  ports:
+    - name: http
+      port: 9590
+      targetPort: http
+---
+# Source: kvindex/templates/services.yaml
+# Gives each node a stable name and resolves to all nodes. It must include pods that are not ready, because nodes become
+# ready only after they have found each other.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvindex-peers
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/component: peers
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  ipFamilyPolicy: PreferDualStack
+  selector:
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+  ports:
+    - name: http
+      port: 9590
+      targetPort: http
+    - name: peers
+      port: 9591
+      targetPort: peers
+---
+# Source: kvindex/templates/services.yaml
+# Resolves to all ready nodes. Clients connect to each, and fail over without waiting for Kubernetes.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvindex-nodes
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+spec:
+  clusterIP: None
+  ipFamilyPolicy: PreferDualStack
+  selector:
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+  ports:
+    - name: http
+      port: 9590
+      targetPort: http
+---
+# Source: kvindex/templates/picker.yaml
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-picker
+  name: kvindex-picker
+  namespace: ai-inference
+spec:
+  replicas: 2
+  selector:
+    matchLabels:
+      app.kubernetes.io/instance: kvindex
+      app.kubernetes.io/name: kvindex-picker
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/instance: kvindex
+        app.kubernetes.io/name: kvindex-picker
+    spec:
+      serviceAccountName: kvindex-picker
+      terminationGracePeriodSeconds: 600
+      enableServiceLinks: false
+      securityContext: {"fsGroup":65532,"fsGroupChangePolicy":"OnRootMismatch","runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532,"seccompProfile":{"type":"RuntimeDefault"}}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/instance: kvindex
+                  app.kubernetes.io/name: kvindex-picker
+              matchLabelKeys:
+              - pod-template-hash
+              topologyKey: kubernetes.io/hostname
+            weight: 100
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex-picker
+          matchLabelKeys:
+          - pod-template-hash
+      containers:
+        - name: picker
+          image: "registry.example/kvindex:0.1.0"
+          imagePullPolicy: IfNotPresent
+          args:
+            - picker
+            - serve
+            - --inference-pool=ai-inference/llama
+            - --listen=[::]:9002
+            - --admin-listen=[::]:9003
+            - --output=json
+            - --server=http://kvindex-nodes.ai-inference.svc:9590
+          ports:
+            - {name: ext-proc, containerPort: 9002}
+            - {name: admin, containerPort: 9003}
+          livenessProbe: {grpc: {port: 9003, service: liveness}, timeoutSeconds: 5}
+          readinessProbe: {grpc: {port: 9003, service: readiness}, periodSeconds: 2}
+          resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"100m","memory":"128Mi"}}
+          securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"privileged":false,"readOnlyRootFilesystem":true}
+---
+# Source: kvindex/templates/statefulset.yaml
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: kvindex
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+spec:
+  serviceName: kvindex-peers
+  replicas: 3
+  # A new cluster needs all its first nodes at once, so pods must not wait for each other. Updates are still sequential.
+  podManagementPolicy: Parallel
+  persistentVolumeClaimRetentionPolicy:
+    whenDeleted: Retain
+    # A node that is added again after scaling down reuses its data.
+    whenScaled: Retain
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex
+      app.kubernetes.io/instance: kvindex
+  template:
+    metadata:
+      labels:
+        helm.sh/chart: kvindex-0.1.0
+        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: kvindex
+        app.kubernetes.io/instance: kvindex
+      annotations:
+        kvindex/restart-when-changed: 6ab98363ec5e95e699ff35fb7da5456535f46b4f2b2ddcf0f0ddd0df1de54761
+    spec:
+      serviceAccountName: kvindex
+      # Only discovery uses the API server.
+      automountServiceAccountToken: true
+      # For a Service called kvindex, Kubernetes would set KVINDEX_* variables, which look like settings of the node.
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 45
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/instance: kvindex
+                  app.kubernetes.io/name: kvindex
+              topologyKey: kubernetes.io/hostname
+            weight: 100
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex
+      containers:
+        - name: kvindex
+          image: "registry.example/kvindex:0.1.0"
+          imagePullPolicy: IfNotPresent
+          args: ["serve"]
+          env:
+            - name: KVINDEX_CONFIG
+              value: /etc/kvindex/node/kvindex.toml
+            - name: POD_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            # A recreated pod has a new address but the same name, by which it rejoins the cluster.
+            - name: KVINDEX_CLUSTER_ADVERTISE
+              value: $(POD_NAME).kvindex-peers.ai-inference.svc:9591
+            - name: KVINDEX_ADVERTISE
+              value: $(POD_NAME).kvindex-peers.ai-inference.svc:9590
+          ports:
+            - name: http
+              containerPort: 9590
+            - name: peers
+              containerPort: 9591
+          # Loading a large index from disk takes time; /healthz already responds.
+          startupProbe:
+            httpGet:
+              path: /healthz
+              port: http
+            periodSeconds: 2
+            failureThreshold: 150
+          livenessProbe:
+            httpGet:
+              path: /healthz
+              port: http
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet:
+              path: /readyz
+              port: http
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 2
+          lifecycle:
+            preStop:
+              # The image has no shell, so the kubelet sleeps.
+              sleep:
+                seconds: 5
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            privileged: false
+            readOnlyRootFilesystem: true
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 100m
+              memory: 256Mi
+          volumeMounts:
+            - name: config
+              mountPath: /etc/kvindex/node
+              readOnly: true
+            - name: data
+              mountPath: /var/lib/kvindex
+      volumes:
+        - name: config
+          configMap:
+            name: kvindex
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+        labels:
+          app.kubernetes.io/name: kvindex
+          app.kubernetes.io/instance: kvindex
+      spec:
+        accessModes: ["ReadWriteOnce"]
+        resources:
+          requests:
+            storage: 10Gi
+
+---
+# Source: kvindex/templates/istio.yaml
+# Lets Istio's gateways call the pickers with HTTP/2 over TLS.
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-picker
+  name: kvindex-picker
+  namespace: ai-inference
+spec:
+  host: kvindex-picker.ai-inference.svc.cluster.local
+  # For gateways in other namespaces, also if the mesh keeps rules private by default.
+  exportTo: ["*"]
+  trafficPolicy:
+    portLevelSettings:
+      - port: {number: 9002}
+        tls: {mode: SIMPLE, insecureSkipVerify: true}
+        connectionPool: {http: {h2UpgradePolicy: UPGRADE}}
+---
+# Source: kvindex/templates/istio.yaml
+# Istio gives its calls to a picker no authority, so Envoy sends the name of the cluster, `outbound|9002||HOST`, as the
+# authority and as the TLS server name. That is no valid host name, and the picker's TLS and HTTP/2 libraries refuse it.
+# This filter replaces the cluster's HTTP options, which drops `auto_sni` and `auto_san_validation`, and rewrites the
+# authority.
+#
+# The rewrite can go once all supported releases of Istio set `authority` in the route's `envoy_grpc`; 1.31.0-rc.0 does
+# not (pilot/pkg/networking/core/route/route.go). The whole filter can go once a DestinationRule can also set the
+# stream window and the keepalive, which docs/router/production.md explains.
+apiVersion: networking.istio.io/v1alpha3
+kind: EnvoyFilter
+metadata:
+  # Releases of the same name in several namespaces can share a Gateway.
+  name: kvindex-picker.ai-inference
+  namespace: "ai-inference"
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-picker
+spec:
+  configPatches:
+    - applyTo: CLUSTER
+      match:
+        context: GATEWAY
+        cluster: {service: kvindex-picker.ai-inference.svc.cluster.local, portNumber: 9002}
+      patch:
+        operation: MERGE
+        value:
+          typed_extension_protocol_options:
+            envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
+              "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
+              explicit_http_config:
+                http2_protocol_options:
+                  initial_stream_window_size: 262144
+                  connection_keepalive: {interval: 2s, timeout: 5s}
+              http_filters:
+                - name: envoy.filters.http.lua
+                  typed_config:
+                    "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
+                    default_source_code:
+                      inline_string: |
+                        function envoy_on_request(request)
+                          request:headers():replace(":authority", "kvindex-picker.ai-inference.svc.cluster.local")
+                        end
+                - name: envoy.filters.http.upstream_codec
+                  typed_config:
+                    "@type": type.googleapis.com/envoy.extensions.filters.http.upstream_codec.v3.UpstreamCodec
+
+---
+# Source: kvindex/templates/picker.yaml
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: llama, namespace: ai-inference, labels: {"app.kubernetes.io/instance":"kvindex","app.kubernetes.io/name":"kvindex-picker"}}
+spec:
+  parentRefs: [{"name":"inference-gateway"}]
+  rules:
+    - matches: [{path: {type: PathPrefix, value: /v1}}]
+      backendRefs: [{group: inference.networking.k8s.io, kind: InferencePool, name: llama}]
+      timeouts: {request: 0s}
+
+---
+# Source: kvindex/templates/picker.yaml
+apiVersion: inference.networking.k8s.io/v1
+kind: InferencePool
+metadata: {name: llama, namespace: ai-inference, labels: {"app.kubernetes.io/instance":"kvindex","app.kubernetes.io/name":"kvindex-picker"}}
+spec:
+  selector:
+    matchLabels:
+      app: "vllm-llama"
+  targetPorts:
+    - number: 8000
+  endpointPickerRef: {name: kvindex-picker, port: {number: 9002}, failureMode: FailClose}
