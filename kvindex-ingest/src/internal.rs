@@ -64,6 +64,14 @@ impl<'a> IngestInternals<'a> {
             .is_some_and(|orders| orders.send(Order::Lead(resume)).is_ok())
     }
 
+    /// Gives a running stream a new description of its worker, without losing a batch. Returns false
+    /// if the stream is not followed. The sockets stay, so endpoints and topic must be unchanged.
+    pub fn update(self, source: Subscription) -> bool {
+        self.0
+            .orders(&source.stream)
+            .is_some_and(|orders| orders.send(Order::Update(Box::new(source))).is_ok())
+    }
+
     /// Moves a stream to standby, where its events are only buffered. Returns false if it is not
     /// followed. Waits for a running proposal; no further one follows until the stream is led
     /// again.

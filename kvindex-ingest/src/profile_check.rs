@@ -6,6 +6,8 @@
 use kvindex_core::internal::mirror::{Comparison, Difference, HashProfile, ProfileRelease};
 use kvindex_core::{BlockStored, EventBatch, KvEvent, StreamId};
 
+use crate::subscription::Subscription;
+
 /// Result of comparing a stream's hashes with its hash profile.
 #[derive(
     Debug,
@@ -73,6 +75,13 @@ pub(super) struct CheckUpdate {
     pub(super) difference: Option<Difference>,
 }
 
+fn profile_release(source: &Subscription) -> ProfileRelease {
+    match source.profile.version {
+        Some(_) => ProfileRelease::Known,
+        None => ProfileRelease::Assumed,
+    }
+}
+
 impl ProfileCheck {
     pub(super) fn new(profile: HashProfile, release: ProfileRelease) -> Self {
         let state = HashCheck::Unchecked;
@@ -85,6 +94,17 @@ impl ProfileCheck {
             differences: 0,
             proven_wrong: false,
         }
+    }
+
+    /// Returns the check of a subscription's hash profile, if it has one.
+    pub(super) fn for_subscription(source: &Subscription) -> Option<Self> {
+        Some(Self::new(source.hash_profile?, profile_release(source)))
+    }
+
+    /// Takes over whether the engine's release is known. The result so far stays, because a shared
+    /// first block may never be announced again.
+    pub(super) fn set_release(&mut self, source: &Subscription) {
+        self.release = profile_release(source);
     }
 
     /// Starts over, because a restarted engine may use another hash seed.

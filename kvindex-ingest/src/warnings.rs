@@ -89,6 +89,10 @@ impl SharedWarnings {
         !Warnings(self.0.fetch_or(warning as u8, Ordering::Relaxed)).has(warning)
     }
 
+    pub(super) fn remove(&self, warning: Warning) {
+        self.0.fetch_and(!(warning as u8), Ordering::Relaxed);
+    }
+
     pub(super) fn clear(&self) {
         self.0.store(0, Ordering::Relaxed);
     }

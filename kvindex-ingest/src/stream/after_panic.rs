@@ -49,7 +49,7 @@ impl StreamTask {
     /// stopped meanwhile.
     async fn reopen(self, delay: Duration, orders: &mut UnboundedReceiver<Order>) -> Option<Self> {
         let Self {
-            source,
+            mut source,
             shared,
             sink,
             status,
@@ -70,6 +70,7 @@ impl StreamTask {
                 order = orders.recv() => match order? {
                     Order::Lead(_) => must_lead = true,
                     Order::StandBy(_) => must_lead = false,
+                    Order::Update(updated) => source = *updated,
                     Order::Stop(_) => return None,
                 },
                 () = sleep_until(due) => match shared.environment.open(&source) {

@@ -19,7 +19,6 @@ use std::sync::Arc;
 
 use kvindex_core::BatchSeq;
 use kvindex_core::StreamHasher;
-use kvindex_core::internal::mirror::ProfileRelease;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::batcher::Batcher;
@@ -27,13 +26,14 @@ use crate::budget::{Budget, BudgetShare};
 use crate::counters::IngestCounters;
 use crate::link::{EngineLink, Environment, Payload};
 use crate::prefix_recovery::PrefixRecovery;
-use crate::profile_check::ProfileCheck;
+use crate::profile_check::{HashCheck, ProfileCheck};
 use crate::read_tick::{ArrivalRate, ReadTick};
 use crate::sequencer::{Action, Resume, SequencerConfig, SyncPhase};
 use crate::sink::CommandSink;
 use crate::standby::StreamBuffer;
 use crate::status::{Clock, SharedStatus};
 use crate::subscription::Subscription;
+use crate::warnings::Warning;
 pub(crate) use after_panic::run;
 use ranks::RankFilter;
 use sequence::RunningReplay;
@@ -58,6 +58,8 @@ pub(crate) enum Order {
     Lead(Option<Resume>),
     /// Only buffer events.
     StandBy(oneshot::Sender<()>),
+    /// Read the events by this description from now on, on the same link.
+    Update(Box<Subscription>),
     /// Close the link and end the task.
     Stop(oneshot::Sender<()>),
 }
@@ -124,10 +126,6 @@ impl StreamTask {
         link: Box<dyn EngineLink>,
     ) -> Self {
         let has_replay = source.replay_endpoint.is_some();
-        let release = match source.profile.version {
-            Some(_) => ProfileRelease::Known,
-            None => ProfileRelease::Assumed,
-        };
         Self {
             ranks: RankFilter::new(source.stream.dp_rank),
             buffer: StreamBuffer::new(SequencerConfig {
@@ -139,9 +137,7 @@ impl StreamTask {
             batcher: Batcher::default(),
             budget: shared.budget.share(),
             arrival_rate: ArrivalRate::default(),
-            check: source
-                .hash_profile
-                .map(|profile| ProfileCheck::new(profile, release)),
+            check: ProfileCheck::for_subscription(&source),
             replay: None,
             replays_waited_ms: None,
             replayed_seq: None,
@@ -220,6 +216,22 @@ impl StreamTask {
             self.buffer.set_alive_before_resume(alive_ms);
         }
         self.publish_status();
+    }
+
+    /// Reads the events by a new description of the same sockets. The connection, the backlog and
+    /// the position in the stream stay.
+    fn update(&mut self, source: Subscription) {
+        let former = std::mem::replace(&mut self.source, source);
+        self.hasher = self.resumed_hasher(self.sink.position(&self.source.stream));
+        if former.block_size != self.source.block_size {
+            self.status.warnings.remove(Warning::BlockSize);
+        }
+        if former.hash_profile != self.source.hash_profile {
+            self.check = ProfileCheck::for_subscription(&self.source);
+            self.status.set_hash_check(HashCheck::Unchecked);
+        } else if let Some(check) = &mut self.check {
+            check.set_release(&self.source);
+        }
     }
 
     /// Returns a hasher that knows the block sizes of the batches that the sink has applied.

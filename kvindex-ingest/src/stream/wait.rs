@@ -30,6 +30,7 @@ impl StreamTask {
             match order {
                 Some(Order::Lead(resume)) => self.lead(resume),
                 Some(Order::StandBy(_confirmation)) => self.stand_by(),
+                Some(Order::Update(source)) => self.update(*source),
                 Some(Order::Stop(confirmation)) => return ControlFlow::Break(Some(confirmation)),
                 None => return ControlFlow::Break(None),
             }

@@ -18,7 +18,7 @@
 //! | no batch was applied | `Pending` |
 //! | node: no file descriptors for the stream | `Suspect` |
 //! | node: the engine's version is not supported | `Suspect` |
-//! | node: cut off from the shard's leader | `Suspect` |
+//! | node: cut off from the shard's leader, or not caught up after a freeze | `Suspect` |
 //! | coverage is `Suspect`, or the engine's messages have the wrong frames | `Suspect` |
 //! | the engine is disconnected, or several engines are connected | `Suspect` |
 //! | the phase is `Unverified`, or the match is from an earlier generation | `Suspect` |

@@ -146,7 +146,9 @@ impl TrustReason {
             Self::UnsupportedEngine => {
                 "the engine is too old; `kvindex doctor` names the oldest supported version"
             }
-            Self::CutOff => "this node is cut off from its cluster, or its shard has no leader",
+            Self::CutOff => {
+                "this node is cut off from its cluster or was just frozen, or its shard has no leader"
+            }
             Self::PushedBatchMissing => {
                 "a pushed batch is missing: send it again, or begin a new generation"
             }

@@ -427,6 +427,7 @@ impl Api {
         caller: &Caller,
         mut request: v1::RegisterRequest,
     ) -> Result<v1::RegisterResponse, ApiError> {
+        self.cluster.check_not_frozen()?;
         let if_different = IfDifferent::from(request.replace);
         request.tenant = caller.tenant(Right::Admin, &request.tenant)?.to_owned();
         request.by_tenant |= !caller.has_all_tenants();

@@ -328,6 +328,7 @@ impl From<ClusterError> for ApiError {
     fn from(error: ClusterError) -> Self {
         let kind = match &error {
             ClusterError::NotJoined
+            | ClusterError::Frozen
             | ClusterError::NoLeader { .. }
             | ClusterError::UnknownOutcome { .. } => ApiErrorKind::Unavailable,
             ClusterError::Refused(_) => ApiErrorKind::Precondition,

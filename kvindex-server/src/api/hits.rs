@@ -109,6 +109,9 @@ impl Api {
                 }
             }
         }
+        models.retain(|model| {
+            model.timeline.has_counts() || self.node.hits().has_workers(&model.tenant, &model.model)
+        });
         Ok(v1::HitsResponse {
             models: models
                 .into_iter()

@@ -355,13 +355,15 @@ impl ClusterRuntime {
         }
     }
 
-    /// Stops the cluster's tasks, ingest, and then the shards.
+    /// Stops the cluster's tasks, ingest, the peer listener, and then the shards.
     pub(crate) async fn shutdown(mut self) -> Result<(), TaskFailure> {
         // Stop the tasks before ingest, because one of them opens new subscriptions to engines'
         // event streams.
         let stopped = self.tasks.stop().await;
         self.ingest.shutdown().await;
+        // Stop the shards after all their callers, because Raft logs each late call as an error.
+        let stopped = stopped.and(self.peer_tasks.stop().await);
         self.cluster.shutdown().await;
-        stopped.and(self.peer_tasks.stop().await)
+        stopped
     }
 }

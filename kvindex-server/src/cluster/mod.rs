@@ -14,11 +14,12 @@
 //! | `peers/` | calls other nodes |
 //! | `state/` | applies the logs, and owns the data directory |
 //!
-//! `dispatch.rs` passes each request of another node to its folder, and `readiness.rs` decides
-//! whether this node is ready.
+//! `dispatch.rs` passes each request of another node to its folder, `readiness.rs` decides
+//! whether this node is ready, and `freezes.rs` lets it catch up after its process was frozen.
 
 mod changes;
 mod dispatch;
+mod freezes;
 mod integrity;
 mod leadership;
 mod membership;
@@ -52,9 +53,13 @@ mod delays_test;
 #[cfg(test)]
 mod formats_test;
 #[cfg(test)]
+mod freezes_test;
+#[cfg(test)]
 pub(crate) mod rig_test;
 #[cfg(test)]
 mod slow_links_test;
+#[cfg(test)]
+mod worker_changes_test;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -312,6 +317,7 @@ impl Cluster {
                 "stalled shards",
                 streams::stalls::run(Arc::clone(self)).boxed(),
             ),
+            ("freeze watch", freezes::run(Arc::clone(self)).boxed()),
             (
                 "leadership",
                 leadership::handover::run(Arc::clone(self)).boxed(),

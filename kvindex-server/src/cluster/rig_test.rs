@@ -180,6 +180,7 @@ impl Streams for Rig {
             lag: Duration::ZERO,
         })
     }
+    fn update(&self, _: Subscription) {}
     fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
         self.stand_by(stream)
     }

@@ -426,6 +426,12 @@ impl Timeline {
         self.0.iter().map(|(at_ms, counts)| (*at_ms, counts))
     }
 
+    /// Returns true if a query, an event or an engine's counter has added to any period.
+    pub(crate) fn has_counts(&self) -> bool {
+        let nothing = HitCounts::default();
+        self.0.values().any(|counts| *counts != nothing)
+    }
+
     /// Returns the sum of all periods.
     #[must_use]
     pub fn total(&self) -> HitCounts {

@@ -201,6 +201,73 @@ fn memory_is_bounded_and_a_sparse_history_still_adds_up() {
 }
 
 #[test]
+fn a_full_history_forgets_old_removals_before_it_tracks_fewer_blocks() {
+    const MINUTE_MS: u64 = 60_000;
+    let after_a_day = |blocks_per_minute: u64| {
+        let hits = ModelHits::new("t", "m", 0);
+        hits.limit_history(2000, 0);
+        apply(&hits, "a stores", 1_000_000..1_000_010, 0);
+        let blocks = |minute| minute * blocks_per_minute..(minute + 1) * blocks_per_minute;
+        for minute in 0..1400 {
+            apply(
+                &hits,
+                "a stores, a removes",
+                blocks(minute),
+                minute * MINUTE_MS,
+            );
+        }
+        let now_ms = 1400 * MINUTE_MS;
+        assert_eq!(hits.state.lock().history.threshold, u64::MAX);
+        // A block that is still cached is never forgotten, however old it is.
+        apply(&hits, "b stores", 1_000_000..1_000_010, now_ms);
+        assert_eq!(hits.total().computed.recomputed, 10.0);
+        let mut evicted = 0;
+        [1341, 0].map(|minute| {
+            miss(&hits, blocks(minute), now_ms);
+            let before = evicted;
+            evicted = hits.timeline(1, now_ms).total().tokens(Bin::Evicted);
+            evicted - before
+        })
+    };
+    assert_eq!(after_a_day(1), [1, 1], "a quiet site keeps its day");
+    assert_eq!(after_a_day(25), [25, 0], "a busy one keeps its last hour");
+}
+
+#[test]
+fn only_models_with_workers_or_recent_counts_share_the_history() {
+    let tracker = HitTracker::default();
+    let history = |model: &str| {
+        let hits = tracker.get("t", model).unwrap();
+        let history = &hits.state.lock().history;
+        (history.max_copies, history.copies)
+    };
+    tracker.add("t", "main", 0);
+    for former in (0..50).map(|number| format!("former-{number}")) {
+        for tenant in ["t", &former] {
+            tracker.add(tenant, &former, 0);
+            tracker.mark_unused(tenant, &former, 0);
+        }
+    }
+    assert_eq!(history("main"), (MAX_HISTORY, 0));
+
+    // During a rollout, a model has no worker, but its history explains the misses that follow.
+    for model in (0..7).map(|number| format!("rolling-{number}")) {
+        tracker.add("t", &model, 0);
+        apply(&tracker.get("t", &model).unwrap(), "a stores", 0..10, 0);
+        tracker.mark_unused("t", &model, 0);
+    }
+    assert_eq!(history("rolling-0"), (MAX_HISTORIES / 8, 10));
+    tracker.add("t", "next", 2 * RECENT_MS);
+    assert_eq!(history("main"), (MAX_HISTORY, 0));
+
+    // A model that is scaled to zero keeps its history until other models need the whole budget.
+    assert_eq!(history("rolling-0").1, 10);
+    tracker.add("t", "third", 2 * RECENT_MS);
+    tracker.add("t", "fourth", 2 * RECENT_MS);
+    assert_eq!(history("rolling-0").1, 0);
+}
+
+#[test]
 fn old_minutes_become_hours_and_then_expire() {
     let mut timeline = Timeline::default();
     let end_ms = 26 * 3_600_000;

@@ -58,6 +58,9 @@ pub(crate) use self_check::{
 
 /// How long removed blocks and counts are kept.
 pub const RETENTION_MS: u64 = 24 * 3_600_000;
+/// How long removed blocks are kept in a full history, and how long a model without workers keeps
+/// its history after its last count.
+const RECENT_MS: u64 = 3_600_000;
 
 /// Maximum number of models across all tenants. Additional models are not tracked.
 const MAX_MODELS: usize = 256;
@@ -74,7 +77,7 @@ pub(crate) struct HitTracker(RwLock<Tenants>);
 /// The models of each tenant, by name.
 type Tenants = HashMap<String, HashMap<String, TrackedModel>>;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct TrackedModel {
     hits: Arc<ModelHits>,
     /// When the model's last worker left. Its statistics are kept, because they explain the misses
@@ -147,7 +150,11 @@ impl HitTracker {
             .get_mut(tenant)
             .and_then(|models| models.get_mut(model))
         {
-            known.unused_since_ms = None;
+            let has_returned = known.unused_since_ms.take().is_some();
+            drop(tenants);
+            if has_returned {
+                self.divide_history(now_ms);
+            }
             return;
         }
         let free =
@@ -176,23 +183,10 @@ impl HitTracker {
                 .or_default()
                 .insert(model.into(), tracked);
         }
-        // Divide the history budget equally among tenants, so that one with many models cannot
-        // crowd out the others.
-        let mut limits = Vec::new();
-        for models in tenants.values() {
-            let copies = MAX_HISTORY.min(MAX_HISTORIES / tenants.len() / models.len());
-            limits.extend(
-                models
-                    .values()
-                    .map(|model| (Arc::clone(&model.hits), copies)),
-            );
-        }
         // Release the lock first: queries must not wait while histories shrink or are freed.
         drop(tenants);
         drop(removed);
-        for (hits, copies) in limits {
-            hits.limit_history(copies, now_ms);
-        }
+        self.divide_history(now_ms);
     }
 
     /// Records that a model's last worker has left.
@@ -204,6 +198,52 @@ impl HitTracker {
             .and_then(|models| models.get_mut(model))
         {
             known.unused_since_ms.get_or_insert(now_ms);
+        }
+        self.divide_history(now_ms);
+    }
+
+    /// Returns true if a model is tracked, and has a worker.
+    pub(crate) fn has_workers(&self, tenant: &str, model: &str) -> bool {
+        let tenants = self.0.read();
+        let known = tenants.get(tenant).and_then(|models| models.get(model));
+        known.is_some_and(|known| known.unused_since_ms.is_none())
+    }
+
+    /// Divides the history's budget among the models that have workers or recent counts. Tenants
+    /// get equal shares, so that one with many models cannot crowd out the others. The remaining
+    /// models keep their histories only if those fit into the unused budget. O(models).
+    fn divide_history(&self, now_ms: u64) {
+        let models: Vec<TrackedModel> = {
+            let tenants = self.0.read();
+            tenants
+                .values()
+                .flat_map(HashMap::values)
+                .cloned()
+                .collect()
+        };
+        let mut by_tenant = BTreeMap::<&str, Vec<&ModelHits>>::new();
+        let mut former = Vec::new();
+        for TrackedModel {
+            hits,
+            unused_since_ms,
+        } in &models
+        {
+            if unused_since_ms.is_none() || hits.timeline(RECENT_MS, now_ms).has_counts() {
+                by_tenant.entry(&hits.tenant).or_default().push(hits);
+            } else {
+                former.push(hits);
+            }
+        }
+        let mut unused = MAX_HISTORIES;
+        for models in by_tenant.values() {
+            let copies = MAX_HISTORY.min(MAX_HISTORIES / by_tenant.len() / models.len());
+            for hits in models {
+                hits.limit_history(copies, now_ms);
+                unused -= copies;
+            }
+        }
+        for hits in former {
+            unused -= hits.drop_history_above(unused);
         }
     }
 }

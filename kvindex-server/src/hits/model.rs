@@ -305,6 +305,17 @@ impl ModelHits {
         history.enforce_limit(now_ms);
     }
 
+    /// Frees the history of a model without workers if it has more than `max_copies`. The counts
+    /// stay. Returns the number of copies that remain.
+    pub(super) fn drop_history_above(&self, max_copies: usize) -> usize {
+        let history = &mut self.state.lock().history;
+        if history.copies > max_copies {
+            *history = BlockHistory::new();
+            self.threshold.store(history.threshold, Relaxed);
+        }
+        history.copies
+    }
+
     /// Starts to collect the changes of one command for `worker`.
     #[must_use]
     pub fn collector(&self, worker: Arc<WorkerSpec>) -> BlockChanges {

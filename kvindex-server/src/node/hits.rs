@@ -161,6 +161,11 @@ impl NodeHits<'_> {
             .collect()
     }
 
+    /// Returns true if a model with hit statistics has a worker.
+    pub(crate) fn has_workers(self, tenant: &str, model: &str) -> bool {
+        self.node.hits.has_workers(tenant, model)
+    }
+
     /// Returns this node's hit counts for the given (tenant, model) pairs.
     pub(crate) fn timelines(
         self,

@@ -8,6 +8,7 @@ mod change;
 mod delays;
 mod engines;
 mod feed;
+mod freezes;
 mod groups;
 mod hits;
 mod lengths;
@@ -85,6 +86,7 @@ pub(crate) use trust::{TrustCounts, api_trust_state, lag_ms};
 use apply::NodeWriter;
 use delays::Delays;
 use feed::Feed;
+use freezes::AwakeLease;
 use hits::NodeHits;
 use registry::Registry;
 pub(crate) use self_check::RecentQueries;
@@ -125,6 +127,7 @@ pub struct Node {
     /// Replication lag of each shard; empty until the shards have started.
     lags: ArcSwap<ShardLags>,
     delays: Delays,
+    freezes: AwakeLease,
 }
 
 impl Node {
@@ -162,6 +165,7 @@ impl Node {
             index_cap: config.limits.index_bytes,
             lags: ArcSwap::default(),
             delays: Delays::default(),
+            freezes: AwakeLease::default(),
         }
     }
 
@@ -342,6 +346,11 @@ impl Node {
         &self.delays
     }
 
+    /// Returns whether this node's process was frozen.
+    pub(crate) fn freezes(&self) -> &AwakeLease {
+        &self.freezes
+    }
+
     /// Connects the shards' replication lags to the trust stamps, once the shards have started.
     pub(crate) fn set_lags(&self, lags: ShardLags) {
         self.lags.store(Arc::new(lags));
@@ -399,9 +408,10 @@ impl Node {
         self.registry.read().get(worker).cloned()
     }
 
-    /// Returns true if the node does not receive the log of some shard.
+    /// Returns true if the node does not receive the log of some shard, or has not caught up
+    /// after a freeze.
     pub(crate) fn is_cut_off(&self) -> bool {
-        self.lags.load().iter().any(is_cut_off)
+        self.freezes.is_recovering() || self.lags.load().iter().any(is_cut_off)
     }
 
     /// Replaces the configured workers whose registration is pending.

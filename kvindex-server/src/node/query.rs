@@ -416,6 +416,7 @@ impl Node {
     /// to subscribe to) receives pushed events. A stream that has a source but no subscription
     /// counts as disconnected.
     pub(super) fn health_lookup(&self) -> impl Fn(StreamRef<'_>) -> StreamHealth {
+        let was_frozen = self.freezes.is_recovering();
         let late = Some(self.lags.load()).filter(|lags| lags.iter().any(is_cut_off));
         let differing = Some(self.lags.load()).filter(|lags| !lags.all_agree());
         let delays = self.delays.lookup(self.index.load().shard_count());
@@ -436,10 +437,11 @@ impl Node {
                 EventSource::Pushed => self.delays.push_gap(stream),
                 EventSource::Followed(_) | EventSource::NotFollowed => None,
             };
-            let cut_off = late
-                .as_ref()
-                .and_then(|lags| lags.for_worker(stream.worker))
-                .is_some_and(is_cut_off);
+            let cut_off = was_frozen
+                || late
+                    .as_ref()
+                    .and_then(|lags| lags.for_worker(stream.worker))
+                    .is_some_and(is_cut_off);
             let diverged = differing
                 .as_ref()
                 .is_some_and(|lags| !lags.agrees_on(stream.worker));

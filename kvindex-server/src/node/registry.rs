@@ -56,8 +56,8 @@ impl RegisteredWorker {
     }
 
     /// Returns true if the worker's event subscriptions can continue under the new definition,
-    /// because only descriptive fields differ.
-    pub(super) fn can_keep_streams(&self, definition: &WorkerDefinition) -> bool {
+    /// because only descriptive fields differ. No other rule reopens a stream.
+    pub(crate) fn can_keep_streams(&self, definition: &WorkerDefinition) -> bool {
         let known = &self.definition;
         known.keeps_blocks_under(definition)
             && known.gap_policy == definition.gap_policy

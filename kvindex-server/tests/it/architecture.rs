@@ -286,7 +286,7 @@ fn cluster_and_replication_have_layers() {
         (
             "kvindex-server/src",
             "cluster",
-            "dispatch integrity membership changes streams leadership readiness peers state",
+            "dispatch integrity membership changes streams leadership freezes readiness peers state",
         ),
         (
             "kvindex-core/src",

@@ -240,6 +240,11 @@ impl Cluster {
         self.folder.join(format!("node-{}", number + 1))
     }
 
+    /// Returns the path of the file that leads nodes with discovery to their API server.
+    pub fn kubeconfig(&self) -> PathBuf {
+        self.folder.join("kubeconfig")
+    }
+
     /// Returns the node id stored in the data directory.
     pub fn node_id(&self, number: usize) -> anyhow::Result<String> {
         let text = fs::read_to_string(self.data(number).join("node.json"))?;
@@ -283,6 +288,7 @@ impl Cluster {
         let before = log.metadata().map_or(0, |metadata| metadata.len());
         let data = self.data(number);
         let mut command = self.options.network.command(number, &self.options.program);
+        command.env("KUBECONFIG", self.kubeconfig());
         let mut flags = self.options.flags.clone();
         let alone = self.founders == 0;
         let in_memory = self.in_memory;

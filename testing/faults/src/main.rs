@@ -48,9 +48,9 @@ struct Args {
     /// stderr
     #[arg(long, requires = "kills")]
     json: bool,
-    /// Run fleets at full speed under a memory cap instead of the faults, and check that memory
-    /// stays flat
-    #[arg(long, conflicts_with_all = ["only", "kills"])]
+    /// Run fleets at full speed under a memory cap instead of the faults, while pods come and go,
+    /// and check that memory stays flat
+    #[arg(long, conflicts_with_all = ["only", "kills"], requires = "loopback")]
     soak: bool,
     /// Duration of the soak test in minutes
     #[arg(long, value_name = "N", default_value_t = 30.0, requires = "soak")]

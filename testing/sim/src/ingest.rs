@@ -221,6 +221,11 @@ impl cluster::Streams for Streams {
         cluster::Streams::subscribe(&self.ingest, source, Arc::new(observed))
     }
 
+    fn update(&self, source: Source) {
+        self.host.log("updates", source.stream.to_string());
+        cluster::Streams::update(&self.ingest, source);
+    }
+
     fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
         self.host.log("unfollows", stream.to_string());
         cluster::Streams::unsubscribe(&self.ingest, stream)

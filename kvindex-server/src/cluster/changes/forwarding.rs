@@ -32,6 +32,11 @@ pub enum ClusterError {
     /// This node is not a member yet.
     #[error("this node has not joined a cluster yet")]
     NotJoined,
+    /// This node has just resumed from a freeze, during which the caller may have given up.
+    #[error(
+        "this node was frozen and is catching up; nothing was changed, retry now at another node or in a second"
+    )]
+    Frozen,
     /// No leader could make the change in time. Nothing was changed.
     #[error("{shard} has no leader with a quorum: {reason}")]
     NoLeader {
@@ -88,6 +93,16 @@ impl From<ProposeError> for ClusterError {
             },
         }
     }
+}
+
+/// What a change does to the event streams of its worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum StreamEffect<'a> {
+    None,
+    /// The streams keep running, with a new description of the worker.
+    Update,
+    /// Streams of this worker are opened, reopened or closed.
+    Replace(&'a WorkerId),
 }
 
 impl Cluster {
@@ -225,6 +240,15 @@ impl Cluster {
         }
     }
 
+    /// Refuses a change while this node recovers from a freeze. A call that may wait before it
+    /// makes its change must also check this when it arrives.
+    pub(crate) fn check_not_frozen(&self) -> Result<(), ClusterError> {
+        if self.node.freezes().is_recovering() {
+            return Err(ClusterError::Frozen);
+        }
+        Ok(())
+    }
+
     async fn try_change(
         &self,
         replica: &Replica,
@@ -232,6 +256,7 @@ impl Cluster {
         command: &HostCommand,
         deadline: Instant,
     ) -> Result<Bytes, ClusterError> {
+        self.check_not_frozen()?;
         let no_leader = |reason: &str| ClusterError::NoLeader {
             shard,
             reason: reason.into(),
@@ -286,27 +311,27 @@ impl Cluster {
             .internal()
             .encode(&[ShardCommand::Host(command.to_bytes())])
             .map_err(|error| ClusterError::Refused(error.to_string()))?;
-        let with_streams = match command {
-            HostCommand::Worker(change) => self.worker_with_changing_streams(change),
-            HostCommand::Directory(_) | HostCommand::Checkpoint => None,
+        let effect = match command {
+            HostCommand::Worker(change) => self.effect_on_streams(change),
+            HostCommand::Directory(_) | HostCommand::Checkpoint => StreamEffect::None,
         };
-        let paused = match with_streams {
-            Some(worker) => Some(self.assignment.pause(worker).await),
-            None => None,
+        let paused = match effect {
+            StreamEffect::Replace(worker) => Some(self.assignment.pause(worker).await),
+            StreamEffect::Update | StreamEffect::None => None,
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
         let (_, answer) = replica
             .internal()
             .propose_as_leader(shard, entry, remaining)
             .await?;
-        if let Some(paused) = paused {
-            paused.resume().await;
+        drop(paused);
+        if effect != StreamEffect::None {
+            self.assignment.next_round().await;
         }
         Ok(answer)
     }
 
-    /// Returns the worker's id if the change adds, replaces or removes any of its streams.
-    fn worker_with_changing_streams<'a>(&self, change: &'a WorkerChange) -> Option<&'a WorkerId> {
+    fn effect_on_streams<'a>(&self, change: &'a WorkerChange) -> StreamEffect<'a> {
         let after = match change {
             WorkerChange::Register { definition, .. }
             | WorkerChange::Update {
@@ -315,19 +340,21 @@ impl Cluster {
             WorkerChange::Unregister { .. } => None,
             WorkerChange::Publish { .. }
             | WorkerChange::Clear { .. }
-            | WorkerChange::Drain { .. } => {
-                return None;
-            }
+            | WorkerChange::Drain { .. } => return StreamEffect::None,
         };
-        let before = self
-            .node
-            .registered_worker(change.worker())
-            .map(|known| known.definition);
+        let known = self.node.registered_worker(change.worker());
+        let before = known.as_ref().map(|known| &known.definition);
         let has_streams = before
-            .iter()
+            .into_iter()
             .chain(after)
             .any(|definition| !definition.streams.is_empty());
-        (has_streams && before.as_ref() != after).then(|| change.worker())
+        if !has_streams || before == after {
+            return StreamEffect::None;
+        }
+        match known.zip(after) {
+            Some((known, after)) if known.can_keep_streams(after) => StreamEffect::Update,
+            _ => StreamEffect::Replace(change.worker()),
+        }
     }
 
     /// Handles a change that another node forwarded.

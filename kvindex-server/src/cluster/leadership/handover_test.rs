@@ -29,6 +29,7 @@ impl Streams for EngineConnection {
         self.connect();
         Ok(())
     }
+    fn update(&self, _: Subscription) {}
     fn unsubscribe<'a>(&'a self, _: &'a StreamId) -> BoxFuture<'a, ()> {
         async {}.boxed()
     }

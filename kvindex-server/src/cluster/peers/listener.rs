@@ -72,11 +72,12 @@ pub fn serve_peers(
             tls_mode: options.tls.map_or(TlsMode::Plaintext, TlsMode::Peer),
             timeouts: Timeouts::default(),
         };
-        let (_serving, ended) = watch::channel(());
+        let (serving, ended) = watch::channel(());
+        let permits = Arc::new(Semaphore::new(MAX_CALLS));
         let service = PeerServer::new(PeerService {
             handler,
             ended,
-            permits: Arc::new(Semaphore::new(MAX_CALLS)),
+            permits: Arc::clone(&permits),
         })
         .max_decoding_message_size(MAX_MESSAGE)
         .max_encoding_message_size(MAX_MESSAGE);
@@ -89,6 +90,10 @@ pub fn serve_peers(
             () = served => {}
             () = grace => tracing::warn!("shutdown timeout reached; closed open peer calls"),
         }
+        // Abort the remaining handlers, and wait for them, so that none runs once the shards stop.
+        drop(serving);
+        let _ = permits.acquire_many(MAX_CALLS as u32).await;
+        permits.close();
     })
 }
 
@@ -124,8 +129,9 @@ impl Peer for PeerService {
         let task = tokio::spawn(async move {
             let _permit = permit;
             tokio::select! {
-                reply = handler.handle(body) => Ok(reply),
+                biased;
                 _ = ended.changed() => Err(Status::unavailable("stopping")),
+                reply = handler.handle(body) => Ok(reply),
             }
         });
         let body = task.await.map_err(|error| {

@@ -118,17 +118,6 @@ pub(crate) struct PauseGuard<'a> {
     worker: WorkerId,
 }
 
-impl PauseGuard<'_> {
-    /// Ends the pause, and waits up to [`PERIOD`] for a round that starts afterwards.
-    pub(crate) async fn resume(self) {
-        let mut rounds = self.assignment.rounds.subscribe();
-        let end_of_next = rounds.borrow().next_multiple_of(2) + 2;
-        drop(self);
-        // Ignore a timeout: a later round still updates the subscriptions.
-        let _ = timeout(PERIOD, rounds.wait_for(|count| *count >= end_of_next)).await;
-    }
-}
-
 impl Drop for PauseGuard<'_> {
     fn drop(&mut self) {
         let mut paused = self.assignment.paused.lock();
@@ -231,6 +220,15 @@ impl StreamAssignment {
             }
         }
         paused
+    }
+
+    /// Waits up to [`PERIOD`] for a round that starts after this call.
+    pub(crate) async fn next_round(&self) {
+        let mut rounds = self.rounds.subscribe();
+        let end_of_next = rounds.borrow().next_multiple_of(2) + 2;
+        self.wakeups.wake.notify_one();
+        // Ignore a timeout: a later round still updates the subscriptions.
+        let _ = timeout(PERIOD, rounds.wait_for(|count| *count >= end_of_next)).await;
     }
 
     /// Runs one reconciliation round. Returns true if every shard led by this node is ready for its
@@ -369,8 +367,9 @@ impl StreamAssignment {
         replica: &Replica,
     ) {
         let ready = assignments.ready.clone();
+        let revision = |stream: &StreamId| wanted.get(stream).map(|wanted| wanted.since);
         let gone: Vec<StreamId> = (assignments.subscriptions.iter())
-            .filter(|(stream, subscription)| wanted.get(stream) != Some(&subscription.desired))
+            .filter(|(stream, subscription)| revision(stream) != Some(subscription.desired.since))
             .map(|(stream, _)| stream.clone())
             .collect();
         for stream in gone {
@@ -414,7 +413,7 @@ impl StreamAssignment {
             assignments.subscriptions.insert(
                 stream.clone(),
                 OpenSubscription {
-                    desired: wanted,
+                    desired: wanted.clone(),
                     leader_term: None,
                 },
             );
@@ -422,6 +421,10 @@ impl StreamAssignment {
         let Some(subscription) = assignments.subscriptions.get_mut(&stream) else {
             return;
         };
+        if subscription.desired.source != wanted.source {
+            self.streams.update(wanted.source.clone());
+            subscription.desired = wanted;
+        }
         let leader_term = leader_term.filter(|_| !self.paused.lock().contains_key(&stream.worker));
         if leader_term != subscription.leader_term {
             subscription.leader_term = leader_term;
@@ -494,6 +497,7 @@ mod tests {
         fn subscribe(&self, _: Subscription, _: Arc<dyn CommandSink>) -> Result<(), IngestError> {
             Ok(())
         }
+        fn update(&self, _: Subscription) {}
         fn unsubscribe<'a>(&'a self, _: &'a StreamId) -> BoxFuture<'a, ()> {
             pending().boxed()
         }

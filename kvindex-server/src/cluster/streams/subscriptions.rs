@@ -23,6 +23,9 @@ pub trait Streams: Debug + Send + Sync + 'static {
         sink: Arc<dyn CommandSink>,
     ) -> Result<(), IngestError>;
 
+    /// Gives a running stream a new description of its worker. The sockets stay open.
+    fn update(&self, source: Subscription);
+
     /// Unsubscribes. Once this resolves, no further events of the stream are proposed.
     fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()>;
 
@@ -49,6 +52,10 @@ impl Streams for Ingest {
             .subscribe(source, StartMode::OnStandby, sink)
     }
 
+    fn update(&self, source: Subscription) {
+        self.internal().update(source);
+    }
+
     fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
         self.unfollow(stream).map(drop).boxed()
     }
@@ -67,10 +74,10 @@ impl Streams for Ingest {
 }
 
 /// Subscription that a registered worker requires.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(super) struct DesiredStream {
     pub(super) worker: WorkerId,
-    /// Revision of the subscription. The subscription is renewed when this value changes.
+    /// Revision of the subscription. The stream is reopened if and only if this value changes.
     pub(super) since: u64,
     pub(super) source: Subscription,
 }

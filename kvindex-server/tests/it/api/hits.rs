@@ -219,3 +219,28 @@ async fn loss_counts_only_for_its_tenant_and_only_if_it_is_valid() {
     let lost = |hits: &v1::ModelHits| hits.losses.iter().map(|loss| loss.tokens).sum::<u64>();
     assert_eq!(models.iter().map(lost).collect::<Vec<_>>(), [900, 0]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn model_is_listed_while_it_has_workers_or_counts() {
+    let mut server = TestNode::start().await;
+    for model in ["idle", "llama", "unused"] {
+        let definition = v1::RegisterRequest {
+            model: model.into(),
+            ..worker(model)
+        };
+        server.register_as(definition).await;
+    }
+    server.push("llama", 0, vec![stored(2)]).await;
+    query(&server, json!({})).await;
+    for worker in ["llama", "unused"] {
+        let path = format!("/v1/workers/{worker}");
+        assert_eq!(server.http("DELETE", &path, "").await.0, 200);
+    }
+    let answer = server.query.hits(v1::HitsRequest::default()).await.unwrap();
+    let listed = answer
+        .into_inner()
+        .models
+        .into_iter()
+        .map(|hits| hits.model);
+    assert_eq!(listed.collect::<Vec<_>>(), ["idle", "llama"]);
+}

@@ -12,6 +12,7 @@ mod listeners;
 mod page;
 mod publish;
 mod queries;
+mod redefine;
 mod register;
 mod routes;
 mod tokenize;

@@ -2,16 +2,21 @@
 //! under a memory cap; and clients that query all the time. Uses TLS and tokens on all listeners
 //! and renews certificates during the run. Memory must be flat once the cap is reached, and all
 //! answers about the fleets must match the engines', also while the other tenant is evicted.
+//!
+//! Pods also come and go under discovery. No fault is injected, so no stream of a pod may be
+//! `partial`, and no node may log an error, not even while it stops.
 
 mod fleet;
 mod glutton;
 mod memory;
+mod pods;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use kubefake::Fake;
 use kvindex_faults::cluster::{Cluster, Options};
 use kvindex_faults::secrets::{Role, Secrets};
 
@@ -21,9 +26,14 @@ use crate::stage::{NODES, TestSettings, sample};
 use fleet::{Fleet, FleetResults};
 use glutton::IndexFiller;
 use memory::{Memory, SAMPLE_INTERVAL};
+use pods::{PodResults, PodSlot};
 
 /// Number of fleets.
 const FLEETS: usize = 3;
+/// Number of pods at a time.
+const PODS: usize = 4;
+/// Time limit for a node to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Memory cap of each node's index: the smallest allowed value, several times the size of the
 /// fleets' blocks.
 const CAP_BYTES: u64 = 16 << 20;
@@ -62,7 +72,7 @@ pub(crate) async fn run(
     security: Security,
 ) -> anyhow::Result<(String, bool)> {
     let length = Duration::from_secs_f64(minutes * 60.0);
-    let mut cluster = started(play, security).await?;
+    let (mut cluster, api_server) = started(play, security).await?;
     let going = RunFlag::default();
     let begun = Instant::now();
     let checkpoint = play
@@ -101,6 +111,14 @@ pub(crate) async fn run(
         .map(|fleet| tokio::spawn(fleet.run_rounds(going.clone())))
         .collect();
     let glutton = tokio::spawn(IndexFiller::new(tenant).store(going.clone()));
+    let pod_slots: Vec<_> = (0..PODS)
+        .map(|number| PodSlot {
+            number,
+            api_server: Arc::clone(&api_server),
+            nodes: operator.clone(),
+        })
+        .map(|slot| tokio::spawn(slot.run_pods(going.clone())))
+        .collect();
     let mut memory = Memory::new(&cluster)?;
     let mut renewed = false;
     while begun.elapsed() < length {
@@ -127,6 +145,10 @@ pub(crate) async fn run(
     for fleet in fleets {
         played.add(fleet.await.context("a fleet's task failed")??);
     }
+    let mut pods = PodResults::default();
+    for slot in pod_slots {
+        pods.add(slot.await.context("a pod's task failed")??);
+    }
     let stored = glutton
         .await
         .context("the storing tenant's task failed")??;
@@ -139,9 +161,12 @@ pub(crate) async fn run(
     let (listeners, taken) = tls_status(&cluster).await;
     let evicted =
         counter_of_nodes(&cluster, r#"kvindex_index_effects_total{effect="evicted"}"#).await;
+    let errors = stop_and_list_errors(&mut cluster).await?;
     let memory_good = if flat.good { "flat" } else { "NOT FLAT" };
     let good = flat.good
         && played.is_good()
+        && pods.is_good()
+        && errors.is_empty()
         && equal.is_ok()
         && seen.failed == 0
         && evicted.iter().all(|n| *n > 0)
@@ -162,8 +187,10 @@ pub(crate) async fn run(
         played.wrong(),
         equal.map_or_else(|error| format!("{error:#}"), |()| "equal".to_owned()),
     );
+    page += &format!("{}\nerrors in the logs: {}\n", pods.text(), errors.len());
     seen.reasons
         .iter()
+        .chain(errors.iter().take(5))
         .for_each(|reason| page += &format!("{reason}\n"));
     cluster.keep |= !good;
     page += if good { "passed" } else { "FAILED" };
@@ -171,6 +198,30 @@ pub(crate) async fn run(
         page += &format!(", logs in {}", cluster.folder().display());
     }
     Ok((page, good))
+}
+
+/// Stops one node, and then the others at once. Returns all lines that the nodes have logged as
+/// errors since their start.
+async fn stop_and_list_errors(cluster: &mut Cluster) -> anyhow::Result<Vec<String>> {
+    for group in [0..1, 1..NODES] {
+        for number in group.clone() {
+            cluster.signal(number, "TERM")?;
+        }
+        let began = Instant::now();
+        for number in group {
+            while !cluster.has_ended(number)? {
+                anyhow::ensure!(
+                    began.elapsed() < STOP_TIMEOUT,
+                    "node {} does not stop",
+                    number + 1
+                );
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+    }
+    let logs: String = cluster.all().map(|number| cluster.log(number)).collect();
+    let errors = logs.lines().filter(|line| line.contains(" ERROR "));
+    Ok(errors.map(str::to_owned).collect())
 }
 
 /// Returns the security of the listeners as text, and whether all of them loaded the renewed
@@ -192,8 +243,13 @@ async fn tls_status(cluster: &Cluster) -> (String, bool) {
     (text, all)
 }
 
-async fn started(play: &TestSettings, security: Security) -> anyhow::Result<Cluster> {
-    let mut flags = vec!["--max-index".to_owned(), format!("{CAP_BYTES}B")];
+/// Starts the nodes, and the API server from which they discover pods.
+async fn started(play: &TestSettings, security: Security) -> anyhow::Result<(Cluster, Arc<Fake>)> {
+    let mut flags = vec![
+        format!("--max-index={CAP_BYTES}B"),
+        "--discovery-source=kubernetes".to_owned(),
+        "--discovery-pod-selector=app=vllm".to_owned(),
+    ];
     flags.extend(play.options.flags.iter().cloned());
     let start = match security {
         Security::TlsAndTokens => Cluster::start_secured,
@@ -208,6 +264,7 @@ async fn started(play: &TestSettings, security: Security) -> anyhow::Result<Clus
         NODES,
     )?;
     cluster.keep = play.keep;
+    let api_server = pods::start_api_server(&cluster.kubeconfig()).await?;
     for number in cluster.all() {
         cluster.run(number)?;
     }
@@ -216,7 +273,7 @@ async fn started(play: &TestSettings, security: Security) -> anyhow::Result<Clus
         .await
         .context("cannot bootstrap the cluster")?;
     cluster.until_balanced().await?;
-    Ok(cluster)
+    Ok((cluster, api_server))
 }
 
 /// Returns each node's value of a counter, or 0 if it cannot be read.
