@@ -36,11 +36,10 @@ DEFAULT_ROUTERS = ["round robin", "SMG, tuned", "Dynamo, tuned", "kvindex"]
 ROUTERS_BY_LOAD = {
     "long answers": ["round robin", "SMG, tuned", "Dynamo, defaults", "kvindex"]
 }
-# The routers of `--pickers`. llm-d's sticky filter leaves an engine idle on `long answers`.
+# The routers of `--pickers`.
 PICKERS = ["llm-d, chart", "llm-d, sticky", "kvindex, picker"]
-PICKERS_BY_LOAD = {
-    "long answers": ["llm-d, chart", "llm-d, by load", "kvindex, picker"]
-}
+# On this load, llm-d's chart and its sticky filter leave engines idle, and take several times as long.
+PICKERS_BY_LOAD = {"long answers": ["llm-d, by load", "kvindex, picker"]}
 # The peers were tuned on seed 1.
 DEFAULT_SEEDS = [2, 3, 4, 5, 6]
 # The highest mean time to first token of kvindex that counts as a success, as a multiple of the best peer's, in the
