@@ -81,6 +81,37 @@ tests:
             exp_annotations:
               runbook_url: 'docs/operate/runbook.md#kvindexcallsrefused'
               summary: 'Nodes refuse their clients: limit'
+  - name: 20 % of the callers give up
+    interval: 1m
+    input_series:
+      - series: 'kvindex_api_calls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="match",transport="grpc",code="ok"}'
+        values: '0+480x60'
+      - series: 'kvindex_api_calls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="match",transport="grpc",code="cancelled"}'
+        values: '0+120x60'
+    alert_rule_test:
+      - {eval_time: 30m, alertname: KvindexCallsFail, exp_alerts: []}
+      - eval_time: 30m
+        alertname: KvindexCallsRefused
+        exp_alerts:
+          - exp_labels:
+              cause: 'limit'
+              job: 'kvindex-peers'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              runbook_url: 'docs/operate/runbook.md#kvindexcallsrefused'
+              summary: 'Nodes refuse their clients: limit'
+  - name: a client cancels five hedged calls in a hundred, and its polls
+    interval: 1m
+    input_series:
+      - series: 'kvindex_api_calls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="match",transport="grpc",code="ok"}'
+        values: '0+600x60'
+      - series: 'kvindex_api_calls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="match",transport="grpc",code="cancelled"}'
+        values: '0+30x60'
+      - series: 'kvindex_api_calls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",method="poll_decisions",transport="grpc",code="cancelled"}'
+        values: '0+60x60'
+    alert_rule_test:
+      - {eval_time: 30m, alertname: KvindexCallsRefused, exp_alerts: []}
   - name: nearly all matches take between 10 and 25 ms
     interval: 1m
     input_series:

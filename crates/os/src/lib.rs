@@ -13,6 +13,7 @@
 //! | [`flush_file_system`] | durable commits in sled | sled is refused |
 //! | [`ReadCounter`], [`threads_named`], [`abort_tcp`] | the limit on ZeroMQ's memory | no limit, and a warning |
 //! | [`set_ack_timeout`] | closing dead connections | slower, and a warning |
+//! | [`accept_delay`], [`accept_queue_len`] | closing stale connections under overload | they are served |
 //! | [`limit_unsent_bytes`] | heartbeats beside large messages | they wait longer |
 //! | [`control_group_limit`] | the default size of the index | the physical memory counts |
 //! | `process_usage`, with the feature `process-usage` | the metrics `process_*` | they are left out |
@@ -39,8 +40,8 @@ use std::time::Duration;
 pub use system::process_usage;
 pub use system::{
     CAN_FLUSH_FILE_SYSTEM, CAN_MEASURE_SOCKETS, CAN_SET_ACK_TIMEOUT, ReadCounter, ThreadMemory,
-    abort_tcp, control_group_limit, flush_file_system, limit_unsent_bytes, raise_open_file_limit,
-    set_ack_timeout, threads_named,
+    abort_tcp, accept_delay, accept_queue_len, control_group_limit, flush_file_system,
+    limit_unsent_bytes, raise_open_file_limit, set_ack_timeout, threads_named,
 };
 
 /// The memory limit of a control group (cgroup).

@@ -64,6 +64,18 @@ pub fn limit_unsent_bytes(_socket: &SockRef<'_>, _bytes: u32) -> io::Result<()> 
 /// Does nothing.
 pub fn abort_tcp(_socket: BorrowedFd<'_>) {}
 
+/// Returns `None`.
+#[must_use]
+pub fn accept_delay(_connection: BorrowedFd<'_>) -> Option<Duration> {
+    None
+}
+
+/// Returns `None`.
+#[must_use]
+pub fn accept_queue_len(_listener: BorrowedFd<'_>) -> Option<u32> {
+    None
+}
+
 /// Counts nothing.
 #[derive(Debug, Default)]
 #[non_exhaustive]

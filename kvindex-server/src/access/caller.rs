@@ -350,6 +350,27 @@ impl Caller {
         bucket.take(asked).map_err(limited)
     }
 
+    /// Checks the rate limit of the token's only tenant before a query is read. Charges nothing.
+    ///
+    /// # Errors
+    /// Returns an error if that limit has refused a query, and would refuse the next one too.
+    pub(crate) fn check_tenant_rate(&self) -> Result<(), RateLimited> {
+        if let Account::Tenant(name) = self.budget().account()
+            && let Some(tenant) = self.tenant_limits(name)
+            && let Some(bucket) = &tenant.bucket
+            && let Some(wait) = bucket.empty_for()
+        {
+            return Err(RateLimited {
+                whose: format!("tenant {:?}", tenant.name),
+                is_tenant: true,
+                rate: bucket.rate,
+                asked: 1,
+                retry_after: Some(wait),
+            });
+        }
+        Ok(())
+    }
+
     /// Charges an expensive query as `1 + extra` queries, capped at the burst size so that it can
     /// always succeed eventually. The token must already have been charged for one query.
     ///

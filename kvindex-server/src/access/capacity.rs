@@ -14,7 +14,7 @@ use strum::VariantArray;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::QueryProgress;
+use super::QueryTurn;
 use crate::config::Config;
 
 /// Maximum number of concurrent calls to engines' tokenizers, which bounds their memory and the
@@ -270,19 +270,25 @@ pub(crate) struct CallBudget {
     account: Account,
     held: [AtomicUsize; Resource::VARIANTS.len()],
     is_long: AtomicBool,
-    progress: QueryProgress,
+    /// Whether the call has yielded since it became long, and so runs off the runtime's threads.
+    has_moved: AtomicBool,
+    is_cancelled: AtomicBool,
+    /// The query's turn, between the steps that need it.
+    turn: Mutex<Option<QueryTurn>>,
 }
 
 impl CallBudget {
     /// Creates the budget of a call that holds nothing yet.
     pub(crate) fn new(capacity: &Arc<Capacity>, account: Account) -> Self {
-        let (held, is_long, progress) = Default::default();
+        let (held, is_long, has_moved, is_cancelled, turn) = Default::default();
         Self {
             capacity: Arc::clone(capacity),
             account,
             held,
             is_long,
-            progress,
+            has_moved,
+            is_cancelled,
+            turn,
         }
     }
 
@@ -291,9 +297,19 @@ impl CallBudget {
         &self.account
     }
 
-    /// Returns how far the call has come through the concurrency limit.
-    pub(crate) fn progress(&self) -> &QueryProgress {
-        &self.progress
+    /// Keeps a query's turn for its next step.
+    pub(crate) fn keep_turn(&self, turn: QueryTurn) {
+        *self.turn.lock() = Some(turn);
+    }
+
+    /// Returns the kept turn, if there is one.
+    pub(crate) fn take_turn(&self) -> Option<QueryTurn> {
+        self.turn.lock().take()
+    }
+
+    /// Ends the kept turn, because the call waits for something else than a core, or has its answer.
+    pub(crate) fn end_turn(&self) {
+        drop(self.take_turn());
     }
 
     /// Returns how much of a resource the call holds.
@@ -319,7 +335,7 @@ impl CallBudget {
     /// # Errors
     /// Returns an error if too many calls wait, or if the share is still used up at `until`.
     pub(crate) async fn tokenize_permit(&self, until: Instant) -> Result<Self, ShareExceeded> {
-        self.progress.close();
+        self.end_turn();
         let permit = Self::new(&self.capacity, self.account.clone());
         permit.take(Resource::WaitingTokenizeCalls, 1)?;
         let queue = self.capacity.tokenize_queue(&self.account);
@@ -353,6 +369,16 @@ impl CallBudget {
         part
     }
 
+    /// Returns whether the caller gave up while it sent the body.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+
+    /// Records that the caller gave up while it sent the body.
+    pub(crate) fn mark_cancelled(&self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+    }
+
     /// Returns whether the call must not run on the runtime's threads.
     pub(crate) fn is_long(&self) -> bool {
         self.is_long.load(Ordering::Relaxed)
@@ -365,12 +391,10 @@ impl CallBudget {
 
     /// Marks the call as long and yields, so that it continues off the runtime's threads.
     pub(crate) async fn continue_long(&self) {
-        // A query that has kept its slot is off these threads already, and a yield would release it.
-        if self.progress.has_kept_slot() {
-            return;
-        }
         self.mark_long();
-        tokio::task::yield_now().await;
+        if !self.has_moved.swap(true, Ordering::Relaxed) {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Moves the call off the runtime's threads if `work` exceeds [`LONG_WORK`].

@@ -1,36 +1,36 @@
 //! Tests of the queue under simulated loads, and of tasks that wait in it.
 
 use super::*;
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::time::{advance, sleep};
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
+const A: Account = Account::Anonymous;
+
 /// A kind of query in a simulated load.
 #[derive(Debug, Clone, Copy)]
 struct QueryKind {
+    /// The timeout that the caller announces.
     timeout: Option<Duration>,
+    /// When the caller gives up if it announces none.
+    patience: Duration,
     /// Time for which the node waits for the sender.
     upload: Duration,
-    /// The body's chunks. Each takes a millisecond of the core, but no slot.
-    chunks: u32,
-    /// Time for which the query needs the core and a slot.
+    /// Time for which the query needs the core.
     work: Duration,
 }
 
 /// A core answers 125 of these in a second.
 const LONG: QueryKind = QueryKind {
     timeout: Some(Duration::from_millis(500)),
+    patience: Duration::from_millis(500),
     upload: Duration::ZERO,
-    chunks: 3,
-    work: Duration::from_millis(5),
+    work: Duration::from_millis(8),
 };
-const SHORT: QueryKind = QueryKind {
-    chunks: 0,
-    work: MS,
-    ..LONG
-};
+const SHORT: QueryKind = QueryKind { work: MS, ..LONG };
 /// Finishes long after its latest start.
 const SLOW_UPLOAD: QueryKind = QueryKind {
     timeout: None,
@@ -41,44 +41,49 @@ const SLOW_UPLOAD: QueryKind = QueryKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Answered,
-    RefusedAtHeaders,
-    /// Refused after the body was received, or answered too late.
+    Refused,
+    /// Answered after the caller gave up.
     Wasted,
 }
 
 /// A node with one core: a task computes by advancing the clock, so all others wait meanwhile.
 struct SimulatedNode {
     limiter: ConcurrencyLimiter,
+    core: tokio::sync::Mutex<()>,
 }
 
 impl SimulatedNode {
     fn new() -> Arc<Self> {
         Arc::new(Self {
             limiter: ConcurrencyLimiter::new(1),
+            core: tokio::sync::Mutex::new(()),
         })
     }
 
     async fn query(&self, account: &Account, kind: QueryKind) -> Outcome {
         let arrived = Instant::now();
-        let limit = || WaitLimit::new(arrived, kind.timeout);
-        let progress = QueryProgress::default();
-        if self.limiter.admit(account, limit(), &progress).is_err() {
-            return Outcome::RefusedAtHeaders;
-        }
-        sleep(kind.upload).await;
-        for _ in 0..kind.chunks {
-            advance(MS).await;
-        }
-        let Ok(_slot) = self.limiter.enter(account, limit(), &progress).await else {
-            return Outcome::Wasted;
+        let ask = || {
+            let limit = WaitLimit::new(arrived, kind.timeout);
+            self.limiter.turn(account, limit)
         };
+        if !kind.upload.is_zero() {
+            let Ok(turn) = ask().await else {
+                return Outcome::Refused;
+            };
+            sleep(MAX_UPLOAD_IN_TURN).await;
+            drop(turn);
+            sleep(kind.upload).await;
+        }
+        let Ok(turn) = ask().await else {
+            return Outcome::Refused;
+        };
+        let hang_up = turn.watch_for_hang_up();
+        let _core = self.core.lock().await;
         advance(kind.work).await;
-        if kind
-            .timeout
-            .is_some_and(|timeout| arrived.elapsed() > timeout)
-        {
+        if arrived.elapsed() > kind.timeout.unwrap_or(kind.patience + kind.upload) {
             return Outcome::Wasted;
         }
+        hang_up.answered();
         Outcome::Answered
     }
 
@@ -107,6 +112,12 @@ impl SimulatedNode {
     }
 }
 
+/// Stops the node for a second.
+async fn pause_after(delay: Duration) {
+    sleep(delay).await;
+    advance(SECOND).await;
+}
+
 fn count(outcomes: &[Outcome], expected: Outcome) -> usize {
     outcomes
         .iter()
@@ -118,53 +129,42 @@ fn assert_all_answered(outcomes: &[Outcome]) {
     assert_eq!(count(outcomes, Outcome::Answered), outcomes.len());
 }
 
+fn tenant(number: u32) -> Account {
+    Account::Tenant(number.to_string().into())
+}
+
 #[tokio::test(start_paused = true)]
-async fn lasting_overload_is_refused_at_the_headers_and_ends_with_the_load() {
+async fn lasting_overload_keeps_the_throughput_and_ends_with_the_load() {
     for timeout in [Some(500 * MS), Some(100 * MS), None] {
-        for per_second in [160, 375, 750] {
+        for (accounts, per_second) in [(1, 160), (1, 375), (1, 750), (16, 24), (16, 48)] {
             let node = SimulatedNode::new();
             let kind = QueryKind { timeout, ..LONG };
-            let outcomes = node.load(&A, kind, per_second, 15).await;
-            let last_5_seconds = &outcomes[10 * per_second as usize..];
-            let answered = count(last_5_seconds, Outcome::Answered);
-            let wasted = count(last_5_seconds, Outcome::Wasted);
+            let load = async |per_second, seconds| {
+                let accounts: Vec<_> = (0..accounts).map(tenant).collect();
+                let loads = accounts.iter();
+                join_all(loads.map(|account| node.load(account, kind, per_second, seconds))).await
+            };
+            let outcomes = load(per_second, 10).await.concat();
+            let answered = count(&outcomes, Outcome::Answered);
+            let wasted = count(&outcomes, Outcome::Wasted);
             assert!(
-                answered >= 5 * 110 && wasted <= answered / 20,
-                "{timeout:?} {per_second}: {answered} {wasted}"
+                answered >= 10 * 100 && wasted <= answered / 10,
+                "{timeout:?}, {accounts} x {per_second}: {answered} answered, {wasted} wasted"
             );
             assert_all_answered(&node.load(&A, kind, 110, 2).await);
-            assert!(node.limiter.0.lock().loads.is_empty());
+            assert!(node.limiter.0.lock().accounts.is_empty());
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_that_leave_without_sending_their_timeout_show_overload_too() {
-    let node = SimulatedNode::new();
-    let began = Instant::now();
-    let calls = (0..375 * 10).map(|number| {
-        let node = Arc::clone(&node);
-        tokio::spawn(async move {
-            tokio::time::sleep_until(began + SECOND * number / 375).await;
-            let query = node.query(
-                &A,
-                QueryKind {
-                    timeout: None,
-                    ..LONG
-                },
-            );
-            tokio::time::timeout(300 * MS, query)
-                .await
-                .unwrap_or(Outcome::Wasted)
-        })
-    });
-    let outcomes: Vec<_> = join_all(calls)
-        .await
-        .into_iter()
-        .map(Result::unwrap)
-        .collect();
-    let answered = count(&outcomes[375 * 5..], Outcome::Answered);
-    assert!(answered >= 5 * 100, "{answered}");
+async fn refusals_end_soon_after_a_pause_at_a_busy_node() {
+    for timeout in [Some(500 * MS), None] {
+        let node = SimulatedNode::new();
+        let load = node.load(&A, QueryKind { timeout, ..LONG }, 100, 6);
+        let (outcomes, ()) = tokio::join!(load, pause_after(SECOND));
+        assert_all_answered(&outcomes[300..]);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -209,6 +209,36 @@ async fn steady_callers_that_keep_the_node_busy_are_not_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn steady_callers_that_retry_at_once_are_not_refused_for_long_after_a_pause() {
+    for timeout in [Some(500 * MS), None] {
+        let node = SimulatedNode::new();
+        let began = Instant::now();
+        // Together they keep 240 ms of work queued, which a bounded queue would not admit.
+        let caller = async |_| {
+            while began.elapsed() < 5 * SECOND {
+                let asked = began.elapsed();
+                let outcome = node.query(&A, QueryKind { timeout, ..LONG }).await;
+                assert!(outcome == Outcome::Answered || asked < 3 * SECOND);
+                sleep(MS).await;
+            }
+        };
+        tokio::join!(join_all((0..30).map(caller)), pause_after(SECOND));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_that_hang_up_unseen_bound_the_queue() {
+    let node = SimulatedNode::new();
+    let kind = QueryKind {
+        timeout: None,
+        patience: 200 * MS,
+        ..LONG
+    };
+    let answered = count(&node.load(&A, kind, 375, 10).await, Outcome::Answered);
+    assert!(answered >= 10 * 75, "{answered}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_uploads_cause_no_refusals() {
     let node = SimulatedNode::new();
     // 100 uploads are open at any time.
@@ -249,13 +279,24 @@ async fn slow_uploads_do_not_prolong_an_overload() {
 #[tokio::test(start_paused = true)]
 async fn one_overloaded_account_causes_no_refusals_of_another() {
     let node = SimulatedNode::new();
-    let other = Account::Tenant("b".into());
+    let other = tenant(1);
     let (_, light) = tokio::join!(
         node.load(&A, LONG, 375, 10),
         node.load(&other, LONG, 10, 10)
     );
-    assert_eq!(count(&light, Outcome::RefusedAtHeaders), 0);
-    assert_all_answered(&light[40..]);
+    assert_all_answered(&light);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_uploads_cause_no_refusals_of_another_account() {
+    let node = SimulatedNode::new();
+    let other = tenant(1);
+    let (uploads, light) = tokio::join!(
+        node.load(&A, SLOW_UPLOAD, 1000, 5),
+        node.load(&other, LONG, 50, 5)
+    );
+    assert!(count(&uploads, Outcome::Refused) > 0);
+    assert_all_answered(&light);
 }
 
 #[tokio::test(start_paused = true)]
@@ -275,70 +316,51 @@ async fn long_deadlines_do_not_delay_short_ones() {
     assert_all_answered(&others);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_parsed_query_neither_waits_again_nor_is_refused() {
-    // The query goes on at once, waits for a leader, or waits for an engine.
-    let pauses: [Option<fn(&QueryProgress)>; 3] = [
-        None,
-        Some(QueryProgress::release_kept_slot),
-        Some(QueryProgress::close),
-    ];
-    for pause in pauses {
-        let limiter = ConcurrencyLimiter::new(1);
-        let progress = QueryProgress::default();
-        let limit = within(40 * MS);
-        progress.keep(limiter.enter(&A, limit, &progress).await.unwrap());
-        let mut next = Box::pin(enter(&limiter, &A, within(SECOND)));
-        assert!(futures_util::poll!(&mut next).is_pending());
-        if let Some(pause) = pause {
-            pause(&progress);
+#[test]
+fn refusals_renew_only_a_bound_that_has_returned_and_only_for_a_while() {
+    let mut bound = QueueBound::default();
+    let mut now = Instant::now();
+    for expected in [BOUNDED_FOR, MAX_RENEWAL + BOUNDED_FOR - MS] {
+        let imposed = now;
+        bound.impose(now);
+        while bound.is_in_force(now) && now - imposed <= expected {
+            bound.renew(now);
+            now += MS;
         }
-        sleep(50 * MS).await;
-        let slot = limiter.enter(&A, limit, &progress).await.unwrap();
-        assert_eq!(limiter.0.lock().running, 1 + usize::from(pause.is_some()));
-        drop(slot);
-        drop(next.await.unwrap());
-        assert_eq!(limiter.0.lock().running, 0);
+        assert_eq!(now - imposed, expected);
     }
 }
-
-/// Waits for a slot as a call that is no query.
-async fn enter(
-    limiter: &ConcurrencyLimiter,
-    account: &Account,
-    limit: WaitLimit,
-) -> Result<QuerySlot, NoSlot> {
-    limiter
-        .enter(account, limit, &QueryProgress::default())
-        .await
-}
-
-const A: Account = Account::Anonymous;
 
 fn within(timeout: Duration) -> WaitLimit {
     WaitLimit::new(Instant::now(), Some(timeout))
 }
 
-#[tokio::test(start_paused = true)]
-async fn query_waits_for_a_slot_until_its_deadline() {
-    let queue = ConcurrencyLimiter::new(1);
-    let running = enter(&queue, &A, within(MS)).await.unwrap();
-    for (timeout, waited) in [(Some(40 * MS), 30 * MS), (None, DEFAULT_WAIT)] {
-        let began = Instant::now();
-        let limit = WaitLimit::new(began, timeout);
-        assert_eq!(
-            enter(&queue, &A, limit).await.unwrap_err(),
-            NoSlot::Overloaded
-        );
-        assert!(
-            (waited..waited + 2 * MS).contains(&began.elapsed()),
-            "{:?}",
-            began.elapsed()
-        );
-        assert_eq!(queue.0.lock().queues[&A].waiting.len(), 0);
+/// Takes all turns that an account can get.
+async fn take_all(limiter: &ConcurrencyLimiter, account: &Account) -> Vec<QueryTurn> {
+    let mut turns = Vec::new();
+    while let Ok(turn) = limiter.turn(account, within(4 * MS)).await {
+        turns.push(turn);
     }
-    let (next, ()) = tokio::join!(enter(&queue, &A, within(40 * MS)), async {
-        tokio::time::sleep(20 * MS).await;
+    turns
+}
+
+#[tokio::test(start_paused = true)]
+async fn query_waits_for_a_turn_until_its_latest_start() {
+    let limiter = ConcurrencyLimiter::new(1);
+    let running = take_all(&limiter, &A).await;
+    for (timeout, expected) in [(Some(40 * MS), 30 * MS), (None, DEFAULT_WAIT)] {
+        let began = Instant::now();
+        let refused = limiter.turn(&A, WaitLimit::new(began, timeout)).await;
+        assert_eq!(refused.unwrap_err(), NoTurn::Overloaded);
+        let waited = began.elapsed();
+        assert!(
+            (expected..expected + 2 * MS).contains(&waited),
+            "{waited:?}"
+        );
+        assert!(limiter.0.lock().accounts[&A].waiting.is_empty());
+    }
+    let (next, ()) = tokio::join!(limiter.turn(&A, within(40 * MS)), async {
+        sleep(20 * MS).await;
         drop(running);
     });
     assert!(next.is_ok());
@@ -346,100 +368,65 @@ async fn query_waits_for_a_slot_until_its_deadline() {
 
 #[tokio::test(start_paused = true)]
 async fn query_past_its_deadline_is_rejected() {
-    let queue = ConcurrencyLimiter::new(1);
+    let limiter = ConcurrencyLimiter::new(1);
     let limit = within(10 * MS);
-    tokio::time::sleep(9 * MS).await;
-    drop(
-        enter(&queue, &A, limit)
-            .await
-            .expect("late, but no query is before it"),
-    );
-    tokio::time::sleep(MS).await;
-    assert_eq!(
-        queue
-            .admit(&A, limit, &QueryProgress::default())
-            .unwrap_err(),
-        NoSlot::DeadlinePassed
-    );
-    assert_eq!(
-        enter(&queue, &A, limit).await.unwrap_err(),
-        NoSlot::DeadlinePassed
-    );
-    assert_eq!(queue.0.lock().running, 0);
+    sleep(9 * MS).await;
+    let late = limiter.turn(&A, limit).await;
+    drop(late.expect("no query is before it"));
+    sleep(MS).await;
+    let refused = limiter.turn(&A, limit).await;
+    assert_eq!(refused.unwrap_err(), NoTurn::DeadlinePassed);
+    assert_eq!(limiter.0.lock().taken, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn cancelled_query_frees_its_queue_entry_and_slot() {
-    let queue = ConcurrencyLimiter::new(1);
-    let running = enter(&queue, &A, within(MS)).await.unwrap();
-    assert!(
-        tokio::time::timeout(MS, enter(&queue, &A, within(40 * MS)))
-            .await
-            .is_err()
-    );
-    assert_eq!(queue.0.lock().queues[&A].waiting.len(), 0);
-    // This query gets the slot, but is dropped before it is polled again.
-    let mut gone = Box::pin(enter(&queue, &A, within(40 * MS)));
+async fn cancelled_query_frees_its_queue_entry_and_turn() {
+    let limiter = ConcurrencyLimiter::new(1);
+    let running = take_all(&limiter, &A).await;
+    let cancelled = tokio::time::timeout(MS, limiter.turn(&A, within(40 * MS)));
+    assert!(cancelled.await.is_err());
+    assert!(limiter.0.lock().accounts[&A].waiting.is_empty());
+    // This query gets a turn, but is dropped before it is polled again.
+    let mut gone = Box::pin(limiter.turn(&A, within(40 * MS)));
     assert!(futures_util::poll!(&mut gone).is_pending());
     drop(running);
-    assert_eq!(queue.0.lock().running, 1);
+    assert_eq!(limiter.0.lock().taken, 1);
     drop(gone);
-    assert_eq!(queue.0.lock().running, 0);
+    assert_eq!(limiter.0.lock().taken, 0);
 }
 
-/// 60 queries at once, as from a socket that was not read for a while.
 #[tokio::test(start_paused = true)]
-async fn simultaneous_queries_are_received_before_one_runs() {
-    let queue = ConcurrencyLimiter::new(1);
-    let asked = std::cell::Cell::new(0);
-    let answers = futures_util::future::join_all((0..60).map(|_| async {
-        asked.set(asked.get() + 1);
-        let _slot = enter(&queue, &A, within(40 * MS)).await.unwrap();
-        assert_eq!(asked.get(), 60);
-    }));
-    answers.await;
+async fn a_query_yields_before_it_runs_at_most_once_a_millisecond() {
+    let limiter = ConcurrencyLimiter::new(1);
+    let yields = || limiter.turn(&A, within(SECOND)).now_or_never().is_none();
+    assert!(yields());
+    assert!(!yields());
+    advance(MS).await;
+    assert!(yields());
 }
 
-#[test]
-fn very_long_timeouts_are_accepted() {
+#[tokio::test]
+async fn very_long_timeouts_are_accepted() {
+    let limiter = ConcurrencyLimiter::new(1);
     for timeout in [Duration::from_secs(99_999_999 * 3600), Duration::MAX] {
-        assert!(
-            ConcurrencyLimiter::new(1)
-                .admit(&A, within(timeout), &QueryProgress::default())
-                .is_ok()
-        );
+        assert!(limiter.turn(&A, within(timeout)).await.is_ok());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_account_gets_its_part_of_the_slots_at_once() {
-    let queue = ConcurrencyLimiter::new(4);
-    let b = Account::Tenant("b".into());
-    let fill = async |account| {
-        let mut running = Vec::new();
-        while let Ok(slot) = enter(&queue, account, within(4 * MS)).await {
-            running.push(slot);
-        }
-        running
-    };
-    let mut a_calls = fill(&A).await;
-    assert_eq!(
-        a_calls.len(),
-        4,
-        "an account without competition gets all slots"
-    );
-    let b_calls = fill(&b).await;
-    assert_eq!(b_calls.len(), 2);
-    a_calls.truncate(1);
-    a_calls.extend(fill(&A).await);
-    assert_eq!(
-        a_calls.len(),
-        2,
-        "ended queries are replaced only up to an equal part"
-    );
-    drop(b_calls);
-    a_calls.extend(fill(&A).await);
-    assert_eq!(a_calls.len(), 4);
-    drop(a_calls);
-    assert!(queue.0.lock().queues.is_empty());
+async fn an_account_cannot_take_the_last_turn_and_free_turns_are_shared() {
+    let limiter = ConcurrencyLimiter::new(2);
+    let other = tenant(1);
+    let mut first_turns = take_all(&limiter, &A).await;
+    assert_eq!(first_turns.len(), 4);
+    let other_turns = take_all(&limiter, &other).await;
+    assert_eq!(other_turns.len(), 1);
+
+    let mut first_next = Box::pin(limiter.turn(&A, within(SECOND)));
+    let mut other_next = Box::pin(limiter.turn(&other, within(2 * SECOND)));
+    assert!(futures_util::poll!(&mut first_next).is_pending());
+    assert!(futures_util::poll!(&mut other_next).is_pending());
+    first_turns.pop();
+    let _granted = other_next.await.unwrap();
+    assert_eq!(first_next.await.unwrap_err(), NoTurn::Overloaded);
 }

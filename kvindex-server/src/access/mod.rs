@@ -13,7 +13,6 @@ mod engines;
 mod file;
 mod metrics;
 mod origin;
-mod overload;
 mod quota;
 mod token;
 
@@ -29,7 +28,7 @@ pub(crate) use caller::{AuthError, Caller, Denied, Right, TenantStreamGuard};
 pub(crate) use capacity::{CallBudget, LONG_WORK, Resource, ShareExceeded};
 pub(crate) use claimant::Claimant;
 pub(crate) use concurrency::{
-    ConcurrencyLimiter, NoSlot, QueryProgress, QuerySlot, RETRY_AFTER, WaitLimit,
+    ConcurrencyLimiter, HangUpWatch, MAX_UPLOAD_IN_TURN, NoTurn, QueryTurn, RETRY_AFTER, WaitLimit,
 };
 pub(crate) use file::count_scheduling_tokens;
 pub use file::{AccessError, check_access};

@@ -2,8 +2,9 @@
 
 use governor::DefaultDirectRateLimiter;
 use governor::clock::{Clock, DefaultClock};
+use parking_lot::Mutex;
 use std::num::NonZeroU32;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,6 +19,9 @@ pub(super) struct Rate {
 pub(super) struct Bucket {
     pub(super) rate: Rate,
     limiter: DefaultDirectRateLimiter,
+    /// When a query will be allowed again, as of the last refusal. `governor` cannot be asked
+    /// without taking one.
+    empty_until: Mutex<Instant>,
 }
 
 /// Queries were refused because they exceed a rate limit.
@@ -69,6 +73,7 @@ impl Bucket {
         Self {
             rate,
             limiter: DefaultDirectRateLimiter::direct(quota),
+            empty_until: Mutex::new(Instant::now()),
         }
     }
 
@@ -83,9 +88,20 @@ impl Bucket {
         };
         match self.limiter.check_n(queries) {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(early)) => Err(Some(early.wait_time_from(DefaultClock::default().now()))),
+            Ok(Err(early)) => {
+                let wait = early.wait_time_from(DefaultClock::default().now());
+                let for_others = early.quota().replenish_interval() * (queries.get() - 1);
+                *self.empty_until.lock() = Instant::now() + wait.saturating_sub(for_others);
+                Err(Some(wait))
+            }
             Err(_never) => Err(None),
         }
+    }
+
+    /// Returns for how long the bucket is known to stay empty.
+    pub(super) fn empty_for(&self) -> Option<Duration> {
+        let empty_until = *self.empty_until.lock();
+        empty_until.checked_duration_since(Instant::now())
     }
 }
 
@@ -109,6 +125,7 @@ mod tests {
         assert_eq!(bucket.take(30_000), Ok(()));
         let retry_after_s = |queries| bucket.take(queries).unwrap_err().unwrap().as_secs();
         assert!((900..=1000).contains(&retry_after_s(10_000)));
+        assert!(bucket.empty_for() <= Some(Duration::from_millis(100)));
         assert_eq!(bucket.take(0), Ok(()));
         assert!((2900..=3000).contains(&retry_after_s(30_000)));
     }

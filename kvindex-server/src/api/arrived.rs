@@ -62,7 +62,7 @@ impl Arrived {
         Some(self.time_left()? / 2)
     }
 
-    /// Returns how long a query may wait for a slot of the node's concurrency limit.
+    /// Returns how long a query may wait for its turn.
     pub(super) fn wait_limit(self) -> WaitLimit {
         WaitLimit::new(self.at, self.timeout)
     }

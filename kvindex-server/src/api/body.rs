@@ -137,8 +137,7 @@ async fn read_events(api: &Api, request: Request) -> Result<Bytes, ApiError> {
 }
 
 /// Reads and parses the body of a query. Its size is limited to `call_limit` or `limits.max_body`,
-/// whichever is smaller. Parsing a long body takes a slot of the node's concurrency limit, which the
-/// query keeps for matching.
+/// whichever is smaller. Parsing a long body needs the query's turn, which it keeps for matching.
 pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     api: &Api,
     request: Request,
@@ -158,9 +157,9 @@ pub(crate) async fn read_query_body<T, E: From<ApiError>>(
     if work <= LONG_WORK {
         return parse(&bytes);
     }
-    let slot = api.query_slot(&caller, work, arrived).await?;
+    let turn = api.query_turn(&caller, work, arrived).await?;
     let message = parse(&bytes)?;
-    caller.budget().progress().keep(slot);
+    caller.budget().keep_turn(turn);
     Ok(message)
 }
 

@@ -6,6 +6,14 @@ use axum::body::{Body, Bytes};
 use axum::response::Response;
 use futures_util::StreamExt;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use std::collections::VecDeque;
+use std::error::Error;
+use std::future::{pending, poll_fn};
+use std::io::{
+    self,
+    ErrorKind::{InvalidData, InvalidInput},
+};
+use std::iter::successors;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -14,7 +22,7 @@ use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
 use super::error::ApiError;
-use crate::access::{CallBudget, LONG_WORK, Resource, ShareExceeded};
+use crate::access::{CallBudget, LONG_WORK, MAX_UPLOAD_IN_TURN, Resource, ShareExceeded};
 use kvindex_net::size_hint_with;
 
 /// Reads and drops the rest of a refused call's body, up to `max_bytes` and for at most `limit`. If
@@ -55,38 +63,72 @@ pub(super) fn count_response(
     Ok(Response::from_parts(head, Body::new(outgoing)))
 }
 
-/// Limits a request body in bytes and time.
-#[derive(Debug)]
-pub(super) struct BodyLimiter {
+/// A request body that is limited in bytes and time.
+pub(super) struct LimitedRequestBody {
+    body: Body,
     budget: Arc<CallBudget>,
+    /// Frames that were received while the query waited for its turn.
+    read_ahead: VecDeque<Frame<Bytes>>,
     /// Bytes received so far. They stay charged until the call ends, because the decoder keeps its
     /// buffer.
     received_bytes: usize,
     timeout: Duration,
+    /// Timer for `timeout`, started by the first read that returns `Pending`.
+    deadline: Option<Pin<Box<Sleep>>>,
+    /// Timer for [`MAX_UPLOAD_IN_TURN`], started by the first such read of the call itself.
+    turn_deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl BodyLimiter {
-    pub(super) fn new(budget: &Arc<CallBudget>, timeout: Duration) -> Self {
+impl LimitedRequestBody {
+    pub(super) fn new(body: Body, budget: &Arc<CallBudget>, timeout: Duration) -> Self {
         Self {
+            body,
             budget: Arc::clone(budget),
+            read_ahead: VecDeque::new(),
             received_bytes: 0,
             timeout,
+            deadline: None,
+            turn_deadline: None,
         }
     }
 
-    pub(super) fn wrap(self, body: Body) -> Body {
-        Body::new(LimitedRequestBody {
-            body,
-            deadline: None,
-            limits: self,
-        })
+    /// Receives the body into a buffer. Returns only if that fails. Cancel safe.
+    pub(super) async fn read_ahead(&mut self) -> axum::Error {
+        while let Some(received) = poll_fn(|cx| self.poll_receive(cx)).await {
+            match received {
+                Ok(frame) => self.read_ahead.push_back(frame),
+                Err(error) => return error,
+            }
+        }
+        pending().await
+    }
+
+    /// Returns the part of the body that is not received yet.
+    pub(super) fn into_unread(self) -> Body {
+        self.body
+    }
+
+    fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<PolledFrame> {
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
+            ready!(poll_timer(&mut self.deadline, self.timeout, cx));
+            let millis = self.timeout.as_millis();
+            let message = format!("the request did not arrive within {millis} ms");
+            let timed_out = Status::deadline_exceeded(message);
+            return Poll::Ready(Some(Err(axum::Error::new(timed_out))));
+        };
+        match &frame {
+            Some(Ok(frame)) => self.charge(frame.data_ref().map_or(0, Bytes::len))?,
+            Some(Err(error)) if !is_malformed(error) => self.budget.mark_cancelled(),
+            _ => {}
+        }
+        Poll::Ready(frame)
     }
 
     /// Counts received bytes toward the caller's share.
-    fn received(&mut self, chunk: &Bytes) -> Result<(), Status> {
-        let taken = self.budget.take(Resource::RequestBytes, chunk.len());
-        taken.map_err(ApiError::from)?;
-        self.received_bytes += chunk.len();
+    fn charge(&mut self, bytes: usize) -> Result<(), axum::Error> {
+        let taken = self.budget.take(Resource::RequestBytes, bytes);
+        taken.map_err(|exceeded| axum::Error::new(Status::from(ApiError::from(exceeded))))?;
+        self.received_bytes += bytes;
         if self.received_bytes > LONG_WORK {
             // Mark the call as long, which moves it off the runtime's threads. This must happen
             // here, because tonic decodes the message before any handler runs.
@@ -96,54 +138,48 @@ impl BodyLimiter {
     }
 }
 
-struct LimitedRequestBody {
-    body: Body,
-    /// Timer for receiving the body, started by the first read that returns `Pending`.
-    deadline: Option<Pin<Box<Sleep>>>,
-    limits: BodyLimiter,
+/// Polls a timer, which starts at the first poll.
+fn poll_timer(
+    timer: &mut Option<Pin<Box<Sleep>>>,
+    duration: Duration,
+    cx: &mut Context<'_>,
+) -> Poll<()> {
+    let timer = timer.get_or_insert_with(|| Box::pin(sleep(duration)));
+    timer.as_mut().poll(cx)
+}
+
+/// Returns true if hyper could not decode a chunked body. Any other error means that the caller has
+/// closed its connection or reset its stream.
+fn is_malformed(error: &axum::Error) -> bool {
+    successors(error.source(), |&cause| cause.source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| matches!(cause.kind(), InvalidInput | InvalidData))
 }
 
 impl HttpBody for LimitedRequestBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let this = &mut *self;
-        let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) else {
-            ready!(
-                this.deadline
-                    .get_or_insert_with(|| Box::pin(sleep(this.limits.timeout)))
-                    .as_mut()
-                    .poll(cx)
-            );
-            let message = format!(
-                "the request did not arrive within {} ms",
-                this.limits.timeout.as_millis()
-            );
-            return Poll::Ready(Some(Err(axum::Error::new(Status::deadline_exceeded(
-                message,
-            )))));
-        };
-        let Some(Ok(frame)) = frame else {
-            return Poll::Ready(frame);
-        };
-        if let Some(chunk) = frame.data_ref()
-            && let Err(refused) = this.limits.received(chunk)
-        {
-            return Poll::Ready(Some(Err(axum::Error::new(refused))));
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<PolledFrame> {
+        if let Some(frame) = self.read_ahead.pop_front() {
+            return Poll::Ready(Some(Ok(frame)));
         }
-        Poll::Ready(Some(Ok(frame)))
+        let polled = self.poll_receive(cx);
+        if polled.is_pending()
+            && poll_timer(&mut self.turn_deadline, MAX_UPLOAD_IN_TURN, cx).is_ready()
+        {
+            self.budget.end_turn();
+        }
+        polled
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.read_ahead.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        let chunks = self.read_ahead.iter().filter_map(Frame::data_ref);
+        size_hint_with(&self.body.size_hint(), chunks.map(Bytes::len).sum())
     }
 }
 

@@ -14,8 +14,12 @@ pub(crate) enum CallKind {
     /// A description of the API, or an unknown route. It needs a token, but no right.
     Description,
     Metrics,
-    /// A query, which may be refused when the node is overloaded.
+    /// A query with a prompt, which may be refused when the node is overloaded.
     Query,
+    /// A query without a prompt, such as the list of workers. It needs no turn, so that an operator
+    /// can look at an overloaded node. Its work grows with the size of the node, so it runs off the
+    /// runtime's threads.
+    Listing,
     /// Several queries in one call. They are charged to the rate limit once the body is decoded and
     /// their number is known.
     Batch,
@@ -43,7 +47,7 @@ impl CallKind {
         match self {
             Self::Probe | Self::Page | Self::Description => &[],
             Self::Metrics => &[Right::Metrics],
-            Self::Query | Self::Batch | Self::Watch => &[Right::Read],
+            Self::Query | Self::Listing | Self::Batch | Self::Watch => &[Right::Read],
             Self::Schedule | Self::Poll => &[Right::Schedule],
             Self::Report => &[Right::Schedule, Right::Read],
             Self::Publish => &[Right::Publish],
@@ -52,6 +56,11 @@ impl CallKind {
     }
 
     pub(super) fn is_query(self) -> bool {
+        self.needs_turn() || self == Self::Listing
+    }
+
+    /// Returns true if the call carries a prompt, and so passes the node's concurrency limit.
+    pub(super) fn needs_turn(self) -> bool {
         matches!(self, Self::Query | Self::Batch | Self::Schedule)
     }
 

@@ -1,5 +1,5 @@
 //! Implementation of the calls, shared by gRPC, HTTP/JSON and the dialects (other projects' APIs):
-//! convert the request, query the node, convert the answer. A query slot is a permit of the node's
+//! convert the request, query the node, convert the answer. A turn is a permit of the node's
 //! concurrency limit. A pool is an external KV-cache store that engines share.
 
 use std::io::ErrorKind;
@@ -105,12 +105,12 @@ impl Api {
         arrived: Arrived,
     ) -> Result<MatchAnswer, ApiError> {
         let decode_us = arrived.micros();
-        self.wait_fresh(request.consistency).await?;
+        self.wait_fresh(caller, request.consistency).await?;
         let query = self.charge_query(caller, request)?;
-        let slot = self.query_slot(caller, query.cost.work, arrived).await?;
+        let turn = self.query_turn(caller, query.cost.work, arrived).await?;
         let (answer, lookup) = self.find_now(caller, &query, decode_us)?;
         expect_encoding(caller).await;
-        drop(slot);
+        drop(turn);
         match lookup {
             None => Ok(answer),
             // Box the pool lookup, so that it does not enlarge the future of every query.
@@ -118,7 +118,7 @@ impl Api {
         }
     }
 
-    /// Answers a batch of queries. They share one query slot, because their caller waits for all of
+    /// Answers a batch of queries. They share one turn, because their caller waits for all of
     /// them.
     pub(super) async fn find_batch(
         &self,
@@ -134,7 +134,7 @@ impl Api {
         }
         caller.require(Right::Read)?;
         self.charge(caller, found)?;
-        self.wait_fresh_batch(request).await?;
+        self.wait_fresh_batch(caller, request).await?;
         if found > LONG_BATCH {
             caller.budget().continue_long().await;
         }
@@ -145,7 +145,7 @@ impl Api {
         };
         let queries: Vec<_> = request.requests.iter().map(charge).collect();
         let work = queries.iter().flatten().map(|query| query.cost.work).sum();
-        let slot = self.query_slot(caller, work, arrived).await?;
+        let turn = self.query_turn(caller, work, arrived).await?;
         let mut answers = Vec::with_capacity(found);
         for query in queries {
             answers.push(match query {
@@ -156,7 +156,7 @@ impl Api {
             });
         }
         expect_encoding(caller).await;
-        drop(slot);
+        drop(turn);
         let result = async |answered: Result<(MatchAnswer, Option<PoolLookup>), ApiError>| {
             let answer = match answered {
                 Ok((answer, None)) => answer,
@@ -211,7 +211,7 @@ impl Api {
     }
 
     /// Queries the index, and prepares the pool lookup if the request asks for one. The caller must
-    /// hold a query slot.
+    /// hold a turn.
     fn find_now(
         &self,
         caller: &Caller,
@@ -269,7 +269,7 @@ impl Api {
         arrived: Arrived,
     ) -> Result<v1::ExplainResponse, ApiError> {
         let decode_us = arrived.micros();
-        self.wait_fresh(request.consistency).await?;
+        self.wait_fresh(caller, request.consistency).await?;
         // Move off the runtime's threads, because explaining is slow: it searches the index's
         // journal of recent removals and all namespaces.
         caller.budget().continue_long().await;
@@ -281,7 +281,7 @@ impl Api {
         let mut cost = Cost::for_query(request.prompt.as_ref(), &request.candidates, in_index);
         cost.add_pool_lookup(request.prompt.as_ref());
         self.charge_cost(caller, validated.tenant, cost)?;
-        let slot = self.query_slot(caller, cost.work, arrived).await?;
+        let turn = self.query_turn(caller, cost.work, arrived).await?;
         let freshness = self.freshness(caller, FreshnessDetail::Summary);
         let explained =
             self.with_memory(caller, cost, || self.node.explain(&validated.query()))??;
@@ -293,7 +293,7 @@ impl Api {
                 .map(|row| &*row.explanation.matched.worker),
         )?;
         let lookup = self.pools.prepare(&validated.query());
-        drop(slot);
+        drop(turn);
         let mut pool = None;
         if let Some(lookup) = lookup {
             let workers = explained
@@ -315,7 +315,6 @@ impl Api {
         &self,
         caller: &Caller,
         request: &v1::ListWorkersRequest,
-        arrived: Arrived,
     ) -> Result<v1::ListWorkersResponse, ApiError> {
         caller.require(Right::Read)?;
         let tenant = request
@@ -323,7 +322,7 @@ impl Api {
             .as_deref()
             .map(|tenant| caller.tenant(Right::Read, tenant))
             .transpose()?;
-        let _slot = self.report_slot(caller, arrived).await?;
+        caller.budget().continue_long().await;
         let is_listed = |its_tenant: &str, its_model: &str| {
             request
                 .model
@@ -381,7 +380,6 @@ impl Api {
         &self,
         caller: &Caller,
         request: &v1::HotPrefixesRequest,
-        arrived: Arrived,
     ) -> Result<v1::HotPrefixesResponse, ApiError> {
         caller.require(Right::Read)?;
         let named = request
@@ -401,7 +399,7 @@ impl Api {
                 ));
             }
         };
-        let _slot = self.report_slot(caller, arrived).await?;
+        caller.budget().continue_long().await;
         let is_listed =
             |tenant: &str| named.is_none_or(|named| named == tenant) && caller.can_access(tenant);
         let tenants = self.node.hits().hot_prefixes(is_listed);
@@ -706,7 +704,7 @@ impl Api {
 }
 
 /// Adds the result of the pool lookup to an answer. Waiting for the pool's metadata server (its
-/// master) needs no query slot.
+/// master) needs no turn.
 async fn with_pool(answer: MatchAnswer, lookup: PoolLookup, arrived: Arrived) -> MatchAnswer {
     let workers = answer.found.rows().collect();
     let pool = lookup.run(workers, arrived.remote_wait_limit()).await;

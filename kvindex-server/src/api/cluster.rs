@@ -73,11 +73,16 @@ impl Api {
     }
 
     /// Waits until this node's answers have the requested consistency.
-    pub(super) async fn wait_fresh(&self, consistency: i32) -> Result<(), ApiError> {
+    pub(super) async fn wait_fresh(
+        &self,
+        caller: &Caller,
+        consistency: i32,
+    ) -> Result<(), ApiError> {
         let level = parse_consistency(consistency)?;
         if level == ReadLevel::Local {
             return Ok(());
         }
+        caller.budget().end_turn();
         let fresh = self.cluster.barrier(level, BARRIER_TIMEOUT).await;
         fresh.map_err(|error| ApiError::new(ApiErrorKind::Unavailable, error.to_string()))
     }
@@ -91,6 +96,7 @@ impl Api {
     /// Waits for the strictest consistency requested by a query of the batch.
     pub(super) async fn wait_fresh_batch(
         &self,
+        caller: &Caller,
         request: &v1::MatchBatchRequest,
     ) -> Result<(), ApiError> {
         for wanted in [v1::Consistency::Linearizable, v1::Consistency::Lease] {
@@ -99,7 +105,7 @@ impl Api {
                 .iter()
                 .any(|query| query.consistency() == wanted)
             {
-                return self.wait_fresh(wanted.into()).await;
+                return self.wait_fresh(caller, wanted.into()).await;
             }
         }
         Ok(())

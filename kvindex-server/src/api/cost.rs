@@ -1,5 +1,5 @@
-//! Estimates the cost of queries. A query's work determines its weight in the rate limits and the
-//! concurrency limit, and its memory counts toward the caller's share of the node's capacity.
+//! Estimates the cost of queries. A query's work determines its weight in the rate limits, and its
+//! memory counts toward the caller's share of the node's capacity.
 //!
 //! Work is measured in bytes to hash. Other kinds of work are converted at the rates below.
 
@@ -10,7 +10,7 @@ use kvindex_proto::v1;
 use super::Api;
 use super::arrived::Arrived;
 use super::error::ApiError;
-use crate::access::{Caller, QuerySlot, Resource};
+use crate::access::{Caller, QueryTurn, Resource};
 use crate::node::TrustedMatch;
 
 /// Work of matching one stream and describing it in an answer.
@@ -99,35 +99,26 @@ impl Api {
             .map_err(|limited| self.rate_limited(limited))
     }
 
-    /// Waits for a query slot (a permit of the node's concurrency limit), but no longer than the
-    /// caller's timeout allows. A query that had a slot for parsing does not wait again.
-    pub(crate) async fn query_slot(
+    /// Returns the turn that the query has kept. If it gave that up, waits for another, but no
+    /// longer than the caller's timeout allows.
+    pub(super) async fn query_turn(
         &self,
         caller: &Caller,
         work: usize,
         arrived: Arrived,
-    ) -> Result<QuerySlot, ApiError> {
+    ) -> Result<QueryTurn, ApiError> {
         let budget = caller.budget();
-        let entered = self
-            .limiter
-            .enter(budget.account(), arrived.wait_limit(), budget.progress());
-        let slot = entered
-            .await
-            .map_err(|refused| self.no_slot_error(refused))?;
+        let turn = match budget.take_turn() {
+            Some(turn) => turn,
+            None => {
+                let waited = self.limiter.turn(budget.account(), arrived.wait_limit());
+                waited
+                    .await
+                    .map_err(|refused| self.no_turn_error(refused))?
+            }
+        };
         budget.expect_work(work).await;
-        Ok(slot)
-    }
-
-    /// Waits for a query slot, then moves the call off the runtime's threads. For calls whose work
-    /// scales with the size of the node, such as listing workers.
-    pub(super) async fn report_slot(
-        &self,
-        caller: &Caller,
-        arrived: Arrived,
-    ) -> Result<QuerySlot, ApiError> {
-        let slot = self.query_slot(caller, 0, arrived).await?;
-        caller.budget().continue_long().await;
-        Ok(slot)
+        Ok(turn)
     }
 
     /// Runs a query while its memory counts toward the caller's share.

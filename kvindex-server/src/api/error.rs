@@ -11,7 +11,7 @@ use std::time::Duration;
 use tonic::Code as Grpc;
 use utoipa::ToSchema;
 
-use crate::access::{AuthError, Denied, NoSlot, RETRY_AFTER, RateLimited, ShareExceeded};
+use crate::access::{AuthError, Denied, NoTurn, RETRY_AFTER, RateLimited, ShareExceeded};
 use crate::cluster::{PushError, WorkerError};
 use crate::node::{PublishError, RegisterError};
 use kvindex_engines::workers::FieldError;
@@ -33,6 +33,7 @@ pub(crate) enum ApiErrorKind {
     Unauthenticated,
     Denied,
     TimedOut,
+    Cancelled,
     MethodNotAllowed,
     Unavailable,
     Internal,
@@ -49,6 +50,7 @@ impl ApiErrorKind {
             Self::Unauthenticated => Grpc::Unauthenticated,
             Self::Denied => Grpc::PermissionDenied,
             Self::TimedOut => Grpc::DeadlineExceeded,
+            Self::Cancelled => Grpc::Cancelled,
             Self::MethodNotAllowed => Grpc::Unimplemented,
             Self::Unavailable => Grpc::Unavailable,
             Self::Internal => Grpc::Internal,
@@ -66,6 +68,8 @@ impl ApiErrorKind {
             Self::Unauthenticated => StatusCode::UNAUTHORIZED,
             Self::Denied => StatusCode::FORBIDDEN,
             Self::TimedOut => StatusCode::REQUEST_TIMEOUT,
+            // nginx's "client closed request", which gRPC's own mapping uses too.
+            Self::Cancelled => StatusCode::from_u16(499).expect("a status has three digits"),
             Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             Self::Internal => StatusCode::INTERNAL_SERVER_ERROR,
@@ -73,7 +77,7 @@ impl ApiErrorKind {
     }
 
     /// Returns the name in JSON and metrics, which is that of the gRPC code.
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         grpc_code_name(self.grpc_code())
     }
 }
@@ -140,6 +144,11 @@ impl ApiError {
     /// Returns whether an authenticated caller lacks a right.
     pub(crate) fn is_denied(&self) -> bool {
         self.kind == ApiErrorKind::Denied
+    }
+
+    /// Returns whether the call was refused for overload or by a rate limit.
+    pub(super) fn is_due_to_load(&self) -> bool {
+        matches!(self.kind, ApiErrorKind::Exhausted | ApiErrorKind::TimedOut)
     }
 
     /// Returns whether the request is invalid or too large, so that it can never succeed.
@@ -287,13 +296,13 @@ impl From<ShareExceeded> for ApiError {
     }
 }
 
-impl From<NoSlot> for ApiError {
-    fn from(error: NoSlot) -> Self {
+impl From<NoTurn> for ApiError {
+    fn from(error: NoTurn) -> Self {
         match error {
-            NoSlot::Overloaded => {
+            NoTurn::Overloaded => {
                 Self::new(ApiErrorKind::Exhausted, error.to_string()).retry_after(Some(RETRY_AFTER))
             }
-            NoSlot::DeadlinePassed => Self::new(ApiErrorKind::TimedOut, error.to_string()),
+            NoTurn::DeadlinePassed => Self::new(ApiErrorKind::TimedOut, error.to_string()),
         }
     }
 }

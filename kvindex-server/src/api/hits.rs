@@ -6,7 +6,6 @@ use kvindex_core::limits::MAX_PROMPT_TOKENS;
 use kvindex_proto::v1;
 
 use super::Api;
-use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::peers::statistics::hits_of_peers;
@@ -58,7 +57,6 @@ impl Api {
         &self,
         caller: &Caller,
         request: &v1::HitsRequest,
-        arrived: Arrived,
     ) -> Result<v1::HitsResponse, ApiError> {
         caller.require(Right::Read)?;
         let named = request
@@ -81,7 +79,7 @@ impl Api {
                 ),
             ));
         }
-        let slot = self.report_slot(caller, arrived).await?;
+        caller.budget().continue_long().await;
         let mut names = self.node.hits().counted_models();
         names.retain(|(tenant, model)| {
             caller.can_access(tenant)
@@ -91,7 +89,6 @@ impl Api {
         names.sort_unstable();
         let mut models = self.node.hits().timelines(&names, window_ms);
         let mut missing_nodes = Vec::new();
-        drop(slot);
         let of_peers = hits_of_peers(&self.cluster, names, window_ms).await;
         let check = self.last_self_check.load_full();
         let is_visible = |failure: &QueryFailure| match failure.tenant() {

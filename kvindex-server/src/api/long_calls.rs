@@ -27,12 +27,7 @@ pub(super) async fn run_call<F: Future>(budget: &CallBudget, mut call: Pin<&mut 
         };
         match polled {
             Poll::Ready(output) => return output,
-            Poll::Pending => {
-                // Between parsing and matching, a call may wait for a leader, and must not block a
-                // slot meanwhile.
-                budget.progress().release_kept_slot();
-                until_woken().await;
-            }
+            Poll::Pending => until_woken().await,
         }
     }
 }

@@ -223,7 +223,6 @@ impl Api {
         &self,
         caller: &Caller,
         message: &v1::ScheduleStatusRequest,
-        arrived: Arrived,
     ) -> Result<v1::ScheduleStatusResponse, ApiError> {
         caller.require(Right::Read)?;
         let tenant = message
@@ -231,7 +230,7 @@ impl Api {
             .as_deref()
             .map(|tenant| caller.tenant(Right::Read, tenant))
             .transpose()?;
-        let slot = self.report_slot(caller, arrived).await?;
+        caller.budget().continue_long().await;
         let mut keys = BTreeSet::new();
         self.for_each_worker(caller, |worker| {
             let spec = &worker.spec;
@@ -244,7 +243,6 @@ impl Api {
                 });
             }
         });
-        drop(slot);
         let replies = join_all(
             keys.iter()
                 .map(|key| self.schedulers.call(key, SchedulerCall::Status, None))
@@ -296,7 +294,7 @@ impl ScheduleCall<'_> {
         }
         cost.work += self.work_of_candidates();
         api.charge_cost(caller, &key.tenant, cost)?;
-        let slot = api.query_slot(caller, cost.work, arrived).await?;
+        let turn = api.query_turn(caller, cost.work, arrived).await?;
         let Some(query) = query else {
             return Ok(self.submission_with(None, 0));
         };
@@ -325,7 +323,7 @@ impl ScheduleCall<'_> {
         } else {
             None
         };
-        drop(slot);
+        drop(turn);
 
         if let (Some(lookup), Some(prompt)) = (lookup, &mut submission.prompt) {
             let answer = lookup.run(hashed.best.iter().collect(), arrived.remote_wait_limit());

@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 
 use super::body::LargeJsonBody;
 use super::call::CallKind::{
-    Batch, Change, Description, Inspect, Metrics, Poll, Probe, Publish, Query, Report, Schedule,
-    Watch,
+    Batch, Change, Description, Inspect, Listing, Metrics, Poll, Probe, Publish, Query, Report,
+    Schedule, Watch,
 };
 use super::endpoint::{NativeCall, call};
 use super::message_limits as shapes;
@@ -73,20 +73,20 @@ fn queries() -> Vec<NativeCall> {
             .large(&shapes::LEAF)
             .protobuf(|cx, request| async move { cx.api.tokenize(&cx.caller, &request, cx.arrived).await }, None)
             .raw_http(http::tokenize, openapi::tokenize),
-        call("list_workers", Query)
+        call("list_workers", Listing)
             .rpc("/kvindex.v1.QueryService/ListWorkers")
             .get("/v1/workers", |cx, request| async move {
-                cx.api.list_workers(&cx.caller, &request, cx.arrived).await
+                cx.api.list_workers(&cx.caller, &request).await
             }),
-        call("hot_prefixes", Query)
+        call("hot_prefixes", Listing)
             .rpc("/kvindex.v1.QueryService/HotPrefixes")
             .get("/v1/hot", |cx, request| async move {
-                cx.api.hot_prefixes(&cx.caller, &request, cx.arrived).await
+                cx.api.hot_prefixes(&cx.caller, &request).await
             }),
-        call("hits", Query)
+        call("hits", Listing)
             .rpc("/kvindex.v1.QueryService/Hits")
             .get("/v1/hits", |cx, request| async move {
-                cx.api.hits(&cx.caller, &request, cx.arrived).await
+                cx.api.hits(&cx.caller, &request).await
             }),
         call("watch", Watch)
             .rpc("/kvindex.v1.QueryService/Watch")
@@ -116,22 +116,20 @@ fn schedule() -> Vec<NativeCall> {
             .post("/v1/report", |cx, request| async move {
                 cx.api.report(&cx.caller, &request).await
             }),
-        call("schedule_status", Query)
+        call("schedule_status", Listing)
             .rpc("/kvindex.v1.ScheduleService/ScheduleStatus")
             .get("/v1/schedule", |cx, request| async move {
-                cx.api
-                    .schedule_status(&cx.caller, &request, cx.arrived)
-                    .await
+                cx.api.schedule_status(&cx.caller, &request).await
             }),
     ]
 }
 
 fn traffic() -> Vec<NativeCall> {
     vec![
-        call("traffic", Query)
+        call("traffic", Listing)
             .rpc("/kvindex.v1.TrafficService/Traffic")
             .get("/v1/traffic", |cx, request| async move {
-                cx.api.traffic(&cx.caller, &request, cx.arrived).await
+                cx.api.traffic(&cx.caller, &request).await
             }),
     ]
 }

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use super::Api;
-use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::peers::statistics::traffic_of_peers;
@@ -22,7 +21,6 @@ impl Api {
         &self,
         caller: &Caller,
         request: &v1::TrafficRequest,
-        arrived: Arrived,
     ) -> Result<v1::TrafficResponse, ApiError> {
         let minutes = checked_minutes(request.minutes)?;
         let window = Window::ending_with(TimeStep::at(SystemTime::now()), minutes);
@@ -31,10 +29,8 @@ impl Api {
             model: request.model.clone(),
             window,
         };
-        // Query the other nodes before acquiring a slot of the concurrency limit, so that an
-        // unresponsive node cannot tie up the slot.
         let peer_traffic = traffic_of_peers(&self.cluster, selection.clone()).await;
-        let _slot = self.report_slot(caller, arrived).await?;
+        caller.budget().continue_long().await;
         let mut counts: BTreeMap<_, _> =
             self.node.traffic().counts(&selection).into_iter().collect();
         let mut missing_nodes = Vec::new();

@@ -2,11 +2,13 @@
 //! ingest, readiness and shutdown.
 
 use futures_util::future::BoxFuture;
+use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Handle, Runtime};
 
 use kvindex_core::KvIndex;
 use kvindex_core::replication::{NodeAddress, RaftSettings, Transport};
@@ -51,42 +53,63 @@ const INGEST_EVENT_INTERVAL: u32 = 4096;
 pub(crate) struct ClusterRuntime {
     pub(crate) cluster: Arc<Cluster>,
     ingest: Arc<Ingest>,
-    _ingest_runtime: IngestRuntime,
     tasks: Tasks,
     /// Tasks of the peer listener, which stop after the shards.
     peer_tasks: Tasks,
+    /// Runs ingest, so that decoding cannot delay queries.
+    _ingest_runtime: SideRuntime,
+    /// Runs Raft and the links to other nodes, so that a flood of queries cannot delay heartbeats.
+    /// A node without peers sends none, and uses the runtime of its queries.
+    raft_runtime: Option<SideRuntime>,
 }
 
-/// A dedicated runtime for ingest, so that decoding cannot delay queries.
+/// A runtime beside that of the queries.
 #[derive(Debug)]
-struct IngestRuntime(Option<Runtime>);
+struct SideRuntime {
+    handle: Handle,
+    runtime: Option<Runtime>,
+}
 
-impl IngestRuntime {
-    fn start(config: &Config, node: &Node) -> Result<(Self, Arc<Ingest>), IngestError> {
-        let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime = builder
-            .worker_threads(config.ingest.threads)
-            .thread_name("ingest")
-            .event_interval(INGEST_EVENT_INTERVAL)
-            .enable_all()
-            .build()?;
-        let handle = runtime.handle().clone();
-        let runtime = Self(Some(runtime));
-        let ingest = ingest_on_runtime(
-            config.ingest.into(),
-            handle,
-            Arc::clone(node.stream_statuses()),
-            Arc::clone(node.prefix_recovery()),
-        )?;
-        Ok((runtime, Arc::new(ingest)))
+impl SideRuntime {
+    fn start(builder: &mut Builder) -> std::io::Result<Self> {
+        let runtime = builder.enable_all().build()?;
+        Ok(Self {
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+        })
     }
 }
 
-impl Drop for IngestRuntime {
+fn start_ingest(config: &Config, node: &Node) -> Result<(SideRuntime, Arc<Ingest>), IngestError> {
+    let runtime = SideRuntime::start(
+        Builder::new_multi_thread()
+            .worker_threads(config.ingest.threads)
+            .thread_name("ingest")
+            .event_interval(INGEST_EVENT_INTERVAL),
+    )?;
+    let ingest = ingest_on_runtime(
+        config.ingest.into(),
+        runtime.handle.clone(),
+        Arc::clone(node.stream_statuses()),
+        Arc::clone(node.prefix_recovery()),
+    )?;
+    Ok((runtime, Arc::new(ingest)))
+}
+
+/// Starts a thread for each core, because the shards apply their entries on them.
+fn start_raft_runtime(config: &Config) -> Result<SideRuntime, StartError> {
+    let mut builder = Builder::new_multi_thread();
+    builder
+        .worker_threads(config.access.running_queries)
+        .thread_name("raft");
+    SideRuntime::start(&mut builder).map_err(StartError::Threads)
+}
+
+impl Drop for SideRuntime {
     /// Shuts the runtime down without waiting, because the drop happens inside a task, and a DNS
     /// lookup may still be running.
     fn drop(&mut self) {
-        self.0
+        self.runtime
             .take()
             .into_iter()
             .for_each(Runtime::shutdown_background);
@@ -108,9 +131,12 @@ pub(crate) fn create(
     node: &Arc<Node>,
 ) -> Result<(ClusterRuntime, Option<PeerPort>), StartError> {
     let mut peer_tasks = Tasks::reporting_to(super::log_task_failure);
-    let (ingest_runtime, ingest) = IngestRuntime::start(config, node)?;
+    let (ingest_runtime, ingest) = start_ingest(config, node)?;
+    let mut raft_runtime = None;
     let (cluster, peer_port) = match config.cluster.listen {
         Some(listen) => {
+            let runtime = raft_runtime.insert(start_raft_runtime(config)?);
+            let _context = runtime.handle.enter();
             let (cluster, port) =
                 create_with_peers(config, listen, public, node, &ingest, &mut peer_tasks)?;
             (cluster, Some(port))
@@ -127,9 +153,10 @@ pub(crate) fn create(
     let runtime = ClusterRuntime {
         cluster,
         ingest,
-        _ingest_runtime: ingest_runtime,
         tasks: Tasks::reporting_to(super::log_task_failure),
         peer_tasks,
+        _ingest_runtime: ingest_runtime,
+        raft_runtime,
     };
     Ok((runtime, peer_port))
 }
@@ -315,6 +342,22 @@ impl ClusterRuntime {
     /// Loads the stored index, then starts communicating with the other nodes. A node without a
     /// peer port waits for no other node, so it is ready when this returns. O(stored data).
     pub(crate) async fn load(
+        self,
+        peer_port: Option<PeerPort>,
+        handler: Arc<dyn PeerHandler>,
+    ) -> Result<Self, StartError> {
+        let runtime = self.raft_runtime.as_ref();
+        let handle = runtime.map_or_else(Handle::current, |runtime| runtime.handle.clone());
+        let mut starting = pin!(self.start_tasks(peer_port, handler));
+        // Tasks and sockets belong to the runtime whose context they are created in.
+        poll_fn(|cx| {
+            let _context = handle.enter();
+            starting.as_mut().poll(cx)
+        })
+        .await
+    }
+
+    async fn start_tasks(
         mut self,
         peer_port: Option<PeerPort>,
         handler: Arc<dyn PeerHandler>,

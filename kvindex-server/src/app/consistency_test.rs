@@ -104,6 +104,24 @@ async fn one_shard_that_is_behind_fails_strict_reads_and_sets_the_age() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reads_that_wait_for_a_leader_do_not_hold_up_local_reads() {
+    let rig = Arc::<Rig>::default();
+    let [node, ..] = rig.start_three().await;
+    let api = Api::new(&node);
+    rig.nodes.lock().clear();
+    sleep(10 * SECOND).await;
+
+    let turns = 2 * Config::defaults().access.running_queries;
+    let strict = join_all((0..turns).map(|_| api.read("linearizable")));
+    let (strict, local) = tokio::join!(strict, async {
+        sleep(SECOND / 10).await;
+        api.read("local").await
+    });
+    assert_eq!(local, ANSWERED);
+    assert_eq!(strict, vec![UNAVAILABLE; turns]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn node_that_is_cut_off_ends_strict_reads_then_watches_then_dialects() {
     let rig = Arc::<Rig>::default();
     let [leader, ..] = rig.start_three().await;

@@ -38,6 +38,9 @@ pub enum StartError {
     /// The address of the listener cannot be read.
     #[error("cannot read the address of the listener: {0}")]
     Listener(#[source] std::io::Error),
+    /// The threads for replication cannot be started.
+    #[error("cannot start the threads for replication: {0}")]
+    Threads(#[source] std::io::Error),
     /// The node failed before it was ready.
     #[error(transparent)]
     Stopped(#[from] StopError),

@@ -42,7 +42,7 @@ pub(super) const ROUTES: [DialectCall; 6] = [
     DialectCall::new(
         "GET",
         "/workers",
-        CallSpec::new("dynamo_workers", CallKind::Query),
+        CallSpec::new("dynamo_workers", CallKind::Listing),
     ),
     DialectCall::new(
         "GET",

@@ -204,8 +204,7 @@ fn parse_query(
 /// Handles `/query` and `/query_by_hash`.
 async fn handle_query(ctx: RequestContext, request: Request, by: QueryBy) -> Response {
     let header_format = WireFormat::from_headers(&ctx.api, request.headers());
-    // A request with a large body first acquires a slot of the node's concurrency limit, and keeps
-    // it for matching. Do all of the parsing here, so that the limit covers it.
+    // Do all of the parsing here, so that the node's concurrency limit covers it.
     let read = |bytes: &Bytes| {
         let body = DialectBody {
             wire: header_format,

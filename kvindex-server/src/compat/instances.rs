@@ -183,11 +183,7 @@ impl RequestContext {
         &self,
         request: v1::ListWorkersRequest,
     ) -> Result<Vec<v1::Worker>, Refusal> {
-        Ok(self
-            .api
-            .list_workers(&self.caller, &request, self.arrived)
-            .await?
-            .workers)
+        Ok(self.api.list_workers(&self.caller, &request).await?.workers)
     }
 }
 

@@ -41,7 +41,7 @@ pub(super) const ROUTES: [DialectCall; 6] = [
         "kv_conductor_unregister",
         CallKind::Change,
     ),
-    call("GET", "/workers", "kv_conductor_workers", CallKind::Query),
+    call("GET", "/workers", "kv_conductor_workers", CallKind::Listing),
     call("GET", "/health", "kv_conductor_health", CallKind::Probe),
 ];
 

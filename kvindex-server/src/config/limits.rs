@@ -77,7 +77,7 @@ section! {
         /// Without an access file, public DNS names by which browsers and clients on loopback may
         /// reach this node, separated by commas.
         pub hosts: Vec<String> = "access.hosts", "", HostNames;
-        /// Maximum queries running at the same time.
+        /// Number of threads that run queries. The concurrency limit has two turns for each.
         pub running_queries: usize => cores();
         /// Timeout for receiving a request's body.
         pub body_timeout: Duration => Duration::from_secs(30);

@@ -21,12 +21,14 @@ use rustix::io::Errno;
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use super::accept_queue::AcceptQueue;
 use super::activity::{Activity, ConnectionUse};
 use super::metrics::NetMetrics;
 use crate::address::canonical;
@@ -62,6 +64,8 @@ pub struct ConnectionLimiter {
     open: Arc<Mutex<OpenConnections>>,
     /// One permit for each socket that may be open.
     descriptors: Arc<Semaphore>,
+    /// Set if the listener closes stale connections.
+    accept_queue: Option<Mutex<AcceptQueue>>,
     metrics: NetMetrics,
     evictions: LogThrottle,
     refusals: LogThrottle,
@@ -194,10 +198,21 @@ impl ConnectionLimiter {
             limit,
             open: Arc::default(),
             descriptors: Arc::new(Semaphore::new(limit + SPARE_DESCRIPTORS)),
+            accept_queue: None,
             metrics,
             evictions: LogThrottle::default(),
             refusals,
             failures,
+        }
+    }
+
+    /// Makes the limiter close connections unread if they have waited too long in a standing
+    /// accept queue. For listeners whose callers have short timeouts. Needs Linux.
+    #[must_use]
+    pub fn closing_stale_connections(self) -> Self {
+        Self {
+            accept_queue: Some(Mutex::default()),
+            ..self
         }
     }
 
@@ -207,6 +222,7 @@ impl ConnectionLimiter {
         let descriptor = descriptor.expect("the semaphore is never closed");
         loop {
             match listener.accept().await {
+                Ok((stream, _)) if self.is_stale(&stream, listener) => self.record_stale(),
                 Ok((stream, from)) => {
                     let from = canonical(from);
                     // Dropping a refused connection closes it.
@@ -230,6 +246,26 @@ impl ConnectionLimiter {
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
+        }
+    }
+
+    fn is_stale(&self, stream: &TcpStream, listener: &TcpListener) -> bool {
+        let Some(queue) = &self.accept_queue else {
+            return false;
+        };
+        let delay = kvindex_os::accept_delay(stream.as_fd()).unwrap_or_default();
+        let queue_len = || kvindex_os::accept_queue_len(listener.as_fd()).unwrap_or(0);
+        queue.lock().is_stale(delay, queue_len, Instant::now())
+    }
+
+    fn record_stale(&self) {
+        let listener = self.listener;
+        self.metrics.refused(listener);
+        if self.refusals.is_due() {
+            tracing::warn!(
+                listener,
+                "connection refused: it waited too long to be accepted; this process is overloaded or was stalled"
+            );
         }
     }
 

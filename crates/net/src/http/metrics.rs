@@ -60,7 +60,7 @@ impl NetMetrics {
         );
         registry.register(
             "connections_refused",
-            "Connections closed immediately because too many were open",
+            "Connections closed unread, because too many were open or they waited too long to be accepted",
             self.refused.clone(),
         );
         registry.register(

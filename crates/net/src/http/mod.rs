@@ -1,6 +1,7 @@
 //! The HTTP server and client, with TLS and connection limits. A program that only subscribes to
 //! engines' events does not compile this module.
 
+mod accept_queue;
 mod activity;
 mod allowance;
 mod client;

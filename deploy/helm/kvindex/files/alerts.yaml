@@ -46,7 +46,7 @@ groups:
       - alert: KvindexCallsRefused
         expr: |
           label_replace(
-            sum by (namespace, job) (rate(kvindex_api_calls_total{code="resource_exhausted", method!~"readyz|healthz|metrics"}[5m]))
+            sum by (namespace, job) (rate(kvindex_api_calls_total{code=~"resource_exhausted|deadline_exceeded|cancelled", method!~"readyz|healthz|metrics|poll_decisions"}[5m]))
               / sum by (namespace, job) (rate(kvindex_api_calls_total{method!~"readyz|healthz|metrics"}[5m])) > 0.05,
             "cause", "limit", "", ""
           )

@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -31,6 +32,9 @@ pub struct GrpcTransport {
     links: Mutex<HashMap<String, (Arc<PeerChannel>, Instant)>>,
     /// Epoch of the timestamps in `PathHealth`.
     origin: Instant,
+    /// The runtime of the connections. A query may be the first to call a peer, and heartbeats must
+    /// not then depend on the queries' runtime.
+    runtime: Option<Handle>,
 }
 
 #[derive(Debug)]
@@ -58,7 +62,8 @@ impl GrpcTransport {
         Self::with(settings, None, NetMetrics::default())
     }
 
-    /// Creates a transport with metrics, and with TLS if `tls` is given.
+    /// Creates a transport with metrics, and with TLS if `tls` is given. Its connections run on the
+    /// current runtime.
     #[must_use]
     pub fn with(settings: LinkSettings, tls: Option<PeerTls>, metrics: NetMetrics) -> Self {
         Self {
@@ -67,6 +72,7 @@ impl GrpcTransport {
             metrics,
             links: Mutex::default(),
             origin: Instant::now(),
+            runtime: Handle::try_current().ok(),
         }
     }
 
@@ -110,6 +116,7 @@ impl GrpcTransport {
     }
 
     fn open(&self, address: &str) -> PeerConnection {
+        let _context = self.runtime.as_ref().map(Handle::enter);
         PeerConnection {
             client: link::open(address, self.settings, self.tls.clone()),
             opened_at: Instant::now(),

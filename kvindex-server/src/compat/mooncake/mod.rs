@@ -41,12 +41,12 @@ pub(super) const ROUTES: [DialectCall; 6] = [
     DialectCall::new(
         "GET",
         "/services",
-        CallSpec::new("mooncake_services", CallKind::Query),
+        CallSpec::new("mooncake_services", CallKind::Listing),
     ),
     DialectCall::new(
         "GET",
         "/global_view",
-        CallSpec::new("mooncake_global_view", CallKind::Query),
+        CallSpec::new("mooncake_global_view", CallKind::Listing),
     ),
 ];
 

@@ -184,10 +184,14 @@ impl Metrics {
         &self.inner.net
     }
 
-    pub(crate) fn record_call(&self, labels: CallLabels, took: Duration) {
+    /// Counts a call. `took` is the time to its answer, if it has one.
+    pub(crate) fn record_call(&self, labels: &CallLabels, took: Option<Duration>) {
         let method = labels.method;
         let transport = labels.transport;
-        self.inner.calls.get_or_create(&labels).inc();
+        self.inner.calls.get_or_create(labels).inc();
+        let Some(took) = took else {
+            return;
+        };
         let seconds = self
             .inner
             .call_seconds

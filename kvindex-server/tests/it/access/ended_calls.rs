@@ -8,6 +8,7 @@ use kvindex_proto::v1;
 use kvindex_server::cluster::{PeerHandler, PeerListener, serve_peers};
 use kvindex_testkit::wait;
 use prost::Message;
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -244,7 +245,8 @@ fn wait_until_idle(runtime: &Runtime, tasks: usize) {
     });
 }
 
-fn public_calls() -> Vec<Call> {
+/// Returns a query in each protocol.
+fn queries() -> [Call; 3] {
     let prompt = v1::Prompt {
         model: "m".into(),
         token_ids: vec![1],
@@ -254,11 +256,15 @@ fn public_calls() -> Vec<Call> {
         prompt: Some(prompt),
         ..v1::MatchRequest::default()
     };
-    let queries = [
+    [
         Call::grpc("/kvindex.v1.QueryService/Match", &query),
         Call::json(Protocol::Http2),
         Call::json(Protocol::Http1),
-    ];
+    ]
+}
+
+fn public_calls() -> Vec<Call> {
+    let queries = queries();
     let streams = [Call::grpc(
         "/kvindex.v1.QueryService/Watch",
         &v1::WatchRequest::default(),
@@ -276,6 +282,44 @@ fn public_calls() -> Vec<Call> {
         calls.push(call.with(&[("authorization", "Bearer limited")]).refused());
     }
     calls
+}
+
+#[test]
+fn a_caller_that_gives_up_within_its_body_is_counted_as_cancelled() {
+    let runtime = server_runtime();
+    let node = runtime.block_on(Guarded::start(&token("root", ALL, "*", "")));
+    let scrape = || {
+        let request = node.server.request("GET", "/metrics").bearer("root");
+        request.send_blocking().text()
+    };
+    let mut expected = BTreeMap::new();
+    for call in queries() {
+        let call = call.with(&[("authorization", "Bearer root")]);
+        let transport = if call.headers[0].1 == "application/grpc" {
+            "grpc"
+        } else {
+            "http"
+        };
+        let series = format!(
+            r#"kvindex_api_calls_total{{method="match",transport="{transport}",code="cancelled"}}"#
+        );
+        for point in [Point::BeforeBody, Point::InBody] {
+            for ending in [Ending::Reset, Ending::Close] {
+                let mut socket = TcpStream::connect(node.server.address()).unwrap();
+                socket.write_all(&call.bytes_until(point)).unwrap();
+                wait::until_blocking("the call and the scrape are in flight", || {
+                    wait::equal(metric_value(&scrape(), "kvindex_api_in_flight"), Some(2.0))
+                });
+                let _open = call.end(socket, ending);
+                let count = expected.entry(series.clone()).or_insert(0.0);
+                *count += 1.0;
+                wait::until_blocking(format!("{ending:?} {point:?} counts: {call:?}"), || {
+                    wait::equal(metric_value(&scrape(), &series), Some(*count))
+                });
+            }
+        }
+    }
+    runtime.block_on(node.server.stop());
 }
 
 #[test]

@@ -271,7 +271,7 @@ async fn streams_and_open_calls_of_one_tenant_leave_some_for_another() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
-    let node = node("", |_| {}).await;
+    let node = node("", |config| config.access.running_queries = 1).await;
     let silent_engine = ScriptedEngine::without_routes();
     silent_engine.hang(OTHER_PATHS);
     let address = silent_engine.address().to_string();
@@ -293,6 +293,9 @@ async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
         calls.spawn(async move { client.tokenize(text()).await.unwrap_err().code() });
     }
     while calls.join_next().await.unwrap().unwrap() != tonic::Code::ResourceExhausted {}
+    // The calls that wait for the engine hold no turn.
+    let own_query = node.call(Way::Grpc, "a", "match", short_query()).await;
+    own_query.unwrap();
     let b_error = query(channel, "b").tokenize(text()).await.unwrap_err();
     assert!(
         b_error.message().contains("with an HTTP address"),

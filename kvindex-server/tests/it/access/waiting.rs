@@ -23,6 +23,8 @@ async fn busy_node() -> (Guarded, Value) {
     ];
     let node = Guarded::with(&tokens.concat(), |config| {
         config.access.held_bytes = BODY_BYTES;
+        // More requests wait than the node has turns, so they must not keep theirs.
+        config.access.running_queries = 1;
     })
     .await;
     let event =
@@ -123,8 +125,16 @@ async fn plain_calls_keep_no_body_and_lose_their_places_when_they_leave() {
         until_waiting(&node, count as u64).await;
     }
     assert!(calls.try_join_next().is_none());
+    let cancelled = calls.len() as u64;
     drop(calls);
     until_waiting(&node, 0).await;
+    let series = r#"kvindex_api_calls_total{method="schedule",transport="http",code="cancelled"}"#;
+    wait::until("the calls are counted", async || {
+        wait::equal(node.metric("root", series).await, cancelled)
+    })
+    .await;
+    let timed = r#"kvindex_api_call_seconds_count{method="schedule",transport="http"}"#;
+    assert_eq!(node.metric("root", timed).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -233,3 +233,15 @@ async fn cluster_rejects_the_same_requests_as_a_single_node() {
         assert!(status.message().starts_with("worker_id: "), "{status}");
     }
 }
+
+/// The nodes answer queries on the test's only thread, which is blocked as under a flood.
+#[tokio::test]
+async fn leaders_are_elected_while_no_query_can_run() {
+    let mut rig = TestCluster::with_slots(3);
+    for slot in 0..3 {
+        rig.start(slot).await;
+    }
+    wait::until_blocking("every shard has a leader", || {
+        (0..usize::from(SHARDS)).all(|shard| rig.leader(shard).is_some())
+    });
+}
