@@ -36,6 +36,7 @@ from kvindex import (
     Settings,
     Unknown,
     _calls,
+    _channels,
     enum_name,
     enum_names,
     match_request,
@@ -699,6 +700,40 @@ class WithANode(unittest.TestCase):
             other.process.kill()
             other.process.wait()
             self.assertFalse(client.match_tokens("llama", [1]))
+
+
+class WithABadNode(unittest.TestCase):
+    """The third node is healthy by its own word, but refuses nearly all queries."""
+
+    def setUp(self) -> None:
+        access = tempfile.NamedTemporaryFile("w", suffix=".toml")
+        self.addCleanup(access.close)
+        access.write(
+            f'[[tokens]]\nname = "a"\nsha256 = "{ABC}"\nrights = ["read"]\ntenants = ["*"]\nqueries_per_s = 1\n'
+        )
+        access.flush()
+        nodes = [Node(), Node(), Node("--access-file", access.name)]
+        for node in nodes:
+            self.addCleanup(node.stop)
+        self.addresses = [node.address for node in nodes]
+
+    def answers(self, client: Client, calls: int) -> int:
+        return sum(bool(client.match_tokens("llama", [1])) for _ in range(calls))
+
+    def test_client_leaves_a_node_whose_calls_fail(self) -> None:
+        deadline = time.monotonic() + SOON
+        with Client(self.addresses, token="abc", routing_timeout=SOON) as client:
+            while self.answers(client, 30) == 30:
+                self.assertLess(time.monotonic(), deadline, "no call was refused")
+            while self.answers(client, 30) < 30:
+                self.assertLess(time.monotonic(), deadline, "the node was not left")
+
+    def test_client_works_if_grpc_lacks_outlier_detection(self) -> None:
+        unknown: dict[str, Any] = {"no_such_policy": {}}
+        with mock.patch.dict(_channels._OUTLIER_DETECTION, unknown, clear=True):
+            client = Client(self.addresses[:2], routing_timeout=SOON)
+        with client:
+            self.assertEqual(self.answers(client, 4), 4)
 
 
 class WithACluster(unittest.TestCase):

@@ -2,6 +2,8 @@
 
 gRPC's health checking keeps such nodes out of a channel's round robin. Without a quorum that leaves no node, although
 all can still answer. So each channel has a plain twin as its fallback. The two share their connections.
+
+gRPC's outlier detection also takes a node out for a while if many of its calls fail, as when it is starved or flooded.
 """
 
 from __future__ import annotations
@@ -17,8 +19,31 @@ import grpc.aio
 from ._calls import Call
 from ._settings import Settings, Token
 
-_ANY_NODE: dict[str, Any] = {"loadBalancingConfig": [{"round_robin": {}}]}
-_FRESH_NODES = {**_ANY_NODE, "healthCheckConfig": {"serviceName": "kvindex.fresh"}}
+_ROUND_ROBIN: dict[str, Any] = {"round_robin": {}}
+# The fields are those of gRFC A50. A node is ejected if over 20 % of its calls in half a second fail. A further node is
+# ejected only while less than a third are, so that an overload of all nodes does not move to a single one.
+_OUTLIER_DETECTION = {
+    "outlier_detection_experimental": {
+        "interval": "0.5s",
+        "baseEjectionTime": "3s",
+        "maxEjectionTime": "10s",
+        "maxEjectionPercent": 33,
+        "failurePercentageEjection": {
+            "threshold": 20,
+            "enforcementPercentage": 100,
+            "minimumHosts": 2,
+            "requestVolume": 5,
+        },
+        "childPolicy": [_ROUND_ROBIN],
+    }
+}
+
+_ANY_NODE = {"loadBalancingConfig": [_ROUND_ROBIN]}
+_FRESH_NODES = {
+    # gRPC takes the first policy that it knows.
+    "loadBalancingConfig": [_OUTLIER_DETECTION, _ROUND_ROBIN],
+    "healthCheckConfig": {"serviceName": "kvindex.fresh"},
+}
 
 
 def _open(module: Any, settings: Settings, config: dict[str, Any]) -> Any:
