@@ -15,6 +15,8 @@ struct Engine {
     address: String,
     /// Requests that were sent to the engine and have not ended.
     in_flight: u64,
+    /// Requests that went to other engines since its last one.
+    passed_over: u64,
     /// As of the last answer that listed the engine.
     drained: bool,
     /// Set for a few seconds after a failure.
@@ -35,6 +37,7 @@ fn choose<'a>(
     tokens: u64,
     last_turn: Option<&Turn>,
 ) -> Option<&'a mut Engine> {
+    let round = engines.len() as u64;
     let ranked = engines.iter_mut().map(|engine| {
         let mut cached = 0;
         let mut is_live = false;
@@ -56,10 +59,15 @@ fn choose<'a>(
         let cost = (tokens.saturating_sub(cached) + BASE_TOKENS) * (engine.in_flight + 1);
         // Jitter spreads requests over engines whose costs are nearly equal.
         let cost = cost * fastrand::u64(100..=125);
+        // An engine that gets no requests becomes cheaper, so that a new one is warmed.
+        let cost = cost * round / (engine.passed_over.max(2 * round) - round);
+        engine.passed_over += 1;
         (cost, engine)
     });
-    let best = ranked.min_by_key(|(cost, engine)| (engine.drained, engine.is_failing, *cost));
-    best.map(|(_, engine)| engine)
+    let (_, chosen) =
+        ranked.min_by_key(|(cost, engine)| (engine.drained, engine.is_failing, *cost))?;
+    chosen.passed_over = 0;
+    Some(chosen)
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -16,6 +16,7 @@ class Engine:
 
     address: str
     in_flight: int = 0  # requests that were sent and have not ended
+    passed_over: int = 0  # requests that went to other engines since its last one
     drained: bool = False  # as of the last answer that listed the engine
     cooldown_until: float = 0  # set after a failure, by time.monotonic()
 
@@ -57,9 +58,15 @@ def choose(engines, answer, tokens, last_turn=None):
         cost = (uncached + BASE_TOKENS) * (engine.in_flight + 1)
         # Jitter spreads requests over engines whose costs are nearly equal.
         cost *= random.uniform(1, 1.25)
+        # An engine that gets no requests becomes cheaper, so that a new one is warmed.
+        missed_rounds = engine.passed_over / len(engines)
+        cost /= max(missed_rounds - 1, 1)
 
         # Drained and failing engines are the last resort.
         is_failing = time.monotonic() < engine.cooldown_until
         return engine.drained, is_failing, cost
 
-    return min(engines, key=rank)
+    chosen = min(engines, key=rank)
+    for engine in engines:
+        engine.passed_over = 0 if engine is chosen else engine.passed_over + 1
+    return chosen

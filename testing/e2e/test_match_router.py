@@ -63,7 +63,8 @@ def test_only_a_long_match_attracts_requests_and_only_until_a_drain(node, langua
         return processes.run(example, node.address, body, *addresses).stdout.strip()
 
     def choices(tokens):
-        return {choose(tokens) for _ in range(20)}
+        # After twice as many, the Python router would warm the second engine.
+        return {choose(tokens) for _ in range(10)}
 
     # The Rust example has the default timeout, so a busy machine can cost it an answer.
     until("the match decides", lambda: choices(TOKENS) == {first.address})
@@ -78,14 +79,27 @@ def test_a_turn_that_the_index_does_not_show_yet_keeps_its_engine(node):
     program = f"""
 import time, kvindex, policy
 answer = kvindex.Client({node.address!r}, routing_timeout=60).match_tokens({MODEL!r}, range(1024))
-engines = [policy.Engine(address) for address in {[engine.address for engine in engines]}]
+engines = lambda: [policy.Engine(address) for address in {[engine.address for engine in engines]}]
 for ended in time.monotonic() + 60, time.monotonic() - 2:
     turn = policy.Turn({first.address!r}, 1000, ended)
-    print(len({{policy.choose(engines, answer, 1024, turn).address for _ in range(100)}}))
+    print(len({{policy.choose(engines(), answer, 1024, turn).address for _ in range(100)}}))
 """
     path = f"{EXAMPLES}:{EXAMPLES.parent / 'src'}:{tools.NEWEST_GRPC.folder}"
     done = processes.run(sys.executable, "-B", "-c", program, env={"PYTHONPATH": path})
     assert done.stdout.split() == ["1", "2"]
+
+
+@pytest.mark.parametrize(("warm", "new"), [(1, 1), (2, 1), (4, 4), (2, 6)])
+def test_new_engines_are_warmed_without_moving_a_long_prompt(node, warm, new):
+    long_prompt = TOKENS + [5] * 30_000
+    cached = [long_prompt] + [TOKENS] * (warm - 1) + [[7] * 16] * new
+    engines = echo_engines(node, *cached)
+    router = MatchRouter([node], engines, *PATIENT)
+    used = set()
+    for _ in range(10 * len(engines)):
+        used.add(route(router, TOKENS + [9] * 100))
+        assert route(router, long_prompt) == engines[0].address
+    assert used >= {engine.address for engine in engines[warm:]}
 
 
 def test_a_failing_engine_costs_no_request_and_is_avoided(node):
