@@ -72,10 +72,7 @@ const EXAMPLES: [(&[&str], &str); 43] = [
         &["serve"],
         "kvindex serve 10.0.0.7:8000 10.0.0.8:8000\n  kvindex serve --config kvindex.toml",
     ),
-    (
-        &["demo"],
-        "kvindex demo\n  kvindex demo --stay --listen 127.0.0.1:9590",
-    ),
+    (&["demo"], "kvindex demo\n  kvindex demo --stay"),
     (
         &["prefixes"],
         "kvindex prefixes\n  kvindex prefixes --model llama --top 20",

@@ -358,3 +358,15 @@ def test_the_service_and_the_command_line(own_network, folder):
     reader.run("kvindex register --file workers.json")
     until("the workers are the same", lambda: definitions(reader) == saved)
     until("their blocks have returned", lambda: matches(reader, prompts) == expected)
+
+
+def test_the_demo_stays_at_the_default_port_without_findings(own_network, folder):
+    demos = []
+    for name in "first", "second":
+        demos.append(processes.start(name, KVINDEX, "demo", "--stay"))
+        processes.wait_for_log(demos[-1], "Status page")
+    assert "127.0.0.1:9590" not in demos[1].log.read_text()
+    assert "demo-model" in processes.run(KVINDEX, "workers").stdout
+    # No request follows the queries of the demo's check, so the self-check must not sample them.
+    traffic = json.loads(web.call("127.0.0.1:9590", "/v1/traffic"))
+    assert traffic["total"]["summary"]["queries"] == 0

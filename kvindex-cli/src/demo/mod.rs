@@ -5,7 +5,8 @@ mod engine;
 
 use kvindex_demo::check::{AfterCheck, RecordingCheck};
 use kvindex_demo::comparison::SimulatedComparison;
-use std::net::SocketAddr;
+use kvindex_server::config::Config;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -24,7 +25,8 @@ pub(crate) struct DemoArgs {
     /// status page, `kvindex top` and `kvindex explain`
     #[arg(long)]
     stay: bool,
-    /// Address of the node [default: a free port on 127.0.0.1]
+    /// Address of the node [default: with --stay, 127.0.0.1:9590 if that is free; otherwise a free
+    /// port on 127.0.0.1]
     #[arg(long, value_name = "ADDR", value_parser = crate::units::listen_address)]
     listen: Option<SocketAddr>,
     /// Number of nodes; with more than one, they form a cluster, and one is killed and restarted
@@ -62,7 +64,7 @@ pub(crate) fn run(args: DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
 fn check_recording(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
     let is_plain = args.recording.is_none() && !args.stay && args.listen.is_none();
     let nodes = args.nodes.unwrap_or(if is_plain { 3 } else { 1 });
-    let listen = args.listen.unwrap_or(([127, 0, 0, 1], 0).into());
+    let listen = args.listen.unwrap_or_else(|| default_address(args.stay));
     let is_tour = is_plain && format == Output::Table;
     let mut check = RecordingCheck::start(args.recording.as_deref(), listen, nodes)?;
     if is_tour {
@@ -93,6 +95,16 @@ fn check_recording(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> 
         output::line(&format!("\n{NEXT_COMMANDS}"))?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the node's address. A node that stays takes the default one if it can, so that other
+/// commands need no `--server`.
+fn default_address(stays: bool) -> SocketAddr {
+    let usual = Config::defaults().listen;
+    if stays && TcpListener::bind(usual).is_ok() {
+        return usual;
+    }
+    SocketAddr::new(usual.ip(), 0)
 }
 
 fn compare_routing() -> anyhow::Result<()> {

@@ -10,6 +10,8 @@ use crate::node::kvindex;
 fn printed_commands_work_until_ctrl_c() {
     let path = case("dp");
     let mut command = kvindex(&["demo", "--stay", "--recording", path.to_str().unwrap()]);
+    // Other tests expect no node at the default port.
+    command.args(["--listen", "127.0.0.1:0"]);
     let mut demo = Process::start(&mut command);
     let printed: Vec<String> = std::iter::repeat_with(|| demo.read_line())
         .take_while(|line| line != "468 of 468 equal")

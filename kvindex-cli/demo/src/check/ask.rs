@@ -142,6 +142,8 @@ pub fn build_queries(header: &Header, query_index: usize, query: &Query) -> Vec<
         let request = prompt.map(|prompt| v1::MatchRequest {
             candidates,
             tier: mode.tier(query),
+            // No request follows these queries, so the self-check would miss their prompts.
+            skip_hits: true,
             ..v1::MatchRequest::from(prompt).with_all_details()
         });
         DemoQuery {
