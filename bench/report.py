@@ -13,6 +13,8 @@ from pathlib import Path
 BENCH = Path(__file__).parent
 ROUTER_BENCH = BENCH.parent / "router/bench"
 SUMMARY = BENCH.parent / "docs/benchmarks.md"
+# The other pages with tables of `SUMMARY_TABLES`, or figures of `FIGURES`.
+FRONT_PAGES = BENCH.parent / "README.md", BENCH.parent / "docs/do-you-need-an-index.md"
 TARGETS = BENCH / "targets.md"
 LINKS = ("400 Gbit/s", "100 Gbit/s", "25 Gbit/s")
 INTERVAL_COLUMNS = ("", " (low)", " (high)")
@@ -23,6 +25,9 @@ MARKED_TARGETS = re.compile(r"(?<=<!-- targets.toml -->).*?(?=<!-- end -->)", re
 MARKED_OUTPUT = re.compile(r"(?<=<!-- real-model.txt -->).*?(?=<!-- end -->)", re.S)
 MARKED_SUMMARY = re.compile(
     r"(?P<mark><!-- summary: (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
+)
+MARKED_FIGURE = re.compile(
+    r"(?P<mark><!-- figure: (?P<name>[^\n]+?) -->).*?<!-- end -->"
 )
 
 
@@ -194,6 +199,32 @@ def overview_rows():
         yield row(router, "mean TTFT, on six loads", peer, *ratios)
 
 
+def replica_rows():
+    tables = load("replicas.json")["tables"]
+    situations = {
+        "chats with session ids": "agents, steady",
+        "the same with tight caches": "agents with tight caches, steady",
+        "RAG on shared documents": "shared documents, steady",
+    }
+    # Maps each title to a pattern for the router's name in the results.
+    routers = {
+        "one cache-aware router (SMG)": "one SMG",
+        "4 replicas of it": "4 SMGs",
+        "4 replicas that share their state (SMG's mesh)": "4 SMGs with their mesh",
+        "4 Envoys that hash the session id or the first bytes": "4 Envoys .*",
+        "**4 replicas that query kvindex**": "4 example routers on Match",
+    }
+    for title, name in routers.items():
+        row = {"hit rate, and mean TTFT": title}
+        for column, situation in situations.items():
+            row[column] = "not run"
+            for result in tables[situation]:
+                if re.fullmatch(name, result["router"]):
+                    hit_rate = result["hit rate, %"]
+                    row[column] = f"{hit_rate:.0f} %, {result['mean TTFT, s']:.2f} s"
+        yield row
+
+
 def index_rows():
     for result in load("indexes.json")["tables"]["figures"]:
         columns = "trace", "figure", "kvindex", "SMG", "Dynamo"
@@ -313,6 +344,7 @@ def schedule_rows():
 # The tables of the page for users, by the names in its marks.
 SUMMARY_TABLES = {
     "overview": overview_rows,
+    "replicas": replica_rows,
     "indexes": index_rows,
     "first token": first_token_rows,
     "policies": policy_rows,
@@ -327,6 +359,16 @@ SUMMARY_TABLES = {
 def fill_summary(marked):
     rows = list(SUMMARY_TABLES[marked["name"]]())
     return f"{marked['mark']}\n\n{table(rows)}\n\n<!-- end -->"
+
+
+# The figures within sentences, by the names in their marks.
+FIGURES = {
+    "bytes of an entry": lambda: index_figure("agents", "memory")["kvindex, 3 shards"],
+}
+
+
+def fill_figure(marked):
+    return f"{marked['mark']}{FIGURES[marked['name']]():.0f}<!-- end -->"
 
 
 def svg(width, height, font_size, parts):
@@ -463,7 +505,9 @@ def rendered_files():
     """Yields the path and the up-to-date text of each page and plot."""
     for page in find_in_benchmarks("README.md"):
         yield page, MARKED.sub(fill, page.read_text())
-    yield SUMMARY, MARKED_SUMMARY.sub(fill_summary, SUMMARY.read_text())
+    for page in SUMMARY, *FRONT_PAGES:
+        with_tables = MARKED_SUMMARY.sub(fill_summary, page.read_text())
+        yield page, MARKED_FIGURE.sub(fill_figure, with_tables)
     targets = MARKED.sub(fill, TARGETS.read_text())
     yield TARGETS, MARKED_TARGETS.sub(lambda _: f"\n\n{targets_table()}\n\n", targets)
     output = f"\n\n```text\n{result_path('real-model.txt').read_text()}```\n\n"

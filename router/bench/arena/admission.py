@@ -17,7 +17,7 @@ from bench.report import print_results
 from rig import processes, tools
 from router.bench.arena.loads import Fleet, Load, play
 from router.bench.arena.routers import PEERS, VLLM_ROUTER, Kvindex, SglangFork
-from router.bench.arena.ttft import (
+from router.bench.arena.runs import (
     Counter,
     CpuTicks,
     wait_until_all_engines_are_used,
@@ -153,9 +153,7 @@ def main():
     runs = {name: [] for name in options.routers}
     with processes.scope("admission/engines"):
         engines = LOAD.fleet.start()
-        for engine in engines:
-            engine.set_step_seconds(LOAD.step_seconds)
-            engine.set_token_seconds(1 / LOAD.tokens_per_second)
+        LOAD.set_speed(engines)
         for seed in options.seeds:
             for name in options.routers:
                 runs[name].append(measure(name, seed, engines))

@@ -1,4 +1,4 @@
-"""The loads of `ttft.py` and `admission.py`: engines, generated conversations, and the clients that send them."""
+"""The arena's loads: engines, generated conversations, and the clients that send them."""
 
 import json
 import random
@@ -78,6 +78,41 @@ class Load:
     tokens_per_second: int = 4000
     step_seconds: float = 0.025
 
+    def set_speed(self, engines):
+        for engine in engines:
+            engine.set_step_seconds(self.step_seconds)
+            engine.set_token_seconds(1 / self.tokens_per_second)
+
+    def requests(self, seed, script):
+        """Yields a client's requests as the number of the conversation and its messages. The client appends each answer."""
+        system_prompt = message("system", self.system_prompt, random.Random(seed))
+        for conversation in count():
+            messages = [system_prompt]
+            for turn in range(script.randint(*self.turns)):
+                lengths = self.later_messages if turn else self.first_message
+                messages.append(message("user", script.randint(*lengths), script))
+                yield conversation, messages
+
+
+@dataclass(frozen=True, kw_only=True)
+class SharedDocuments(Load):
+    """Single questions about documents that all clients share. `system_prompt` has a length for each application,
+    `first_message` is a document, and `later_messages` is a question."""
+
+    documents_per_application: int
+
+    def requests(self, seed, script):
+        texts = random.Random(seed)
+        prefixes = []
+        for length in self.system_prompt:
+            system_prompt = message("system", length, texts)
+            for _ in range(self.documents_per_application):
+                document = message("user", texts.randint(*self.first_message), texts)
+                prefixes.append([system_prompt, document])
+        for conversation in count():
+            question = message("user", script.randint(*self.later_messages), script)
+            yield conversation, [*script.choice(prefixes), question]
+
 
 LOADS = {
     "agents": Load(
@@ -143,6 +178,9 @@ class Answer:
     ended: float
     # How often the request was refused and sent again. `sent` is the time of its first attempt.
     refusals: int
+    prompt_tokens: int
+    # None if the router does not pass it on.
+    cached_tokens: int | None
 
 
 class Refused(Exception):
@@ -164,16 +202,18 @@ def ask(address, messages, answer_tokens, headers=None):
     sent = time.monotonic()
     for refusals in count():
         try:
-            text, first_token, tokens = read_stream(address, body, headers)
+            text, first_token, usage = read_stream(address, body, headers)
         except Refused:
             time.sleep(RETRY_SECONDS)
             continue
-        assert tokens == answer_tokens, f"not {answer_tokens} tokens: {text!r}"
-        return Answer(text, sent, first_token, time.monotonic(), refusals)
+        assert usage["completion_tokens"] == answer_tokens, f"cut short: {text!r}"
+        details = usage.get("prompt_tokens_details") or {}
+        tokens = usage["prompt_tokens"], details.get("cached_tokens")
+        return Answer(text, sent, first_token, time.monotonic(), refusals, *tokens)
 
 
 def read_stream(address, body, headers):
-    """Returns the text of an answer, the time of its first token, and the number of its tokens."""
+    """Returns the text of an answer, the time of its first token, and its field `usage`."""
     pieces = []
     first_token = None
     usage = {}
@@ -188,7 +228,7 @@ def read_stream(address, body, headers):
             if piece := "".join(delta.get("content") or "" for delta in deltas):
                 first_token = first_token or time.monotonic()
                 pieces.append(piece)
-    return "".join(pieces), first_token, usage.get("completion_tokens")
+    return "".join(pieces), first_token, usage
 
 
 def chunks_of(response):
@@ -211,27 +251,46 @@ def ask_briefly(address):
     ask(address, [message("user", 100, random)], answer_tokens=8)
 
 
-def converse(addresses, load, seed, client, names_sessions):
-    """Returns the answers to one client. Its texts and pauses depend only on the seed and on its number."""
-    script = random.Random(f"{seed} {client}")
-    replicas = random.Random(client)
-    system_prompt = message("system", load.system_prompt, random.Random(seed))
+class Client:
+    """Holds one conversation after the other. Its texts and pauses depend only on the seed and on its number."""
+
+    def __init__(self, load, seed, number):
+        self._load = load
+        self._name = f"{seed}-{number}"
+        self._script = random.Random(f"{seed} {number}")
+        self._requests = load.requests(seed, self._script)
+
+    def ask(self, address, headers_for):
+        """Sends the next request. `headers_for` returns its headers, from its session id and its messages."""
+        conversation, messages = next(self._requests)
+        headers = headers_for(f"{self._name}-{conversation}", messages)
+        answer_tokens = self._script.randint(*self._load.answer)
+        answer = ask(address, messages, answer_tokens, headers)
+        messages.append({"role": "assistant", "content": answer.text})
+        return answer
+
+    def wait_for_start(self, ramp_seconds):
+        time.sleep(self._script.uniform(0, ramp_seconds))
+
+    def pause(self):
+        time.sleep(self._script.uniform(*self._load.pause_seconds))
+
+
+def converse(addresses, load, seed, number, names_sessions):
+    """Returns the answers to one client."""
+
+    def headers_for(session, _messages):
+        return {"x-session-id": session} if names_sessions else {}
+
+    client = Client(load, seed, number)
+    replicas = random.Random(number)
     answers = []
-    time.sleep(script.uniform(0, RAMP_SECONDS))
+    client.wait_for_start(RAMP_SECONDS)
     while True:
-        messages = [system_prompt]
-        session = f"{seed}-{client}-{len(answers)}"
-        headers = {"x-session-id": session} if names_sessions else None
-        for turn in range(script.randint(*load.turns)):
-            lengths = load.later_messages if turn else load.first_message
-            messages.append(message("user", script.randint(*lengths), script))
-            answer_tokens = script.randint(*load.answer)
-            answer = ask(replicas.choice(addresses), messages, answer_tokens, headers)
-            answers.append(answer)
-            if len(answers) == load.requests_per_client:
-                return answers
-            messages.append({"role": "assistant", "content": answer.text})
-            time.sleep(script.uniform(*load.pause_seconds))
+        answers.append(client.ask(replicas.choice(addresses), headers_for))
+        if len(answers) == load.requests_per_client:
+            return answers
+        client.pause()
 
 
 def play(addresses, load, seed, names_sessions=False):

@@ -1,4 +1,4 @@
-"""The routers that `ttft.py` compares, with their settings.
+"""The routers that the arena compares, with their settings.
 
 Peers are installed from their makers' wheels. llm-d's picker has none, so the variable EPP gives its path.
 """
@@ -7,6 +7,8 @@ import hashlib
 import json
 import sys
 import threading
+import time
+import zlib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
@@ -22,6 +24,8 @@ from rig.processes import ports, until
 
 SMG = tools.Tool("smg", wheels=("smg==1.13.0",))
 VLLM_ROUTER = tools.Tool("vllm-router", wheels=("vllm-router==0.1.17",))
+# The time in which the members of SMG's mesh find each other.
+MESH_SETTLE_SECONDS = 10
 DYNAMO_WORKER = Path(__file__).with_name("dynamo_worker.py")
 
 
@@ -36,6 +40,10 @@ class Router:
         """Starts the router in the current scope, and returns the addresses of its replicas."""
         raise NotImplementedError
 
+    def headers(self, messages):
+        """Returns the headers that a client must add for this router."""
+        return {}
+
     def check(self, address, cached_tokens):
         """Fails if the router was impaired in a run. The engines found `cached_tokens` in their caches."""
 
@@ -45,20 +53,30 @@ def file_digest(path):
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
+def start_node(engines, has_disk=False):
+    """Starts a node that follows the engines. With `has_disk`, it continues where the scope's last node ended."""
+    data = processes.folder() / "data"
+    is_restart = data.exists()
+    node = Node("--data-dir", data) if has_disk else Node()
+    if not is_restart:
+        for engine in engines:
+            engine.register(node)
+    return node
+
+
 @dataclass(frozen=True)
 class Kvindex(Router):
     """One node, and replicas of `kvindex router`."""
 
     flags: str = ""
     replicas: int = 1
+    has_disk: bool = False
 
     def install(self):
         return file_digest(KVINDEX)
 
     def start(self, engines, fleet):
-        node = Node()
-        for engine in engines:
-            engine.register(node)
+        node = start_node(engines, self.has_disk)
         flags = self.flags.split()
         routers = [gateway.Router(node, *flags) for _ in range(self.replicas)]
         for router in routers:
@@ -70,15 +88,16 @@ class Kvindex(Router):
 class MatchExample(Router):
     """One node, and the Python example that chooses engines by their prefix matches."""
 
+    replicas: int = 1
+    has_disk: bool = False
+
     def install(self):
         code = b"".join(path.read_bytes() for path in sorted(EXAMPLES.glob("*.py")))
         return Kvindex().install() + hashlib.sha256(code).hexdigest()
 
     def start(self, engines, fleet):
-        node = Node()
-        for engine in engines:
-            engine.register(node)
-        return [MatchRouter([node], engines).address]
+        node = start_node(engines, self.has_disk)
+        return [MatchRouter([node], engines).address for _ in range(self.replicas)]
 
 
 @dataclass(frozen=True)
@@ -88,18 +107,35 @@ class SglangFork(Router):
     tool: tools.Tool
     arguments: str
     readiness_path: str
+    replicas: int = 1
+    # Whether SMG's replicas share their routing state.
+    has_mesh: bool = False
 
     def install(self):
         self.tool.install()
         return self.tool.folder.name
 
     def start(self, engines, fleet):
+        if not self.has_mesh:
+            return [self._start_replica(engines) for _ in range(self.replicas)]
+        mesh_ports = [next(ports) for _ in range(self.replicas)]
+        addresses = []
+        for port in mesh_ports:
+            flags = f"--enable-mesh --mesh-server-name n{port} --mesh-host 127.0.0.1 --mesh-port {port}"
+            if port != mesh_ports[0]:
+                flags += f" --mesh-peer-urls 127.0.0.1:{mesh_ports[0]}"
+            addresses.append(self._start_replica(engines, *flags.split()))
+        time.sleep(MESH_SETTLE_SECONDS)
+        return addresses
+
+    def _start_replica(self, engines, *flags):
         port = next(ports)
         address = f"127.0.0.1:{port}"
         process = processes.start(
-            self.tool.name,
+            f"{self.tool.name}-{port}",
             self.tool / f"bin/{self.tool.name}",
             *self.arguments.split(),
+            *flags,
             *("--host", "127.0.0.1", "--port", port),
             *("--prometheus-port", next(ports)),
             *("--worker-urls", *(f"http://{engine.address}" for engine in engines)),
@@ -110,12 +146,84 @@ class SglangFork(Router):
             lambda: web.send(address, self.readiness_path).status == 200,
             process=process,
         )
-        return [address]
+        return address
 
 
 def smg(flags=""):
     arguments = f"launch --policy cache_aware --disable-tokenizer-autoload {flags}"
     return SglangFork(SMG, arguments, "/readiness")
+
+
+@dataclass(frozen=True)
+class HashingEnvoy(Router):
+    """Replicas of Envoy with Maglev hashing of the session id, or of the prompt's first bytes.
+
+    The client hashes those bytes, so Envoy need not read the body.
+    """
+
+    # Envoy's `hash_balance_factor`: an engine may have this percentage of the mean load. None is no bound.
+    bound: int | None
+    prefix_bytes: int | None = None
+    replicas: int = 1
+
+    def install(self):
+        tools.ENVOY.install()
+        return tools.ENVOY.folder.name
+
+    def headers(self, messages):
+        if not self.prefix_bytes:
+            return {}
+        text = "".join(message["content"] for message in messages).encode()
+        return {"x-prefix-hash": str(zlib.crc32(text[: self.prefix_bytes]))}
+
+    def start(self, engines, fleet):
+        return [self._start_replica(engines) for _ in range(self.replicas)]
+
+    def _start_replica(self, engines):
+        port = next(ports)
+        address = f"127.0.0.1:{port}"
+        resources = {
+            "listeners": [self._listener(port)],
+            "clusters": [self._cluster(engines)],
+        }
+        process = processes.start(
+            f"envoy-{port}",
+            gateway.ENVOY,
+            *("--config-yaml", json.dumps({"static_resources": resources})),
+            *("--concurrency", 1, "--disable-hot-restart", "--log-level", "error"),
+        )
+        until("Envoy listens", lambda: web.call(address, "/version"), process=process)
+        return address
+
+    def _listener(self, port):
+        header = "x-prefix-hash" if self.prefix_bytes else "x-session-id"
+        hash_policy = [{"header": {"header_name": header}}]
+        action = {"cluster": "engines", "timeout": "0s", "hash_policy": hash_policy}
+        route = {"match": {"prefix": "/"}, "route": action}
+        host = {"name": "engines", "domains": ["*"], "routes": [route]}
+        manager = gateway.extension(
+            "filters.network.http_connection_manager.v3.HttpConnectionManager",
+            stat_prefix="arena",
+            route_config={"virtual_hosts": [host]},
+            http_filters=[gateway.extension("filters.http.router.v3.Router")],
+        )
+        return {
+            "address": gateway.socket_address("127.0.0.1", port),
+            "filter_chains": [{"filters": [manager]}],
+        }
+
+    def _cluster(self, engines):
+        addresses = [(engine.host, engine.port) for engine in engines]
+        hashing = {"hash_balance_factor": self.bound} if self.bound else {}
+        # vLLM closes a connection that is idle for 5 s, and a request that meets the close would fail.
+        http = {"idle_timeout": "2s"}
+        return {
+            "name": "engines",
+            "lb_policy": "MAGLEV",
+            "common_lb_config": {"consistent_hashing_lb_config": hashing},
+            "common_http_protocol_options": http,
+            "load_assignment": gateway.assignment("engines", addresses),
+        }
 
 
 @dataclass(frozen=True)
@@ -204,9 +312,7 @@ class KvindexPicker(Router):
         return file_digest(KVINDEX)
 
     def start(self, engines, fleet):
-        node = Node()
-        for engine in engines:
-            engine.register(node)
+        node = start_node(engines)
         picker = gateway.Picker(node, "--plaintext")
         picker.wait("indexed_endpoints", len(engines))
         return [PickerEnvoy([picker], engines).address]

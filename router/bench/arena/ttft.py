@@ -12,24 +12,29 @@ the same command resumes after an interruption, and measures only kvindex again 
 """
 
 import argparse
-import hashlib
-import json
-import math
 import os
 import re
 import sys
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from dataclasses import dataclass
 from itertools import accumulate
 from pathlib import Path
-from statistics import geometric_mean, mean, stdev
+from statistics import geometric_mean, mean
 
 from bench.report import print_results
-from rig import TARGET, processes, tools, web
-from rig.processes import until
-from router.bench.arena.loads import LOADS, ask_briefly, play
+from rig import TARGET, processes, tools
+from router.bench.arena.loads import LOADS, play
 from router.bench.arena.routers import PEERS, ROUTERS
+from router.bench.arena.runs import (
+    Case,
+    Counter,
+    CpuTicks,
+    Runs,
+    interval,
+    is_disturbed,
+    verdict,
+    wait_until_all_engines_are_used,
+    with_interval,
+    with_range,
+)
 
 DEFAULT_ROUTERS = ["round robin", "SMG, tuned", "Dynamo, tuned", "kvindex"]
 # Dynamo was not tuned on this load. In three seeds, its defaults took 0.62 s there, and its tuned settings 0.69 s.
@@ -45,20 +50,6 @@ DEFAULT_SEEDS = [2, 3, 4, 5, 6]
 # The highest mean time to first token of kvindex that counts as a success, as a multiple of the best peer's, in the
 # geometric mean of the loads.
 TARGET_RATIO = 0.95
-# The factors of Student's t for an interval of 95 %, by the number of seeds. More seeds use the last one.
-T_FACTORS = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 7: 2.45, 8: 2.36}
-# A run is disturbed if other programs use a larger share of the machine. An idle one has a few percent.
-DISTURBED_SHARE = 0.1
-
-
-@dataclass(frozen=True)
-class Case:
-    load: str
-    router: str
-    seed: int
-
-    def __str__(self):
-        return f"{self.load}; {self.router}; seed {self.seed}"
 
 
 def routers_for(load, options):
@@ -77,104 +68,12 @@ def plan(options):
                 yield Case(load, router, seed)
 
 
-class Runs:
-    """A file with a line of JSON for each finished run. The last line of a case counts."""
-
-    def __init__(self, path, versions):
-        """`versions` has the version of each router's program."""
-        self.path = path
-        self.versions = versions
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.touch()
-        lines = path.read_text().splitlines()
-        self.by_key = {run["key"]: run for run in map(json.loads, lines)}
-
-    def get(self, case):
-        return self.by_key.get(self._key(case))
-
-    def add(self, case, figures):
-        run = {**vars(case), **figures, "key": self._key(case)}
-        self.by_key[run["key"]] = run
-        with self.path.open("a") as file:
-            print(json.dumps(run), file=file)
-
-    def _key(self, case):
-        settings = [LOADS[case.load], ROUTERS[case.router], case.seed]
-        programs = [tools.VLLM.folder.name, self.versions[case.router]]
-        return hashlib.sha256(repr(settings + programs).encode()).hexdigest()[:16]
-
-
-@dataclass(frozen=True)
-class CpuTicks:
-    """Clock ticks of all cores since the machine started."""
-
-    total: int
-    # Includes the time that a hypervisor gave to other machines.
-    busy: int
-    # Of this process, and of the running processes that it has started.
-    own: int
-
-    @classmethod
-    def read(cls):
-        """See proc_stat(5) and proc_pid_stat(5) for the fields."""
-        machine = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
-        idle = sum(machine[3:5])
-        sessions = {
-            process.pid for scope in processes.scopes for process in scope.processes
-        }
-        own = 0
-        for path in Path("/proc").glob("[0-9]*/stat"):
-            with suppress(FileNotFoundError, ProcessLookupError):
-                fields = path.read_text().rpartition(")")[2].split()
-                session = int(fields[3])
-                if session in sessions or path.parent.name == str(os.getpid()):
-                    own += int(fields[11]) + int(fields[12])
-        return cls(total=sum(machine), busy=sum(machine) - idle, own=own)
-
-    def shares_since(self, earlier):
-        total = self.total - earlier.total
-        busy = self.busy - earlier.busy
-        own = self.own - earlier.own
-        return {"busy": busy / total, "busy_with_others": max(busy - own, 0) / total}
-
-
-class Counter:
-    """The growth of one of vLLM's counters at each engine."""
-
-    def __init__(self, engines, name):
-        self.engines = engines
-        self.series = f"vllm:{name}"
-        self.start = self._read()
-
-    def growth(self):
-        pairs = zip(self.start, self._read(), strict=True)
-        return [round(now - start) for start, now in pairs]
-
-    def _read(self):
-        return [web.metric(engine.address, self.series) for engine in self.engines]
-
-
-def wait_until_all_engines_are_used(addresses, engines):
-    """Peers add engines in the background, also after they report that they are ready."""
-    requests = Counter(engines, "request_success_total")
-    destinations = addresses * 2 * len(engines)
-
-    def has_used_all():
-        with ThreadPoolExecutor(len(destinations)) as pool:
-            list(pool.map(ask_briefly, destinations))
-        return all(requests.growth())
-
-    until("the router has used every engine", has_used_all)
-
-
 def measure(case, engines):
     """Runs a case and returns its figures. Times are in seconds."""
     load = LOADS[case.load]
     router = ROUTERS[case.router]
     if not load.fleet.has_model:
-        for engine in engines:
-            engine.set_step_seconds(load.step_seconds)
-            engine.set_token_seconds(1 / load.tokens_per_second)
+        load.set_speed(engines)
     with processes.scope("arena/" + re.sub(r"\W+", "-", str(case))):
         addresses = router.start(engines, load.fleet)
         wait_until_all_engines_are_used(addresses, engines)
@@ -212,10 +111,6 @@ def most_open_requests(answers):
     changes = [(answer.sent, 1) for answer in answers]
     changes += [(answer.ended, -1) for answer in answers]
     return max(accumulate(change for _, change in sorted(changes)))
-
-
-def is_disturbed(run):
-    return run["busy_with_others"] > DISTURBED_SHARE
 
 
 def describe(run):
@@ -288,27 +183,6 @@ class Series:
         }
 
 
-def interval(ratios):
-    """Returns the geometric mean, and the ends of its interval of 95 %. One seed has none."""
-    centre = geometric_mean(ratios)
-    if len(ratios) == 1:
-        return centre, None, None
-    factor = T_FACTORS[min(len(ratios), max(T_FACTORS))]
-    error = stdev(map(math.log, ratios)) / math.sqrt(len(ratios))
-    margin = math.exp(factor * error)
-    return centre, centre / margin, centre * margin
-
-
-def verdict(low, high):
-    if low is None or low <= 1 <= high:
-        return "no significant difference"
-    return "lower" if high < 1 else "higher"
-
-
-def with_interval(name, ratio, low, high):
-    return {name: ratio, f"{name} (low)": low, f"{name} (high)": high}
-
-
 def total_row(rows):
     """Returns the result of all loads. `rows` compare one router with the best peer of each."""
     ratio = geometric_mean(row["TTFT ÷ peer"] for row in rows)
@@ -320,10 +194,6 @@ def total_row(rows):
         "loads with a later first token": later,
         "reached": ratio <= TARGET_RATIO and not later,
     }
-
-
-def with_range(name, value, by_seed):
-    return {name: value, f"{name} (min)": min(by_seed), f"{name} (max)": max(by_seed)}
 
 
 def print_summary(runs, options):
@@ -413,7 +283,11 @@ def main():
         versions = {router: ROUTERS[router].install() for router in routers}
     except tools.Unavailable as error:
         sys.exit(str(error))
-    runs = Runs(options.runs, versions)
+
+    def conditions(case):
+        return LOADS[case.load], ROUTERS[case.router], versions[case.router]
+
+    runs = Runs(options.runs, conditions)
 
     def is_due(case):
         run = runs.get(case)

@@ -1,0 +1,400 @@
+"""Answers "Do you need an index?": compares replicas of a router that share an index with cheaper ways to route.
+
+cargo build --release -p kvindex-cli
+KVINDEX_BIN=target/release/kvindex testing/e2e/python -m router.bench.arena.replicas > router/bench/arena/results/replicas.json
+
+Takes about 50 minutes. The engines are real vLLM servers whose forward pass is a sleep.
+
+A run is one load with one router and one seed. It starts with empty caches, and passes through several phases with the
+same clients. Each run is added to a file when it ends, so the same command resumes after an interruption.
+"""
+
+import argparse
+import os
+import random
+import re
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from itertools import count
+from pathlib import Path
+from statistics import mean
+
+from bench.report import print_results
+from rig import TARGET, processes, tools
+from router.bench.arena import loads
+from router.bench.arena.loads import Client, Fleet, SharedDocuments, ask_briefly
+from router.bench.arena.routers import (
+    PEERS,
+    HashingEnvoy,
+    Kvindex,
+    MatchExample,
+    Router,
+)
+from router.bench.arena.runs import (
+    Case,
+    Counter,
+    CpuTicks,
+    Runs,
+    interval,
+    is_disturbed,
+    mean_interval,
+    verdict,
+    wait_until_all_engines_are_used,
+    with_interval,
+)
+
+REPLICAS = 4
+# The rivals and the example were tuned on seed 1.
+DEFAULT_SEEDS = [2, 3, 4]
+
+# Compared with `ttft.py`, the clients, the caches and the engines' speed are doubled, which halves the time of a run.
+FLEET = Fleet(cache_tokens=65_536, step_tokens=2048)
+SIZE = {"clients": 32, "fleet": FLEET, "tokens_per_second": 8000}
+AGENTS = "agents"
+TIGHT = "agents with tight caches"
+DOCUMENTS = "shared documents"
+LOADS = {
+    AGENTS: replace(loads.LOADS["agents"], **SIZE),
+    # The conversations fill the caches. On `agents`, they take about half.
+    TIGHT: replace(loads.LOADS["agents"], first_message=(4000, 6000), **SIZE),
+    DOCUMENTS: SharedDocuments(
+        system_prompt=(200, 1500, 4000),
+        documents_per_application=12,
+        first_message=(2000, 5000),
+        later_messages=(150, 150),
+        turns=(1, 1),
+        **SIZE,
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Phase:
+    name: str
+    requests: int
+    # The share of the requests that go to a random engine. They count towards neither hit rate nor TTFT.
+    bypass: float = 0
+
+
+WARM_UP = Phase("warm-up", 128)
+STEADY = Phase("steady", 320)
+ROUTERS_RESTARTED = Phase("after the routers restart", 100)
+BYPASS = Phase("30 % bypass the router", 200, bypass=0.3)
+ENGINE_RESTARTED = Phase("after an engine restarts", 200)
+DISRUPTIONS = ROUTERS_RESTARTED, BYPASS
+PHASES = STEADY, *DISRUPTIONS, ENGINE_RESTARTED
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A router on a load."""
+
+    router: Router
+    # The phases after the steady one. A phase is left out where it cannot change the answer.
+    later_phases: tuple = ()
+    has_events: bool = True
+
+
+ONE_SMG = "one SMG"
+SESSION_HASH = "4 Envoys that hash the session id"
+EXAMPLE = "4 example routers on Match"
+OWN = "4 kvindex routers"
+OWN_WITHOUT_EVENTS = "4 kvindex routers, no events"
+WITH_INDEX = OWN_WITHOUT_EVENTS, OWN, EXAMPLE
+
+SMG = PEERS["SMG, tuned"]
+KVINDEX = Kvindex(replicas=REPLICAS, has_disk=True)
+MATCH = MatchExample(replicas=REPLICAS, has_disk=True)
+SEPARATE_SMGS = {
+    "4 SMGs": Entry(replace(SMG, replicas=REPLICAS)),
+    "4 SMGs with their mesh": Entry(replace(SMG, replicas=REPLICAS, has_mesh=True)),
+}
+ENTRIES = {
+    AGENTS: {
+        ONE_SMG: Entry(SMG, DISRUPTIONS),
+        **SEPARATE_SMGS,
+        SESSION_HASH: Entry(
+            HashingEnvoy(bound=200, replicas=REPLICAS), (*DISRUPTIONS, ENGINE_RESTARTED)
+        ),
+        OWN_WITHOUT_EVENTS: Entry(KVINDEX, DISRUPTIONS, has_events=False),
+        OWN: Entry(KVINDEX, DISRUPTIONS),
+        EXAMPLE: Entry(MATCH, (*DISRUPTIONS, ENGINE_RESTARTED)),
+    },
+    TIGHT: {
+        SESSION_HASH: Entry(HashingEnvoy(bound=125, replicas=REPLICAS)),
+        EXAMPLE: Entry(MATCH),
+    },
+    DOCUMENTS: {
+        ONE_SMG: Entry(SMG),
+        **SEPARATE_SMGS,
+        "4 Envoys that hash the first bytes": Entry(
+            HashingEnvoy(bound=150, prefix_bytes=16_500, replicas=REPLICAS)
+        ),
+        EXAMPLE: Entry(MATCH),
+    },
+}
+
+
+class Run:
+    """The clients of a case, and its router. Starts the router in the current scope."""
+
+    def __init__(self, case, entry, engines):
+        self._load = LOADS[case.load]
+        self._router = entry.router
+        self._engines = engines
+        self._names_sessions = case.load != DOCUMENTS
+        self._seed = case.seed
+        numbers = range(self._load.clients)
+        self._clients = [Client(self._load, case.seed, number) for number in numbers]
+        self._load.set_speed(engines)
+        self._start_routers()
+        for engine in engines:
+            engine.clear_cache()
+
+    def play(self, phase):
+        """Sends the requests of a phase, and returns its figures. Times are in seconds."""
+        if phase == ROUTERS_RESTARTED:
+            self._restart_routers()
+        elif phase == ENGINE_RESTARTED:
+            self._restart_engine()
+        requests = Counter(self._engines, "request_success_total")
+        prompt_tokens = Counter(self._engines, "prompt_tokens_total")
+        cached_tokens = Counter(self._engines, "prompt_tokens_cached_total")
+        answers = self._send(phase)
+        tokens = zip(prompt_tokens.growth(), cached_tokens.growth(), strict=True)
+        computed = [prompt - cached for prompt, cached in tokens]
+        served = requests.growth()
+        hits = sum(answer.cached_tokens for answer in answers)
+        return {
+            "hit_rate": hits / sum(answer.prompt_tokens for answer in answers),
+            "ttft": mean(answer.first_token - answer.sent for answer in answers),
+            "balance": max(computed) / mean(computed),
+            "idlest": min(served) / sum(served),
+        }
+
+    def _send(self, phase):
+        """Returns the answers that came through the router."""
+        numbers = count()
+
+        def converse(client_number, client):
+            destinations = random.Random(f"{self._seed} {phase.name} {client_number}")
+            answers = []
+            client.wait_for_start(mean(self._load.pause_seconds))
+            while next(numbers) < phase.requests:
+                if destinations.random() < phase.bypass:
+                    engine = destinations.choice(self._engines)
+                    client.ask(engine.address, self._headers)
+                else:
+                    replica = destinations.choice(self._addresses)
+                    answers.append(client.ask(replica, self._headers))
+                client.pause()
+            return answers
+
+        with ThreadPoolExecutor(len(self._clients)) as pool:
+            by_client = pool.map(converse, count(), self._clients)
+            return [answer for answers in by_client for answer in answers]
+
+    def _headers(self, session, messages):
+        session_id = {"x-session-id": session} if self._names_sessions else {}
+        return session_id | self._router.headers(messages)
+
+    def _start_routers(self):
+        self._addresses = self._router.start(self._engines, self._load.fleet)
+        wait_until_all_engines_are_used(self._addresses, self._engines)
+
+    def _restart_routers(self):
+        """Kills all replicas, and kvindex's node too. The engines keep their caches."""
+        for process in processes.scopes[-1].processes:
+            processes.kill(process)
+        self._start_routers()
+
+    def _restart_engine(self):
+        engine = self._engines[-1]
+        processes.kill(engine.process)
+        engine.start()
+        engine.wait_until_ready()
+        # The first request of an engine is slow.
+        ask_briefly(engine.address)
+        self._load.set_speed([engine])
+
+
+def measure(case, entry, engines):
+    """Runs a case. Returns the figures of each phase, and how busy the machine was in the steady one."""
+    with processes.scope("replicas/" + re.sub(r"\W+", "-", str(case))):
+        run = Run(case, entry, engines)
+        run.play(WARM_UP)
+        ticks_before = CpuTicks.read()
+        phases = {STEADY.name: run.play(STEADY)}
+        cpu_shares = CpuTicks.read().shares_since(ticks_before)
+        for phase in entry.later_phases:
+            phases[phase.name] = run.play(phase)
+    return {"phases": phases, **cpu_shares}
+
+
+def describe(run):
+    phases = [
+        f"{name}: hits {figures['hit_rate']:.1%}, TTFT {figures['ttft']:.3f} s, balance {figures['balance']:.2f}"
+        for name, figures in run["phases"].items()
+    ]
+    machine = f"machine {run['busy']:.0%} busy, {run['busy_with_others']:.0%} with other programs"
+    return "; ".join([*phases, machine])
+
+
+def entry_for(case):
+    return ENTRIES[case.load][case.router]
+
+
+def measure_all(cases, runs):
+    """Starts the engines with events and those without once each, and only if a case needs them."""
+    for has_events in True, False:
+        due = [case for case in cases if entry_for(case).has_events == has_events]
+        if not due:
+            continue
+        print(f"starting vLLM for {len(due)} runs", file=sys.stderr)
+        with processes.scope("replicas/engines"):
+            engines = replace(FLEET, has_events=has_events).start()
+            for case in due:
+                figures = measure(case, entry_for(case), engines)
+                runs.add(case, figures)
+                print(f"{case}: {describe(figures)}", file=sys.stderr)
+
+
+class Cell:
+    """One phase of one router on one load. `by_seed` has its figures for each seed."""
+
+    def __init__(self, router, by_seed):
+        self.router = router
+        self.by_seed = by_seed
+
+    def values(self, figure, scale=1):
+        return [scale * figures[figure] for figures in self.by_seed]
+
+    def row(self):
+        hit_rates = self.values("hit_rate", 100)
+        return {
+            "router": self.router,
+            **with_interval("hit rate, %", *mean_interval(hit_rates)),
+            **with_interval("mean TTFT, s", *interval(self.values("ttft"))),
+            **with_interval("balance", *interval(self.values("balance"))),
+            "idlest engine, %": mean(self.values("idlest", 100)),
+        }
+
+    def comparison(self, rival):
+        """Compares the two seed by seed."""
+
+        def pairs(figure):
+            return zip(self.values(figure), rival.values(figure), strict=True)
+
+        points = [100 * (own - other) for own, other in pairs("hit_rate")]
+        ratio, low, high = interval([own / other for own, other in pairs("ttft")])
+        return {
+            "router": self.router,
+            "rival": rival.router,
+            **with_interval("hit rate − rival", *mean_interval(points)),
+            **with_interval("TTFT ÷ rival", ratio, low, high),
+            "TTFT is": verdict(low, high),
+        }
+
+
+def cells_for(runs, load, phase, seeds):
+    """Returns a cell for each router that has this phase."""
+    cells = {}
+    for router, entry in ENTRIES[load].items():
+        if phase in (STEADY, *entry.later_phases):
+            of_router = [runs.get(Case(load, router, seed)) for seed in seeds]
+            by_seed = [run["phases"][phase.name] for run in of_router]
+            cells[router] = Cell(router, by_seed)
+    return cells
+
+
+def print_summary(runs, cases, seeds):
+    tables = {"best rival": [], "one router": [], "events": []}
+    for load in LOADS:
+        for phase in PHASES:
+            cells = cells_for(runs, load, phase, seeds)
+            if not cells:
+                continue
+            situation = f"{load}, {phase.name}"
+            tables[situation] = [cell.row() for cell in cells.values()]
+            rivals = [
+                cell
+                for router, cell in cells.items()
+                if router not in (ONE_SMG, *WITH_INDEX)
+            ]
+            best = min(rivals, key=lambda cell: mean(cell.values("ttft")))
+            for table, router, rival in (
+                ("best rival", EXAMPLE, best.router),
+                ("best rival", OWN, best.router),
+                ("one router", EXAMPLE, ONE_SMG),
+                ("events", OWN, OWN_WITHOUT_EVENTS),
+            ):
+                if router in cells and rival in cells:
+                    comparison = cells[router].comparison(cells[rival])
+                    tables[table].append({"situation": situation, **comparison})
+    reported = [runs.get(case) for case in cases]
+    conditions = {
+        "seeds": ", ".join(map(str, seeds)),
+        "cores": os.cpu_count(),
+        "runs": len(reported),
+        "runs that other programs disturbed": sum(map(is_disturbed, reported)),
+        "busiest machine, %": 100 * max(run["busy"] for run in reported),
+    }
+    print_results(conditions, tables)
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--seeds",
+        nargs="+",
+        type=int,
+        default=DEFAULT_SEEDS,
+        help="default: %(default)s",
+    )
+    parser.add_argument(
+        "--runs",
+        type=Path,
+        default=TARGET / "replicas-runs.jsonl",
+        help="the file of finished runs; delete it to measure everything again (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--repeat-disturbed",
+        action="store_true",
+        help="repeat the finished runs during which other programs kept the machine busy",
+    )
+    return parser.parse_args()
+
+
+def main():
+    options = parse_arguments()
+    for tool in tools.VLLM, tools.MODEL_FILES, tools.FASTOKENS:
+        tool.install()
+    cases = [
+        Case(load, router, seed)
+        for seed in options.seeds
+        for load, entries in ENTRIES.items()
+        for router in entries
+    ]
+    routers = {entry_for(case).router for case in cases}
+    versions = {router: router.install() for router in routers}
+
+    def conditions(case):
+        entry = entry_for(case)
+        return LOADS[case.load], WARM_UP, STEADY, entry, versions[entry.router]
+
+    runs = Runs(options.runs, conditions)
+
+    def is_due(case):
+        run = runs.get(case)
+        return run is None or (options.repeat_disturbed and is_disturbed(run))
+
+    processes.isolate_network()
+    measure_all([case for case in cases if is_due(case)], runs)
+    print_summary(runs, cases, options.seeds)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,153 @@
+"""What the arena's benchmarks share: the file of finished runs, counters, and intervals."""
+
+import hashlib
+import json
+import math
+import os
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import mean, stdev
+
+from rig import processes, tools, web
+from rig.processes import until
+from router.bench.arena.loads import ask_briefly
+
+# The factors of Student's t for an interval of 95 %, by the number of seeds. More seeds use the last one.
+T_FACTORS = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 7: 2.45, 8: 2.36}
+# A run is disturbed if other programs use a larger share of the machine. An idle one has a few percent.
+DISTURBED_SHARE = 0.1
+
+
+@dataclass(frozen=True)
+class Case:
+    load: str
+    router: str
+    seed: int
+
+    def __str__(self):
+        return f"{self.load}; {self.router}; seed {self.seed}"
+
+
+class Runs:
+    """A file with a line of JSON for each finished run. The last line of a case counts."""
+
+    def __init__(self, path, conditions):
+        """`conditions` returns the settings and versions of a case. A run is repeated if they have changed."""
+        self.path = path
+        self.conditions = conditions
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+        lines = path.read_text().splitlines()
+        self.by_key = {run["key"]: run for run in map(json.loads, lines)}
+
+    def get(self, case):
+        return self.by_key.get(self._key(case))
+
+    def add(self, case, figures):
+        run = {**vars(case), **figures, "key": self._key(case)}
+        self.by_key[run["key"]] = run
+        with self.path.open("a") as file:
+            print(json.dumps(run), file=file)
+
+    def _key(self, case):
+        conditions = [*self.conditions(case), case.seed, tools.VLLM.folder.name]
+        return hashlib.sha256(repr(conditions).encode()).hexdigest()[:16]
+
+
+@dataclass(frozen=True)
+class CpuTicks:
+    """Clock ticks of all cores since the machine started."""
+
+    total: int
+    # Includes the time that a hypervisor gave to other machines.
+    busy: int
+    # Of this process, and of the running processes that it has started.
+    own: int
+
+    @classmethod
+    def read(cls):
+        """See proc_stat(5) and proc_pid_stat(5) for the fields."""
+        machine = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
+        idle = sum(machine[3:5])
+        sessions = {
+            process.pid for scope in processes.scopes for process in scope.processes
+        }
+        own = 0
+        for path in Path("/proc").glob("[0-9]*/stat"):
+            with suppress(FileNotFoundError, ProcessLookupError):
+                fields = path.read_text().rpartition(")")[2].split()
+                session = int(fields[3])
+                if session in sessions or path.parent.name == str(os.getpid()):
+                    own += int(fields[11]) + int(fields[12])
+        return cls(total=sum(machine), busy=sum(machine) - idle, own=own)
+
+    def shares_since(self, earlier):
+        total = self.total - earlier.total
+        busy = self.busy - earlier.busy
+        own = self.own - earlier.own
+        return {"busy": busy / total, "busy_with_others": max(busy - own, 0) / total}
+
+
+class Counter:
+    """The growth of one of vLLM's counters at each engine."""
+
+    def __init__(self, engines, name):
+        self.engines = engines
+        self.series = f"vllm:{name}"
+        self.start = self._read()
+
+    def growth(self):
+        pairs = zip(self.start, self._read(), strict=True)
+        return [round(now - start) for start, now in pairs]
+
+    def _read(self):
+        return [web.metric(engine.address, self.series) for engine in self.engines]
+
+
+def wait_until_all_engines_are_used(addresses, engines):
+    """Peers add engines in the background, also after they report that they are ready."""
+    requests = Counter(engines, "request_success_total")
+    destinations = addresses * 2 * len(engines)
+
+    def has_used_all():
+        with ThreadPoolExecutor(len(destinations)) as pool:
+            list(pool.map(ask_briefly, destinations))
+        return all(requests.growth())
+
+    until("the router has used every engine", has_used_all)
+
+
+def is_disturbed(run):
+    return run["busy_with_others"] > DISTURBED_SHARE
+
+
+def interval(ratios):
+    """Returns the geometric mean, and the ends of its interval of 95 %. One seed has none."""
+    logarithms = mean_interval([math.log(ratio) for ratio in ratios])
+    return [None if value is None else math.exp(value) for value in logarithms]
+
+
+def mean_interval(values):
+    """Returns the mean, and the ends of its interval of 95 %. One seed has none."""
+    centre = mean(values)
+    if len(values) == 1:
+        return centre, None, None
+    factor = T_FACTORS[min(len(values), max(T_FACTORS))]
+    margin = factor * stdev(values) / math.sqrt(len(values))
+    return centre, centre - margin, centre + margin
+
+
+def verdict(low, high):
+    if low is None or low <= 1 <= high:
+        return "no significant difference"
+    return "lower" if high < 1 else "higher"
+
+
+def with_interval(name, ratio, low, high):
+    return {name: ratio, f"{name} (low)": low, f"{name} (high)": high}
+
+
+def with_range(name, value, by_seed):
+    return {name: value, f"{name} (min)": min(by_seed), f"{name} (max)": max(by_seed)}
