@@ -118,8 +118,7 @@ impl Api {
         }
     }
 
-    /// Answers a batch of queries. They share one turn, because their caller waits for all of
-    /// them.
+    /// Answers a batch of queries in one turn.
     pub(super) async fn find_batch(
         &self,
         caller: &Caller,

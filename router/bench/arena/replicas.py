@@ -17,11 +17,10 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from itertools import count
-from pathlib import Path
 from statistics import mean
 
 from bench.report import print_results
-from rig import TARGET, processes, tools
+from rig import processes, tools
 from router.bench.arena import loads
 from router.bench.arena.loads import Client, Fleet, SharedDocuments, ask_briefly
 from router.bench.arena.routers import (
@@ -36,6 +35,7 @@ from router.bench.arena.runs import (
     Counter,
     CpuTicks,
     Runs,
+    add_run_arguments,
     interval,
     is_disturbed,
     mean_interval,
@@ -347,24 +347,7 @@ def parse_arguments():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument(
-        "--seeds",
-        nargs="+",
-        type=int,
-        default=DEFAULT_SEEDS,
-        help="default: %(default)s",
-    )
-    parser.add_argument(
-        "--runs",
-        type=Path,
-        default=TARGET / "replicas-runs.jsonl",
-        help="the file of finished runs; delete it to measure everything again (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--repeat-disturbed",
-        action="store_true",
-        help="repeat the finished runs during which other programs kept the machine busy",
-    )
+    add_run_arguments(parser, DEFAULT_SEEDS, "replicas-runs.jsonl")
     return parser.parse_args()
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, stdev
 
-from rig import processes, tools, web
+from rig import TARGET, processes, tools, web
 from rig.processes import until
 from router.bench.arena.loads import ask_briefly
 
@@ -28,6 +28,24 @@ class Case:
 
     def __str__(self):
         return f"{self.load}; {self.router}; seed {self.seed}"
+
+
+def add_run_arguments(parser, seeds, file_name):
+    """Adds the flags that choose the seeds, and the finished runs to keep."""
+    parser.add_argument(
+        "--seeds", nargs="+", type=int, default=seeds, help="default: %(default)s"
+    )
+    parser.add_argument(
+        "--runs",
+        type=Path,
+        default=TARGET / file_name,
+        help="the file of finished runs; delete it to measure everything again (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--repeat-disturbed",
+        action="store_true",
+        help="repeat the finished runs during which other programs kept the machine busy",
+    )
 
 
 class Runs:

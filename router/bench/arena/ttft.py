@@ -16,11 +16,10 @@ import os
 import re
 import sys
 from itertools import accumulate
-from pathlib import Path
 from statistics import geometric_mean, mean
 
 from bench.report import print_results
-from rig import TARGET, processes, tools
+from rig import processes, tools
 from router.bench.arena.loads import LOADS, play
 from router.bench.arena.routers import PEERS, ROUTERS
 from router.bench.arena.runs import (
@@ -28,6 +27,7 @@ from router.bench.arena.runs import (
     Counter,
     CpuTicks,
     Runs,
+    add_run_arguments,
     interval,
     is_disturbed,
     verdict,
@@ -252,24 +252,7 @@ def parse_arguments():
         metavar="ROUTER",
         help=f"any of {list(ROUTERS)}; default: kvindex, round robin and the best peers",
     )
-    parser.add_argument(
-        "--seeds",
-        nargs="+",
-        type=int,
-        default=DEFAULT_SEEDS,
-        help="default: %(default)s",
-    )
-    parser.add_argument(
-        "--runs",
-        type=Path,
-        default=TARGET / "arena-runs.jsonl",
-        help="the file of finished runs; delete it to measure everything again (default: %(default)s)",
-    )
-    parser.add_argument(
-        "--repeat-disturbed",
-        action="store_true",
-        help="repeat the finished runs during which other programs kept the machine busy",
-    )
+    add_run_arguments(parser, DEFAULT_SEEDS, "arena-runs.jsonl")
     return parser.parse_args()
 
 
