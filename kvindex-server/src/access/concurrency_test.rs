@@ -15,8 +15,6 @@ const A: Account = Account::Anonymous;
 struct QueryKind {
     /// The timeout that the caller announces.
     timeout: Option<Duration>,
-    /// When the caller gives up if it announces none.
-    patience: Duration,
     /// Time for which the node waits for the sender.
     upload: Duration,
     /// Time for which the query needs the core.
@@ -26,7 +24,6 @@ struct QueryKind {
 /// A core answers 125 of these in a second.
 const LONG: QueryKind = QueryKind {
     timeout: Some(Duration::from_millis(500)),
-    patience: Duration::from_millis(500),
     upload: Duration::ZERO,
     work: Duration::from_millis(8),
 };
@@ -37,6 +34,9 @@ const SLOW_UPLOAD: QueryKind = QueryKind {
     upload: Duration::from_secs(2),
     ..SHORT
 };
+
+/// When a caller gives up that announces no timeout.
+const SILENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
@@ -80,7 +80,7 @@ impl SimulatedNode {
         let hang_up = turn.watch_for_hang_up();
         let _core = self.core.lock().await;
         advance(kind.work).await;
-        if arrived.elapsed() > kind.timeout.unwrap_or(kind.patience + kind.upload) {
+        if arrived.elapsed() > kind.timeout.unwrap_or(SILENT_TIMEOUT + kind.upload) {
             return Outcome::Wasted;
         }
         hang_up.answered();
@@ -227,15 +227,25 @@ async fn steady_callers_that_retry_at_once_are_not_refused_for_long_after_a_paus
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_that_hang_up_unseen_bound_the_queue() {
-    let node = SimulatedNode::new();
-    let kind = QueryKind {
-        timeout: None,
-        patience: 200 * MS,
-        ..LONG
-    };
-    let answered = count(&node.load(&A, kind, 375, 10).await, Outcome::Answered);
-    assert!(answered >= 10 * 75, "{answered}");
+async fn only_a_hang_up_after_a_long_wait_bounds_the_queue() {
+    for (wait, hangs_up, is_bounded) in [(200, true, true), (200, false, false), (50, true, false)]
+    {
+        let limiter = ConcurrencyLimiter::new(1);
+        let ask = || limiter.turn(&A, WaitLimit::new(Instant::now(), None));
+        let running = [ask().await.unwrap(), ask().await.unwrap()];
+        let (turn, ()) = tokio::join!(ask(), async {
+            sleep(wait * MS).await;
+            drop(running);
+        });
+        let watch = turn.unwrap().watch_for_hang_up();
+        if hangs_up {
+            drop(watch);
+        } else {
+            watch.answered();
+        }
+        let is_in_force = limiter.0.lock().bound.is_in_force(Instant::now());
+        assert_eq!(is_in_force, is_bounded, "{wait} ms, {hangs_up}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
