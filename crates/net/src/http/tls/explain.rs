@@ -5,7 +5,7 @@ use std::error::Error;
 use std::io;
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError, InvalidMessage};
 
-const RECIPE: &str = r#"for an openssl command that makes a valid one, see "Create a certificate" in the security guide"#;
+pub(super) const RECIPE: &str = r#"for an openssl command that makes a valid one, see "Create a certificate" in the security guide"#;
 
 /// Returns an explanation if `error` or one of its causes is a TLS error.
 pub fn explain_tls_error(error: &(dyn Error + 'static)) -> Option<String> {

@@ -184,7 +184,10 @@ fn describe_key_error(error: &rustls::Error) -> String {
         rustls::Error::InconsistentKeys(_) => {
             "the private key does not belong to this certificate".into()
         }
-        other => format!("the certificate and its key cannot be used: {other}"),
+        other => format!(
+            "the certificate and its key cannot be used ({other}); {}",
+            explain::RECIPE
+        ),
     }
 }
 

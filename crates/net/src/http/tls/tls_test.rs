@@ -204,6 +204,11 @@ async fn errors_name_the_invalid_file_and_the_reason() {
         &|f| std::fs::remove_file(f.path("key.pem")).unwrap(),
         &["tls.key", "cannot read it"],
     );
+    let no_key = "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n";
+    refused(
+        &|f| f.write("key.pem", no_key),
+        &["cannot be used", "openssl"],
+    );
     let old = ca.sign_until(&["index.test"], 2021);
     refused(&|f| f.put(&old), &["tls.cert", "expired on", "2021"]);
 }
