@@ -141,6 +141,9 @@ fn section(
     if !hits.not_checked.is_empty() {
         parts.push(wrap(&not_checked(hits), width));
     }
+    if !hits.missing_prompts.is_empty() {
+        parts.push(wrap(&hits.missing_prompts, width));
+    }
     parts.extend(losses::section(hits, width));
     let others = causes.into_iter().filter(|found| !found.repeats_loss);
     parts.extend(others.map(|found| finding(found, width)));

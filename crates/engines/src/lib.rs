@@ -63,7 +63,7 @@ pub use requests::models::{
 pub use requests::needle::Needle;
 pub use requests::outline::{BYTES_PER_TOKEN, EmbeddedMedia, MEDIA_BYTES, Outline, PrefixKey};
 pub use requests::parts::{
-    CauseText, Edit, PartChange, PartKind, PartPath, RequestPart, Section, changes,
+    CauseText, Edit, HYBRID_LIMIT, PartChange, PartKind, PartPath, RequestPart, Section, changes,
 };
 pub use requests::prompt::{
     HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, TOO_SHORT,

@@ -272,12 +272,17 @@ async fn hits(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Findin
             let message = format!("{subject}: {}", crate::hits::not_checked(&hits));
             findings.push(Finding::skipped(SELF_CHECK, message));
         }
+        if !hits.missing_prompts.is_empty() {
+            let message = format!("{subject}: {}", hits.missing_prompts);
+            findings.push(Finding::skipped(SELF_CHECK, message));
+        }
         if hits.hit_rate.is_some() {
             let message = format!("{subject}: {}", hits.headline);
             findings.push(Finding::ok("hit rate", message));
         }
         let is_doubt = |found: &v1::HitFinding| found.alarm || found.cause == MISMATCH_CAUSE;
-        if hits.checks > 0 && hits.not_checked.is_empty() && !hits.findings.iter().any(is_doubt) {
+        let are_all_stored = hits.not_checked.is_empty() && hits.missing_prompts.is_empty();
+        if hits.checks > 0 && are_all_stored && !hits.findings.iter().any(is_doubt) {
             findings.push(Finding::ok(
                 "hit rate",
                 format!("{subject}: engines store the prompts that routers ask about"),

@@ -246,7 +246,7 @@ async fn check_findings(faults: &[(&str, &str, &str)]) {
     }
     let Finished { code, out, .. } = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
     assert!(
-        code == 1 && crate::node::unwrapped(&out).contains("model wrong template: The prompt"),
+        code == 1 && crate::node::unwrapped(&out).contains("model wrong template: No engine"),
         "{out}"
     );
     let metrics = tokio::task::block_in_place(|| node.metrics());

@@ -144,6 +144,17 @@ impl IndexInternals<'_> {
             .collect()
     }
 
+    /// Returns true if a stream has a KV-cache group that is not known to have full attention.
+    #[must_use]
+    pub fn has_other_attention(self, stream: &StreamId) -> bool {
+        let index = self.index.shard(&stream.worker).read();
+        index.workers.find_stream(stream).is_some_and(|stream| {
+            stream.groups.any(&stream.spec.groups, |shape| {
+                shape.required != Required::All || !shape.known
+            })
+        })
+    }
+
     /// Returns true if a stream holds blocks that were recovered from queries by engine hashes.
     #[must_use]
     pub fn is_recovered_by_engine_hashes(self, stream: &StreamId) -> bool {

@@ -291,6 +291,9 @@ impl Api {
                 .iter()
                 .map(|row| &*row.explanation.matched.worker),
         )?;
+        let mut rows = explained.workers.iter();
+        let hybrid_model =
+            rows.any(|row| self.node.is_hybrid_worker(&row.explanation.matched.worker));
         let lookup = self.pools.prepare(&validated.query());
         drop(turn);
         let mut pool = None;
@@ -304,6 +307,7 @@ impl Api {
         }
         Ok(convert::explain_response(
             explained,
+            hybrid_model,
             pool.as_ref(),
             decode_us,
             freshness,

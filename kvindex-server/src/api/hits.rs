@@ -3,6 +3,7 @@
 
 use kvindex_core::StreamId;
 use kvindex_core::limits::MAX_PROMPT_TOKENS;
+use kvindex_engines::HYBRID_LIMIT;
 use kvindex_proto::v1;
 
 use super::Api;
@@ -21,6 +22,8 @@ const DEFAULT_MINUTES: u32 = kvindex_traffic::MAX_MINUTES;
 /// Minimum share of prompts that a prefix break (a token position at which prompts stop matching)
 /// must affect to be listed.
 const MIN_BREAK_SHARE: f64 = 0.05;
+/// What [`HYBRID_LIMIT`] means for the statistics.
+const HYBRID_BINS: &str = "So it gains at most what is estimated here, and text without such a state counts as never seen.";
 
 /// Returns a query's context for the hit statistics, or `None` if the request sets `skip_hits`.
 pub(super) fn query_context(request: &v1::MatchRequest) -> Option<QueryContext> {
@@ -123,6 +126,12 @@ impl Api {
                         None => described.not_checked = "The self-check has not run yet.".into(),
                     }
                     add_unplaced_streams(&mut described, &unplaced);
+                    if self
+                        .node
+                        .is_hybrid_model(&described.tenant, &described.model)
+                    {
+                        described.summary += &format!(" {HYBRID_LIMIT} {HYBRID_BINS}");
+                    }
                     if described.findings.is_empty() && described.losses.is_empty() {
                         described
                             .summary
@@ -169,7 +178,8 @@ fn model_hits(
         cache_size: point.size,
         hit_rate: point.hit_rate(),
     };
-    let repeated = total.losses.supported(rate).repeated_findings();
+    let losses = total.supported_losses();
+    let repeated = losses.repeated_findings();
     let finding = |found: hits::HitFinding| v1::HitFinding {
         repeats_loss: repeated.contains(&found.cause),
         ..found.into()
@@ -183,6 +193,7 @@ fn model_hits(
             .map(finding)
             .collect(),
         not_checked: String::new(),
+        missing_prompts: String::new(),
         headline: hits::headline(&total),
         hit_rate: rate.share,
         hit_rate_source: v1::HitRateSource::from(rate.source).into(),
@@ -211,7 +222,7 @@ fn model_hits(
         recomputed_tokens: total.computed.recomputed as u64,
         samples: total.samples as u64,
         checks: total.checks as u64,
-        losses: total.losses.supported(rate).ranked(),
+        losses: losses.ranked(),
         requests: total
             .requests
             .iter()
@@ -236,6 +247,7 @@ fn model_hits(
 /// Adds the result of the self-check.
 fn add_verdict(hits: &mut v1::ModelHits, verdict: &ModelVerdict) {
     hits.not_checked = verdict.not_checked.unwrap_or_default().into();
+    hits.missing_prompts = verdict.missing_prompts.clone().unwrap_or_default();
     for finding in &verdict.findings {
         if finding.is_alarm {
             hits.summary = format!("{}{}", hits.headline, hits::UNRELIABLE);
@@ -292,19 +304,10 @@ fn set_eviction_remedy(hits: &mut v1::ModelHits, remedy: &str) {
         return;
     };
     finding.remedy = remedy.into();
-    let may_be_eviction = |loss: &&mut v1::CacheLoss| {
-        [v1::LossCause::Evicted, v1::LossCause::Unexplained].contains(&loss.cause())
-    };
-    // The losses are sorted by size, so this finds the larger of the `Evicted` and `Unexplained`
-    // losses.
-    let Some(loss) = hits.losses.iter_mut().find(may_be_eviction) else {
-        return;
-    };
-    loss.remedy = match loss.cause() {
-        v1::LossCause::Evicted => remedy.into(),
-        _ => format!("{} {remedy}", finding.message),
-    };
-    finding.repeats_loss = true;
+    let is_eviction = |loss: &&mut v1::CacheLoss| loss.cause() == v1::LossCause::Evicted;
+    if let Some(loss) = hits.losses.iter_mut().find(is_eviction) {
+        loss.remedy = remedy.into();
+    }
 }
 
 fn period(start_ms: u64, counts: &HitCounts, bins: &[Bin]) -> v1::HitPeriod {

@@ -321,6 +321,7 @@ impl MetricsReader {
             lacks_prefix_cache: description
                 .is_some_and(|engine| engine.caches_prefixes == Some(false)),
             prompts,
+            waiting: metrics.load.total().waiting,
             pulls: metrics.pulls.unwrap_or_default(),
             events: self
                 .event_progress(&scrape.target)

@@ -6,7 +6,6 @@ use kvindex_engines::{BlindReason, TOO_SHORT};
 use kvindex_traffic::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, whole_percent as percent};
 
 use super::counts::{Bin, HitCounts, ratio};
-use super::curve::LARGEST_CACHE_FACTOR;
 use super::losses::with_commas;
 use super::rate::{HitRate, RateSource};
 use super::requests::{NO_EVENTS, QueryScope};
@@ -53,8 +52,6 @@ const MIN_NEVER_SEEN_SHARE: f64 = 0.5;
 pub(crate) const UNRELIABLE: &str =
     " The bins and the curve are unreliable while there is an alarm.";
 
-/// Name of the alarm about queries that miss what engines have cached.
-pub(super) const PROMPT_MISMATCH: &str = "prompt_mismatch";
 /// Name of the finding about tokens that another worker had cached.
 pub(crate) const ROUTED_PAST: &str = "routed_past";
 /// Evictions are attributed to the cache size only if quadrupling the caches would raise the hit
@@ -63,10 +60,6 @@ const MIN_CACHE_GAIN: f64 = 0.05;
 /// Doubling the caches counts as sufficient if quadrupling them would add less than this to the hit
 /// rate.
 const MAX_FURTHER_GAIN: f64 = 0.03;
-/// Minimum share of the prompt tokens at which unexplained losses (tokens that a conversation turn
-/// did not reuse from its previous turn, for no known cause) count as evictions. A chat template
-/// that rewrites the previous turn loses far less.
-const MIN_UNEXPLAINED_SHARE: f64 = 0.25;
 /// KV cache size of one token in an 8B model such as Llama 3.1, in bfloat16. Engines do not report
 /// this size for their own model.
 const EXAMPLE_TOKEN_KIB: u64 = 128;
@@ -236,23 +229,24 @@ fn recomputed_share(counts: &HitCounts) -> Option<f64> {
     ratio(computed.recomputed, computed.all).filter(|_| computed.blocks >= MIN_COMPUTED_BLOCKS)
 }
 
+/// Returns the share of the computed tokens that another engine had cached, if it is a cause.
+pub(super) fn large_recomputed_share(counts: &HitCounts) -> Option<f64> {
+    recomputed_share(counts).filter(|share| *share >= MIN_TOKEN_SHARE)
+}
+
 /// Returns the causes of lost hits, alarms first.
 #[must_use]
 pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     let mut all = alarms(counts);
-    all.extend(hidden_evictions(counts));
     all.extend(difference_from_engines(counts));
     all.extend(unmatched_requests(counts));
     all.extend(prompt_forms(counts));
     all.extend(cached_elsewhere(counts));
-    all.extend(computed_after_eviction(counts));
     all.extend(large_bins(counts));
-    all.extend(
-        counts
-            .losses
-            .supported(HitRate::from_counts(counts))
-            .findings(counts.prompt_tokens()),
-    );
+    if all.iter().all(|found| found.cause != Bin::Evicted.name()) {
+        all.extend(computed_after_eviction(counts));
+    }
+    all.extend(counts.supported_losses().findings(counts.prompt_tokens()));
     all
 }
 
@@ -316,7 +310,7 @@ fn cached_elsewhere(counts: &HitCounts) -> Option<HitFinding> {
     if counts.hit_rate().is_some() || counts.running_tokens >= 1.0 {
         return None;
     }
-    let share = recomputed_share(counts).filter(|share| *share >= MIN_TOKEN_SHARE)?;
+    let share = large_recomputed_share(counts)?;
     let matched = counts.cached_share();
     let reused = counts.engines.hit_rate();
     // Without counters, assume that the engines computed what was not matched, and this share too.
@@ -342,14 +336,16 @@ fn cached_elsewhere(counts: &HitCounts) -> Option<HitFinding> {
         (
             queries,
             "So requests do not reach their best match. Either the engines' event endpoints are swapped, or the router \
-             ignores the answers. To tell these apart, send a new prompt to one engine, and see which worker \
-             `kvindex match --request FILE` names.",
+             ignores the answers, or it does not send the rank in the header x-data-parallel-rank. Send a new prompt to \
+             one engine, and see which worker `kvindex match --request FILE` names. If some engines only decode, \
+             register them with --role decode.",
         )
     } else {
         (
             queries,
             "A few moves are the price of an even load, and requests that arrive together cannot match each other. If \
-             prompt_mismatch is reported too, correct that first. Otherwise give the matches more weight.",
+             prompt_mismatch is reported too, correct that first. If some engines only decode, register them with \
+             --role decode, because they receive their blocks. Otherwise give matches more weight.",
         )
     };
     Some(HitFinding {
@@ -363,14 +359,15 @@ fn cached_elsewhere(counts: &HitCounts) -> Option<HitFinding> {
     })
 }
 
-/// Returns a finding about evictions from the events alone; `None` if there are enough queries,
-/// because the bins then show that.
+/// Returns a finding about evictions from the events alone. They also show the evictions that no
+/// query does, such as those behind a known prefix.
 fn computed_after_eviction(counts: &HitCounts) -> Option<HitFinding> {
     let computed = counts.computed;
-    if counts.samples >= MIN_SAMPLES || computed.blocks < MIN_COMPUTED_BLOCKS {
+    let all_tokens = computed.all.max(counts.prompt_tokens() as f64);
+    if computed.blocks < MIN_COMPUTED_BLOCKS || computed.evicted < MIN_TOKEN_SHARE * all_tokens {
         return None;
     }
-    let share = ratio(computed.evicted, computed.all).filter(|share| *share >= MIN_TOKEN_SHARE)?;
+    let share = ratio(computed.evicted, computed.all)?;
     Some(HitFinding {
         cause: Bin::Evicted.name(),
         is_alarm: false,
@@ -428,7 +425,7 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
             Bin::Unused.name(),
             "were cached at the chosen engine, but it computed them again",
             "Look for long queues, in which a request outlasts its blocks. If the share is large, the engines' event \
-             endpoints may be swapped.",
+             endpoints may be swapped, or the router does not send the rank in the header x-data-parallel-rank.",
         ),
         (
             Bin::PullFailed,
@@ -437,8 +434,7 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
             FAILED_PULL_REMEDY,
         ),
     ] {
-        let is_named = bin == Bin::Evicted && hidden_evictions(counts).is_some();
-        if counts.share(bin) < MIN_TOKEN_SHARE || is_named {
+        if counts.share(bin) < MIN_TOKEN_SHARE {
             continue;
         }
         let share = percent(counts.share(bin));
@@ -459,9 +455,8 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
 
 /// Returns how many times larger the caches should be; `None` if that would hardly help.
 fn needed_cache_factor(counts: &HitCounts) -> Option<f64> {
-    if hidden_evictions(counts).is_some() {
-        // The curve does not include hidden evictions, so recommend its largest size.
-        return Some(LARGEST_CACHE_FACTOR);
+    if HitRate::from_counts(counts).is_disputed {
+        return None;
     }
     let [_, today, doubled, quadrupled] = counts.curve()[..] else {
         return None;
@@ -519,40 +514,6 @@ pub(crate) fn with_uneven_caches(
         finding.remedy = "Unless those engines are new, spread conversations over all of them, as the call Schedule does.";
     }
     findings
-}
-
-/// Returns a finding for evictions that the bins do not capture.
-///
-/// An engine evicts a conversation's blocks starting from the end, and may evict them while the
-/// request is queued. Matching only a known prefix misses both kinds of eviction. If responses
-/// include `cached_tokens`, such turns appear as unexplained losses. Otherwise the engines count
-/// fewer hits than kvindex.
-fn hidden_evictions(counts: &HitCounts) -> Option<HitFinding> {
-    if counts.samples < MIN_SAMPLES || known_prefix_share(counts) < MIN_ESTIMATED_SHARE {
-        return None;
-    }
-    let evicted = counts.share(Bin::Evicted);
-    let hidden = if HitRate::from_counts(counts).is_disputed {
-        let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
-        // If the index shows hardly any evictions, they do not explain why kvindex counts a higher
-        // hit rate than the engines.
-        (own > theirs && evicted >= MIN_CACHE_GAIN).then_some(own - theirs)?
-    } else {
-        let unexplained = counts.losses.unexplained_tokens() as f64;
-        let share = ratio(unexplained, counts.prompt_tokens() as f64)?;
-        (share >= MIN_UNEXPLAINED_SHARE).then_some(share)?
-    };
-    Some(HitFinding {
-        cause: Bin::Evicted.name(),
-        is_alarm: false,
-        message: format!(
-            "Probably {} of the prompt tokens had been evicted. The index shows only {}, because long conversations \
-             were matched by their prefixes.",
-            percent((evicted + hidden).min(1.0)),
-            percent(evicted)
-        ),
-        remedy: EVICTION_REMEDY,
-    })
 }
 
 /// Returns a finding, with the likely reason, if the engines' own counters contradict the hit rate.
@@ -759,39 +720,52 @@ mod tests {
         assert_eq!(remedy(50.0), None);
     }
 
-    #[test]
-    fn evictions_that_known_prefixes_hide_are_named() {
-        let mut counts = with_evictions(0.2);
-        counts.engines.prompt = 1000;
-        counts.engines.cached = 200;
-        let causes = |counts: &HitCounts| {
-            findings(counts)
-                .iter()
-                .map(|found| found.cause)
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(causes(&counts), ["engines_differ"]);
-        counts.requests.add(QueryScope::KnownPrefix, 1.0, 800.0);
-        assert_eq!(causes(&counts), ["evicted", "engines_differ"]);
-        assert_eq!(needed_cache_factor(&counts), Some(4.0));
+    fn causes(counts: &HitCounts) -> Vec<&'static str> {
+        findings(counts).iter().map(|found| found.cause).collect()
     }
 
     #[test]
-    fn large_losses_without_a_cause_count_as_evictions() {
-        let factor = |tokens| {
+    fn evictions_behind_known_prefixes_are_named_only_if_events_show_them() {
+        let mut counts = with_evictions(0.2);
+        counts.requests.add(QueryScope::KnownPrefix, 1.0, 800.0);
+        counts.engines.prompt = 1000;
+        counts.engines.cached = 200;
+        counts.computed.all = 800.0;
+        counts.computed.blocks = 100;
+        assert_eq!(causes(&counts), ["engines_differ"]);
+        counts.computed.evicted = 700.0;
+        assert_eq!(causes(&counts), ["engines_differ", "evicted"]);
+        assert_eq!(needed_cache_factor(&counts), None);
+    }
+
+    #[test]
+    fn loss_is_an_eviction_only_if_the_index_has_seen_one() {
+        use v1::LossCause::{Evicted, Unexplained};
+        // The gateway's cause for 400 lost tokens, and the tokens that engines computed after an
+        // eviction.
+        for (reported, evicted, shown) in [
+            (Unexplained, 0.0, Unexplained),
+            (Evicted, 0.0, Unexplained),
+            (Evicted, 50.0, Unexplained),
+            (Evicted, 350.0, Evicted),
+        ] {
             let mut counts = with_evictions(50.0);
-            counts.requests.add(QueryScope::KnownPrefix, 1.0, 800.0);
+            counts.bins[Bin::Evicted as usize] = 0.0;
+            counts.requests.add(QueryScope::KnownPrefix, 1.0, 700.0);
+            counts.computed.all = 500.0;
+            counts.computed.blocks = 100;
+            counts.computed.evicted = evicted;
             let loss = v1::LostPrefix {
-                cause: v1::LossCause::Unexplained.into(),
-                tokens,
+                cause: reported.into(),
+                tokens: 400,
                 ..Default::default()
             };
-            counts.losses.add(&ReportedLoss::new(&loss, tokens).ok()?);
-            let is_eviction = |found: &&HitFinding| found.cause == "evicted";
-            assert_eq!(findings(&counts).iter().filter(is_eviction).count(), 1);
-            needed_cache_factor(&counts)
-        };
-        assert_eq!((factor(50), factor(400)), (None, Some(4.0)));
+            counts.losses.add(&ReportedLoss::new(&loss, 400).unwrap());
+            let losses = counts.supported_losses().ranked();
+            assert_eq!((losses[0].cause(), losses[0].tokens), (shown, 400));
+            assert_eq!(causes(&counts).contains(&"evicted"), shown == Evicted);
+            assert_eq!(needed_cache_factor(&counts), None);
+        }
     }
 
     #[test]

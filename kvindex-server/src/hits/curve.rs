@@ -12,8 +12,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Cache sizes on the curve, as multiples of the current size.
-const CACHE_SIZES: [f64; 4] = [0.5, 1.0, 2.0, LARGEST_CACHE_FACTOR];
-pub(super) const LARGEST_CACHE_FACTOR: f64 = 4.0;
+const CACHE_SIZES: [f64; 4] = [0.5, 1.0, 2.0, 4.0];
 /// Number of buckets in an age histogram. Each bucket's upper bound is √2 times the previous one.
 const BUCKETS: usize = 24;
 /// Upper bound of the first bucket, in turnovers.

@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use super::RETENTION_MS;
 use super::history::is_decoder;
-use super::self_check::{EngineEvidence, EngineWork, StallWatch};
+use super::self_check::{EngineEvidence, EngineWork, QueueWatch, StallWatch};
 
 /// Maximum gap between two scrapes for the counter increase to count. An increase is attributed to
 /// the minute of its scrape, but after a longer gap most of it belongs to other minutes.
@@ -20,9 +20,6 @@ const MAX_EVIDENCE_AGE_MS: u64 = 60_000;
 /// Time in which queries recover the prefixes of an engine whose events were missed. The self-check
 /// expects no matches at that engine meanwhile.
 const RECOVERY_MS: u64 = 180_000;
-/// An engine's prompts are expected in the index only this long after its last event. A stream
-/// that has stalled is thus no evidence for a mismatch.
-const MAX_EVENT_AGE_MS: u64 = 10_000;
 /// The block size that is assumed for an engine that has neither reported nor announced one.
 const USUAL_BLOCK_SIZE: u32 = 16;
 
@@ -31,19 +28,22 @@ const USUAL_BLOCK_SIZE: u32 = 16;
 pub(crate) struct EventProgress {
     /// A value that changes with each applied batch.
     pub(crate) mark: u64,
-    /// Whether the index has missed no event.
-    pub(crate) is_complete: bool,
     /// Whether every rank has a stream that is `live` or `partial`, or `pending` and connected.
     pub(crate) is_followed: bool,
 }
 
-/// The number of a model's streams, by how far the index can be trusted for them.
+/// The number of a model's streams that may get prompts, by how far the index can be trusted for
+/// them.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct StreamCounts {
     pub(crate) all: usize,
     pub(crate) partial: usize,
+    /// The `partial` streams whose blocks mostly have no known position.
+    pub(crate) unplaced: usize,
     /// Streams that are `suspect` or not connected, and workers without events.
     pub(crate) unreliable: usize,
+    /// Whether any has a KV-cache group without full attention.
+    pub(crate) has_hybrid: bool,
 }
 
 /// What an engine's counters say about the blocks that it should have announced.
@@ -68,6 +68,8 @@ pub(super) struct PromptShape {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EngineCounters {
     pub(crate) prompts: PromptCounters,
+    /// The requests in the queues of all ranks.
+    pub(crate) waiting: u32,
     /// Counters of the blocks that the engine pulled (fetched) from other engines' caches; all 0 if
     /// it is not configured to pull.
     pub(crate) pulls: PullCounters,
@@ -93,11 +95,8 @@ struct CounterScrape {
     worker: WorkerId,
     counters: EngineCounters,
     at_ms: u64,
-    /// Start of the period in which the streams have been followed, with the same completeness.
-    steady_since_ms: u64,
     stall: StallWatch,
-    /// The time of the last scrape at which the streams had made progress.
-    last_event_ms: Option<u64>,
+    queue: Option<QueueWatch>,
     has_computed_block: bool,
     /// Whether the engine is a decode worker, which counts the prompts of others as cached.
     is_decoder: bool,
@@ -118,7 +117,9 @@ impl CounterScrape {
         if has_restarted {
             old = EngineCounters::default();
             self.has_computed_block = false;
+            self.queue = None;
         }
+        self.queue = QueueWatch::update(self.queue, new, now_ms);
         let earlier_requests = old.prompts.requests.unwrap_or(0);
         let increase = PromptCounters {
             tokens: new.prompts.tokens - old.prompts.tokens,
@@ -129,11 +130,6 @@ impl CounterScrape {
                 .requests
                 .map(|requests| requests.saturating_sub(earlier_requests)),
         };
-        let completeness =
-            |counters: EngineCounters| counters.events.map(|events| events.is_complete);
-        if completeness(new) != completeness(old) {
-            self.steady_since_ms = now_ms;
-        }
         let shape = PromptShape {
             block_size: shape.block_size.or(new.block_size),
             ..shape
@@ -147,9 +143,6 @@ impl CounterScrape {
             self.record_silence(increase, shape);
         } else {
             self.stall = StallWatch::default();
-        }
-        if !is_silent {
-            self.last_event_ms = new.events.map(|_| now_ms);
         }
         (increase, new.pulls.since(old.pulls))
     }
@@ -170,19 +163,6 @@ impl CounterScrape {
 
     fn is_recent_evidence(&self, now_ms: u64) -> bool {
         now_ms.abs_diff(self.at_ms) <= MAX_EVIDENCE_AGE_MS
-    }
-
-    /// Returns true if the index should know the blocks that the engine stores now.
-    fn is_indexed(&self) -> bool {
-        let has_recovered = self.at_ms >= self.steady_since_ms + RECOVERY_MS;
-        let is_publishing = self
-            .last_event_ms
-            .is_some_and(|at_ms| self.at_ms <= at_ms + MAX_EVENT_AGE_MS);
-        is_publishing
-            && self
-                .counters
-                .events
-                .is_some_and(|events| events.is_complete || has_recovered)
     }
 }
 
@@ -207,9 +187,8 @@ pub(super) struct KnownEngines {
     scrapes: HashMap<String, CounterScrape>,
     work: StepRing<EngineWork>,
     last_event_ms: Option<u64>,
-    /// The number of `partial` streams at the last count, and the time until which the latest of
-    /// them may be recovering.
-    partial_streams: usize,
+    pub(super) streams: StreamCounts,
+    /// The time until which the latest `partial` stream may be recovering.
     recovering_until_ms: u64,
 }
 
@@ -261,9 +240,8 @@ impl KnownEngines {
             worker: worker.id.clone(),
             counters: new,
             at_ms: now_ms,
-            steady_since_ms: now_ms,
             stall: StallWatch::default(),
-            last_event_ms: None,
+            queue: None,
             has_computed_block: false,
             is_decoder: is_decoder(worker),
         };
@@ -281,7 +259,6 @@ impl KnownEngines {
         }
         self.work.at(step_at(now_ms)).merge(EngineWork {
             prompt_tokens: prompts.tokens,
-            indexed_tokens: if last.is_indexed() { prompts.tokens } else { 0 },
             ..EngineWork::default()
         });
         Some(CounterIncrease {
@@ -299,22 +276,44 @@ impl KnownEngines {
         self.work.at(step_at(now_ms)).stored_blocks += stored_blocks as u64;
     }
 
-    /// Records the states of the streams. Scrapes have them too, so only engines without counters
-    /// need this.
+    /// Records the states of the streams. O(addresses).
     pub(super) fn record_streams(&mut self, streams: StreamCounts, now_ms: u64) {
-        if streams.partial > std::mem::replace(&mut self.partial_streams, streams.partial) {
+        if streams.partial > self.streams.partial {
             self.recovering_until_ms = now_ms + RECOVERY_MS;
         }
+        self.streams = streams;
         let recovering = if now_ms < self.recovering_until_ms {
             streams.partial
         } else {
-            0
+            streams.unplaced
         };
+        let is_silent = |scrape: &&CounterScrape| {
+            scrape.stall.is_stalled() || scrape.counters.lacks_prefix_cache
+        };
+        let silent_engines = self.recent_scrapes(now_ms).filter(is_silent).count();
+        let share = |part: usize, whole: usize| part as f64 / whole.max(1) as f64;
+        let unreliable = share(streams.unreliable, streams.all)
+            + share(silent_engines, self.recent_scrapes(now_ms).count());
+        let recovering = share(recovering, streams.all);
         self.work.at(step_at(now_ms)).merge(EngineWork {
-            unreliable_streams: (streams.unreliable + recovering) as f64
-                / streams.all.max(1) as f64,
+            troubled_streams: unreliable + recovering,
+            is_recovering: recovering > unreliable,
             ..EngineWork::default()
         });
+    }
+
+    /// Returns the recent scrapes of the engines that compute prompts.
+    fn recent_scrapes(&self, now_ms: u64) -> impl Iterator<Item = &CounterScrape> {
+        let scrapes = self.scrapes.values();
+        scrapes.filter(move |scrape| scrape.is_recent_evidence(now_ms) && !scrape.is_decoder)
+    }
+
+    /// Returns the earliest arrival time of a request that may still wait in an engine's queue.
+    pub(super) fn queued_since_ms(&self, now_ms: u64) -> Option<u64> {
+        let queues = self
+            .recent_scrapes(now_ms)
+            .filter_map(|scrape| scrape.queue);
+        queues.map(|queue| queue.since_ms).min()
     }
 
     pub(super) fn block_evidence(&self, address: &str, now_ms: u64) -> BlockEvidence {
@@ -326,17 +325,18 @@ impl KnownEngines {
     }
 
     /// Returns the evidence for the self-check. O(addresses).
-    pub(super) fn evidence(&self, now_ms: u64) -> EngineEvidence {
-        let scrapes = self.scrapes.values();
-        let mut recent =
-            scrapes.filter(|scrape| scrape.is_recent_evidence(now_ms) && !scrape.is_decoder);
-        let stalled = recent.clone().filter(|scrape| scrape.stall.is_stalled());
+    pub(super) fn evidence(&self, has_detours: bool, now_ms: u64) -> EngineEvidence {
+        let recent = self.recent_scrapes(now_ms);
+        let stalled = recent.filter(|scrape| scrape.stall.is_stalled());
         let mut stalled: Vec<_> = stalled.map(|scrape| scrape.worker.clone()).collect();
         stalled.sort();
         stalled.dedup();
         EngineEvidence {
             work: self.work.clone(),
-            has_counters: recent.next().is_some(),
+            has_counters: self.recent_scrapes(now_ms).next().is_some(),
+            caches: self.streams.all,
+            has_detours,
+            queued_since_ms: self.queued_since_ms(now_ms),
             stalled,
             lacks_events: self.all_lack_events(),
             had_events: self

@@ -468,7 +468,36 @@ fn all_counts(hits: &ModelHits) -> HitCounts {
 }
 
 #[test]
-fn a_query_of_a_prefix_counts_the_whole_request_and_is_not_checked() {
+fn a_prefix_is_checked_unless_it_is_an_estimate_or_the_model_is_hybrid() {
+    for (is_scheduled, has_hybrid) in [(false, false), (true, false), (false, true)] {
+        let hits = ModelHits::new("t", "m", 0);
+        let streams = StreamCounts {
+            has_hybrid,
+            ..StreamCounts::default()
+        };
+        hits.evidence(streams, 1);
+        apply(&hits, "a stores", 20..21, 1);
+        let context = QueryContext {
+            is_scheduled,
+            total_tokens: 100,
+            ..QueryContext::default()
+        };
+        let tokens = [7; 10];
+        hits.record(
+            100,
+            &Query::tokens("m", &tokens),
+            &FleetMatches::default(),
+            context,
+            1,
+        );
+        let window = kvindex_traffic::Window::ending_with(engines::step_at(1), 1);
+        let open = hits.check_sums(window)[0].1.waiting;
+        assert_eq!(open, u32::from(!is_scheduled && !has_hybrid));
+    }
+}
+
+#[test]
+fn a_query_of_a_prefix_counts_the_whole_request() {
     // The report's prompt and cached tokens; then the tokens reused, never seen, not queried and
     // unknown.
     for (prompt_tokens, cached_tokens, expected) in [
@@ -490,13 +519,9 @@ fn a_query_of_a_prefix_counts_the_whole_request_and_is_not_checked() {
             1,
         );
         hits.close_samples(12_000);
-        hits.expire_checks(12_000, |_| Some(TrustState::Live));
         for counts in [hits.total(), all_counts(&hits)] {
             let bins = [Bin::Reused, Bin::NeverSeen, Bin::NotQueried, Bin::Unknown];
-            assert_eq!(
-                (bins.map(|bin| counts.tokens(bin)), counts.checks),
-                (expected, 0.0)
-            );
+            assert_eq!(bins.map(|bin| counts.tokens(bin)), expected);
             let groups = counts
                 .requests
                 .iter()
@@ -699,6 +724,7 @@ fn pulled_tokens_by_the_engines_count_once_and_not_at_a_decode_worker() {
     for name in ["prefill", "decode"] {
         for step in 1..3 {
             let counters = EngineCounters {
+                waiting: 0,
                 block_size: None,
                 lacks_prefix_cache: false,
                 events: None,
@@ -822,6 +848,7 @@ fn with_scrapes(name: &str, scrapes: &[(u64, u64, u64)]) -> ModelHits {
         // Two pods of the engine have the same address.
         for pod in [name, "follower"] {
             let counters = EngineCounters {
+                waiting: 0,
                 block_size: None,
                 lacks_prefix_cache: false,
                 events: None,

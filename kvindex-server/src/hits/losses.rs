@@ -11,9 +11,10 @@ use kvindex_proto::v1::{self, LossCause, PartEdit};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use super::advice::{DETOUR_REMEDY, EVICTION_REMEDY, FAILED_PULL_REMEDY, HitFinding, ROUTED_PAST};
-use super::counts::Bin;
+use super::counts::{Bin, HitCounts};
 use super::rate::HitRate;
 
 /// Maximum number of sources per cause and period: about 1 KB. More are kept than shown, so that
@@ -304,6 +305,20 @@ impl CauseSum {
     }
 }
 
+impl HitCounts {
+    /// Returns the losses as far as the node's own evidence supports them. Estimates rest on the
+    /// index's matches, so they are omitted if the engines' counters contradict those.
+    pub(crate) fn supported_losses(&self) -> Losses {
+        let mut losses = self.losses.clone();
+        if HitRate::from_counts(self).is_disputed {
+            losses.remove_estimates();
+        }
+        let in_queries = self.tokens(Bin::Evicted) + self.tokens(Bin::Cleared);
+        losses.confirm_evictions(self.computed.evicted.max(in_queries as f64));
+        losses
+    }
+}
+
 impl Losses {
     pub(super) fn add(&mut self, loss: &ReportedLoss) {
         let cause = self.0.entry(loss.cause.into()).or_default();
@@ -317,27 +332,27 @@ impl Losses {
         }
     }
 
-    /// Returns the losses that may be shown beside `rate`. If the engines' own counters contradict
-    /// kvindex's hit rate, estimated losses are omitted, because they too are based on the index's
-    /// matches.
-    pub(crate) fn supported(&self, rate: HitRate) -> Self {
-        let mut losses = self.clone();
-        if rate.is_disputed {
-            for cause in losses.0.values_mut() {
-                cause.sum.remove_estimates();
-                for source in &mut cause.sources {
-                    source.sum.remove_estimates();
-                }
-                cause.sources.retain(|source| source.sum.requests > 0);
+    fn remove_estimates(&mut self) {
+        for cause in self.0.values_mut() {
+            cause.sum.remove_estimates();
+            for source in &mut cause.sources {
+                source.sum.remove_estimates();
             }
-            losses.0.retain(|_, cause| cause.sum.requests > 0);
+            cause.sources.retain(|source| source.sum.requests > 0);
         }
-        losses
+        self.0.retain(|_, cause| cause.sum.requests > 0);
     }
 
-    pub(super) fn unexplained_tokens(&self) -> u64 {
-        let cause = self.0.get(&LossCause::Unexplained.into());
-        cause.map_or(0, |cause| cause.sum.tokens)
+    /// Counts the evictions as unexplained unless `seen_tokens` confirm half of them. A gateway sees
+    /// only that a prompt is absent, which it also is if the chat template has rewritten it.
+    fn confirm_evictions(&mut self, seen_tokens: f64) {
+        if let Entry::Occupied(evicted) = self.0.entry(LossCause::Evicted.into())
+            && 2.0 * seen_tokens < evicted.get().sum.tokens as f64
+        {
+            let unconfirmed = evicted.remove();
+            let unexplained = self.0.entry(LossCause::Unexplained.into()).or_default();
+            unexplained.merge(&unconfirmed);
+        }
     }
 
     /// Returns the causes, largest first. Skips unknown causes, which come from a later version of
@@ -398,7 +413,6 @@ impl Losses {
 #[cfg(test)]
 mod tests {
     use super::super::advice::findings;
-    use super::super::counts::HitCounts;
     use super::*;
 
     fn changed_tool(client: &str, tokens: u64) -> v1::LostPrefix {
@@ -473,10 +487,16 @@ mod tests {
             estimated(changed_tool("a", 5000)),
             changed_tool("b", 1000),
         ]);
-        let mut rate = HitRate::from_counts(&HitCounts::default());
-        assert_eq!(all.supported(rate), all);
-        rate.is_disputed = true;
-        assert_eq!(all.supported(rate), losses([changed_tool("b", 1000)]));
+        let mut counts = HitCounts {
+            routed_tokens: 20_000.0,
+            losses: all.clone(),
+            ..HitCounts::default()
+        };
+        counts.bins[Bin::AtChosen as usize] = 11_000.0;
+        counts.bins[Bin::Evicted as usize] = 9000.0;
+        assert_eq!(counts.supported_losses(), all);
+        counts.engines.prompt = 20_000;
+        assert_eq!(counts.supported_losses(), losses([changed_tool("b", 1000)]));
     }
 
     #[test]

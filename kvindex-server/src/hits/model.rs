@@ -12,7 +12,7 @@ use kvindex_core::internal::{HeldPrefix, StreamRef, least_match_of_prefix};
 use kvindex_core::{DpRank, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
 use kvindex_ingest::TrustState;
 use kvindex_proto::v1::RequestState;
-use kvindex_traffic::{TimeStep, Window};
+use kvindex_traffic::{MAX_MINUTES, TimeStep, Window};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use strum::VariantArray;
 
+use super::advice::large_recomputed_share;
 use super::counts::{Bin, HitCounts, Timeline};
 use super::curve::CurveSums;
 use super::engines::{
@@ -387,14 +388,15 @@ impl ModelHits {
         Some(increase.tokens)
     }
 
-    /// Returns what this node has seen of the engines, for the self-check.
-    pub(crate) fn evidence(&self, now_ms: u64) -> EngineEvidence {
-        self.state.lock().engines.evidence(now_ms)
-    }
-
-    /// Records the states of the streams, for the self-check of engines without counters.
-    pub(crate) fn record_streams(&self, streams: StreamCounts, now_ms: u64) {
-        self.state.lock().engines.record_streams(streams, now_ms);
+    /// Records the states of the streams, and returns what this node has seen of the engines, for
+    /// the self-check.
+    pub(crate) fn evidence(&self, streams: StreamCounts, now_ms: u64) -> EngineEvidence {
+        let recent = self
+            .timeline(u64::from(MAX_MINUTES) * 60_000, now_ms)
+            .total();
+        let engines = &mut self.state.lock().engines;
+        engines.record_streams(streams, now_ms);
+        engines.evidence(large_recomputed_share(&recent).is_some(), now_ms)
     }
 
     /// Returns whether the engine at an address has had blocks to announce.
@@ -524,7 +526,6 @@ impl ModelHits {
         state.next_number += 1;
         let checked = CheckedQuery {
             at_ms: now_ms,
-            tokens: weight as f64,
             queries: sample.queries,
             matched_tokens: matched_tokens as u32,
             is_scheduled: context.is_scheduled,
@@ -551,9 +552,11 @@ impl ModelHits {
         context: QueryContext,
         matched_tokens: usize,
     ) -> PromptProof {
-        // Check only whole prompts. An estimated prompt may differ from the engine's: a chat
-        // template can rewrite earlier turns, and it closes a message that was cut before an image.
-        if context.scope(query) != QueryScope::Whole {
+        // A gateway's prefix is an estimate, and may differ from the engine's: a chat template can
+        // rewrite earlier turns, and it closes a message that was cut before an image. A hybrid
+        // model may have a prefix cached that does not match, and then never stores it again.
+        let is_prefix = context.scope(query) != QueryScope::Whole;
+        if is_prefix && (context.is_scheduled || self.state.lock().engines.streams.has_hybrid) {
             return PromptProof::Impossible;
         }
         if matches!(query.prompt, Prompt::EngineHashes(_)) {
@@ -650,19 +653,22 @@ impl ModelHits {
     /// stream; `None` if it is gone, or has a batch in flight. O(open checks).
     pub fn expire_checks(&self, now_ms: u64, trust: impl Fn(StreamRef<'_>) -> Option<TrustState>) {
         let state = &mut *self.state.lock();
-        state.checks.expire(now_ms, |query, route| {
-            let result = missing_prompt_result(query, route, &state.history, &trust)?;
-            let counts = state.timeline.at(query.at_ms);
-            counts.checks += 1.0;
-            if let (CheckResult::StaleStream, RouteProgress::Served { worker, .. }) =
-                (result, route)
-            {
-                counts.stale.requests += 1.0;
-                counts.stale.workers.add(&worker.to_string(), 1.0);
-            }
-            state.check_results[result as usize] += 1;
-            Some(result)
-        });
+        let queued_since_ms = state.engines.queued_since_ms(now_ms);
+        state
+            .checks
+            .expire(now_ms, queued_since_ms, |query, route| {
+                let result = missing_prompt_result(query, route, &state.history, &trust)?;
+                let counts = state.timeline.at(query.at_ms);
+                counts.checks += 1.0;
+                if let (CheckResult::StaleStream, RouteProgress::Served { worker, .. }) =
+                    (result, route)
+                {
+                    counts.stale.requests += 1.0;
+                    counts.stale.workers.add(&worker.to_string(), 1.0);
+                }
+                state.check_results[result as usize] += 1;
+                Some(result)
+            });
     }
 
     /// Returns the periods that overlap the last `window_ms`.

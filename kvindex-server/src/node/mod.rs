@@ -39,10 +39,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
 
+use kvindex_core::engine::GroupKind;
 use kvindex_core::internal::replication::ShardLags;
 use kvindex_core::internal::{CacheDuplication, Namespace, Usage, Version};
 use kvindex_core::state::{IndexStats, StreamStamp};
-use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId};
+use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId, WorkerSpec};
 use kvindex_ingest::Subscription;
 use kvindex_ingest::internal::{PrefixRecovery, StreamStatuses};
 
@@ -444,6 +445,31 @@ impl Node {
             .filter(has_model)
             .cloned()
             .collect()
+    }
+
+    /// Returns true if an engine of the model has a KV-cache group without full attention, by its
+    /// registration or its events. O(streams).
+    pub(crate) fn is_hybrid_model(&self, tenant: &str, model: &str) -> bool {
+        let workers = self.workers_of_model(tenant, model);
+        workers
+            .iter()
+            .any(|worker| self.is_hybrid_worker(&worker.definition.spec))
+    }
+
+    /// Like [`Self::is_hybrid_model`], for one worker.
+    pub(crate) fn is_hybrid_worker(&self, worker: &WorkerSpec) -> bool {
+        let index = self.index();
+        let indexed = index.worker_streams(&worker.id).into_iter();
+        let mut streams = indexed.flat_map(|indexed| indexed.streams);
+        let is_registered = worker
+            .groups
+            .iter()
+            .any(|group| group.kind != GroupKind::Full);
+        is_registered
+            || streams.any(|(rank, ..)| {
+                let stream = StreamId::new(worker.id.clone(), rank);
+                index.internal().has_other_attention(&stream)
+            })
     }
 
     /// Returns a number that changes with every change of a worker.

@@ -1,6 +1,6 @@
 //! This node's evidence for the self-check, whose rules are in `hits/self_check/`.
 
-use kvindex_core::internal::StreamRef;
+use kvindex_core::internal::{EngineRole, StreamRef};
 use kvindex_core::query::NoMatch;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{DpRank, Query, StreamId, WorkerId};
@@ -8,7 +8,7 @@ use kvindex_engines::workers::WorkerDefinition;
 use kvindex_ingest::TrustState;
 use kvindex_traffic::{MAX_MINUTES, TimeStep, TokenSums, Window};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -128,30 +128,34 @@ impl Node {
             return None;
         }
         let hits = self.hits.get(tenant, model)?;
-        let now_ms = self.unix_ms();
-        let evidence = hits.evidence(now_ms);
-        if evidence.has_counters {
-            return Some(evidence);
-        }
-        hits.record_streams(self.count_streams(tenant, model), now_ms);
-        Some(hits.evidence(now_ms))
+        Some(hits.evidence(self.count_streams(tenant, model), self.unix_ms()))
     }
 
-    /// Counts the streams of a model by their states. O(streams).
+    /// Counts the streams that may get a model's prompts, by their states. O(streams).
     fn count_streams(&self, tenant: &str, model: &str) -> StreamCounts {
+        let unplaced = self.unplaced_streams(tenant, model).into_iter();
+        let unplaced: HashSet<_> = unplaced.map(|(stream, _)| stream).collect();
         let mut counts = StreamCounts::default();
         for worker in self.workers_of_model(tenant, model) {
-            let streams = self.followed_streams(&worker.definition);
-            let unseen = worker
-                .definition
-                .unseen_ranks
-                .len()
-                .max(usize::from(streams.is_empty()));
+            let definition = &worker.definition;
+            let role = EngineRole::from_label(definition.spec.role.as_deref());
+            if worker.drained || definition.pod_unready || !role.computes_prompts() {
+                continue;
+            }
+            let streams = self.followed_streams(definition);
+            let unseen = definition.unseen_ranks.len();
+            let unseen = unseen.max(usize::from(streams.is_empty()));
             counts.all += streams.len() + unseen;
             counts.unreliable += unseen;
+            counts.has_hybrid |= self.is_hybrid_worker(&definition.spec);
             for stream in streams {
-                counts.unreliable += usize::from(!stream.is_followed);
-                counts.partial += usize::from(stream.state == TrustState::Partial);
+                let id = StreamId::new(definition.spec.id.clone(), stream.dp_rank);
+                if stream.state == TrustState::Partial {
+                    counts.partial += 1;
+                    counts.unplaced += usize::from(unplaced.contains(&id));
+                } else if !stream.is_followed || unplaced.contains(&id) {
+                    counts.unreliable += 1;
+                }
             }
         }
         counts
@@ -204,7 +208,6 @@ impl Node {
     ) -> Option<EventProgress> {
         let mut progress = EventProgress {
             mark: 0,
-            is_complete: true,
             is_followed: true,
         };
         for worker in workers {
@@ -216,7 +219,6 @@ impl Node {
                 if own_address.is_some_and(|own| own != address) {
                     continue;
                 }
-                progress.is_complete &= stream.state != TrustState::Partial;
                 progress.is_followed &= stream.is_followed;
                 progress.mark = progress.mark.wrapping_add(stream.applied_at_ms);
             }

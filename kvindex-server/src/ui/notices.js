@@ -56,6 +56,9 @@ function hitNotices(hits) {
   return [
     ...hits.findings.map((finding) => notice("", finding)),
     ...hits.models.flatMap((model) => model.findings.filter(isFault).map((finding) => notice(`Model ${modelName(model)}: `, finding))),
+    ...hits.models
+      .filter((model) => model.missing_prompts !== "")
+      .map((model) => ({ level: "", text: `Model ${modelName(model)}: ${model.missing_prompts}` })),
     ...[...unchecked].map(([reason, models]) => {
       const names = someNames(models.map(modelName), MAX_NAMES);
       return { level: "", text: `Matches of ${names} were not checked against the engines.`, details: reason };

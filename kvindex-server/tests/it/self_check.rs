@@ -1,12 +1,14 @@
 //! The self-check on real nodes. Its rules are tested in `hits/self_check/`, and its alerts in
 //! testing/e2e/test_game_day.py.
 
+use kvindex_emulator::recording::{Publisher, PublisherOptions, Recording, Truth, cases_dir};
 use kvindex_proto::v1;
 use kvindex_testkit::engine::ScriptedEngine;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{stored, tokens, worker};
 use kvindex_testkit_node::{TestCluster, TestNode, config};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 const MISMATCH: &str = r#"kvindex_self_check_finding{tenant="default",model="llama",cause="prompt_mismatch",level="alarm"}"#;
 
@@ -97,6 +99,69 @@ async fn every_node_judges_the_checks_of_the_cluster() {
     for node in nodes {
         until_causes(node, &[]).await;
     }
+}
+
+/// Queries prompts of a recording just before its engine stores them.
+async fn check_recorded_prompts(case: &str, is_hybrid: bool) {
+    const STORED: &str =
+        r#"kvindex_prompt_checks_total{tenant="default",model="llama",result="ok"}"#;
+    let case = cases_dir().join(case);
+    let recording = Recording::open(&case).unwrap();
+    let publisher = Publisher::start(recording, PublisherOptions::default()).unwrap();
+    let mut node = TestNode::start().await;
+    node.register_as(v1::RegisterRequest {
+        endpoint: publisher.endpoints()[0].publish.clone(),
+        ..worker("a")
+    })
+    .await;
+    assert!(publisher.wait_for_subscribers(Duration::from_secs(60)));
+    let matched = async |token_ids: &[u32]| {
+        let mut request = query(token_ids);
+        request["skip_hits"] = true.into();
+        let (_, answer) = node.post("/v1/match", &request).await;
+        answer["workers"][0]["matched_tokens"].as_u64().unwrap_or(0)
+    };
+    let mut checks = 0;
+    for checkpoint in Truth::open(&case).unwrap().take(6) {
+        let checkpoint = checkpoint.unwrap();
+        let mut gains = Vec::new();
+        for asked in checkpoint
+            .queries
+            .iter()
+            .filter(|asked| asked.salt.is_none() && asked.lora.is_none())
+        {
+            let expected = asked.engines[0].expected_tokens();
+            gains.push((
+                expected.saturating_sub(matched(&asked.tokens).await),
+                expected,
+                &asked.tokens,
+            ));
+        }
+        let (gain, expected, token_ids) = gains.into_iter().max().unwrap();
+        // Only the first events show how the engine hashes a prompt.
+        if checkpoint.checkpoint > 0 && gain >= 48 {
+            repeat(&node, 1, "/v1/match", &query(token_ids)).await;
+            checks += 1;
+        }
+        publisher.play_until(checkpoint.pos).unwrap();
+        wait::until("the events are applied", async || {
+            wait::equal(matched(token_ids).await, expected)
+        })
+        .await;
+        node.wait_for_metric(STORED, checks).await;
+    }
+    assert!(checks >= 2, "{}", case.display());
+    assert_eq!(
+        hits(&node).await.models[0].summary.contains("hybrid"),
+        is_hybrid
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prompts_of_real_engines_are_found() {
+    check_recorded_prompts("offload-lookahead1-v0.35.0", false).await;
+    check_recorded_prompts("hybrid-swa-lookahead1-v0.35.0", true).await;
+    check_recorded_prompts("hybrid-mamba-lookahead1-v0.35.0", true).await;
 }
 
 async fn node_with_dialects() -> (TestNode, ScriptedEngine) {

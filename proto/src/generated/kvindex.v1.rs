@@ -821,6 +821,10 @@ pub struct ExplainResponse {
     /// How current the answer is.
     #[prost(message, optional, tag = "6")]
     pub freshness: ::core::option::Option<Freshness>,
+    /// Whether one of these workers has a KV-cache group without full attention, such as Mamba or a sliding window. It may
+    /// then reuse less than the prefix that two prompts share.
+    #[prost(bool, tag = "7")]
+    pub hybrid_model: bool,
 }
 /// Why one worker's match has its length.
 #[cfg_attr(
@@ -1165,9 +1169,13 @@ pub struct ModelHits {
     /// pickers and routers, not samples.
     #[prost(message, repeated, tag = "21")]
     pub losses: ::prost::alloc::vec::Vec<CacheLoss>,
-    /// Why the self-check could not compare the latest queries with the engines' counters, in sentences; otherwise empty.
+    /// Why the self-check could not tell whether engines store the queried prompts, in sentences; otherwise empty.
     #[prost(string, tag = "22")]
     pub not_checked: ::prost::alloc::string::String,
+    /// How many of the latest checked prompts no engine has stored, in sentences. Empty if there are none, or if they are
+    /// a finding.
+    #[prost(string, tag = "23")]
+    pub missing_prompts: ::prost::alloc::string::String,
 }
 /// The tokens that were computed again for one cause.
 #[cfg_attr(

@@ -89,7 +89,9 @@ impl ScrapedLoad {
         }
     }
 
-    fn total(&self) -> EngineScrape {
+    /// Returns the load of all ranks together.
+    #[must_use]
+    pub fn total(&self) -> EngineScrape {
         let scrapes = || self.0.iter().map(|load| load.scrape);
         let running = scrapes().map(|scrape| scrape.running);
         let waiting = scrapes().map(|scrape| scrape.waiting);

@@ -22,8 +22,7 @@ use crate::requests::json::{for_each_field, for_each_item};
 use crate::requests::needle::Needle;
 use crate::requests::parts::{PartField, PartKind, PartList, PartText, RequestPart};
 
-/// The roles of messages that do not come from the model, as JSON strings.
-const CLIENT_ROLES: [&str; 4] = [r#""system""#, r#""developer""#, r#""user""#, TOOL_ROLE];
+/// The role of a tool's result, as a JSON string.
 const TOOL_ROLE: &str = r#""tool""#;
 /// Matches the tag that ends the reasoning in an answer's text, however the tag's brackets are
 /// escaped.
@@ -352,7 +351,8 @@ impl OutlineBuilder {
             Some(r#""system""# | r#""developer""#) if !self.listed.has_dialogue() => {
                 PartKind::System
             }
-            Some(role) if CLIENT_ROLES.contains(&role) => PartKind::Input,
+            Some(r#""system""# | r#""developer""#) => PartKind::LaterSystem,
+            Some(TOOL_ROLE) => PartKind::Input,
             _ if self.has_thoughts || THOUGHT_END.is_in(message.as_bytes()) => PartKind::Reasoning,
             _ => PartKind::Answer,
         }

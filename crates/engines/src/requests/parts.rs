@@ -45,8 +45,10 @@ pub enum PartKind {
     Answer,
     /// An answer with the model's reasoning, which many chat templates drop later.
     Reasoning,
-    /// A tool's result, or a later system message.
+    /// A tool's result.
     Input,
+    /// A system or developer message after another message. Many chat templates move it to the top.
+    LaterSystem,
 }
 
 /// The parts that are compared as one list.
@@ -179,6 +181,10 @@ impl FromStr for PartPath {
     }
 }
 
+/// Why an engine of a hybrid model may reuse less than the prefix that two prompts share.
+pub const HYBRID_LIMIT: &str = "This is a hybrid model, with Mamba or sliding-window layers. An engine reuses a prefix \
+    only if it has kept their state at the prefix's end, which it often has not.";
+
 /// The words for a cause of lost cache hits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CauseText {
@@ -195,11 +201,11 @@ impl Section {
         match self {
             Self::Tools => CauseText {
                 event: "The tools changed",
-                remedy: "Send the same tools in the same order in every turn. To restrict them, say so in a new message.",
+                remedy: "Send the same tools in the same order in every turn. To restrict them, say so in a new user message.",
             },
             Self::System => CauseText {
                 event: "The system prompt changed",
-                remedy: "Keep it the same in every turn. Put a date, a mode or other changing text into a new message.",
+                remedy: "Keep it the same in every turn. Put a date, a mode or other changing text into a new user message.",
             },
             Self::Messages => CauseText {
                 event: "An earlier message changed",
@@ -221,7 +227,9 @@ impl PartKind {
             Self::Setting => Section::Settings,
             Self::Tool => Section::Tools,
             Self::System => Section::System,
-            Self::User | Self::Answer | Self::Reasoning | Self::Input => Section::Messages,
+            Self::User | Self::Answer | Self::Reasoning | Self::Input | Self::LaterSystem => {
+                Section::Messages
+            }
         }
     }
 
@@ -450,7 +458,7 @@ mod tests {
         for (request, expected) in [
             (
                 json!({"model": "m", "tools": [{"name": "a"}, {"name": "b"}], "messages": [system, user, system]}),
-                "model Setting, tools[0] Tool, tools[1] Tool, messages[0] System, messages[1] User, messages[2] Input",
+                "model Setting, tools[0] Tool, tools[1] Tool, messages[0] System, messages[1] User, messages[2] LaterSystem",
             ),
             (
                 json!({"system": [{"text": "a"}, {"text": "b"}], "messages": [user, thought]}),

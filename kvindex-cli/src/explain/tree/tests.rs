@@ -45,6 +45,7 @@ fn answer(workers: Vec<v1::WorkerExplanation>) -> v1::ExplainResponse {
         prompt_tokens: 100,
         timing: None,
         no_match: None,
+        hybrid_model: false,
     }
 }
 

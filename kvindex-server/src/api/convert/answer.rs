@@ -115,6 +115,7 @@ impl MatchAnswer {
 /// Converts the result of an `Explain` call.
 pub(crate) fn explain_response(
     explained: ExplainResult,
+    hybrid_model: bool,
     pool: Option<&PoolAnswer>,
     decode_us: u64,
     freshness: v1::Freshness,
@@ -165,6 +166,7 @@ pub(crate) fn explain_response(
         pool: pool.map(pool_match),
         freshness: Some(freshness),
         no_match: explained.no_match.as_ref().map(no_match),
+        hybrid_model,
     }
 }
 

@@ -16,13 +16,11 @@ use crate::hits::engines::step_at;
 const EXPIRY_MS: u64 = 60_000;
 /// Minimum number of queries for a finding. Fewer may be a typing mistake.
 const MIN_QUERIES: u64 = 10;
-/// Minimum number of queries for an alarm, and their minimum share of their tenant's queries. Any
-/// user of a router can cause a few, for example with the name of a retired model.
+/// Minimum number of queries for an alarm.
 const MIN_ALARM_QUERIES: u64 = 30;
-const MIN_ALARM_SHARE: f64 = 0.1;
-/// Minimum share of queries that are invalid or fit no worker. It is above a half, because a router
-/// may query once for its prefill engines, and once for decode engines that are not registered.
-const MIN_UNMATCHABLE_SHARE: f64 = 0.6;
+/// Minimum share of failed queries for an alarm. It is above a half, because a router may also ask
+/// for decode engines that are not registered, or for the models of a provider.
+const MIN_FAILED_SHARE: f64 = 0.6;
 const MAX_TENANTS: usize = 256;
 const MAX_ENTRIES_PER_TENANT: usize = 8;
 /// Length to which a model name is cut, in characters.
@@ -118,8 +116,7 @@ impl QueryFailure {
             self,
             Self::Invalid { .. } | Self::FilteredOut { .. } | Self::OtherBlockSize { .. }
         );
-        if queries < MIN_QUERIES || has_arrived || (is_unmatchable && share < MIN_UNMATCHABLE_SHARE)
-        {
+        if queries < MIN_QUERIES || has_arrived || (is_unmatchable && share < MIN_FAILED_SHARE) {
             return None;
         }
         let (cause, message, remedy) =
@@ -128,7 +125,7 @@ impl QueryFailure {
             cause,
             // Any client that reaches the port can cause a 401.
             is_alarm: queries >= MIN_ALARM_QUERIES
-                && share >= MIN_ALARM_SHARE
+                && share >= MIN_FAILED_SHARE
                 && *self != Self::Unauthenticated,
             message,
             remedy,
@@ -155,7 +152,8 @@ impl QueryFailure {
                 format!(
                     "{queries} asked for the model {model:?}, which tenant {tenant:?} does not have. {known}"
                 ),
-                "Correct the router's model name or the tenant of its token, or register the model's engines.",
+                "Correct the router's model name or the tenant of its token, or register the model's engines. If the \
+                 name is an adapter's, ask for the base model, and send the adapter as lora_name.",
             ),
             Self::Invalid { call, .. } => (
                 UNMATCHABLE,

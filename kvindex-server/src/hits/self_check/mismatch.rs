@@ -1,207 +1,210 @@
 //! Decides `prompt_mismatch` from the checks of all nodes: do engines store the queried prompts?
 //!
-//! A prompt is also missing if the router refused its request, answered it from a cache, or sent it
-//! to an engine whose events do not arrive. So missing prompts count only if engines stored other
-//! blocks instead. For example, routers have queried 100,000 tokens, of which 40,000 are in missing
-//! prompts:
+//! A prompt is missing if the router asks about another prompt than the engine sees. But it is also
+//! missing if its request was refused, cancelled, or served elsewhere, and only a route report tells
+//! these apart. So the verdict depends on the evidence:
 //!
 //! ```text
-//! engines with events have served   60,000   The stored prompts explain that. The others were not
-//!                                            served there, and do not count.
-//!                                  100,000   40,000 tokens belong to no stored prompt. So engines
-//!                                            got the missing ones in another form.
+//! missing prompts       further evidence                        verdict
+//! 90 %                  engines store other blocks              alarm
+//! 10 % in two periods   reports say that they were served       alarm
+//! 10 % in two periods   requests miss a cache at another        warning that names both causes
+//!                       engine, or there is only one cache
+//! any                   none                                    only the count
 //! ```
-//!
-//! Without the engines' token counters, the two cases look alike, unless nearly all are missing.
 
 use kvindex_traffic::{TimeStep, Window};
 
-use super::prompt_checks::CheckSums;
-use super::{EngineEvidence, EngineWork, RouterEvidence};
+use super::prompt_checks::{CheckSums, MAX_WAIT_MS, MIN_WAIT_MS};
+use super::{EngineEvidence, ModelVerdict, RouterEvidence};
 use crate::hits::HitFinding;
-use crate::hits::advice::PROMPT_MISMATCH;
 
-/// A *period* is the shortest run of at least this many time steps that has this many results.
-const MIN_STEPS: usize = 4;
+/// A *period* is the shortest run of at least this many time steps that has this many results. In
+/// less than a minute, nearly all queries may belong to a few conversations that run elsewhere.
+const MIN_STEPS: usize = 6;
 const MIN_SAMPLES: u32 = 30;
-/// Share of missing prompts above which one period raises the alarm.
-const ALARM_SHARE: f64 = 0.5;
-/// Share from which two periods in a row raise the warning.
-const WARNING_SHARE: f64 = 0.1;
-/// Share that raises the alarm if the engines have no token counters, or some queries are unknown.
-const CLEAR_SHARE: f64 = 0.9;
-/// A router may query a prompt this often for one request, for example once for each candidate.
-const MAX_QUERIES_PER_REQUEST: f64 = 8.0;
+/// Share of missing prompts from which one period is enough for the alarm.
+const ALARM_SHARE: f64 = 0.9;
+/// Share from which two periods in a row count. Trouble at as many streams could cause that.
+const LASTING_SHARE: f64 = 0.1;
+/// Trouble at this share of the streams or less cannot hide [`ALARM_SHARE`] of the prompts.
+const MINORITY: f64 = 0.5;
 
-const TOO_FEW: &str = "Fewer than 30 sampled queries have a result. A prompt that no engine stores has one after 75 s.";
-const NOT_SERVED: &str =
-    "Engines with current events have not served the queried prompts. See `kvindex workers`.";
+const OTHER_CAUSE: &str = "Either these requests were refused, cancelled or served elsewhere, or";
+const REMEDY: &str = "Compare the router's query with the engine's prompt: tokenizer and first token (BOS), chat \
+    template and tools, adapter (lora_name), cache salt and images. `kvindex explain --request FILE` shows what an \
+    engine makes of a request. If a request that was just served does not match there, the command says why.";
 
-/// The checks and the engines' work in consecutive time steps.
+const TOO_FEW: &str = "Fewer than 30 sampled queries have a result. A prompt that no engine stores has one after \
+    75 s, if engines store other blocks meanwhile.";
+const QUEUED: &str = "The queried requests may still wait in an engine's queue.";
+const RECOVERING: &str = "The index is still recovering prefixes whose events it has missed, or was within the last \
+    minutes.";
+const UNRELIABLE: &str = "Some engines cache no prefixes, or their events do not arrive, or did not within the last \
+    minutes. See `kvindex workers`.";
+
+/// The results of the checks in consecutive time steps.
 #[derive(Debug, Default)]
 struct Period {
     checks: CheckSums,
-    work: EngineWork,
-}
-
-/// The results of a period that count.
-#[derive(Debug, Clone, Copy)]
-struct Tally {
-    stored: u32,
+    /// The missing prompts that count.
     missing: u32,
-    /// Whether the missing prompts are known to have reached an engine.
-    is_certain: bool,
+    steps_with_missing: usize,
+    steps_with_stores: usize,
+    /// Whether this period and the one before it both reach [`LASTING_SHARE`].
+    is_lasting: bool,
 }
 
-impl Tally {
-    fn samples(self) -> u32 {
-        self.stored + self.missing
-    }
-
-    fn share(self) -> f64 {
-        f64::from(self.missing) / f64::from(self.samples().max(1))
-    }
-}
-
-/// Returns a finding if engines store other blocks than routers query.
-///
-/// # Errors
-/// Returns the reason, as a sentence, if the prompts could not be checked.
+/// Returns the verdict on the queried prompts.
 pub(super) fn judge(
     routers: &RouterEvidence,
     engines: &EngineEvidence,
     window: Window,
-) -> Result<Option<HitFinding>, &'static str> {
+    now_ms: u64,
+) -> ModelVerdict {
     // A stored prompt has its result before a missing one, so a step counts only once it is complete.
     let is_complete = |step: &TimeStep| {
-        routers
-            .checks
-            .get(*step)
-            .is_none_or(|sums| sums.waiting == 0)
+        let sums = routers.checks.get(*step);
+        sums.is_none_or(|sums| sums.waiting == 0)
     };
     let complete: Vec<_> = window.steps().take_while(is_complete).collect();
-    let mut newest_first = complete.into_iter().rev();
-    let latest = Period::next(&mut newest_first, routers, engines).ok_or(TOO_FEW)?;
-    let tally = latest.tally(routers, engines);
-    if tally.samples() < MIN_SAMPLES {
-        return Err(NOT_SERVED);
+
+    // A report names a stream that was live, so it counts whatever the other streams do.
+    if let Some(served) = Period::latest(&complete, routers, engines, |sums| sums.mismatched)
+        && (served.is_lasting || served.share() >= ALARM_SHARE)
+    {
+        return served.finding(true, "Reports say that engines served them. So");
     }
-    let is_alarm = tally.is_certain && tally.share() > ALARM_SHARE;
-    let lasts = Period::next(&mut newest_first, routers, engines)
-        .is_some_and(|earlier| earlier.tally(routers, engines).share() >= WARNING_SHARE);
-    if !is_alarm && (tally.share() < WARNING_SHARE || !lasts) {
-        return Ok(None);
+
+    let last_trouble = |is_large: fn(f64) -> bool| {
+        let steps = engines.work.within(window);
+        steps
+            .filter(|(_, work)| is_large(work.troubled_streams))
+            .last()
+    };
+    let period_after = |trouble: Option<TimeStep>| {
+        let steps = &complete[complete.partition_point(|step| Some(*step) <= trouble)..];
+        Period::latest(steps, routers, engines, |sums| {
+            sums.mismatched + sums.missing
+        })
+    };
+    let wide_trouble = last_trouble(|share| share > MINORITY);
+    if let Some(period) = period_after(wide_trouble.map(|(step, _)| step))
+        && period.share() >= ALARM_SHARE
+        && period.has_other_stores()
+    {
+        return period.finding(true, OTHER_CAUSE);
     }
-    let token = latest
-        .checks
-        .positions
-        .sorted()
-        .first()
-        .map_or(0, |(token, _)| *token);
-    Ok(Some(finding(tally, token, is_alarm)))
+
+    let trouble = last_trouble(|share| share >= LASTING_SHARE);
+    let queued_ms = engines
+        .queued_since_ms
+        .map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
+    match (period_after(trouble.map(|(step, _)| step)), trouble) {
+        // Behind such a queue, only the stored prompts get a result.
+        _ if queued_ms > MAX_WAIT_MS => ModelVerdict::not_checked(QUEUED),
+        (Some(period), _) if period.is_lasting && (engines.has_detours || engines.caches == 1) => {
+            period.finding(false, OTHER_CAUSE)
+        }
+        (Some(period), _) => period.count(),
+        (None, Some((_, work))) if work.is_recovering => ModelVerdict::not_checked(RECOVERING),
+        (None, Some(_)) => ModelVerdict::not_checked(UNRELIABLE),
+        (None, None) if queued_ms > MIN_WAIT_MS => ModelVerdict::not_checked(QUEUED),
+        (None, None) => ModelVerdict::not_checked(TOO_FEW),
+    }
 }
 
 impl Period {
+    /// Returns the period at the end of `steps`; `None` if they have too few results. `missing`
+    /// selects the missing prompts that count.
+    fn latest(
+        steps: &[TimeStep],
+        routers: &RouterEvidence,
+        engines: &EngineEvidence,
+        missing: fn(&CheckSums) -> u32,
+    ) -> Option<Self> {
+        let mut newest_first = steps.iter().copied().rev();
+        let mut latest = Self::next(&mut newest_first, routers, engines, missing)?;
+        let earlier = Self::next(&mut newest_first, routers, engines, missing);
+        let is_large = |period: &Self| period.share() >= LASTING_SHARE;
+        latest.is_lasting = is_large(&latest) && earlier.as_ref().is_some_and(is_large);
+        Some(latest)
+    }
+
     /// Takes the steps of one period; `None` if all of them have too few results.
     fn next(
         steps: &mut impl Iterator<Item = TimeStep>,
         routers: &RouterEvidence,
         engines: &EngineEvidence,
+        missing: fn(&CheckSums) -> u32,
     ) -> Option<Self> {
         let mut period = Self::default();
         for (step, length) in steps.zip(1..) {
             if let Some(checks) = routers.checks.get(step) {
                 period.checks.merge(checks);
+                period.steps_with_missing += usize::from(missing(checks) > 0);
             }
-            period
-                .work
-                .merge(engines.work.get(step).copied().unwrap_or_default());
-            let checks = &period.checks;
-            if length >= MIN_STEPS
-                && checks.stored + checks.mismatched + checks.missing >= MIN_SAMPLES
-            {
+            let work = engines.work.get(step);
+            period.steps_with_stores +=
+                usize::from(work.is_some_and(|work| work.stored_blocks > 0));
+            period.missing = missing(&period.checks);
+            if length >= MIN_STEPS && period.samples() >= MIN_SAMPLES {
                 return Some(period);
             }
         }
         None
     }
 
-    fn tally(&self, routers: &RouterEvidence, engines: &EngineEvidence) -> Tally {
-        let checks = &self.checks;
-        let reported = Tally {
-            stored: checks.stored,
-            missing: checks.mismatched,
-            is_certain: true,
+    fn samples(&self) -> u32 {
+        self.checks.stored + self.missing
+    }
+
+    fn share(&self) -> f64 {
+        f64::from(self.missing) / f64::from(self.samples())
+    }
+
+    /// Returns true if engines have stored blocks while the prompts went missing, and not just at
+    /// the end of an outage.
+    fn has_other_stores(&self) -> bool {
+        2 * self.steps_with_stores >= self.steps_with_missing
+    }
+
+    fn fact(&self) -> String {
+        let samples = self.samples();
+        format!(
+            "No engine stored the prompts of {} of {samples} sampled queries.",
+            self.missing
+        )
+    }
+
+    /// Returns a verdict with a finding. `lead` begins the sentence about a wrong query.
+    fn finding(&self, is_alarm: bool, lead: &str) -> ModelVerdict {
+        let commonest = self.checks.positions.sorted().first();
+        let token = commonest.map_or(0, |(token, _)| *token);
+        let finding = HitFinding {
+            cause: "prompt_mismatch",
+            is_alarm,
+            message: format!(
+                "{} {lead} the router asks about another prompt than the engine sees, from token {token} on.",
+                self.fact()
+            ),
+            remedy: REMEDY,
         };
-        let all = Tally {
-            missing: checks.mismatched + checks.missing,
-            ..reported
-        };
-        if engines.has_counters {
-            // Uncounted queries look like unexplained work too.
-            let is_clear = !routers.is_incomplete || all.share() >= CLEAR_SHARE;
-            return if is_clear && self.has_unexplained_work() {
-                all
-            } else {
-                reported
-            };
+        ModelVerdict {
+            findings: vec![finding],
+            ..ModelVerdict::default()
         }
-        let unreliable = self.work.unreliable_streams;
-        if all.share() >= CLEAR_SHARE && unreliable <= 0.5 {
-            all
-        } else if unreliable > 0.0 || checks.missing < checks.mismatched {
-            reported
+    }
+
+    fn count(&self) -> ModelVerdict {
+        let note = if self.checks.mismatched > 0 {
+            "Reports say that engines served some of them."
         } else {
-            Tally {
-                is_certain: false,
-                ..all
-            }
+            "That is normal if as many requests are refused, cancelled or served elsewhere."
+        };
+        ModelVerdict {
+            missing_prompts: (self.missing > 0).then(|| format!("{} {note}", self.fact())),
+            ..ModelVerdict::default()
         }
-    }
-
-    /// Returns true if the engines have served enough other tokens to be the missing prompts.
-    fn has_unexplained_work(&self) -> bool {
-        let missing = self.checks.missing_tokens;
-        let served = self.work.indexed_tokens as f64;
-        let unexplained = served - (self.checks.queried_tokens - missing);
-        let expected = missing.min(served.max(missing / MAX_QUERIES_PER_REQUEST));
-        2.0 * unexplained >= expected
-    }
-}
-
-fn finding(tally: Tally, token: u32, is_alarm: bool) -> HitFinding {
-    let evidence = format!("{} of {} sampled queries", tally.missing, tally.samples());
-    let (message, remedy) = if !tally.is_certain {
-        (
-            format!("No engine stored the prompts of {evidence}. Most match up to token {token}."),
-            "Either these requests did not reach an engine with events, or the router's tokenizer or chat template \
-             differs from the engine's. To tell these apart, give each worker an address whose /metrics the nodes \
-             can read.",
-        )
-    } else if is_alarm {
-        (
-            format!(
-                "The prompt that the router asks about differs from the one that the engine sees, from token {token} \
-                 on ({evidence})."
-            ),
-            "Run `kvindex explain --request FILE` with a request that an engine has just served. If that matches, \
-             compare the router's tokenizer, first token (BOS), chat template, cache salt and adapter with the \
-             engine's. Otherwise the index lacks events, and the command says why.",
-        )
-    } else {
-        (
-            format!(
-                "Some prompts that routers ask about differ from those that the engines see, mostly from token \
-                 {token} on ({evidence})."
-            ),
-            "Look for one router with another tokenizer, or for one kind of request whose chat template differs, such \
-             as those with tools. `kvindex explain --request FILE` shows what the engine makes of a request.",
-        )
-    };
-    HitFinding {
-        cause: PROMPT_MISMATCH,
-        is_alarm,
-        message,
-        remedy,
     }
 }

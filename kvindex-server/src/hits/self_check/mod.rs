@@ -1,16 +1,17 @@
 //! The rules of the *self-check*, which finds an index that runs but does not help.
 //!
 //! Routers fail open, so such an index causes no error. But engines should store the prompts that
-//! routers query (`prompt_checks.rs`, `mismatch.rs`), and announce what they compute (`stalls.rs`).
-//! `failed_queries.rs` counts the queries that cannot match, and `stopped_queries.rs` notices when
-//! none arrive any more. No rule needs route reports, and each stays quiet if its evidence is
-//! ambiguous.
+//! routers query (`prompt_checks.rs`, `mismatch.rs`) once these have left their queues
+//! (`queues.rs`), and announce what they compute (`stalls.rs`). `failed_queries.rs` counts the
+//! queries that cannot match, and `stopped_queries.rs` notices when none arrive any more. No rule
+//! needs route reports. If the evidence fits two causes, a finding names both.
 //!
 //! `api/self_check.rs` collects the evidence of all nodes, and publishes the verdict.
 
 mod failed_queries;
 mod mismatch;
 pub(super) mod prompt_checks;
+mod queues;
 #[cfg(test)]
 mod self_check_test;
 mod stalls;
@@ -23,6 +24,7 @@ use super::HitFinding;
 use super::engines::step_at;
 pub(crate) use failed_queries::{FailedQueries, FailureSum, QueryFailure};
 pub(crate) use prompt_checks::{CheckResult, CheckSums};
+pub(super) use queues::QueueWatch;
 pub(super) use stalls::StallWatch;
 use stopped_queries::SteadyLoad;
 
@@ -34,21 +36,20 @@ const MAX_NAMES: usize = 5;
 pub(super) struct EngineWork {
     /// Prompt tokens by the engines' counters.
     pub(super) prompt_tokens: u64,
-    /// The part of them at engines whose new blocks the index should know.
-    pub(super) indexed_tokens: u64,
     /// Blocks that the engines have stored on their devices.
     pub(super) stored_blocks: u64,
-    /// The highest share of streams whose new blocks the index may have lacked. Only measured for
-    /// engines without counters.
-    pub(super) unreliable_streams: f64,
+    /// The highest share of streams with *trouble*: the index may have lacked their new blocks.
+    pub(super) troubled_streams: f64,
+    /// Whether most of these were recovering missed prefixes.
+    pub(super) is_recovering: bool,
 }
 
 impl EngineWork {
     pub(super) fn merge(&mut self, other: Self) {
         self.prompt_tokens = self.prompt_tokens.saturating_add(other.prompt_tokens);
-        self.indexed_tokens = self.indexed_tokens.saturating_add(other.indexed_tokens);
         self.stored_blocks += other.stored_blocks;
-        self.unreliable_streams = self.unreliable_streams.max(other.unreliable_streams);
+        self.troubled_streams = self.troubled_streams.max(other.troubled_streams);
+        self.is_recovering |= other.is_recovering;
     }
 }
 
@@ -57,7 +58,13 @@ impl EngineWork {
 pub(crate) struct EngineEvidence {
     pub(super) work: StepRing<EngineWork>,
     /// Whether any engine that computes prompts has token counters.
-    pub(crate) has_counters: bool,
+    pub(super) has_counters: bool,
+    /// The number of ranks that compute prompts.
+    pub(super) caches: usize,
+    /// Whether many of the computed tokens were cached at another engine.
+    pub(super) has_detours: bool,
+    /// The earliest arrival time of a request that may still wait in an engine's queue.
+    pub(super) queued_since_ms: Option<u64>,
     /// The workers that compute blocks without announcing them, in order.
     pub(super) stalled: Vec<WorkerId>,
     /// Whether no worker publishes events.
@@ -116,11 +123,20 @@ pub(crate) struct ModelVerdict {
     pub(crate) findings: Vec<HitFinding>,
     /// Why the queried prompts were not checked, if they were not.
     pub(crate) not_checked: Option<&'static str>,
+    /// How many of the checked prompts no engine has stored, as sentences, if that is no finding.
+    pub(crate) missing_prompts: Option<String>,
     /// Kept for the next verdict, because the evidence covers only some minutes.
     steady_load: Option<SteadyLoad>,
 }
 
 impl ModelVerdict {
+    fn not_checked(reason: &'static str) -> Self {
+        Self {
+            not_checked: Some(reason),
+            ..Self::default()
+        }
+    }
+
     /// Returns the verdict that follows `self`.
     pub(crate) fn next(
         &self,
@@ -129,23 +145,21 @@ impl ModelVerdict {
         now_ms: u64,
     ) -> Self {
         let window = Window::ending_with(step_at(now_ms), MAX_MINUTES);
-        let mut verdict = Self {
-            steady_load: SteadyLoad::update(self.steady_load, routers, engines, now_ms),
-            ..Self::default()
-        };
-        if !routers.has_calls(window) {
-            verdict.not_checked = Some("No router has queried this model in the last 10 minutes.");
+        let mut verdict = if !routers.has_calls(window) {
+            Self::not_checked("No router has queried this model in the last 10 minutes.")
         } else if engines.lacks_events {
-            verdict.not_checked = Some("The engines publish no KV events.");
-            verdict
-                .findings
-                .extend(engines.had_events.then(events_stopped));
-        } else {
-            match mismatch::judge(routers, engines, window) {
-                Ok(finding) => verdict.findings.extend(finding),
-                Err(reason) => verdict.not_checked = Some(reason),
+            Self {
+                findings: engines
+                    .had_events
+                    .then(events_stopped)
+                    .into_iter()
+                    .collect(),
+                ..Self::not_checked("The engines publish no KV events.")
             }
-        }
+        } else {
+            mismatch::judge(routers, engines, window, now_ms)
+        };
+        verdict.steady_load = SteadyLoad::update(self.steady_load, routers, engines, now_ms);
         if let Some(load) = verdict.steady_load.filter(|_| !routers.is_incomplete) {
             verdict
                 .findings

@@ -16,7 +16,7 @@
 //!
 //! A router's report only narrows the question. It withdraws a request that failed, ends the wait
 //! for one that was served, and names the stream that must have delivered the events.
-//! `mismatch.rs` judges the sums of these checks.
+//! `mismatch.rs` judges the results of these checks.
 
 use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
@@ -33,11 +33,11 @@ use crate::hits::engines::step_at;
 use crate::hits::history::name_hash;
 
 /// Shortest wait for a prompt without a report. It covers a queue of a minute, and the prefill.
-const MIN_WAIT_MS: u64 = 75_000;
+pub(super) const MIN_WAIT_MS: u64 = 75_000;
 /// Longest wait. A missing prompt is watched this long, so that a long queue is noticed.
-const MAX_WAIT_MS: u64 = 300_000;
-/// Wait after the reported end of a request, because the events or this node may lag.
-const WAIT_AFTER_END_MS: u64 = 10_000;
+pub(super) const MAX_WAIT_MS: u64 = 300_000;
+/// Longest usual delay from a query to the engine's queue, and from a request's end to its events.
+const MAX_LAG_MS: u64 = 10_000;
 /// Maximum number of ways in which a prompt is hashed. They differ if engines differ in their kind
 /// or block size.
 const MAX_HASHINGS: usize = 4;
@@ -176,32 +176,26 @@ impl WatchFilter {
 /// The sampled queries of one time step, by the results of their checks.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct CheckSums {
-    /// Estimated tokens of all queries, whether or not they were checked.
-    pub(super) queried_tokens: f64,
-    /// Estimated number of the `Schedule` calls among them.
+    /// Estimated number of `Schedule` calls, whether or not they were checked.
     pub(super) scheduled: f64,
     /// Samples whose check has no result yet.
-    pub(super) waiting: u32,
+    pub(in crate::hits) waiting: u32,
     pub(super) stored: u32,
     /// Samples that were not stored, although a report says that an engine served them.
     pub(super) mismatched: u32,
     /// Other samples that were not stored. Their requests may never have reached an engine.
     pub(in crate::hits) missing: u32,
-    /// The part of `queried_tokens` that the `missing` samples stand for.
-    pub(super) missing_tokens: f64,
     /// The samples that were not stored, by the length of their longest match.
     pub(super) positions: TopSums<u32>,
 }
 
 impl CheckSums {
     pub(crate) fn merge(&mut self, other: &Self) {
-        self.queried_tokens += other.queried_tokens;
         self.scheduled += other.scheduled;
         self.waiting += other.waiting;
         self.stored += other.stored;
         self.mismatched += other.mismatched;
         self.missing += other.missing;
-        self.missing_tokens += other.missing_tokens;
         self.positions.merge(&other.positions);
     }
 }
@@ -224,8 +218,7 @@ pub(crate) enum CheckResult {
 #[derive(Debug, Clone, Copy)]
 pub(in crate::hits) struct CheckedQuery {
     pub(in crate::hits) at_ms: u64,
-    /// The tokens and the number of the queries that the sample stands for.
-    pub(in crate::hits) tokens: f64,
+    /// The number of queries that the sample stands for.
     pub(in crate::hits) queries: f64,
     pub(in crate::hits) matched_tokens: u32,
     pub(in crate::hits) is_scheduled: bool,
@@ -304,7 +297,6 @@ impl PromptChecks {
             self.close(oldest);
         }
         let sums = self.sums.at(step_at(query.at_ms));
-        sums.queried_tokens += query.tokens;
         if query.is_scheduled {
             sums.scheduled += query.queries;
         }
@@ -348,7 +340,6 @@ impl PromptChecks {
         if let Some(check) = self.take(number).filter(|check| check.is_missing) {
             let sums = self.sums.at(step_at(check.query.at_ms));
             sums.missing = sums.missing.saturating_sub(1);
-            sums.missing_tokens -= check.query.tokens;
         }
     }
 
@@ -389,7 +380,6 @@ impl PromptChecks {
             sums.stored += 1;
             if is_missing {
                 sums.missing = sums.missing.saturating_sub(1);
-                sums.missing_tokens -= query.tokens;
             } else {
                 on_result(query.at_ms);
             }
@@ -410,10 +400,12 @@ impl PromptChecks {
     }
 
     /// Ends the wait of the checks that are due. `judge` returns the result for a prompt that no
-    /// engine has stored; `None` if that proves nothing. O(open checks).
+    /// engine has stored; `None` if that proves nothing. A prompt that was queried after
+    /// `queued_since_ms` may wait in an engine's queue, so it is not missing. O(open checks).
     pub(in crate::hits) fn expire(
         &mut self,
         now_ms: u64,
+        queued_since_ms: Option<u64>,
         mut judge: impl FnMut(&CheckedQuery, &RouteProgress) -> Option<CheckResult>,
     ) {
         // Wait half as long again as the slowest request, so that a growing queue stays covered.
@@ -421,15 +413,18 @@ impl PromptChecks {
         let mut ended = Vec::new();
         for (&number, check) in &mut self.open {
             let query = &check.query;
+            let may_be_queued = !matches!(check.route, RouteProgress::Served { .. })
+                && queued_since_ms.is_some_and(|since_ms| since_ms < query.at_ms + MAX_LAG_MS);
+            let is_only_watched = check.is_missing || may_be_queued;
             let due_ms = match check.route {
-                _ if check.is_missing => query.at_ms + MAX_WAIT_MS,
-                RouteProgress::Served { at_ms, .. } => at_ms + WAIT_AFTER_END_MS,
+                _ if is_only_watched => query.at_ms + MAX_WAIT_MS,
+                RouteProgress::Served { at_ms, .. } => at_ms + MAX_LAG_MS,
                 RouteProgress::Unreported | RouteProgress::Sent => query.at_ms + wait_ms,
             };
             if now_ms < due_ms {
                 continue;
             }
-            let result = if check.is_missing {
+            let result = if is_only_watched {
                 None
             } else {
                 judge(query, &check.route)
@@ -440,7 +435,6 @@ impl PromptChecks {
                     check.is_missing = true;
                     sums.waiting = sums.waiting.saturating_sub(1);
                     sums.missing += 1;
-                    sums.missing_tokens += query.tokens;
                     sums.positions.add(&query.matched_tokens, 1.0);
                 }
                 Some(CheckResult::PromptMismatch) => {

@@ -6,13 +6,15 @@ use kvindex_core::ids::Group;
 use kvindex_core::internal::{ChangeEvent, Namespace};
 use kvindex_core::{BatchSeq, DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerSpec};
 use kvindex_ingest::TrustState;
+use kvindex_proto::v1::RequestState;
 use std::collections::VecDeque;
 
 use super::prompt_checks::Hashing;
 use super::*;
 use crate::hits::engines::KnownEngines;
 use crate::hits::{
-    EngineCounters, EventProgress, EventSupply, FleetMatches, ModelHits, QueryContext, StreamCounts,
+    EngineCounters, EventProgress, EventSupply, FleetMatches, ModelHits, QueryContext, RouteReport,
+    StreamCounts,
 };
 
 const QUIET: [&str; 0] = [];
@@ -42,6 +44,16 @@ struct Load {
     has_events: bool,
     is_followed: bool,
     is_complete: bool,
+    /// Whether the new blocks continue a prefix that the index has missed.
+    is_unplaced: bool,
+    /// The engines of the model. All requests go to the first.
+    engines: usize,
+    /// Those of them whose streams are `live` in any case.
+    sound_engines: usize,
+    /// Whether many computed tokens were cached at another engine.
+    has_detours: bool,
+    /// Whether the router reports the requests that the engine has served.
+    reports: bool,
 }
 
 const HEALTHY: Load = Load {
@@ -58,6 +70,11 @@ const HEALTHY: Load = Load {
     has_events: true,
     is_followed: true,
     is_complete: true,
+    is_unplaced: false,
+    engines: 2,
+    sound_engines: 0,
+    has_detours: false,
+    reports: false,
 };
 const ALL_WRONG: Load = Load {
     right: 0,
@@ -143,8 +160,14 @@ impl Fleet {
             let prompt = self.query_new_prompt(load);
             self.queue.push_back((due_ms, prompt));
         }
-        for _ in 0..load.wrong + load.refused {
+        for _ in 0..load.wrong {
             self.query_new_prompt(load);
+        }
+        for _ in 0..load.refused {
+            self.query_new_prompt(Load {
+                reports: false,
+                ..load
+            });
         }
         for _ in 0..load.wrong + load.unqueried {
             let prompt = self.new_prompt();
@@ -161,7 +184,7 @@ impl Fleet {
         let query =
             Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(BLOCK_SIZE));
         let context = QueryContext {
-            will_report: false,
+            will_report: load.reports,
             is_scheduled: false,
             total_tokens: 0,
             repeated_tokens: 0,
@@ -169,15 +192,30 @@ impl Fleet {
         for _ in 0..load.queries_per_request {
             *self.matches.at(step_at(self.now_ms)) += 1;
             let tokens = query.prompt_tokens() as u64;
-            self.hits.record(
-                tokens,
-                &query,
-                &FleetMatches::default(),
-                context,
-                self.now_ms,
-            );
+            let matches = FleetMatches::default();
+            if let Some(sample) = self
+                .hits
+                .record(tokens, &query, &matches, context, self.now_ms)
+            {
+                self.report_served(sample);
+            }
         }
         prompt
+    }
+
+    fn report_served(&self, sample: u32) {
+        let report = RouteReport {
+            sample,
+            worker: self.worker.id.clone(),
+            dp_rank: DpRank(0),
+            state: RequestState::Ended,
+            is_unverified: false,
+            cached_tokens: None,
+            prompt_tokens: None,
+            has_usage: false,
+            pull_tokens: 0,
+        };
+        self.hits.report(report, &self.worker, self.now_ms);
     }
 
     fn serve(&mut self, load: Load) {
@@ -187,7 +225,8 @@ impl Fleet {
             self.queue.pop_front();
             self.counters.prompts.tokens += PROMPT_BLOCKS * u64::from(BLOCK_SIZE);
             *self.counters.prompts.requests.get_or_insert(0) += 1;
-            if load.has_events {
+            self.batches += u64::from(load.is_unplaced);
+            if load.has_events && !load.is_unplaced {
                 self.store_and_evict(
                     &blocks(prompt)[..(PROMPT_BLOCKS - load.unstored_blocks) as usize],
                 );
@@ -196,18 +235,11 @@ impl Fleet {
         self.counters.events = load.is_followed.then_some(EventProgress {
             mark: self.batches,
             is_followed: true,
-            is_complete: load.is_complete,
         });
+        self.counters.waiting = self.queue.len() as u32;
         if load.has_counters {
             self.hits
                 .read_counters(&self.worker, "address", self.counters, self.now_ms);
-        } else {
-            let streams = StreamCounts {
-                all: 1,
-                partial: usize::from(!load.is_complete),
-                unreliable: usize::from(!load.is_followed),
-            };
-            self.hits.record_streams(streams, self.now_ms);
         }
     }
 
@@ -267,7 +299,18 @@ impl Fleet {
             TrustState::Suspect
         };
         self.hits.expire_checks(self.now_ms, |_| Some(state));
-        let engines = self.hits.evidence(self.now_ms);
+        let troubled = load.engines - load.sound_engines;
+        let streams = StreamCounts {
+            all: load.engines,
+            partial: troubled * usize::from(!load.is_complete),
+            unplaced: troubled * usize::from(load.is_unplaced),
+            unreliable: troubled * usize::from(!load.is_followed),
+            has_hybrid: false,
+        };
+        let engines = EngineEvidence {
+            has_detours: load.has_detours,
+            ..self.hits.evidence(streams, self.now_ms)
+        };
         let routers = RouterEvidence {
             is_incomplete: load.lacks_node,
             ..self.routers()
@@ -277,7 +320,7 @@ impl Fleet {
 }
 
 #[test]
-fn mismatch_begins_and_ends_within_two_minutes() {
+fn mismatch_begins_and_ends_in_about_two_minutes() {
     for has_counters in [true, false] {
         let healthy = Load {
             has_counters,
@@ -288,7 +331,7 @@ fn mismatch_begins_and_ends_within_two_minutes() {
         assert_eq!(fleet.verdict.not_checked, None);
         assert_eq!(
             fleet.run(
-                120,
+                140,
                 Load {
                     has_counters,
                     ..ALL_WRONG
@@ -304,11 +347,29 @@ fn mismatch_begins_and_ends_within_two_minutes() {
 fn mismatch_is_found_whatever_else_the_fleet_does() {
     for (name, load) in [
         (
-            "most prompts",
+            "nearly all prompts",
             Load {
-                right: 2,
-                wrong: 3,
+                right: 1,
+                wrong: 10,
                 ..HEALTHY
+            },
+        ),
+        (
+            "a fifth of the prompts, with reports",
+            Load {
+                right: 4,
+                wrong: 1,
+                reports: true,
+                ..HEALTHY
+            },
+        ),
+        (
+            "one disconnected engine of three",
+            Load {
+                engines: 3,
+                sound_engines: 2,
+                is_followed: false,
+                ..ALL_WRONG
             },
         ),
         (
@@ -345,29 +406,81 @@ fn mismatch_is_found_whatever_else_the_fleet_does() {
 }
 
 #[test]
-fn a_minority_is_a_warning_only_if_it_lasts() {
-    let some_wrong = Load {
-        right: 4,
-        wrong: 1,
-        ..HEALTHY
-    };
-    let mut fleet = Fleet::new();
-    fleet.run(120, HEALTHY);
-    fleet.assert_quiet(20, some_wrong, "briefly");
-    fleet.assert_quiet(300, HEALTHY, "afterwards");
-    assert_eq!(fleet.run(200, some_wrong), MISMATCH_WARNING);
+fn some_missing_prompts_are_a_warning_only_if_they_last_and_may_do_harm() {
+    for (engines, has_detours) in [(1, false), (2, true)] {
+        let healthy = Load {
+            engines,
+            has_detours,
+            ..HEALTHY
+        };
+        let some_wrong = Load {
+            right: 4,
+            wrong: 1,
+            ..healthy
+        };
+        let mut fleet = Fleet::new();
+        fleet.run(120, healthy);
+        fleet.assert_quiet(20, some_wrong, "briefly");
+        fleet.assert_quiet(300, healthy, "afterwards");
+        assert_eq!(fleet.run(200, some_wrong), MISMATCH_WARNING);
+        let message = &fleet.verdict.findings[0].message;
+        assert!(message.contains("another prompt") && message.contains("cancelled"));
+    }
 }
 
 #[test]
-fn without_counters_missing_prompts_are_a_warning_that_names_both_causes() {
-    let mut fleet = Fleet::new();
+fn prompts_of_one_disconnected_engine_are_no_warning() {
     let load = Load {
-        refused: 10,
-        has_counters: false,
+        refused: 2,
+        engines: 3,
+        sound_engines: 2,
+        is_followed: false,
+        has_detours: true,
         ..HEALTHY
     };
-    assert_eq!(fleet.run(240, load), MISMATCH_WARNING);
-    assert!(fleet.verdict.findings[0].remedy.starts_with("Either"));
+    let mut fleet = Fleet::new();
+    fleet.assert_quiet(300, load, "disconnected");
+    assert!(fleet.verdict.not_checked.unwrap().contains("do not arrive"));
+}
+
+#[test]
+fn stuck_queue_gives_no_clean_verdict() {
+    let mut fleet = Fleet::new();
+    let mut stuck = EngineCounters {
+        waiting: 1,
+        ..EngineCounters::default()
+    };
+    stuck.prompts.requests = Some(7);
+    for _ in 0..400 {
+        fleet
+            .hits
+            .read_counters(&fleet.worker, "stuck", stuck, fleet.now_ms);
+        fleet.run(
+            1,
+            Load {
+                wrong: 3,
+                ..HEALTHY
+            },
+        );
+    }
+    assert!(fleet.verdict.not_checked.unwrap().contains("queue"));
+}
+
+#[test]
+fn missing_prompts_without_further_evidence_are_only_counted() {
+    let mut fleet = Fleet::new();
+    fleet.run(60, HEALTHY);
+    assert_eq!(fleet.verdict.missing_prompts, None);
+    fleet.assert_quiet(
+        300,
+        Load {
+            wrong: 5,
+            ..HEALTHY
+        },
+        "half",
+    );
+    let count = fleet.verdict.missing_prompts.unwrap();
+    assert!(count.contains("300 of 600 sampled queries"), "{count}");
 }
 
 #[test]
@@ -388,6 +501,22 @@ fn healthy_fleets_are_quiet_at_all_times() {
             "most requests are refused",
             Load {
                 refused: 15,
+                ..HEALTHY
+            },
+        ),
+        (
+            "a canary whose clients cancel",
+            Load {
+                refused: 10,
+                unqueried: 20,
+                ..HEALTHY
+            },
+        ),
+        (
+            "a batch job outlasts the users",
+            Load {
+                right: 0,
+                unqueried: 3,
                 ..HEALTHY
             },
         ),
@@ -480,6 +609,31 @@ fn a_growing_queue_lengthens_the_wait() {
 }
 
 #[test]
+fn requests_in_an_engines_queue_are_not_missing() {
+    for queue_seconds in [100, 900] {
+        let mut fleet = Fleet::new();
+        fleet.run(60, HEALTHY);
+        // The engine stores the prompts of an earlier batch job, behind which the requests wait.
+        for second in 0..queue_seconds {
+            let prompt = fleet.new_prompt();
+            fleet
+                .queue
+                .push_back((fleet.now_ms + 1000 * second, prompt));
+        }
+        let queued = Load {
+            queue_seconds,
+            ..HEALTHY
+        };
+        for _ in 0..1200 {
+            fleet.assert_quiet(1, queued, "a sudden queue");
+            assert_eq!(fleet.verdict.missing_prompts, None);
+        }
+        let reason = fleet.verdict.not_checked.unwrap_or_default();
+        assert_eq!(reason.contains("queue"), queue_seconds == 900, "{reason}");
+    }
+}
+
+#[test]
 fn decode_workers_are_no_evidence() {
     let mut fleet = Fleet::new();
     fleet.worker.role = Some("decode".into());
@@ -498,7 +652,7 @@ fn late_join_has_three_minutes_to_heal_and_is_checked_afterwards() {
         healed.assert_quiet(170, partial(ALL_WRONG), "while it heals");
         healed.assert_quiet(300, partial(HEALTHY), "after it has healed");
         assert_eq!(healed.verdict.not_checked, None);
-        assert_eq!(Fleet::new().run(330, partial(ALL_WRONG)), MISMATCH_ALARM);
+        assert_eq!(Fleet::new().run(350, partial(ALL_WRONG)), MISMATCH_ALARM);
     }
 }
 
@@ -519,7 +673,24 @@ fn check_that_could_not_run_says_why() {
                 wrong: 5,
                 ..disconnected
             },
-            "have not served",
+            "do not arrive",
+        ),
+        (
+            60,
+            Load {
+                is_complete: false,
+                ..ALL_WRONG
+            },
+            "recovering",
+        ),
+        (
+            400,
+            Load {
+                is_complete: false,
+                is_unplaced: true,
+                ..ALL_WRONG
+            },
+            "recovering",
         ),
     ] {
         let mut fleet = Fleet::new();
@@ -585,7 +756,7 @@ fn missing_events_are_an_alarm_only_for_a_queried_model_that_had_some() {
     let mut engines = KnownEngines::default();
     engines.add(&fleet.worker.id, 0, EventSupply::Absent);
     let findings = |routers: &RouterEvidence, engines: &KnownEngines| {
-        let evidence = engines.evidence(fleet.now_ms);
+        let evidence = engines.evidence(false, fleet.now_ms);
         ModelVerdict::default()
             .next(routers, &evidence, fleet.now_ms)
             .findings
@@ -611,8 +782,8 @@ fn failed_queries_are_judged_by_their_share() {
     for (failure, failed, answered, expected) in [
         (&unknown, 9, 0, None),
         (&unknown, 10, 0, Some(false)),
-        (&unknown, 100, 901, Some(false)),
-        (&unknown, 100, 900, Some(true)),
+        (&unknown, 100, 100, Some(false)),
+        (&unknown, 100, 60, Some(true)),
         (&invalid, 100, 100, None),
         (&invalid, 100, 10, Some(true)),
         (&filtered, 100, 200, None),

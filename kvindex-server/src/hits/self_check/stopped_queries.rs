@@ -13,10 +13,11 @@ const MIN_QUERIES: u64 = 30;
 const MIN_STEPS: usize = 5;
 /// Steady queries are forgotten if only a few follow for this long.
 const FADING_MS: u64 = 300_000;
-/// Share of their earlier work that the engines must still do. Health checks are far less.
-const MIN_WORK_SHARE: f64 = 0.25;
+/// Share of their earlier work that the engines must still do. A router that fails open leaves
+/// nearly all of it, unlike a batch job that outlasts the users.
+const MIN_WORK_SHARE: f64 = 0.75;
 
-/// The engines' work per minute at the last time when queries were steady.
+/// The engines' work in [`SILENT_MINUTES`] at the last time when queries were steady.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SteadyLoad {
     at_ms: u64,
@@ -35,19 +36,20 @@ impl SteadyLoad {
         let window = Window::ending_with(step_at(now_ms), SILENT_MINUTES);
         let queries = routers.queries(window);
         let steps = window.steps().filter(|step| routers.queries_in(*step) > 0);
-        if queries >= MIN_QUERIES && steps.count() >= MIN_STEPS {
-            return Some(Self::measure(engines, SILENT_MINUTES, now_ms));
+        let is_queried_now = routers.queries_in(step_at(now_ms)) > 0;
+        if is_queried_now && queries >= MIN_QUERIES && steps.count() >= MIN_STEPS {
+            return Some(Self::measure(engines, now_ms));
         }
         let lifetime_ms = if queries > 0 { FADING_MS } else { RETENTION_MS };
         previous.filter(|load| now_ms < load.at_ms + lifetime_ms)
     }
 
-    fn measure(engines: &EngineEvidence, minutes: u32, now_ms: u64) -> Self {
-        let work = engines.work_within(Window::ending_with(step_at(now_ms), minutes));
+    fn measure(engines: &EngineEvidence, now_ms: u64) -> Self {
+        let work = engines.work_within(Window::ending_with(step_at(now_ms), SILENT_MINUTES));
         Self {
             at_ms: now_ms,
-            prompt_tokens: work.prompt_tokens as f64 / f64::from(minutes),
-            stored_blocks: work.stored_blocks as f64 / f64::from(minutes),
+            prompt_tokens: work.prompt_tokens as f64,
+            stored_blocks: work.stored_blocks as f64,
         }
     }
 
@@ -58,7 +60,7 @@ impl SteadyLoad {
         engines: &EngineEvidence,
         now_ms: u64,
     ) -> Option<HitFinding> {
-        let now = Self::measure(engines, 1, now_ms);
+        let now = Self::measure(engines, now_ms);
         let (work, earlier_work) = if engines.has_counters {
             (now.prompt_tokens, self.prompt_tokens)
         } else {
@@ -71,8 +73,9 @@ impl SteadyLoad {
             is_alarm: true,
             message: "Routers have stopped querying this model, but its engines keep serving requests.".into(),
             remedy: "A router that cannot reach the index routes without it. Read its log, and check its address of \
-                     the nodes, NetworkPolicies and certificates. If you have removed the router, this ends after a \
-                     day, or when the nodes restart.",
+                     the nodes, NetworkPolicies and certificates. A router with sticky sessions may simply have had \
+                     no new session to ask about. If you have removed the router, this ends after a day, or when the \
+                     nodes restart.",
         })
     }
 }

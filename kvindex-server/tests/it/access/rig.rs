@@ -372,6 +372,7 @@ pub(super) fn stable_fields(mut answer: Value) -> Value {
                 "list_version",
                 "problems",
                 "not_checked",
+                "missing_prompts",
                 "at_ms",
                 "lag_ms",
                 "share",

@@ -184,7 +184,7 @@ class HitsResponse(_message.Message):
     def __init__(self, models: _Optional[_Iterable[_Union[ModelHits, _Mapping]]] = ..., minutes: _Optional[int] = ..., period_ms: _Optional[int] = ..., missing_nodes: _Optional[_Iterable[int]] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ...) -> None: ...
 
 class ModelHits(_message.Message):
-    __slots__ = ("tenant", "model", "summary", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks", "requests", "engines", "hit_rate_source", "headline", "disputed", "routed_hit_rate", "losses", "not_checked")
+    __slots__ = ("tenant", "model", "summary", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks", "requests", "engines", "hit_rate_source", "headline", "disputed", "routed_hit_rate", "losses", "not_checked", "missing_prompts")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
@@ -207,6 +207,7 @@ class ModelHits(_message.Message):
     ROUTED_HIT_RATE_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
     NOT_CHECKED_FIELD_NUMBER: _ClassVar[int]
+    MISSING_PROMPTS_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
     summary: str
@@ -229,7 +230,8 @@ class ModelHits(_message.Message):
     routed_hit_rate: float
     losses: _containers.RepeatedCompositeFieldContainer[CacheLoss]
     not_checked: str
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ..., requests: _Optional[_Iterable[_Union[RequestGroup, _Mapping]]] = ..., engines: _Optional[_Union[EngineHits, _Mapping]] = ..., hit_rate_source: _Optional[_Union[HitRateSource, str]] = ..., headline: _Optional[str] = ..., disputed: bool = ..., routed_hit_rate: _Optional[float] = ..., losses: _Optional[_Iterable[_Union[CacheLoss, _Mapping]]] = ..., not_checked: _Optional[str] = ...) -> None: ...
+    missing_prompts: str
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ..., requests: _Optional[_Iterable[_Union[RequestGroup, _Mapping]]] = ..., engines: _Optional[_Union[EngineHits, _Mapping]] = ..., hit_rate_source: _Optional[_Union[HitRateSource, str]] = ..., headline: _Optional[str] = ..., disputed: bool = ..., routed_hit_rate: _Optional[float] = ..., losses: _Optional[_Iterable[_Union[CacheLoss, _Mapping]]] = ..., not_checked: _Optional[str] = ..., missing_prompts: _Optional[str] = ...) -> None: ...
 
 class CacheLoss(_message.Message):
     __slots__ = ("cause", "requests", "tokens", "estimated_tokens", "message", "remedy", "sources", "title")

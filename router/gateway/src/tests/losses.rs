@@ -52,7 +52,7 @@ async fn send(rig: &Rig, request: &Value) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changed_tool_and_eviction_are_ranked_with_the_engines_counts() {
+async fn losses_are_ranked_with_the_engines_counts() {
     for front in FRONTS {
         let rig = start(front).await;
         for request in [
@@ -72,7 +72,8 @@ async fn changed_tool_and_eviction_are_ranked_with_the_engines_counts() {
             .losses
             .iter()
             .map(|loss| (loss.cause().name(), loss.tokens));
-        let expected = [("evicted", 16_032), ("tools_changed", 8016)];
+        // The engines have published no eviction.
+        let expected = [("unexplained", 16_032), ("tools_changed", 8016)];
         assert_eq!(
             causes.into_iter().collect::<Vec<_>>(),
             expected,

@@ -245,13 +245,18 @@ impl TurnPair<'_> {
 
     /// Returns true if the loss begins where a chat template may now render the previous request
     /// differently. After a new user message, templates drop earlier reasoning, or move text that
-    /// they insert before the last user message.
+    /// they insert before the last user message. Many move a new system message to the top.
     fn may_be_rewritten(&self) -> bool {
         let input_start = last_answer(self.next).map_or(0, |answer| answer.end);
-        if !self.next[input_start..]
-            .iter()
-            .any(|part| part.kind == PartKind::User)
-        {
+        let has_new = |kind| {
+            self.next[input_start..]
+                .iter()
+                .any(|part| part.kind == kind)
+        };
+        if has_new(PartKind::LaterSystem) {
+            return true;
+        }
+        if !has_new(PartKind::User) {
             return false;
         }
         let previous = self.previous;

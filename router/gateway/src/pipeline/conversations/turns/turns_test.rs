@@ -424,6 +424,24 @@ fn template_that_drops_thoughts_is_no_eviction() {
 }
 
 #[test]
+fn loss_after_a_new_system_message_is_no_eviction() {
+    for (role, expected) in [
+        ("tool", "evicted"),
+        ("system", "unexplained"),
+        ("developer", "unexplained"),
+    ] {
+        let mut simulation = Simulation::new(1);
+        let mut conversation = simulation.conversation();
+        simulation.send_turns(&mut conversation, 2);
+        // If the template moves the message to the top, the turn reuses as little.
+        simulation.caches[0].clear();
+        let exchange = ["assistant", "tool", role].map(|role| simulation.message(role));
+        conversation.messages().extend(exchange);
+        assert_eq!(described(simulation.send(&conversation)), expected);
+    }
+}
+
+#[test]
 fn index_corrects_the_cause_and_stands_in_for_a_missing_count() {
     let mut simulation = Simulation::new(1);
     let body = RequestBody::parse(&simulation.conversation().request.to_string().into()).unwrap();
