@@ -157,6 +157,35 @@ def test_the_log_of_vllm(engine):
     assert_the_tools_are_named(engine.process.log)
 
 
+CALLS_OF_SDKS = {
+    "openai": "client.chat.completions.create(messages=[{'role': 'system', 'content': system}, question], **options)",
+    "anthropic": "client.messages.create(system=system, messages=[question], **options)",
+}
+
+
+@pytest.mark.parametrize("sdk", CALLS_OF_SDKS)
+def test_the_recipe_for_an_sdk(engine, folder, sdk):
+    recipes = pages.code_blocks(GUIDE, "python")
+    (recipe,) = [it for it in recipes if f"import {sdk}" in it]
+    application = f"""{recipe}
+options = {{"model": {MODEL!r}, "max_tokens": 1}}
+question = {{"role": "user", "content": "Why?\\n"}}
+for minute in range(4):
+    system = f"It is 09:0{{minute}}. " + {text(300)!r}
+    {CALLS_OF_SDKS[sdk]}
+"""
+    env = {
+        "OPENAI_BASE_URL": f"http://{engine.address}/v1",
+        "ANTHROPIC_BASE_URL": f"http://{engine.address}",
+        "OPENAI_API_KEY": "none",
+        "ANTHROPIC_API_KEY": "none",
+        "no_proxy": "*",
+    }
+    processes.run(tools.VLLM / "bin/python", "-c", application, env=env, cwd=folder)
+    done = processes.run(KVINDEX, "explain", "--prompts", folder / "requests.jsonl")
+    assert "1. The system prompt changed in 3 requests" in done.stdout
+
+
 @pytest.mark.needs(tools.SGLANG, tools.SHELL)
 def test_the_log_of_sglang():
     flags = "--log-requests --log-requests-level 3 --log-requests-format json"

@@ -4,9 +4,10 @@
 
 use anyhow::anyhow;
 use kvindex_core::EngineKind;
-use kvindex_engines::fields::CACHE_MARKER;
+use kvindex_engines::fields::{CACHE_MARKER, has_prompt};
 use kvindex_engines::{
     Api, Edit, PartChange, PartKind, PartialPrompt, PromptRequest, RequestBody, RequestPart,
+    Section,
 };
 use serde::Serialize;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ const BILLING_NOTE: &str =
 /// Maximum number of characters printed for a tool name. The APIs allow 64.
 const MAX_NAME_CHARS: usize = 64;
 
-/// A request with its parts.
+/// A request with its parts. Their hashes ignore the order of a message's keys, as chat templates do.
 pub(super) struct ComparedRequest {
     pub(super) body: RequestBody,
     api: Api,
@@ -83,11 +84,10 @@ impl ComparedRequest {
 
     /// Like [`Self::read`]. Printing the value again removes differences in whitespace and escapes.
     pub(super) fn from_json(json: &Json, api: Option<Api>) -> anyhow::Result<Self> {
-        let body = RequestBody::parse(&bytes::Bytes::copy_from_slice(json.to_string().as_bytes()))?;
-        Self::from_body(body, api)
-    }
-
-    fn from_body(body: RequestBody, api: Option<Api>) -> anyhow::Result<Self> {
+        let parse = |json: &Json| RequestBody::parse(&bytes::Bytes::from(json.to_string()));
+        // A part has the same position in both bodies, so only the original one is kept.
+        let original = parse(json)?;
+        let body = parse(&with_sorted_messages(json))?;
         let api = api
             .or_else(|| Api::from_body(&body))
             .ok_or_else(|| anyhow!("has no prompt; expected messages, prompt, input or text"))?;
@@ -103,7 +103,7 @@ impl ComparedRequest {
             .unwrap_or(request)
             .outline;
         Ok(Self {
-            body,
+            body: original,
             api,
             has_token_ids,
             is_batch,
@@ -126,12 +126,33 @@ impl ComparedRequest {
             Some(tools) => body.set("tools", tools.clone()),
             None => body.remove("tools"),
         }
-        Self::from_body(body, Some(self.api))
+        Self::read(&String::from_utf8_lossy(&body.to_bytes()), Some(self.api))
     }
 
+    /// Returns the JSON value of a part. The keys of a message are sorted.
     pub(super) fn value(&self, part: Option<RequestPart>) -> Option<Json> {
-        Json::parse(part?.json(&self.body)).ok()
+        let part = part?;
+        let mut value = Json::parse(part.json(&self.body)).ok()?;
+        if matches!(part.kind.section(), Section::System | Section::Messages) {
+            value.sort_keys(has_call_arguments);
+        }
+        Some(value)
     }
+}
+
+/// Returns true if a message's field has the arguments of a tool call, which are printed as JSON.
+pub(super) fn has_call_arguments(name: &str) -> bool {
+    name == "input" || name == "arguments"
+}
+
+fn with_sorted_messages(request: &Json) -> Json {
+    let mut sorted = request.clone();
+    if let Json::Object(fields) = &mut sorted {
+        for (_, messages) in fields.iter_mut().filter(|(name, _)| has_prompt(name)) {
+            messages.sort_keys(has_call_arguments);
+        }
+    }
+    sorted
 }
 
 /// Returns the first change in each section: settings, tools, system prompt, messages. Appended
@@ -180,6 +201,7 @@ impl FieldChange {
             edit = match (difference.previous, difference.now) {
                 (None, _) => Edit::Added,
                 (_, None) => Edit::Removed,
+                (Some(old), Some(new)) if is_equal_in_any_order(old, new) => Edit::Reordered,
                 _ => Edit::Changed,
             };
         }
@@ -302,6 +324,15 @@ fn is_equal(old: &Json, new: &Json) -> bool {
     }
 }
 
+fn is_equal_in_any_order(old: &Json, new: &Json) -> bool {
+    let [old, new] = [old, new].map(|value| {
+        let mut sorted = value.clone();
+        sorted.sort_keys(|_| false);
+        sorted
+    });
+    is_equal(&old, &new)
+}
+
 /// Returns the text of a string, and the JSON of other values.
 fn value_text(value: &Json) -> String {
     match value {
@@ -398,12 +429,36 @@ mod tests {
             (r#"{"a": {"y": [1, 2]}}"#, "`tools[0].a.x` was removed:"),
             (
                 r#"{"a": {"y": [1, 2], "x": 1}}"#,
+                "`tools[0].a` was reordered:",
+            ),
+            (
+                r#"{"a": {"y": [1, 3], "x": 1}}"#,
                 "`tools[0].a` was changed:",
             ),
         ] {
             let text = described(&previous, &request(tool));
             assert_eq!(text.lines().next(), Some(expected));
         }
+    }
+
+    #[test]
+    fn order_of_keys_counts_only_in_the_arguments_of_a_call() {
+        let request = |message: &str| format!(r#"{{"system": "s", "messages": [{message}]}}"#);
+        let previous = request(
+            r#"{"role": "assistant", "name": "a", "content": [{"id": "1", "name": "read", "input": {"x": 1, "y": 2}}]}"#,
+        );
+        let shuffled = request(
+            r#"{"content": [{"input": {"x": 1, "y": 2}, "name": "read", "id": "1"}], "name": "a", "role": "assistant"}"#,
+        );
+        assert_eq!(described(&previous, &shuffled), "");
+        let text = described(
+            &previous,
+            &shuffled.replace(r#""x": 1, "y": 2"#, r#""y": 2, "x": 1"#),
+        );
+        assert!(
+            text.starts_with("`messages[0].content[0].input` was reordered"),
+            "{text}"
+        );
     }
 
     #[test]

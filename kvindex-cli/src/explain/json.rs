@@ -44,6 +44,23 @@ impl Json {
         }
     }
 
+    /// Sorts the keys of all objects, except within the fields that `keeps_order` selects. That
+    /// changes neither the length of a printed value, nor the position of a list's item in it.
+    pub(super) fn sort_keys(&mut self, keeps_order: fn(&str) -> bool) {
+        match self {
+            Self::Scalar(_) | Self::Text(_) => {}
+            Self::List(items) => items
+                .iter_mut()
+                .for_each(|item| item.sort_keys(keeps_order)),
+            Self::Object(fields) => {
+                fields.sort_by(|one, other| one.0.cmp(&other.0));
+                for (_, value) in fields.iter_mut().filter(|(name, _)| !keeps_order(name)) {
+                    value.sort_keys(keeps_order);
+                }
+            }
+        }
+    }
+
     /// Returns true for null, and for an empty text, list or object.
     pub(super) fn is_empty(&self) -> bool {
         match self {

@@ -45,14 +45,14 @@ pub(crate) struct ExplainArgs {
     /// tokens are lost. If none is, shows whether an engine had evicted the prefix.
     #[arg(long, value_name = "PATH", requires = "request", conflicts_with_all = ["table", "prompts"])]
     previous: Option<String>,
-    /// Rank what breaks the cache in this log of requests; - for standard input
+    /// Rank what breaks the cache in a log of requests; - for standard input
     ///
     /// The log has JSON values in any layout, also in an array or gzipped, or is vLLM's log of
     /// request bodies. Each value is a request as for --request, an object with one under `body` or
     /// `request`, a string, or an array of token IDs. Without a node, counts words in place of
-    /// tokens.
-    #[arg(long, value_name = "PATH", group = "by", conflicts_with = "table")]
-    prompts: Option<String>,
+    /// tokens. Several files are read as one log, in the given order.
+    #[arg(long, value_name = "PATH", num_args = 1.., group = "by", conflicts_with = "table")]
+    prompts: Vec<String>,
     #[command(flatten)]
     filter: FilterArgs,
     #[command(flatten)]
@@ -73,8 +73,8 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
     if let Some(path) = &args.previous {
         return previous::run(args, path, format);
     }
-    if let Some(path) = &args.prompts {
-        return log::run(args, path, format);
+    if !args.prompts.is_empty() {
+        return log::run(args, format);
     }
     let input = args.prompt.input()?;
     let request = match &input {

@@ -3,6 +3,7 @@
 
 use kvindex_client::{Client, v1};
 use kvindex_core::query::Tokens;
+use kvindex_engines::HYBRID_LIMIT;
 use serde::Serialize;
 use std::process::ExitCode;
 
@@ -39,6 +40,8 @@ struct PromptComparison {
     lost_tokens: usize,
     /// The engine's block size, in tokens; `None` if the node does not know it.
     block_size: Option<usize>,
+    /// Whether the engine may reuse less than the common prefix; see [`HYBRID_LIMIT`].
+    hybrid_model: bool,
     /// Whether the model, the LoRA adapter or the cache salt differs, so that the requests cannot
     /// share cached blocks.
     has_other_cache: bool,
@@ -129,6 +132,9 @@ async fn compare_prompts(
     };
     let explained = explain(args, client, shorter).await;
     let block_size = explained.as_ref().ok().and_then(engine_block_size);
+    let hybrid_model = explained
+        .as_ref()
+        .is_ok_and(|response| response.hybrid_model);
     let mut caches = None;
     if lost_tokens == 0 {
         match explained.and_then(unless_no_match) {
@@ -145,6 +151,7 @@ async fn compare_prompts(
         common_tokens,
         lost_tokens,
         block_size,
+        hybrid_model,
         has_other_cache,
         difference,
         estimate: new.estimate.or(old.estimate),
@@ -202,7 +209,8 @@ impl PromptComparison {
                 "The shared text is shorter than a block of {size} tokens, so an engine reuses none of it."
             ),
             Some(size) => format!(
-                "In whole blocks of {size} tokens, an engine reuses {}.",
+                "In whole blocks of {size} tokens, an engine reuses {}{}.",
+                if self.hybrid_model { "at most " } else { "" },
                 self.common_tokens / size * size
             ),
         }
@@ -232,7 +240,7 @@ impl PromptComparison {
                 "Only the first {common_tokens} are the same, so {lost_tokens} of the {shorter} are lost. {}",
                 self.rounding_text()
             )
-        } else if fills_no_block {
+        } else if fills_no_block || self.hybrid_model {
             format!(
                 "The first {shorter} are the same, so none is lost to a change. {}",
                 self.rounding_text()
@@ -246,6 +254,9 @@ impl PromptComparison {
         let mut text = format!(
             "The previous prompt has {previous_tokens} tokens, and this one {tokens}. {result}"
         );
+        if self.hybrid_model && !self.has_other_cache && !fills_no_block {
+            text += &format!(" {HYBRID_LIMIT}");
+        }
         if let Some(reason) = &self.estimate {
             text += &format!(" This is an estimate: {reason}.");
         }

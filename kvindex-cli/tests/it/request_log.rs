@@ -109,6 +109,55 @@ async fn strings_are_plain_prompts() {
 }
 
 #[test]
+fn several_files_are_one_log_and_are_named() {
+    let node = filled(&[]);
+    let folder = Folder::new("files");
+    let paths = ["0", "1", "2", "3"].map(|time| {
+        let path = folder.file(&format!("request-{time}.json"));
+        std::fs::write(&path, format!("\n[{},{time},{}]", tokens(2), tokens(40))).unwrap();
+        path
+    });
+    let mut command = vec!["explain", "--prompts"];
+    command.extend(paths.iter().map(String::as_str));
+    let [first, second, ..] = &paths;
+    let text = node.ok(&command);
+    let places = format!("compare line 2 of {first} and line 2 of {second}");
+    assert!(text.contains(&places), "{text}");
+    assert_eq!(
+        node.json(&command)["causes"][0]["files"],
+        json!([first, second])
+    );
+}
+
+#[test]
+fn reuse_of_a_hybrid_model_is_an_upper_bound() {
+    let (engine, node) = start_renderer(MESSAGES_FIRST, 16, |_| None);
+    let folder = Folder::new("hybrid");
+    let [earlier, now, log] = ["earlier", "now", "log"].map(|name| folder.file(name));
+    let request = |subject| {
+        let text = sentences("Rule", 20) + subject;
+        json!({"messages": [{"role": "user", "content": text}]}).to_string()
+    };
+    std::fs::write(&earlier, request("Cats")).unwrap();
+    std::fs::write(&now, request("Dogs")).unwrap();
+    std::fs::write(&log, request("Cats") + &request("Dogs")).unwrap();
+    let address = engine.address().to_string();
+    for kind in ["full_attention", "mamba"] {
+        let group = format!("1:{kind}:16");
+        node.ok(&["register", &address, "--replace", "--kv-group", &group]);
+        for form in [
+            &["explain", "--request", &now, "--previous", &earlier][..],
+            &["explain", "--prompts", &log],
+            &["hits"],
+        ] {
+            let text = unwrapped(&node.ok(form));
+            let is_bound = text.contains("at most") && text.contains("hybrid model");
+            assert_eq!(is_bound, kind == "mamba", "{text}");
+        }
+    }
+}
+
+#[test]
 fn error_for_an_unknown_model_names_the_flag() {
     let (engine, node) = start_renderer(MESSAGES_FIRST, 16, |_| None);
     let error = json!({"error": {"message": "The model `gpt` does not exist.", "code": 404}});

@@ -2,18 +2,22 @@
 //! lost to an edit.
 //!
 //! Text also repeats in healthy traffic: two agents read the same file, or two searches retrieve
-//! the same document. So a repeat has a cause only in two patterns:
+//! the same document. So a repeat has a cause only in three patterns:
 //!
 //! ```text
 //! a later turn    earlier: system  q1 a1 q2         The request continues its partner, but has
 //!                 now:     system        q2 a2 q3   changed something before the partner's end.
 //!
-//! a template      earlier: 09:00  manual  q1        A short text differs at one place, and a much
-//!                 now:     09:05  manual  q2        longer common text follows.
+//! fixed text      earlier: review 1  format         Nearly all first turns of an application have
+//!                 now:     review 2  format         a text, whatever its length (`fixed_text.rs`).
+//!
+//! a template      earlier: q1  manual               A short text differs at one place, and a much
+//!                 now:     q2  manual               longer one follows, which others may lack.
 //! ```
 //!
-//! Two sets of documents can fit the second pattern by chance. It therefore counts only if most
-//! repeats at that field of that application fit it. All other repeats are *unexplained*.
+//! Two sets of documents can fit the third pattern by chance. It therefore counts only if most
+//! repeats at that field of that application fit it. If a turn has kept its whole previous turn, no
+//! edit has caused its repeats, and they are new text. All other repeats are *unexplained*.
 
 use kvindex_client::v1;
 use kvindex_engines::{CauseText, Edit, PartKind, Section};
@@ -22,20 +26,31 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::LoggedRequest;
-use super::history::{PromptHistory, Reuse, STEP, hash};
-use super::report::{ChangedField, RankedCause, RepeatExample, TokenAccount};
+use super::coverage::PlacePair;
+use super::fixed_text::{self, FirstTurn, FixedText};
+use super::history::{PromptHistory, RepeatedText, STEP, hash};
+use super::report::{
+    ChangedField, LARGE_SHARE, PromptQuote, QuoteKind, RankedCause, RepeatExample, TokenAccount,
+    ratio,
+};
+use super::turns::{Turn, extends_last_text};
 use crate::explain::changes::{self, ComparedRequest, FieldChange};
 
 /// Shortest repeat that counts, in tokens. Shorter ones are often greetings or boilerplate.
 const MIN_REPEAT_TOKENS: usize = 96;
 /// Longest text between two repeats that does not separate them, such as a name in a template.
 const MAX_GAP_TOKENS: usize = 16;
+/// Tokens at the end of a prompt that the next turn need not keep. They start the answer there.
+const ANSWER_START_TOKENS: usize = 16;
 /// Tokens by which a template's changing texts may differ in length or position in any case.
 const TEMPLATE_TOLERANCE: usize = 48;
 /// Minimum number of requests that must fit a template, unless the log is shorter.
 const MIN_TEMPLATE_VOTES: usize = 3;
 /// Minimum share of the computed tokens for a cause. Smaller ones count as unexplained.
 const MIN_CAUSE_SHARE: f64 = 0.005;
+/// Number of causes that get an excerpt, and its length in tokens.
+const CAUSES_WITH_EXCERPT: usize = 3;
+const QUOTED_TOKENS: usize = 64;
 
 const SALT_FIELD: &str = "cache_salt";
 const SALT: CauseText = CauseText {
@@ -48,11 +63,11 @@ const CHANGING_TEXT_FIRST: CauseText = CauseText {
 };
 const CHAT_TEMPLATE: CauseText = CauseText {
     event: "The chat template rewrote earlier turns",
-    remedy: "The client only appended. Some templates drop earlier reasoning or print the date; look for an option that keeps the history as it was.",
+    remedy: "The client only appended. Some templates drop earlier reasoning, print the date, or move a later system message to the top. `kvindex explain --request NEW --previous OLD` shows the place. Look for an option that keeps the history as it was.",
 };
 const SYSTEM_AND_TOOLS: CauseText = CauseText {
     event: "The system prompt and the tools changed",
-    remedy: "Keep both the same in every turn, because either change breaks the prefix. Announce a new role or mode in a new message.",
+    remedy: "Keep both the same in every turn, because either change breaks the prefix. Announce a new role or mode in a new user message.",
 };
 const TOOLS_AND_SYSTEM_EVENT: &str = "The tools and the system prompt changed";
 
@@ -70,6 +85,7 @@ struct CauseKey {
 struct Tally {
     requests: usize,
     tokens: usize,
+    saving: usize,
     largest: LostText,
 }
 
@@ -79,6 +95,62 @@ struct LostText {
     tokens: usize,
     partner: usize,
     request: usize,
+    /// The tokens that it would reuse if that text followed its prefix.
+    saving: usize,
+    /// The position and the length of the text that a quote shows.
+    quote_start: usize,
+    quote_length: usize,
+}
+
+impl LostText {
+    /// Creates the loss of these ranges, and quotes the longest.
+    fn new(partner: usize, request: usize, ranges: &[Range<usize>]) -> Self {
+        let longest = ranges.iter().max_by_key(|range| range.len());
+        let quoted = longest.cloned().unwrap_or_default();
+        Self {
+            tokens: total_length(ranges),
+            partner,
+            request,
+            saving: 0,
+            quote_start: quoted.start,
+            quote_length: quoted.len(),
+        }
+    }
+
+    fn quote(self, kind: QuoteKind) -> PromptQuote {
+        PromptQuote {
+            kind,
+            request: self.request,
+            tokens: self.quote_start..self.quote_start + self.quote_length.min(QUOTED_TOKENS),
+            text: None,
+        }
+    }
+}
+
+/// The text of a request that a cause explains.
+#[derive(Debug, Clone)]
+struct Blame {
+    key: CauseKey,
+    partner: usize,
+    /// Sorted and disjoint.
+    ranges: Vec<Range<usize>>,
+}
+
+/// What a request computes behind its prefix. Its causes are known only at the log's end.
+#[derive(Debug)]
+struct ComputedText {
+    /// The tokens behind the known prefix, if salts are ignored.
+    tokens: Range<usize>,
+    /// The repeats that may follow an edit.
+    repeats: Vec<RepeatedText>,
+    /// The text that many first turns have, with a partner. It counts whatever its length.
+    frequent: Vec<(usize, Range<usize>)>,
+    /// Whether the prompt only appends to an earlier one.
+    only_appends: bool,
+    block_size: usize,
+    blame: Option<Blame>,
+    /// The key in `Analysis::templates`, if `blame` depends on that vote.
+    template: Option<u64>,
 }
 
 impl Tally {
@@ -86,6 +158,7 @@ impl Tally {
         self.merge(Self {
             requests: 1,
             tokens: loss.tokens,
+            saving: loss.saving,
             largest: loss,
         });
     }
@@ -93,6 +166,7 @@ impl Tally {
     fn merge(&mut self, other: Self) {
         self.requests += other.requests;
         self.tokens += other.tokens;
+        self.saving += other.saving;
         if other.largest.tokens > self.largest.tokens {
             self.largest = other.largest;
         }
@@ -102,17 +176,19 @@ impl Tally {
 /// The repeats at one field of one application, by whether they fit the pattern of a template.
 #[derive(Debug, Default)]
 struct TemplateVotes {
-    fitting: BTreeMap<CauseKey, Tally>,
-    other_requests: usize,
+    fitting: usize,
+    others: usize,
 }
 
 /// The requests so far, and their repeats. A request is named by its position in the log.
 pub(super) struct Analysis<'a> {
     requests: &'a [LoggedRequest],
-    previous_turns: &'a [Option<usize>],
+    turns: &'a [Turn],
     /// For each request, the first one in its chain of partners. It stands for the application.
     ancestors: Vec<usize>,
     history: PromptHistory,
+    /// The text of each request that was tokenized.
+    computed: BTreeMap<usize, ComputedText>,
     causes: BTreeMap<CauseKey, Tally>,
     templates: BTreeMap<u64, TemplateVotes>,
     unexplained: Tally,
@@ -121,12 +197,13 @@ pub(super) struct Analysis<'a> {
 }
 
 impl<'a> Analysis<'a> {
-    pub(super) fn new(requests: &'a [LoggedRequest], previous_turns: &'a [Option<usize>]) -> Self {
+    pub(super) fn new(requests: &'a [LoggedRequest], turns: &'a [Turn]) -> Self {
         Self {
             requests,
-            previous_turns,
+            turns,
             ancestors: (0..requests.len()).collect(),
             history: PromptHistory::default(),
+            computed: BTreeMap::new(),
             causes: BTreeMap::new(),
             templates: BTreeMap::new(),
             unexplained: Tally::default(),
@@ -149,60 +226,78 @@ impl<'a> Analysis<'a> {
             tokens: reusable(reuse.unsalted_prefix) - reusable(reuse.prefix),
             partner: reuse.unsalted_partner,
             request,
+            ..LostText::default()
         };
         if isolated.tokens > 0 {
             let key = CauseKey::at(SALT, SALT_FIELD.into());
             self.causes.entry(key).or_default().add(isolated);
         }
 
-        let explained = match self.previous_turns[request] {
-            Some(partner) => self.compare_turns(partner, request, &reuse),
-            None => self.vote_on_template(request, &reuse),
+        let mut text = ComputedText {
+            tokens: reuse.unsalted_prefix..reuse.tokens,
+            repeats: reuse.repeats,
+            frequent: Vec::new(),
+            only_appends: self.only_appends(request, reuse.unsalted_prefix, reuse.unsalted_partner),
+            block_size,
+            blame: None,
+            template: None,
         };
-        let unexplained = self.add_unexplained(request, &reuse, &explained);
-        let after_prefix = reuse.tokens - reuse.unsalted_prefix;
-        self.account.new_tokens += after_prefix - total_length(&explained) - unexplained;
+        if let Some(previous) = self.turns[request].previous() {
+            self.ancestors[request] = self.ancestors[previous];
+        }
+        match self.turns[request].previous() {
+            _ if text.only_appends => text.repeats = Vec::new(),
+            Some(partner) => self.compare_turns(partner, request, &mut text),
+            None => self.vote_on_template(request, &mut text),
+        }
+        self.computed.insert(request, text);
     }
 
     fn fields(&self, request: usize) -> &'a ComparedRequest {
         &self.requests[request].fields
     }
 
-    /// Records the text of the previous turn that a request computes again, and returns it.
-    fn compare_turns(
-        &mut self,
-        partner: usize,
-        request: usize,
-        reuse: &Reuse,
-    ) -> Vec<Range<usize>> {
-        self.ancestors[request] = self.ancestors[partner];
-        let moved = self
-            .history
-            .moved_text(partner, request, reuse.unsalted_prefix);
-        let loss = LostText {
-            tokens: total_length(&moved),
-            partner,
-            request,
+    /// Returns true if a request's prefix covers its whole previous turn. Without one, that may be
+    /// `partner`, which had the prefix first: some agents keep all their steps in one text.
+    fn only_appends(&self, request: usize, prefix: usize, partner: usize) -> bool {
+        let covers = |earlier: usize| {
+            let text = self.computed.get(&earlier);
+            text.is_some_and(|text| prefix + ANSWER_START_TOKENS >= text.tokens.end)
         };
-        if loss.tokens < MIN_REPEAT_TOKENS {
-            return Vec::new();
+        match self.turns[request].previous() {
+            Some(previous) => covers(previous),
+            None => {
+                covers(partner) && extends_last_text(self.fields(partner), self.fields(request))
+            }
+        }
+    }
+
+    /// Blames the text of the previous turn that a request computes again.
+    fn compare_turns(&mut self, partner: usize, request: usize, text: &mut ComputedText) {
+        let ranges = self.history.moved_text(partner, request, text.tokens.start);
+        if total_length(&ranges) < MIN_REPEAT_TOKENS {
+            return;
         }
         let key = match Changes::between(self.fields(partner), self.fields(request)) {
             Some(changes) => changes.key(),
             None => CauseKey::at(CHAT_TEMPLATE, "messages[]".into()),
         };
-        self.causes.entry(key).or_default().add(loss);
-        moved
+        text.blame = Some(Blame {
+            key,
+            partner,
+            ranges,
+        });
     }
 
-    /// Records whether the request's first long repeat fits the pattern of a template. Returns the
-    /// text that the template would explain.
-    fn vote_on_template(&mut self, request: usize, reuse: &Reuse) -> Vec<Range<usize>> {
-        let mut repeats = reuse.repeats.iter();
+    /// Records whether the request's first long repeat fits the pattern of a template, and blames
+    /// the text that the template would explain.
+    fn vote_on_template(&mut self, request: usize, text: &mut ComputedText) {
+        let prefix = text.tokens.start;
+        let mut repeats = text.repeats.iter();
         let first_long = repeats.find(|repeat| repeat.tokens.len() >= MIN_REPEAT_TOKENS);
         // Reordered tools leave only short repeats, one for each tool.
-        let Some(repeat) = first_long.or(reuse.repeats.first()) else {
-            return Vec::new();
+        let Some(repeat) = first_long.or(text.repeats.first()) else {
+            return;
         };
         let partner = repeat.partner;
         if first_long.is_some() {
@@ -210,34 +305,34 @@ impl<'a> Analysis<'a> {
         }
         let common = self.history.common_prefix(partner, request);
         let Some((place, key)) = self.template_cause(partner, request, common) else {
-            return Vec::new();
+            return;
         };
         if first_long.is_none() && !key.has_reordered_tools() {
-            return Vec::new();
+            return;
         }
         let own_text = repeat.tokens.start.saturating_sub(common);
         let partners_text = repeat.partner_start.saturating_sub(common);
         let longer = own_text.max(partners_text);
         let is_short = 2 * longer <= repeat.tokens.len();
         let is_replacement = longer <= TEMPLATE_TOLERANCE + 4 * own_text.min(partners_text);
-        let ends_the_prefix = reuse.unsalted_prefix <= common + TEMPLATE_TOLERANCE;
+        let ends_the_prefix = prefix <= common + TEMPLATE_TOLERANCE;
 
         let votes = self.templates.entry(place).or_default();
-        let lost = if key.has_reordered_tools() {
-            self.history
-                .moved_text(partner, request, reuse.unsalted_prefix)
+        let ranges = if key.has_reordered_tools() {
+            self.history.moved_text(partner, request, prefix)
         } else if is_short && is_replacement && ends_the_prefix {
             vec![repeat.tokens.clone()]
         } else {
-            votes.other_requests += 1;
-            return Vec::new();
+            votes.others += 1;
+            return;
         };
-        votes.fitting.entry(key).or_default().add(LostText {
-            tokens: total_length(&lost),
+        votes.fitting += 1;
+        text.template = Some(place);
+        text.blame = Some(Blame {
+            key,
             partner,
-            request,
+            ranges,
         });
-        lost
     }
 
     /// Returns a hash of the application and field in which two requests differ, and the cause if
@@ -251,9 +346,7 @@ impl<'a> Analysis<'a> {
         let now = self.fields(request);
         let earlier = self.fields(partner);
         if now.has_token_ids || earlier.has_token_ids {
-            let start = common / STEP * STEP;
-            let field = format!("tokens {start} to {}", start + STEP - 1);
-            return Some((hash(start), CauseKey::at(CHANGING_TEXT_FIRST, field)));
+            return Some((hash(common / STEP), CauseKey::at_token(common)));
         }
         let changes = Changes::between(earlier, now)?;
         let mut key = changes.key();
@@ -265,7 +358,8 @@ impl<'a> Analysis<'a> {
             let is_shared = |hash| earlier.parts.iter().any(|part| part.hash == hash);
             let mut from_answer = from_change.skip_while(|part| !part.kind.is_answer());
             if from_answer.any(|part| {
-                part.kind == PartKind::Input || (part.kind.is_answer() && !is_shared(part.hash))
+                matches!(part.kind, PartKind::Input | PartKind::LaterSystem)
+                    || (part.kind.is_answer() && !is_shared(part.hash))
             }) {
                 return None;
             }
@@ -281,55 +375,171 @@ impl<'a> Analysis<'a> {
         Some((hash((change.section as u8, application)), key))
     }
 
+    /// Withdraws the blame of each template that most repeats at its place do not fit.
+    fn count_votes(&mut self) {
+        let min_votes = MIN_TEMPLATE_VOTES.min(self.computed.len().saturating_sub(1));
+        for text in self.computed.values_mut() {
+            let votes = text.template.map(|place| &self.templates[&place]);
+            if votes.is_some_and(|votes| votes.fitting < min_votes || votes.fitting <= votes.others)
+            {
+                text.blame = None;
+            }
+        }
+    }
+
+    /// Blames the fixed text of each application in which it is a large part of the computed tokens.
+    fn blame_fixed_text(&mut self) {
+        let mut first_turns = Vec::new();
+        let mut starts: Vec<usize> = (0..self.requests.len()).collect();
+        let mut conversation_tokens = vec![0; self.requests.len()];
+        for (&request, text) in &self.computed {
+            if let Some(previous) = self.turns[request].previous() {
+                starts[request] = starts[previous];
+            }
+            conversation_tokens[starts[request]] += text.tokens.len();
+            // A retry computes nothing, and would lower the share of every passage.
+            if self.turns[request] == Turn::First && !text.only_appends && text.tokens.len() >= STEP
+            {
+                let prefix = text.tokens.start;
+                first_turns.push(FirstTurn { request, prefix });
+            }
+        }
+        let mut frequent = fixed_text::find(&self.history, first_turns);
+        for (request, text) in &mut self.computed {
+            text.frequent = frequent.repeats.remove(request).unwrap_or_default();
+        }
+        for mut fixed in frequent.fixed {
+            // The first request has to compute the text in any case.
+            let Some((partner, _)) = fixed.ranges.pop_first() else {
+                continue;
+            };
+            let lost = fixed
+                .ranges
+                .values()
+                .map(|ranges| total_length(ranges))
+                .sum();
+            let computed = fixed
+                .requests
+                .iter()
+                .map(|request| conversation_tokens[*request]);
+            if ratio(lost, computed.sum()) >= LARGE_SHARE {
+                self.blame_application(partner, fixed);
+            }
+        }
+    }
+
+    /// Blames the fixed text that `partner` had first. If a template explains some of these requests,
+    /// the others get its cause too.
+    fn blame_application(&mut self, partner: usize, fixed: FixedText) {
+        let mut requests = fixed.ranges.keys();
+        let of_template = requests.find_map(|request| self.computed[request].blame.as_ref());
+        let key = match (of_template, fixed.ranges.keys().next()) {
+            (Some(blame), _) => blame.key.clone(),
+            (None, Some(request)) => self.fixed_text_cause(partner, *request),
+            (None, None) => return,
+        };
+        for (request, ranges) in fixed.ranges {
+            let Some(text) = self.computed.get_mut(&request) else {
+                continue;
+            };
+            let blame = text.blame.get_or_insert_with(|| Blame {
+                key: key.clone(),
+                partner,
+                ranges: Vec::new(),
+            });
+            blame.ranges = union(&blame.ranges, &ranges);
+        }
+    }
+
+    /// Returns the cause for two first turns that have fixed text behind their difference.
+    fn fixed_text_cause(&self, partner: usize, request: usize) -> CauseKey {
+        let now = self.fields(request);
+        let changes = Changes::between(self.fields(partner), now);
+        let Some(changes) = changes.filter(|_| !now.has_token_ids) else {
+            return CauseKey::at_token(self.history.common_prefix(partner, request));
+        };
+        let mut key = changes.key();
+        let is_text = matches!(
+            changes.first.part.section,
+            Section::System | Section::Messages
+        );
+        if is_text && changes.tools.is_none() {
+            key.text = CHANGING_TEXT_FIRST;
+        }
+        key
+    }
+
+    /// Divides a request's text among its cause, the unexplained repeats and the new text.
+    fn add_up(&mut self, request: usize, text: ComputedText) {
+        let explained = text.blame.as_ref().map_or(&[][..], |blame| &blame.ranges);
+        let unexplained = self.add_unexplained(request, &text, explained);
+        self.account.new_tokens += text.tokens.len() - total_length(explained) - unexplained;
+        let Some(Blame {
+            key,
+            partner,
+            ranges,
+        }) = text.blame
+        else {
+            return;
+        };
+        let mut loss = LostText::new(partner, request, &ranges);
+        let whole_blocks = |tokens: usize| tokens / text.block_size * text.block_size;
+        let prefix = text.tokens.start;
+        loss.saving = whole_blocks(prefix + loss.tokens) - whole_blocks(prefix);
+        if key.text == CHAT_TEMPLATE {
+            loss.quote_start = text.tokens.start;
+            loss.quote_length = text.tokens.len();
+        }
+        self.causes.entry(key).or_default().add(loss);
+    }
+
     /// Records a request's repeats outside `explained`, and returns their tokens. Repeats with
     /// a short gap count as one, also if they have different partners.
     fn add_unexplained(
         &mut self,
         request: usize,
-        reuse: &Reuse,
+        text: &ComputedText,
         explained: &[Range<usize>],
     ) -> usize {
-        let mut by_partner = BTreeMap::<usize, usize>::new();
-        let repeats = &reuse.repeats;
-        for adjacent in
-            repeats.chunk_by(|one, next| next.tokens.start - one.tokens.end <= MAX_GAP_TOKENS)
+        let mut by_partner = BTreeMap::<usize, Vec<Range<usize>>>::new();
+        for adjacent in text
+            .repeats
+            .chunk_by(|one, next| next.tokens.start - one.tokens.end <= MAX_GAP_TOKENS)
         {
-            let lengths = adjacent.iter().map(|repeat| {
-                let tokens = repeat.tokens.len() - overlap(&repeat.tokens, explained);
-                (repeat.partner, tokens)
-            });
-            if lengths.clone().map(|(_, tokens)| tokens).sum::<usize>() >= MIN_REPEAT_TOKENS {
-                for (partner, tokens) in lengths {
-                    *by_partner.entry(partner).or_default() += tokens;
+            let rests = adjacent
+                .iter()
+                .map(|repeat| without(&repeat.tokens, explained));
+            let rests: Vec<_> = rests.collect();
+            if rests.iter().map(|rest| total_length(rest)).sum::<usize>() >= MIN_REPEAT_TOKENS {
+                for (repeat, rest) in adjacent.iter().zip(rests) {
+                    by_partner.entry(repeat.partner).or_default().extend(rest);
                 }
             }
         }
-        for (&partner, &tokens) in &by_partner {
-            self.unexplained.add(LostText {
-                tokens,
-                partner,
-                request,
-            });
+        let long: Vec<_> = by_partner.values().flatten().cloned().collect();
+        let counted = union(explained, &long);
+        for (partner, range) in &text.frequent {
+            by_partner
+                .entry(*partner)
+                .or_default()
+                .extend(without(range, &counted));
         }
-        by_partner.values().sum()
+        for (&partner, ranges) in &by_partner {
+            self.unexplained
+                .add(LostText::new(partner, request, ranges));
+        }
+        by_partner.values().map(|ranges| total_length(ranges)).sum()
     }
 
     /// Ranks the causes.
     pub(super) fn finish(mut self) -> TokenAccount {
+        self.count_votes();
+        self.blame_fixed_text();
+        for (request, text) in std::mem::take(&mut self.computed) {
+            self.add_up(request, text);
+        }
         let mut account = std::mem::take(&mut self.account);
         account.computed_tokens = account.tokens - account.reusable_tokens;
-        let min_votes = MIN_TEMPLATE_VOTES.min(account.requests.saturating_sub(1));
-        for votes in std::mem::take(&mut self.templates).into_values() {
-            let fitting: usize = votes.fitting.values().map(|tally| tally.requests).sum();
-            let is_template = fitting >= min_votes && fitting > votes.other_requests;
-            for (key, tally) in votes.fitting {
-                if is_template {
-                    self.causes.entry(key).or_default().merge(tally);
-                } else {
-                    self.unexplained.merge(tally);
-                }
-            }
-        }
         let mut causes: Vec<_> = std::mem::take(&mut self.causes).into_iter().collect();
         causes.sort_by_key(|(_, tally)| Reverse(tally.tokens));
         for (key, tally) in causes {
@@ -338,10 +548,16 @@ impl<'a> Analysis<'a> {
                 continue;
             }
             // A salt may be a secret, so it gets no excerpt.
-            let has_excerpt = account.causes.is_empty() && key.text != SALT;
+            let has_excerpt = account.causes.len() < CAUSES_WITH_EXCERPT && key.text != SALT;
+            let quoted = match key.text {
+                CHANGING_TEXT_FIRST => Some(QuoteKind::Fixed),
+                CHAT_TEMPLATE => Some(QuoteKind::Differs),
+                _ => None,
+            };
             let mut cause = self.describe(key, tally);
             if has_excerpt {
                 cause.excerpt = self.first_change(tally.largest);
+                cause.quote = quoted.map(|kind| tally.largest.quote(kind));
             }
             account.lost_tokens += tally.tokens;
             account.causes.push(cause);
@@ -350,7 +566,8 @@ impl<'a> Analysis<'a> {
         let largest = self.unexplained.largest;
         account.largest_unexplained = (largest.tokens > 0).then(|| RepeatExample {
             tokens: largest.tokens,
-            lines: self.numbers(largest),
+            places: self.places(largest),
+            quote: largest.quote(QuoteKind::Repeat),
             first_difference: self.first_change(largest).map(|change| change.field),
         });
         account
@@ -358,20 +575,24 @@ impl<'a> Analysis<'a> {
 
     fn describe(&self, key: CauseKey, tally: Tally) -> RankedCause {
         RankedCause {
+            saving: (key.text == CHANGING_TEXT_FIRST).then_some(tally.saving),
             title: key.text.event,
             change: key.change,
             second_change: key.second_change,
             requests: tally.requests,
             tokens: tally.tokens,
-            lines: self.numbers(tally.largest),
+            places: self.places(tally.largest),
             example: [tally.largest.partner, tally.largest.request],
             remedy: key.text.remedy,
             excerpt: None,
+            quote: None,
         }
     }
 
-    fn numbers(&self, loss: LostText) -> [u64; 2] {
-        [loss.partner, loss.request].map(|position| self.requests[position].number)
+    fn places(&self, loss: LostText) -> PlacePair {
+        PlacePair(
+            [loss.partner, loss.request].map(|position| self.requests[position].place.clone()),
+        )
     }
 
     fn first_change(&self, loss: LostText) -> Option<FieldChange> {
@@ -450,6 +671,13 @@ impl CauseKey {
         }
     }
 
+    /// Creates the key of changing text among token ids.
+    fn at_token(position: usize) -> Self {
+        let start = position / STEP * STEP;
+        let field = format!("tokens {start} to {}", start + STEP - 1);
+        Self::at(CHANGING_TEXT_FIRST, field)
+    }
+
     fn has_reordered_tools(&self) -> bool {
         self.text == Section::Tools.change_text() && self.change.edit == Edit::Reordered.name()
     }
@@ -471,12 +699,33 @@ fn total_length(ranges: &[Range<usize>]) -> usize {
     ranges.iter().map(Range::len).sum()
 }
 
-/// Returns how much of `range` lies in `others`, which are sorted and disjoint.
-fn overlap(range: &Range<usize>, others: &[Range<usize>]) -> usize {
+/// Returns the parts of `range` outside `others`, which are sorted and disjoint.
+fn without(range: &Range<usize>, others: &[Range<usize>]) -> Vec<Range<usize>> {
     let first = others.partition_point(|other| other.end <= range.start);
-    let touching = others[first..].iter();
-    touching
+    let mut parts = Vec::new();
+    let mut start = range.start;
+    for other in others[first..]
+        .iter()
         .take_while(|other| other.start < range.end)
-        .map(|other| other.end.min(range.end) - other.start.max(range.start))
-        .sum()
+    {
+        parts.push(start..other.start);
+        start = other.end;
+    }
+    parts.push(start..range.end);
+    parts.retain(|part| !part.is_empty());
+    parts
+}
+
+/// Returns the positions in either list, as sorted and disjoint ranges.
+fn union(one: &[Range<usize>], other: &[Range<usize>]) -> Vec<Range<usize>> {
+    let mut ranges = [one, other].concat();
+    ranges.sort_by_key(|range| range.start);
+    ranges.dedup_by(|next, kept| {
+        let touches = next.start <= kept.end;
+        if touches {
+            kept.end = kept.end.max(next.end);
+        }
+        touches
+    });
+    ranges
 }

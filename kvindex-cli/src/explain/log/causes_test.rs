@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::io::Cursor;
 
 use super::causes::Analysis;
+use super::files::LogFiles;
 use super::report::{RankedCause, Report, TokenAccount};
 use super::tokenizer::Tokenizer;
 use super::{RequestLog, words};
@@ -54,7 +55,9 @@ pub(super) fn json_lines(log: &[Value]) -> String {
 }
 
 fn read(file: impl Into<Vec<u8>>) -> anyhow::Result<RequestLog> {
-    RequestLog::read(Box::new(Cursor::new(file.into())), &arguments())
+    let mut files = LogFiles::default();
+    files.read(Box::new(Cursor::new(file.into())), "log", false, None)?;
+    RequestLog::new(files)
 }
 
 /// Analyses a file as the command does without a node, and checks that the report's parts add up.
@@ -78,7 +81,7 @@ pub(super) fn analyse(log: &[Value]) -> Report {
 /// Analyses the requests `sent` as if an engine had turned them into these prompts.
 fn analyse_prompts(sent: &[Value], prompts: &[v1::Prompt], block_size: usize) -> TokenAccount {
     let log = read(json_lines(sent)).unwrap();
-    let mut analysis = Analysis::new(&log.requests, &log.previous_turns);
+    let mut analysis = Analysis::new(&log.requests, &log.turns);
     for (position, prompt) in prompts.iter().enumerate() {
         analysis.add(position, prompt, block_size);
     }
@@ -240,8 +243,12 @@ fn healthy_traffic_has_no_cause() {
             ("chats, joined late", chats(rng, &[]).split_off(10), false),
             ("documents", questions_about_documents(rng, &[]), false),
             ("examples from a pool", from_a_pool, true),
-            ("regenerated answers", retried, true),
-            ("agents that read the same files", agents(rng, &[], 3), true),
+            ("regenerated answers", retried, false),
+            (
+                "agents that read the same files",
+                agents(rng, &[], 3),
+                false,
+            ),
         ] {
             let report = analyse(&log);
             let context = format!("{name}, seed {seed}: {report:#?}");
@@ -279,6 +286,212 @@ fn overlapping_documents_are_no_edit() {
             );
         }
     }
+}
+
+/// Returns the requests of a batch job with `opening`, a changing text and `rules`. With
+/// `is_repaired`, the rules come before the changing text.
+fn batch_job(seed: u64, [opening, changing, rules]: [usize; 3], is_repaired: bool) -> Vec<Value> {
+    let rng = &mut Rng::with_seed(seed);
+    let opening = text(rng, opening);
+    let rules = format!("Answer in JSON. {}", text(rng, rules));
+    let ask = |_| {
+        let length = rng.usize(changing / 2..=changing);
+        let mut parts = [text(rng, length), rules.clone()];
+        if is_repaired {
+            parts.reverse();
+        }
+        json!({"messages": [message("user", &format!("{opening}{}", parts.concat()))]})
+    };
+    (0..40).map(ask).collect()
+}
+
+#[test]
+fn fixed_text_of_any_length_is_quoted_with_the_gain_of_moving_it() {
+    for seed in seeds(3, 100) {
+        // Short rules, long documents, and a date in the first words.
+        for lengths in [[190, 50, 45], [190, 50, 20], [2, 1500, 400], [0, 4, 60]] {
+            let report = analyse(&batch_job(seed, lengths, false));
+            let repaired = analyse(&batch_job(seed, lengths, true));
+            let context = format!("{lengths:?}, seed {seed}: {}", report.text(200));
+            assert!(repaired.all_clear, "{context}");
+            let [cause] = &report.account.causes[..] else {
+                panic!("{context}");
+            };
+            let gain = repaired.account.reusable_tokens - report.account.reusable_tokens;
+            let saving = cause.saving.unwrap();
+            // A word at the text's border can complete one more block.
+            assert!(
+                saving.abs_diff(gain) <= 40 * 16 && saving % 16 == 0,
+                "{gain} {context}"
+            );
+            let saving = format!("would save about {saving} words");
+            assert!(context.contains(&saving), "{context}");
+            assert!(context.contains("Answer in JSON. w"), "{context}");
+        }
+    }
+}
+
+#[test]
+fn fixed_text_counts_by_its_share_of_its_own_application() {
+    let seed = kvindex_testkit::seed();
+    let mut log = four_applications(seed, &[]);
+    log.extend(batch_job(seed + 1, [190, 50, 45], false));
+    assert_eq!(causes(&log), [QUESTION_FIRST.to_owned()].into());
+    assert!(analyse(&batch_job(seed, [190, 1000, 20], false)).all_clear);
+}
+
+#[test]
+fn fixed_text_is_found_although_another_application_has_it() {
+    let seed = kvindex_testkit::seed();
+    let faulty = batch_job(seed, [190, 50, 45], false);
+    let mut stray = faulty[0].clone();
+    stray["messages"]
+        .as_array_mut()
+        .unwrap()
+        .insert(0, message("system", "Be brief."));
+    let log = [
+        faulty,
+        batch_job(seed + 1, [190, 50, 45], true),
+        vec![stray],
+    ]
+    .concat();
+    assert_eq!(causes(&log), [QUESTION_FIRST.to_owned()].into());
+}
+
+#[test]
+fn frequent_text_that_is_not_fixed_has_no_cause_and_no_all_clear() {
+    let rng = &mut Rng::with_seed(kvindex_testkit::seed());
+    let tasks = [(); 2].map(|()| text(rng, 45));
+    let ask = |number: usize| {
+        json!(format!(
+            "Review {number}: {}{}",
+            text(rng, 40),
+            tasks[number % 2]
+        ))
+    };
+    let report = analyse(&(0..40).map(ask).collect::<Vec<_>>());
+    assert!(
+        report.account.causes.is_empty() && !report.all_clear,
+        "{report:#?}"
+    );
+}
+
+#[test]
+fn agent_that_appends_to_one_text_has_no_cause() {
+    let rng = &mut Rng::with_seed(kvindex_testkit::seed());
+    let envelope = text(rng, 100);
+    let mut prompt = text(rng, 200);
+    let step = |_| {
+        prompt += &format!("{}{envelope}Thought:", text(rng, 40));
+        json!(prompt)
+    };
+    assert!(analyse(&(0..12).map(step).collect::<Vec<_>>()).all_clear);
+}
+
+#[test]
+fn one_record_for_each_conversation_gives_no_all_clear() {
+    let log = chats(&mut Rng::with_seed(kvindex_testkit::seed()), &[TRIM]);
+    let last_turns = &log[20..];
+    let mut copies = last_turns.to_vec();
+    copies
+        .iter_mut()
+        .for_each(|copy| copy["model"] = "other".into());
+    for log in [last_turns.to_vec(), [last_turns, &copies].concat()] {
+        let report = analyse(&log);
+        let text = report.text(200);
+        assert!(
+            !report.all_clear && text.contains("Log every request"),
+            "{text}"
+        );
+    }
+}
+
+/// Returns the requests of an agent that only appends, after `edit` has changed each history.
+fn edited_agent(edit: impl Fn(usize, &mut Vec<Value>)) -> Vec<Value> {
+    let rng = &mut Rng::with_seed(kvindex_testkit::seed());
+    let mut messages = vec![
+        message("system", &text(rng, 200)),
+        message("user", "Fix it."),
+    ];
+    let mut log = Vec::new();
+    for turn in 0..8 {
+        edit(turn, &mut messages);
+        log.push(json!({"messages": messages}));
+        messages.extend([tool_call(&text(rng, 5)), message("tool", &text(rng, 300))]);
+    }
+    log
+}
+
+fn renew_ids(turn: usize, messages: &mut [Value]) {
+    for (number, exchange) in messages[2..].chunks_mut(2).enumerate() {
+        let id = format!("call-{turn}-{number}");
+        exchange[0]["tool_calls"][0]["id"] = id.as_str().into();
+        exchange[1]["tool_call_id"] = id.into();
+    }
+}
+
+#[test]
+fn words_give_no_all_clear_for_what_templates_move_or_print() {
+    assert!(analyse(&edited_agent(|_, _| {})).all_clear);
+    let with_reminders = |role| edited_agent(|_, messages| messages.push(message(role, "Hurry.")));
+    for (log, note) in [
+        (
+            with_reminders("system"),
+            "In line 1, `messages[2]` is a system or developer",
+        ),
+        (
+            with_reminders("developer"),
+            "In line 1, `messages[2]` is a system or developer",
+        ),
+        (
+            edited_agent(|turn, messages| renew_ids(turn, messages)),
+            "`messages[2].tool_calls[0].id` differs between lines 2 and 3.",
+        ),
+    ] {
+        let report = analyse(&log);
+        let text = report.text(400);
+        assert!(!report.all_clear && text.contains(note), "{text}");
+    }
+}
+
+#[test]
+fn new_ids_are_the_cause_if_the_template_prints_them() {
+    let sent = edited_agent(|turn, messages| renew_ids(turn, messages));
+    let printed = json_lines(&sent).replace(r#""id":"#, r#""printed":"#);
+    let rendered = printed
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap());
+    let account = analyse_prompts(&sent, &prompts(&rendered.collect::<Vec<_>>()), 16);
+    let cause = &account.causes[0];
+    assert_eq!(
+        (&*cause.change.field, cause.requests),
+        ("messages[].tool_calls[].id", 6)
+    );
+    assert_eq!(account.unexplained_tokens, 0);
+}
+
+#[test]
+fn largest_causes_and_unexplained_repeats_have_an_excerpt() {
+    let seed = kvindex_testkit::seed();
+    let causes = analyse(&four_applications(
+        seed,
+        &[TIMESTAMP, TOOL_ORDER, TRIM, QUESTION_FIRST],
+    ));
+    let excerpts = causes
+        .account
+        .causes
+        .iter()
+        .map(|cause| cause.excerpt.is_some());
+    assert_eq!(excerpts.collect::<Vec<_>>(), [true, true, true, false]);
+
+    let rng = &mut Rng::with_seed(seed);
+    let document = format!("The manual says: {}", text(rng, 200));
+    let log = [300, 500].map(|before| json!(format!("{}! {document}", text(rng, before))));
+    let text = analyse(&log).text(200);
+    assert!(
+        text.contains("> repeat") && text.contains("The manual says: w"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -331,7 +544,8 @@ fn loss_of_a_chat_template_is_named_although_another_conversation_read_the_file(
     let account = analyse_prompts(&log(&messages), &prompts(&log(&rendered)), 16);
     let cause = &account.causes[0];
     assert_eq!(cause.title, "The chat template rewrote earlier turns");
-    assert!(cause.tokens >= 300 && cause.lines == [1, 3], "{cause:?}");
+    assert_eq!(cause.places.to_string(), "lines 1 and 3");
+    assert!(cause.tokens >= 300 && cause.quote.is_some(), "{cause:?}");
 }
 
 #[test]

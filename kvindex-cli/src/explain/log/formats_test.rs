@@ -9,7 +9,8 @@ use std::io::Write;
 use super::causes_test::{
     PLANTED, analyse, analyse_file, four_applications, json_lines, message, text,
 };
-use super::report::{Numbering, Report};
+use super::coverage::Numbering;
+use super::report::Report;
 
 type Layout = fn(&[Value]) -> Vec<u8>;
 type Wrapper = fn(&Value) -> Value;
@@ -103,7 +104,7 @@ fn records_are_named_by_their_first_line_or_else_by_their_position() {
     ] {
         let coverage = analyse_file(file).unwrap().coverage;
         assert_eq!(coverage.numbering, numbering);
-        let first = coverage.first_skipped().unwrap();
+        let first = coverage.skipped.first().unwrap();
         assert!(first.starts_with(expected), "{first}");
     }
 }
@@ -118,6 +119,45 @@ fn damaged_record_costs_no_other() {
             let counts = (report.account.requests, report.coverage.skipped.lines);
             assert_eq!(counts, (2, 1), "{}", &damaged[..cut]);
         }
+    }
+}
+
+#[test]
+fn cut_gzip_file_keeps_the_records_before_the_cut() {
+    let file = gzip(json_lines(&chat(20)).as_bytes());
+    for cut in file.len() * 3 / 4..file.len() {
+        let report = analyse_file(&file[..cut]).unwrap();
+        assert!(report.account.requests >= 10, "{cut}");
+        assert!(report.text(80).contains("log is cut short"), "{cut}");
+    }
+    assert_eq!(
+        analyse_file(&file[..file.len() - 8])
+            .unwrap()
+            .account
+            .requests,
+        20
+    );
+}
+
+#[test]
+fn other_encodings_are_named() {
+    let log = json_lines(&chat(2));
+    let utf16 =
+        |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
+    let with_text = |text: &[u8]| [br#"{"prompt": ""#, text, br#""}"#].concat();
+    for (file, name) in [
+        (
+            utf16(&format!("\u{feff}{log}"), u16::to_le_bytes),
+            "-f UTF-16 ",
+        ),
+        (utf16(&log, u16::to_le_bytes), "-f UTF-16LE "),
+        (utf16(&log, u16::to_be_bytes), "-f UTF-16BE "),
+        (with_text(b"\xc4\xe3\xba\xc3"), "GBK"),
+        // The second byte of this character is a backslash.
+        (with_text(b"\x81\x5c!"), "GBK"),
+    ] {
+        let error = analyse_file(file).unwrap_err().to_string();
+        assert!(error.contains(name) && !error.contains("jq"), "{error}");
     }
 }
 

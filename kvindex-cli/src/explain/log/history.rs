@@ -42,6 +42,7 @@ pub(super) struct Reuse {
 }
 
 /// A stretch of a prompt that an earlier one had too.
+#[derive(Debug)]
 pub(super) struct RepeatedText {
     pub(super) tokens: Range<usize>,
     /// The earlier prompt, and where the text begins there.
@@ -183,6 +184,13 @@ impl PromptHistory {
         let known = occurrences(partner, &partners).collect();
         let repeats = self.repeats(own, start, &own.passages(start), &known);
         repeats.into_iter().map(|repeat| repeat.tokens).collect()
+    }
+
+    /// Returns the hash of a prompt's model and adapter, and its sketch. That of a skipped request is
+    /// empty.
+    pub(super) fn sketch(&self, prompt: usize) -> (u64, &[u8]) {
+        let known = &self.prompts[prompt];
+        (known.namespace, &known.sketch)
     }
 
     /// Returns the length of two prompts' common prefix. It is too long in one of 256 cases.

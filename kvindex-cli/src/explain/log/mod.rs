@@ -5,15 +5,22 @@
 //! request also had. That request is its *partner*.
 //!
 //! ```text
-//! records.rs   body.rs       turns.rs          tokenizer.rs   history.rs    causes.rs   report.rs
-//! JSON values  the request   order, and each   tokens, or     prefixes      who is to   text and
-//! of the file  in a value    previous turn     words.rs       and repeats   blame       JSON
+//! files.rs       the requests of the log: `records.rs` finds JSON values, `body.rs` their request
+//! turns.rs       the order of the requests, and each one's previous turn
+//! tokenizer.rs   their tokens, or their words (`words.rs`)
+//! history.rs     prefixes and repeats; `fixed_text.rs` finds what nearly all first turns repeat
+//! causes.rs      what is to blame for them
+//! report.rs      text and JSON, with what was not read (`coverage.rs`) or stays open (`doubts.rs`)
 //! ```
 
 mod body;
 mod causes;
 #[cfg(test)]
 mod causes_test;
+mod coverage;
+mod doubts;
+mod files;
+mod fixed_text;
 #[cfg(test)]
 mod formats_test;
 mod history;
@@ -26,9 +33,7 @@ mod words;
 use anyhow::{Context, anyhow};
 use futures_util::StreamExt;
 use kvindex_demo::progress::progress_bar;
-use kvindex_engines::Section;
 use std::collections::BTreeMap;
-use std::io::BufRead;
 use std::process::ExitCode;
 
 use super::changes::ComparedRequest;
@@ -37,9 +42,11 @@ use crate::connect::with_client;
 use crate::output::{self, Output};
 use crate::{failure, prompt};
 use causes::Analysis;
-use records::{Record, Records};
-use report::{BlockSize, ChangedSetting, Coverage, Numbering, Report, Unit};
+use coverage::{Coverage, RecordPlace};
+use files::LogFiles;
+use report::{CacheLayout, Report, Unit};
 use tokenizer::Tokenizer;
+use turns::Turn;
 
 /// Concurrent `Tokenize` calls. The engines may be serving real traffic meanwhile.
 const CALLS_IN_FLIGHT: usize = 4;
@@ -51,8 +58,7 @@ const FORMAT_REMEDY: &str =
 
 /// A request of the log.
 struct LoggedRequest {
-    /// The number by which the report names the request; see [`Numbering`].
-    number: u64,
+    place: RecordPlace,
     /// The size of the request's record in the file.
     bytes: usize,
     fields: ComparedRequest,
@@ -61,102 +67,84 @@ struct LoggedRequest {
 /// The requests of a log, oldest first.
 struct RequestLog {
     requests: Vec<LoggedRequest>,
-    /// For each request, the position of the previous turn of its conversation.
-    previous_turns: Vec<Option<usize>>,
+    /// Each request's place in its conversation.
+    turns: Vec<Turn>,
     coverage: Coverage,
 }
 
-pub(super) fn run(args: &ExplainArgs, path: &str, format: Output) -> anyhow::Result<ExitCode> {
+pub(super) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode> {
+    let has_several_files = args.prompts.len() > 1;
+    let name = match &args.prompts[..] {
+        [path] => path,
+        _ => "the log",
+    };
     let report = with_client(&args.server, async |client| {
-        let file = prompt::open("--prompts", path)?;
+        let mut files = LogFiles::default();
+        for path in &args.prompts {
+            let file = prompt::open("--prompts", path)?;
+            let read = files.read(file, path, has_several_files, args.prompt.api);
+            read.with_context(|| format!("--prompts: {path}"))?;
+        }
         let tokenizer = Tokenizer::connect(args, &client).await?;
-        let analysed = async {
-            let log = RequestLog::read(file, args)?;
-            log.analyse(&tokenizer).await
-        };
-        analysed.await.with_context(|| format!("--prompts: {path}"))
+        let analysed = async { RequestLog::new(files)?.analyse(&tokenizer).await };
+        analysed.await.with_context(|| format!("--prompts: {name}"))
     })?;
     match format {
         Output::Json => output::json_line(&report)?,
         Output::Table => output::line(&report.text(text_width()))?,
     }
-    match report.coverage.first_skipped() {
+    match report.coverage.skipped.first() {
         Some(first) if !report.coverage.is_sufficient() => Err(anyhow!(
-            "--prompts: over a tenth of {path} was not analysed, beginning with {first}"
+            "--prompts: over a tenth of {name} was not analysed, beginning with {first}"
         )),
         _ => Ok(ExitCode::SUCCESS),
     }
 }
 
 impl RequestLog {
-    /// Reads a whole log. Fails if it has no request.
-    fn read(file: Box<dyn BufRead>, args: &ExplainArgs) -> anyhow::Result<Self> {
-        let mut records = Records::open(file)?;
-        let mut parsed = Vec::new();
-        while let Some(Record { line, bytes, json }) = records.next_record()? {
-            let request = json.and_then(|json| body::request(json, args.prompt.api));
-            parsed.push((line, bytes, request));
-        }
-        if records.is_vllm_log() {
-            parsed.retain(|(_, _, request)| !request.as_ref().is_err_and(records::is_plain_text));
-        }
-        let shares_lines = parsed.windows(2).any(|pair| pair[0].0 == pair[1].0);
-        let mut coverage = Coverage::new(if shares_lines {
-            Numbering::Record
-        } else {
-            Numbering::Line
-        });
-        let mut requests = Vec::new();
-        for (position, (line, bytes, request)) in (1..).zip(parsed) {
-            let number = if shares_lines { position } else { line };
-            coverage.add_record(bytes);
-            match request {
-                Ok(fields) => requests.push(LoggedRequest {
-                    number,
-                    bytes,
-                    fields,
-                }),
-                Err(error) => coverage.skip(number, bytes, format!("{error}; {FORMAT_REMEDY}")),
-            }
-        }
-        if requests.is_empty() {
-            let problem = coverage.first_skipped();
-            return Err(failure::usage(problem.unwrap_or("is empty".into())));
-        }
-        Ok(Self::in_order_of_turns(requests, coverage))
-    }
-
-    /// Reverses the requests if more of them continue a later request than an earlier one.
-    fn in_order_of_turns(mut requests: Vec<LoggedRequest>, mut coverage: Coverage) -> Self {
+    /// Links the turns of a log. Reverses the requests if more of them continue a later request than
+    /// an earlier one. Fails if there is no request.
+    fn new(files: LogFiles) -> anyhow::Result<Self> {
+        let (mut requests, mut coverage) = files.finish()?;
         let mut fields: Vec<_> = requests.iter().map(|request| &request.fields).collect();
         let mut previous_turns = turns::previous_turns(&fields);
         let as_given = turns::evidence_for_order(&fields, &previous_turns);
         fields.reverse();
         let if_reversed = turns::previous_turns(&fields);
-        if turns::evidence_for_order(&fields, &if_reversed) > as_given {
-            requests.reverse();
+        coverage.is_newest_first = turns::evidence_for_order(&fields, &if_reversed) > as_given;
+        if coverage.is_newest_first {
             previous_turns = if_reversed;
-            coverage.is_newest_first = true;
+        } else {
+            fields.reverse();
         }
-        Self {
+        let turns = turns::classify(&fields, &previous_turns);
+        if coverage.is_newest_first {
+            requests.reverse();
+        }
+        Ok(Self {
             requests,
-            previous_turns,
+            turns,
             coverage,
-        }
+        })
     }
 
     /// Tokenizes and compares the requests. Fails if none can be tokenized.
     async fn analyse(self, tokenizer: &Tokenizer<'_>) -> anyhow::Result<Report> {
+        let unit = tokenizer.unit(self.requests.iter().map(|request| &request.fields));
+        let mut doubts: Vec<_> = doubts::missing_turns(&self).into_iter().collect();
+        if unit == Unit::Words {
+            doubts.extend(doubts::unseen_by_words(&self));
+        }
         let Self {
             requests,
-            previous_turns,
+            turns,
             mut coverage,
         } = self;
         let calls = requests.iter().map(|each| tokenizer.prompt(&each.fields));
         let mut results = futures_util::stream::iter(calls).buffered(CALLS_IN_FLIGHT);
         let progress = progress_bar(requests.len() as u64, "requests");
-        let mut analysis = Analysis::new(&requests, &previous_turns);
-        let mut block_sizes = BTreeMap::<String, BlockSize>::new();
+        let mut analysis = Analysis::new(&requests, &turns);
+        let mut layouts = BTreeMap::<String, CacheLayout>::new();
         let mut first_error = None;
         let mut lost_to_outage = 0;
         for (position, request) in requests.iter().enumerate() {
@@ -170,22 +158,27 @@ impl RequestLog {
                 Some(Ok(tokenized)) => {
                     lost_to_outage = 0;
                     if let Some(reason) = tokenized.estimate {
-                        coverage.add_estimate(request.number, reason);
+                        coverage
+                            .estimated
+                            .add(&request.place, request.bytes, reason);
                     }
                     let prompt = &tokenized.prompt;
-                    if !block_sizes.contains_key(&prompt.model) {
-                        let size = tokenizer.block_size(prompt).await;
-                        block_sizes.insert(prompt.model.clone(), size);
+                    if !layouts.contains_key(&prompt.model) {
+                        let layout = tokenizer.cache_layout(prompt).await;
+                        layouts.insert(prompt.model.clone(), layout);
                     }
-                    analysis.add(position, prompt, block_sizes[&prompt.model].tokens);
+                    analysis.add(position, prompt, layouts[&prompt.model].tokens);
                 }
                 Some(Err(error)) => {
                     lost_to_outage += usize::from(failure::retry_pause(&error).is_some());
-                    coverage.skip(request.number, request.bytes, failure::cause(&error));
-                    let place = coverage.numbering.name(request.number);
-                    first_error.get_or_insert(error.context(place));
+                    coverage
+                        .skipped
+                        .add(&request.place, request.bytes, failure::cause(&error));
+                    first_error.get_or_insert(error.context(request.place.to_string()));
                 }
-                None => coverage.skip(request.number, request.bytes, "the outage lasted".into()),
+                None => coverage
+                    .skipped
+                    .add(&request.place, request.bytes, "the outage lasted"),
             }
         }
         progress.finish_and_clear();
@@ -201,33 +194,10 @@ impl RequestLog {
                 causes::put_tools_first(cause, partner, request);
             }
         }
-        let unit = tokenizer.unit(requests.iter().map(|request| &request.fields));
-        if unit == Unit::Words {
-            coverage.changed_setting = changed_setting(&requests, &previous_turns);
+        for quote in account.quotes() {
+            let request = &requests[quote.request].fields;
+            quote.text = tokenizer.text(request, quote.tokens.clone()).await;
         }
-        Ok(Report::new(account, unit, block_sizes, coverage))
+        Ok(Report::new(account, unit, layouts, coverage, doubts))
     }
-}
-
-/// Returns the first setting that differs between two turns, and that a chat template may print.
-fn changed_setting(
-    requests: &[LoggedRequest],
-    previous_turns: &[Option<usize>],
-) -> Option<ChangedSetting> {
-    requests
-        .iter()
-        .zip(previous_turns)
-        .find_map(|(now, earlier)| {
-            let earlier = &requests[(*earlier)?];
-            let changes = kvindex_engines::changes(&earlier.fields.parts, &now.fields.parts);
-            let field = changes
-                .first()
-                .filter(|it| it.section == Section::Settings)?
-                .path
-                .field();
-            (!words::COUNTED_SETTINGS.contains(&field)).then_some(ChangedSetting {
-                field,
-                lines: [earlier.number, now.number],
-            })
-        })
 }

@@ -4,11 +4,12 @@
 //! JSON, reading resumes at the next line that is not indented further than that text. So one
 //! damaged record costs no other, and its inner lines are not taken for records.
 
-use anyhow::{Context, anyhow};
+use anyhow::{Context, bail};
 use flate2::bufread::MultiGzDecoder;
 use serde::de::IgnoredAny;
-use std::io::{BufRead, Read};
+use std::io::{BufRead, ErrorKind, Read};
 
+use super::FORMAT_REMEDY;
 use crate::explain::json::Json;
 
 const GZIP_MAGIC: u8 = 0x1f;
@@ -24,17 +25,21 @@ pub(super) struct Record {
     /// The line on which the record begins, from 1.
     pub(super) line: u64,
     pub(super) bytes: usize,
-    pub(super) json: anyhow::Result<Json>,
+    pub(super) json: Result<Json, RecordError>,
 }
 
-/// The error of a line that is no JSON, and has no request in vLLM's format.
+/// Why a record has no JSON value.
 #[derive(Debug, thiserror::Error)]
-#[error("is not valid JSON: {0}")]
-struct PlainText(String);
-
-/// Returns true for the error of a line that may be an ordinary message in a program's log.
-pub(super) fn is_plain_text(error: &anyhow::Error) -> bool {
-    error.is::<PlainText>()
+pub(super) enum RecordError {
+    /// Text without a request in vLLM's format. It may be an ordinary message in a program's log.
+    #[error("is not valid JSON: {0}; {FORMAT_REMEDY}")]
+    PlainText(String),
+    #[error("is not valid JSON: {0}; {FORMAT_REMEDY}")]
+    InvalidJson(String),
+    #[error(
+        "is not UTF-8; convert a log in GBK, Latin-1 or another encoding with `iconv -f NAME -t UTF-8`, and decompress any format but gzip"
+    )]
+    OtherEncoding,
 }
 
 /// Reads records one by one. Only the current one is in memory.
@@ -47,6 +52,7 @@ pub(super) struct Records {
     /// The bytes since the start of the line.
     column: usize,
     is_vllm_log: bool,
+    is_cut: bool,
 }
 
 impl Records {
@@ -63,8 +69,12 @@ impl Records {
             line: 1,
             column: 0,
             is_vllm_log: false,
+            is_cut: false,
         };
         records.read_more()?;
+        if let Some(name) = wide_encoding(&records.buffer) {
+            bail!("is encoded as {name}; convert it with `iconv -f {name} -t UTF-8`");
+        }
         if records.buffer.starts_with(BYTE_ORDER_MARK) {
             records.position = BYTE_ORDER_MARK.len();
         }
@@ -74,6 +84,11 @@ impl Records {
     /// Returns true if a record came from a line of vLLM's log.
     pub(super) fn is_vllm_log(&self) -> bool {
         self.is_vllm_log
+    }
+
+    /// Returns true if the file is compressed, and lacks its end.
+    pub(super) fn is_cut(&self) -> bool {
+        self.is_cut
     }
 
     /// Returns the next record. Fails only if the file cannot be read.
@@ -139,12 +154,16 @@ impl Records {
 
     /// Reads text that begins with no value. Returns its length, and the request if it is a line of
     /// vLLM's log.
-    fn read_other_text(&mut self, error: String) -> anyhow::Result<(usize, anyhow::Result<Json>)> {
+    fn read_other_text(
+        &mut self,
+        error: String,
+    ) -> anyhow::Result<(usize, Result<Json, RecordError>)> {
         let mut end = self.find(0, |byte| byte == b'\n')?;
-        let first_line = String::from_utf8_lossy(&self.unread()[..end]);
-        let json = match first_line.split_once(VLLM_MARKER) {
+        let first_line = &self.unread()[..end];
+        let json = match String::from_utf8_lossy(first_line).split_once(VLLM_MARKER) {
+            _ if has_other_encoding(first_line) => Err(RecordError::OtherEncoding),
             Some((_, body)) => parse(body.as_bytes()),
-            None => Err(PlainText(error).into()),
+            None => Err(RecordError::PlainText(error)),
         };
         self.is_vllm_log |= json.is_ok();
         while end < self.unread().len() {
@@ -198,18 +217,49 @@ impl Records {
         let line = self.line;
         if self.buffer.len() > MAX_RECORD_BYTES {
             let limit = MAX_RECORD_BYTES >> 20;
-            let remedy = super::FORMAT_REMEDY;
-            return Err(anyhow!("line {line}: has over {limit} MiB; {remedy}"));
+            bail!("line {line}: has over {limit} MiB; {FORMAT_REMEDY}");
         }
         let wanted = self.buffer.len().max(READ_BYTES) as u64;
-        let read = (&mut self.input).take(wanted).read_to_end(&mut self.buffer);
-        Ok(read.with_context(|| format!("cannot read it after line {line}"))? > 0)
+        let known = self.buffer.len();
+        match (&mut self.input).take(wanted).read_to_end(&mut self.buffer) {
+            // A program may still be writing the file. All text before the cut is valid.
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
+                self.is_cut = true;
+                self.input = Box::new(std::io::empty());
+            }
+            read => {
+                read.with_context(|| format!("cannot read it after line {line}"))?;
+            }
+        }
+        Ok(self.buffer.len() > known)
     }
 }
 
-fn parse(text: &[u8]) -> anyhow::Result<Json> {
-    serde_json::from_slice(text)
-        .map_err(|error| anyhow!("is not valid JSON: {}", without_position(&error)))
+/// Returns the name of a file's encoding if its characters have several bytes, judging by its byte
+/// order mark, or by its first character, which is ASCII in JSON.
+fn wide_encoding(start: &[u8]) -> Option<&'static str> {
+    match start {
+        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Some("UTF-32"),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Some("UTF-16"),
+        [1..=0xff, 0, 1..=0xff, 0, ..] => Some("UTF-16LE"),
+        [0, 1..=0xff, 0, 1..=0xff, ..] => Some("UTF-16BE"),
+        _ => None,
+    }
+}
+
+/// Returns true if a text is not UTF-8. One that was merely cut inside a character still is.
+fn has_other_encoding(text: &[u8]) -> bool {
+    str::from_utf8(text).is_err_and(|error| error.error_len().is_some())
+}
+
+fn parse(text: &[u8]) -> Result<Json, RecordError> {
+    serde_json::from_slice(text).map_err(|error| {
+        if has_other_encoding(text) {
+            RecordError::OtherEncoding
+        } else {
+            RecordError::InvalidJson(without_position(&error))
+        }
+    })
 }
 
 /// Returns an error's text without its line and column, which count from the record's start.

@@ -1,19 +1,21 @@
 //! The result of `explain --prompts`, as JSON and as text.
 
+use kvindex_engines::HYBRID_LIMIT;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
+use super::coverage::{Coverage, PlacePair};
+use super::doubts::LogDoubt;
 use crate::connect::DEFAULT_SERVER;
 use crate::explain::changes::FieldChange;
 use crate::explain::{USUAL_BLOCK_SIZE, quote};
-use crate::printable;
 use crate::units::counted;
 use crate::wrap::wrapped;
 
-/// Share of the computed tokens from which rounding or unexplained repeats are large.
-const LARGE_SHARE: f64 = 0.1;
-/// Share of a log that may be missing from an analysis.
-const MAX_MISSING_SHARE: f64 = 0.1;
+/// Share of the computed tokens from which rounding, unexplained repeats or an application's fixed
+/// text are large.
+pub(super) const LARGE_SHARE: f64 = 0.1;
 const INDENT: &str = "   ";
 
 #[derive(Debug, Serialize)]
@@ -25,9 +27,10 @@ pub(super) struct Report {
     #[serde(flatten)]
     pub(super) account: TokenAccount,
     /// The block size of each model.
-    pub(super) block_sizes: BTreeMap<String, BlockSize>,
+    pub(super) block_sizes: BTreeMap<String, CacheLayout>,
     #[serde(flatten)]
     pub(super) coverage: Coverage,
+    pub(super) doubts: Vec<LogDoubt>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, strum::Display)]
@@ -38,11 +41,15 @@ pub(super) enum Unit {
     Words,
 }
 
+/// How the engines of a model cache a prompt.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub(super) struct BlockSize {
+pub(super) struct CacheLayout {
+    /// The block size.
     pub(super) tokens: usize,
     /// Whether neither an engine nor a flag gave the size.
     pub(super) is_assumed: bool,
+    /// Whether an engine may reuse less than a known prefix; see [`HYBRID_LIMIT`].
+    pub(super) is_hybrid: bool,
 }
 
 /// Where the tokens of a log go.
@@ -54,7 +61,7 @@ pub(super) struct TokenAccount {
     pub(super) reusable_tokens: usize,
     /// The other tokens. They are the sum of the next four fields.
     pub(super) computed_tokens: usize,
-    /// Text that no earlier request had, and short repeats.
+    /// Text that no earlier request had, short repeats, and those that a turn has only appended.
     pub(super) new_tokens: usize,
     /// The part of each known prefix that fills no whole block.
     pub(super) rounding_tokens: usize,
@@ -76,14 +83,49 @@ pub(super) struct RankedCause {
     pub(super) second_change: Option<ChangedField>,
     pub(super) requests: usize,
     pub(super) tokens: usize,
-    /// The numbers of an example: the partner, and the request that has lost its text.
-    pub(super) lines: [u64; 2],
+    /// For fixed text: the tokens, in whole blocks, that moving it to the front would save.
+    pub(super) saving: Option<usize>,
+    /// An example: the partner, and the request that has lost its text.
+    #[serde(flatten)]
+    pub(super) places: PlacePair,
     /// The positions of these two among the log's requests.
     #[serde(skip)]
     pub(super) example: [usize; 2],
     pub(super) remedy: &'static str,
-    /// The difference between these two, for the largest cause.
+    /// The difference between these two, for the largest causes.
     pub(super) excerpt: Option<FieldChange>,
+    /// For the largest causes: the fixed text, or where the chat template's text differs.
+    pub(super) quote: Option<PromptQuote>,
+}
+
+/// The beginning of a stretch of a prompt.
+#[derive(Debug, Serialize)]
+pub(super) struct PromptQuote {
+    pub(super) kind: QuoteKind,
+    /// The request's position in the log.
+    #[serde(skip)]
+    pub(super) request: usize,
+    pub(super) tokens: Range<usize>,
+    /// `None` for token ids without an engine that decodes them.
+    pub(super) text: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, strum::Display)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub(super) enum QuoteKind {
+    /// Text that the request should have had before its changing text.
+    Fixed,
+    /// The first text that the previous turn's prompt did not have there.
+    Differs,
+    Repeat,
+}
+
+impl PromptQuote {
+    fn line(&self) -> Option<String> {
+        let text = quote::beginning(self.text.as_ref()?.trim_start(), quote::CONTEXT_CHARS);
+        Some(quote::labelled(&format!("> {}", self.kind), &text))
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -97,174 +139,41 @@ pub(super) struct ChangedField {
 #[derive(Debug, Serialize)]
 pub(super) struct RepeatExample {
     pub(super) tokens: usize,
-    pub(super) lines: [u64; 2],
+    #[serde(flatten)]
+    pub(super) places: PlacePair,
+    pub(super) quote: PromptQuote,
     /// The path of the first field in which they differ.
     pub(super) first_difference: Option<String>,
-}
-
-/// How a report names the records of its log. Both numbers count from 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, strum::Display)]
-#[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case")]
-pub(super) enum Numbering {
-    /// By the line on which a record begins.
-    Line,
-    /// By a record's position, because several share a line.
-    Record,
-}
-
-impl Numbering {
-    pub(super) fn name(self, number: u64) -> String {
-        format!("{self} {number}")
-    }
-
-    fn pair(self, [one, other]: [u64; 2]) -> String {
-        format!("{self}s {one} and {other}")
-    }
-}
-
-/// How much of a log was analysed, and how it was read.
-#[derive(Debug, Serialize)]
-pub(super) struct Coverage {
-    pub(super) numbering: Numbering,
-    /// Whether the log was read from its end.
-    pub(super) is_newest_first: bool,
-    /// Records that are invalid, or that were not tokenized.
-    pub(super) skipped: RecordCount,
-    /// Records of which only a part was tokenized.
-    pub(super) estimated: RecordCount,
-    /// Set if words were counted, which do not show whether a setting's change costs anything.
-    pub(super) changed_setting: Option<ChangedSetting>,
-    records: usize,
-    #[serde(skip)]
-    bytes: usize,
-    #[serde(skip)]
-    skipped_bytes: usize,
-}
-
-/// A setting such as `reasoning_effort` that differs between two turns.
-#[derive(Debug, Serialize)]
-pub(super) struct ChangedSetting {
-    pub(super) field: &'static str,
-    pub(super) lines: [u64; 2],
-}
-
-/// Counts the records with a problem, and keeps the first.
-#[derive(Debug, Default, Serialize)]
-pub(super) struct RecordCount {
-    pub(super) lines: usize,
-    first_line: Option<u64>,
-    first_reason: Option<String>,
-}
-
-impl RecordCount {
-    fn add(&mut self, number: u64, reason: String) {
-        self.lines += 1;
-        self.first_line.get_or_insert(number);
-        self.first_reason.get_or_insert(reason);
-    }
-
-    fn first(&self, numbering: Numbering) -> Option<String> {
-        let reason = printable::name(self.first_reason.as_ref()?);
-        Some(format!("{}: {reason}", numbering.name(self.first_line?)))
-    }
-}
-
-impl Coverage {
-    pub(super) fn new(numbering: Numbering) -> Self {
-        Self {
-            numbering,
-            is_newest_first: false,
-            skipped: RecordCount::default(),
-            estimated: RecordCount::default(),
-            changed_setting: None,
-            records: 0,
-            bytes: 0,
-            skipped_bytes: 0,
-        }
-    }
-
-    pub(super) fn add_record(&mut self, bytes: usize) {
-        self.records += 1;
-        self.bytes += bytes;
-    }
-
-    pub(super) fn skip(&mut self, number: u64, bytes: usize, reason: String) {
-        self.skipped.add(number, reason);
-        self.skipped_bytes += bytes;
-    }
-
-    pub(super) fn add_estimate(&mut self, number: u64, reason: String) {
-        self.estimated.add(number, reason);
-    }
-
-    /// Returns the first skipped record with its reason.
-    pub(super) fn first_skipped(&self) -> Option<String> {
-        self.skipped.first(self.numbering)
-    }
-
-    /// Returns true if nine tenths of the records and of their bytes were analysed. The bytes count
-    /// because an engine refuses the longest requests first.
-    pub(super) fn is_sufficient(&self) -> bool {
-        ratio(self.skipped.lines, self.records) <= MAX_MISSING_SHARE
-            && ratio(self.skipped_bytes, self.bytes) <= MAX_MISSING_SHARE
-    }
-
-    fn supports_all_clear(&self) -> bool {
-        let missing = self.skipped.lines + self.estimated.lines;
-        self.is_sufficient()
-            && ratio(missing, self.records) <= MAX_MISSING_SHARE
-            && self.changed_setting.is_none()
-    }
-
-    fn notes(&self) -> Vec<String> {
-        let records = counted(self.records, &self.numbering.to_string());
-        let mut notes = Vec::new();
-        if let Some(first) = self.first_skipped() {
-            let size = percent(self.skipped_bytes, self.bytes);
-            notes.push(format!(
-                "Skipped {} of {records}, with {size} of the bytes. The first is {first}",
-                self.skipped.lines
-            ));
-        }
-        if let Some(first) = self.estimated.first(self.numbering) {
-            notes.push(format!(
-                "Tokenized only a part of {} of {records}. The first is {first}",
-                self.estimated.lines
-            ));
-        }
-        if let Some(ChangedSetting { field, lines }) = &self.changed_setting {
-            notes.push(format!(
-                "`{field}` differs between {}. If the chat template prints it, that breaks the \
-                 prefix, and words do not show the loss.",
-                self.numbering.pair(*lines)
-            ));
-        }
-        if self.is_newest_first {
-            notes.push("The log has its newest request first, so it was read from its end.".into());
-        }
-        notes
-    }
 }
 
 impl Report {
     pub(super) fn new(
         account: TokenAccount,
         unit: Unit,
-        block_sizes: BTreeMap<String, BlockSize>,
+        block_sizes: BTreeMap<String, CacheLayout>,
         coverage: Coverage,
+        doubts: Vec<LogDoubt>,
     ) -> Self {
-        let all_clear = account.causes.is_empty()
-            && !account.is_large(account.unexplained_tokens)
-            && account.requests > 1
-            && coverage.supports_all_clear();
-        Self {
+        let mut report = Self {
             unit,
-            all_clear,
+            all_clear: false,
             account,
             block_sizes,
             coverage,
-        }
+            doubts,
+        };
+        let account = &report.account;
+        report.all_clear = account.causes.is_empty()
+            && !account.is_large(account.unexplained_tokens)
+            && account.requests > 1
+            && report.coverage.supports_all_clear()
+            && report.doubts.is_empty()
+            && !report.has_hybrid_model();
+        report
+    }
+
+    fn has_hybrid_model(&self) -> bool {
+        self.block_sizes.values().any(|layout| layout.is_hybrid)
     }
 
     pub(super) fn text(&self, width: usize) -> String {
@@ -272,8 +181,13 @@ impl Report {
         let mut paragraphs: Vec<_> = self.caveats().iter().map(paragraph).collect();
         paragraphs.push(self.summary(width));
         paragraphs.extend(self.findings().iter().map(paragraph));
+        paragraphs.extend(self.unexplained_text(width));
         for (rank, cause) in (1..).zip(&self.account.causes) {
             paragraphs.push(self.cause_text(rank, cause, width));
+        }
+        if !self.account.causes.is_empty() {
+            paragraphs
+                .push("One change can hide another, so run this again after a repair.".into());
         }
         paragraphs.join("\n\n")
     }
@@ -289,7 +203,11 @@ impl Report {
         }
         caveats.extend(self.coverage.notes());
         if self.account.requests == 1 {
-            caveats.push("One request cannot show a change. Log whole conversations.".into());
+            caveats.push(
+                "One request cannot show a change. Log every request of a conversation.".into(),
+            );
+        } else {
+            caveats.extend(self.doubts.iter().map(|doubt| doubt.message.clone()));
         }
         caveats
     }
@@ -297,8 +215,13 @@ impl Report {
     /// Returns the reusable share, and a table of the computed tokens.
     fn summary(&self, width: usize) -> String {
         let account = &self.account;
+        let (at_most, at_least) = if self.has_hybrid_model() {
+            ("at most ", "at least ")
+        } else {
+            ("", "")
+        };
         let lead = format!(
-            "An unlimited cache could reuse {} of the {} {} in {}. It would still compute {}:",
+            "An unlimited cache could reuse {at_most}{} of the {} {} in {}. It would still compute {at_least}{}:",
             percent(account.reusable_tokens, account.tokens),
             account.tokens,
             self.unit,
@@ -338,7 +261,7 @@ impl Report {
         sizes.join(" and ")
     }
 
-    /// Returns the paragraphs about everything except the causes.
+    /// Returns the paragraphs about everything except the repeats.
     fn findings(&self) -> Vec<String> {
         let account = &self.account;
         let mut findings = Vec::new();
@@ -354,35 +277,43 @@ impl Report {
                     .into(),
             );
         }
-        if account.is_large(account.unexplained_tokens)
-            && let Some(example) = &account.largest_unexplained
-        {
-            findings.push(self.unexplained_text(example));
+        if self.has_hybrid_model() {
+            findings.push(format!(
+                "{HYBRID_LIMIT} `kvindex hits` shows what the engines do reuse."
+            ));
         }
         if self.all_clear {
             findings.push(
-                "So no change by a client costs much. If the real hit rate is lower, \
-                 `kvindex hits` shows evictions and routing."
+                "So no change by a client costs much. If the real hit rate is lower, the cause is \
+                 eviction or routing, which `kvindex hits` shows, or the engine itself."
                     .into(),
             );
         }
         findings
     }
 
-    fn unexplained_text(&self, example: &RepeatExample) -> String {
+    /// Returns a paragraph about the unexplained repeats, if they are large.
+    fn unexplained_text(&self, width: usize) -> Option<String> {
+        if !self.account.is_large(self.account.unexplained_tokens) {
+            return None;
+        }
+        let example = self.account.largest_unexplained.as_ref()?;
         let difference = example.first_difference.as_ref();
         let difference = difference
             .map(|field| format!(", which first differ in {}", quote::path(field)))
             .unwrap_or_default();
-        format!(
+        let text = format!(
             "This report cannot tell why {} of the computed {unit} repeat earlier text at another \
              place. Overlapping documents are one explanation, and a client's edit is another. \
              The largest repeat has {} {unit}; compare {}{difference}.",
             self.account.share(self.account.unexplained_tokens),
             example.tokens,
-            self.coverage.numbering.pair(example.lines),
+            example.places,
             unit = self.unit,
-        )
+        );
+        let mut lines = wrapped(&text, width);
+        lines.extend(example.quote.line());
+        Some(lines.join("\n"))
     }
 
     fn cause_text(&self, rank: usize, cause: &RankedCause, width: usize) -> String {
@@ -394,18 +325,38 @@ impl Report {
         let changes: Vec<_> = changes
             .map(|change| format!("{}: {}", quote::path(&change.field), change.edit))
             .collect();
-        let pair = self.coverage.numbering.pair(cause.lines);
         let mut lines = vec![
             format!("{rank}. {title} in {requests}: {tokens} {unit} ({share})"),
-            format!("{}; compare {pair}", changes.join("; ")),
+            format!("{}; compare {}", changes.join("; "), cause.places),
         ];
-        lines.extend(wrapped(cause.remedy, width.saturating_sub(INDENT.len())));
+        let width = width.saturating_sub(INDENT.len());
+        lines.extend(wrapped(cause.remedy, width));
         lines.extend(cause.excerpt.iter().flat_map(FieldChange::lines));
+        lines.extend(cause.quote.as_ref().and_then(PromptQuote::line));
+        if let Some(saving) = cause.saving {
+            let text = format!(
+                "Moving the fixed text before the changing one would save about {saving} {unit}."
+            );
+            lines.extend(wrapped(&text, width));
+        }
         lines.join(&format!("\n{INDENT}"))
     }
 }
 
 impl TokenAccount {
+    /// Returns the quotes, whose texts the caller fills in.
+    pub(super) fn quotes(&mut self) -> impl Iterator<Item = &mut PromptQuote> {
+        let of_causes = self
+            .causes
+            .iter_mut()
+            .filter_map(|cause| cause.quote.as_mut());
+        of_causes.chain(
+            self.largest_unexplained
+                .as_mut()
+                .map(|example| &mut example.quote),
+        )
+    }
+
     fn is_large(&self, tokens: usize) -> bool {
         ratio(tokens, self.computed_tokens) >= LARGE_SHARE
     }
@@ -416,10 +367,10 @@ impl TokenAccount {
     }
 }
 
-fn ratio(part: usize, whole: usize) -> f64 {
+pub(super) fn ratio(part: usize, whole: usize) -> f64 {
     part as f64 / whole.max(1) as f64
 }
 
-fn percent(part: usize, whole: usize) -> String {
+pub(super) fn percent(part: usize, whole: usize) -> String {
     kvindex_traffic::whole_percent(ratio(part, whole))
 }

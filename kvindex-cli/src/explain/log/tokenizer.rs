@@ -1,11 +1,13 @@
 //! Turns the requests of a log into tokens: by an engine behind the node, or else into words.
 
 use kvindex_client::{Client, v1};
+use kvindex_core::query::Tokens;
 use std::cell::Cell;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
 
-use super::report::{BlockSize, Unit};
+use super::report::{CacheLayout, Unit};
 use super::words;
 use crate::explain::changes::ComparedRequest;
 use crate::explain::{ExplainArgs, USUAL_BLOCK_SIZE, engine_block_size, explain};
@@ -78,17 +80,39 @@ impl<'a> Tokenizer<'a> {
         node.retries.run(call).await
     }
 
-    /// Returns the block size of a prompt's model: `--block-size`, the engine's, or the usual one.
-    pub(super) async fn block_size(&self, prompt: &v1::Prompt) -> BlockSize {
-        let mut known = Some(prompt.block_size as usize).filter(|size| *size > 0);
-        if let (None, Some(node)) = (known, &self.node) {
-            let call = || explain(self.args, node.client, prompt.clone());
-            let response = node.retries.run(call).await;
-            known = response.ok().as_ref().and_then(engine_block_size);
+    /// Returns the text of some tokens of a request; `None` if it cannot be had.
+    pub(super) async fn text(
+        &self,
+        request: &ComparedRequest,
+        tokens: Range<usize>,
+    ) -> Option<String> {
+        let Some(node) = &self.node else {
+            return words::text(request, tokens);
+        };
+        let prompt = self.prompt(request).await.ok()?.prompt;
+        let ids = Tokens::LeBytes(&prompt.token_ids_le).to_vec();
+        let ids = ids.get(tokens.start..tokens.end.min(ids.len()))?;
+        node.converter.text_of_tokens(&prompt.model, ids).await.ok()
+    }
+
+    /// Returns how the engines of a prompt's model cache it. The block size is that of
+    /// `--block-size`, the engine's, or the usual one.
+    pub(super) async fn cache_layout(&self, prompt: &v1::Prompt) -> CacheLayout {
+        let mut response = None;
+        if let Some(node) = &self.node {
+            let without_flag = v1::Prompt {
+                block_size: 0,
+                ..prompt.clone()
+            };
+            let call = || explain(self.args, node.client, without_flag.clone());
+            response = node.retries.run(call).await.ok();
         }
-        BlockSize {
+        let flag = Some(prompt.block_size as usize).filter(|size| *size > 0);
+        let known = flag.or_else(|| engine_block_size(response.as_ref()?));
+        CacheLayout {
             tokens: known.unwrap_or(USUAL_BLOCK_SIZE),
             is_assumed: known.is_none(),
+            is_hybrid: response.is_some_and(|response| response.hybrid_model),
         }
     }
 

@@ -1,7 +1,8 @@
 //! Finds the previous turn of each request, from the requests' fields alone.
 //!
-//! Most clients only append, so a hash finds their previous turn. The others still keep something
-//! that ties a turn to the one before it:
+//! Most clients only append, so a hash finds their previous turn. If a proxy renews the ids of tool
+//! calls, a hash of the messages' words does. The other clients still keep something that ties a turn
+//! to the one before it:
 //!
 //! ```text
 //! earlier turn       system  q1 a1 q2 a2 q3+rules
@@ -18,6 +19,8 @@ use foldhash::{HashMap, HashSet};
 use kvindex_engines::fields::has_message_text;
 use kvindex_engines::{PartKind, RequestPart, Section};
 
+use super::history::hash;
+use super::words;
 use crate::explain::changes::ComparedRequest;
 use crate::explain::json::Json;
 
@@ -37,14 +40,100 @@ struct Holders {
     latest: usize,
 }
 
+/// A request's place in its conversation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// The request has no answers, or only few-shot examples.
+    First,
+    /// The request continues the one at this position.
+    After(usize),
+    /// The request continues one that was not found in the log.
+    Unlinked,
+}
+
+impl Turn {
+    pub(super) fn previous(self) -> Option<usize> {
+        match self {
+            Self::After(position) => Some(position),
+            Self::First | Self::Unlinked => None,
+        }
+    }
+}
+
+/// Finds requests by the words of their messages.
+#[derive(Default)]
+struct Dialogues {
+    /// Maps the hash of each message to that of its words.
+    words: HashMap<u64, u64>,
+    /// Maps the words of all messages to the latest request with answers that had them.
+    requests: HashMap<u64, usize>,
+}
+
+impl Dialogues {
+    /// Adds a request, and returns the one whose messages had the same words as its own before the
+    /// last answer.
+    fn add(&mut self, position: usize, request: &ComparedRequest) -> Option<usize> {
+        request.previous_turn?;
+        let mut dialogue = 0;
+        let mut before_last_answer = 0;
+        let mut is_in_answer = false;
+        for part in messages(request) {
+            if part.kind.is_answer() && !is_in_answer {
+                before_last_answer = dialogue;
+            }
+            is_in_answer = part.kind.is_answer();
+            let words = self.words.entry(part.hash);
+            let words = words.or_insert_with(|| words::message_hash(request, *part));
+            dialogue = hash((dialogue, *words));
+        }
+        let previous = self.requests.get(&before_last_answer).copied();
+        self.requests.insert(dialogue, position);
+        previous
+    }
+}
+
+/// Tells the first turns from those whose previous turn was not found. Both may have answers, but
+/// only few-shot examples are in several such requests.
+pub(super) fn classify(
+    requests: &[&ComparedRequest],
+    previous_turns: &[Option<usize>],
+) -> Vec<Turn> {
+    let answers = |position: usize| {
+        let parts = requests[position].parts.iter();
+        parts
+            .filter(|part| part.kind.is_answer())
+            .map(|part| part.hash)
+    };
+    let mut first_holders = HashMap::<u64, u64>::default();
+    let mut examples = HashSet::default();
+    for position in (0..requests.len()).filter(|position| previous_turns[*position].is_none()) {
+        // A copy of a request may have another model.
+        let messages = messages(requests[position]).iter();
+        let request = hash(messages.map(|part| part.hash).collect::<Vec<_>>());
+        for answer in answers(position) {
+            if *first_holders.entry(answer).or_insert(request) != request {
+                examples.insert(answer);
+            }
+        }
+    }
+    let turn = |(position, previous): (usize, &Option<usize>)| match previous {
+        Some(previous) => Turn::After(*previous),
+        None if answers(position).all(|answer| examples.contains(&answer)) => Turn::First,
+        None => Turn::Unlinked,
+    };
+    previous_turns.iter().enumerate().map(turn).collect()
+}
+
 /// Returns for each request the position of the earlier request that it continues.
 pub(super) fn previous_turns(requests: &[&ComparedRequest]) -> Vec<Option<usize>> {
     let mut by_hash = HashMap::<u64, usize>::default();
+    let mut dialogues = Dialogues::default();
     let mut holders = HashMap::<u64, Holders>::default();
     let mut previous_turns = Vec::with_capacity(requests.len());
     for (position, request) in requests.iter().enumerate() {
+        let with_same_words = dialogues.add(position, request);
         previous_turns.push(request.previous_turn.and_then(|hash| {
-            let appends_to = by_hash.get(&hash).copied();
+            let appends_to = by_hash.get(&hash).copied().or(with_same_words);
             appends_to.or_else(|| edited_turn(request, requests, &holders))
         }));
         by_hash.insert(request.hash, position);
@@ -196,6 +285,13 @@ impl<'a> TurnPair<'a> {
     }
 }
 
+/// Returns true if the last text of `now` begins with that of `earlier`.
+pub(super) fn extends_last_text(earlier: &ComparedRequest, now: &ComparedRequest) -> bool {
+    let last_text = |request: &ComparedRequest| Some(text(request, request.parts.last()?));
+    let texts = last_text(earlier).zip(last_text(now));
+    texts.is_some_and(|(earlier, now)| now.starts_with(&earlier))
+}
+
 fn messages(request: &ComparedRequest) -> &[RequestPart] {
     let is_message = |part: &RequestPart| part.kind.section() == Section::Messages;
     let start = request.parts.iter().position(is_message);
@@ -203,7 +299,10 @@ fn messages(request: &ComparedRequest) -> &[RequestPart] {
 }
 
 fn is_input(part: &RequestPart) -> bool {
-    matches!(part.kind, PartKind::User | PartKind::Input)
+    matches!(
+        part.kind,
+        PartKind::User | PartKind::Input | PartKind::LaterSystem
+    )
 }
 
 /// Returns the joined texts of a message.

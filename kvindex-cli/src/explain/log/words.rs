@@ -7,13 +7,14 @@ use anyhow::bail;
 use kvindex_client::{PromptTokens, v1};
 use kvindex_engines::fields::{BILLING_LINE, CACHE_MARKER, has_message_text, names_media};
 use kvindex_engines::{PartKind, RequestPart};
+use std::ops::Range;
 
 use super::history::hash;
-use crate::explain::changes::ComparedRequest;
+use crate::explain::changes::{ComparedRequest, has_call_arguments};
 use crate::explain::json::Json;
 use crate::prompt::{PromptArgs, QueryPrompt};
 
-/// The fields of a message that chat templates do not print.
+/// The fields of a message that most chat templates do not print.
 const UNPRINTED_FIELDS: [&str; 8] = [
     "type",
     "id",
@@ -43,30 +44,39 @@ enum CharKind {
     Word,
 }
 
+/// The words of a request so far.
+#[derive(Default)]
+struct Words {
+    /// A number for each word.
+    ids: Vec<u32>,
+    /// The positions of the words whose text is collected in `quoted`.
+    wanted: Range<usize>,
+    quoted: String,
+}
+
+impl Words {
+    fn push(&mut self, word: &str) {
+        if self.wanted.contains(&self.ids.len()) {
+            self.quoted.push_str(word);
+        }
+        self.ids.push(hash(word) as u32);
+    }
+
+    /// Marks the start of another text of the request.
+    fn separate(&mut self) {
+        if !self.quoted.is_empty() && self.wanted.contains(&self.ids.len()) {
+            self.quoted.push('\n');
+        }
+    }
+}
+
 /// Returns a prompt with a number for each word of the request. Token ids stay as they are.
 pub(super) fn prompt(request: &ComparedRequest, flags: &PromptArgs) -> anyhow::Result<QueryPrompt> {
     let body = &request.body;
     if let Some(field) = INCOMPLETE_FIELDS.iter().find(|it| body.raw(it).is_some()) {
         bail!("has `{field}`, so the log lacks a part of its prompt");
     }
-    let mut parts: Vec<&RequestPart> = request.parts.iter().collect();
-    parts.retain(|part| part.kind != PartKind::Setting || part.path.field() == "documents");
-    parts.sort_by_key(|part| match part.kind {
-        PartKind::System => 0,
-        PartKind::Tool | PartKind::Setting => 1,
-        _ => 2,
-    });
-    let mut words = Vec::new();
-    for part in parts {
-        let Some(value) = request.value(Some(*part)) else {
-            continue;
-        };
-        match part.kind {
-            _ if request.has_token_ids => add_token_ids(&value, &mut words),
-            PartKind::Tool | PartKind::Setting => add_definition(&value, &mut words),
-            _ => add_content(&value, &mut words),
-        }
-    }
+    let words = split(request, 0..0).ids;
     let model = flags.model.clone().or(body.model()).unwrap_or_default();
     let prompt = v1::Prompt {
         lora_name: body.get("lora_path"),
@@ -81,16 +91,55 @@ pub(super) fn prompt(request: &ComparedRequest, flags: &PromptArgs) -> anyhow::R
     })
 }
 
-fn add_token_ids(list: &Json, words: &mut Vec<u32>) {
+/// Returns the text of some words of a request; `None` if they are token ids or media.
+pub(super) fn text(request: &ComparedRequest, words: Range<usize>) -> Option<String> {
+    Some(split(request, words).quoted).filter(|text| !text.is_empty())
+}
+
+/// Returns a hash of a message's words, which ignores its ids.
+pub(super) fn message_hash(request: &ComparedRequest, message: RequestPart) -> u64 {
+    let mut words = Words::default();
+    if let Some(value) = request.value(Some(message)) {
+        add_content(&value, &mut words);
+    }
+    hash(words.ids)
+}
+
+fn split(request: &ComparedRequest, wanted: Range<usize>) -> Words {
+    let mut parts: Vec<&RequestPart> = request.parts.iter().collect();
+    parts.retain(|part| part.kind != PartKind::Setting || part.path.field() == "documents");
+    parts.sort_by_key(|part| match part.kind {
+        PartKind::System => 0,
+        PartKind::Tool | PartKind::Setting => 1,
+        _ => 2,
+    });
+    let mut words = Words {
+        wanted,
+        ..Words::default()
+    };
+    for part in parts {
+        let Some(value) = request.value(Some(*part)) else {
+            continue;
+        };
+        match part.kind {
+            _ if request.has_token_ids => add_token_ids(&value, &mut words),
+            PartKind::Tool | PartKind::Setting => add_definition(&value, &mut words),
+            _ => add_content(&value, &mut words),
+        }
+    }
+    words
+}
+
+fn add_token_ids(list: &Json, words: &mut Words) {
     for item in list.items() {
         if let Json::Scalar(id) = item {
-            words.extend(id.as_u64().map(|id| id as u32));
+            words.ids.extend(id.as_u64().map(|id| id as u32));
         }
     }
 }
 
 /// Adds a tool as templates print it: as JSON, with its keys in their order.
-fn add_definition(tool: &Json, words: &mut Vec<u32>) {
+fn add_definition(tool: &Json, words: &mut Words) {
     let mut printed = tool.clone();
     if let Json::Object(fields) = &mut printed {
         fields.retain(|(name, _)| name != CACHE_MARKER);
@@ -99,7 +148,7 @@ fn add_definition(tool: &Json, words: &mut Vec<u32>) {
 }
 
 /// Adds a message, or a value within one.
-fn add_content(value: &Json, words: &mut Vec<u32>) {
+fn add_content(value: &Json, words: &mut Words) {
     match value {
         Json::Scalar(_) => {}
         // vLLM removes Claude Code's billing line.
@@ -112,14 +161,16 @@ fn add_content(value: &Json, words: &mut Vec<u32>) {
             let content = value.fields().filter(|(name, _)| *name != CACHE_MARKER);
             let content: Vec<_> = content.map(|(_, inner)| inner.to_string()).collect();
             let identity = hash(content);
-            words.extend((0..MEDIA_WORDS).map(|position| hash((identity, position)) as u32));
+            words
+                .ids
+                .extend((0..MEDIA_WORDS).map(|position| hash((identity, position)) as u32));
         }
         Json::Object(_) => add_fields(value, words),
     }
 }
 
 /// Adds the fields of a message or of one of its parts. Their order in the request does not matter.
-fn add_fields(object: &Json, words: &mut Vec<u32>) {
+fn add_fields(object: &Json, words: &mut Words) {
     let mut fields: Vec<_> = object.fields().collect();
     fields.retain(|(name, _)| !UNPRINTED_FIELDS.contains(name));
     fields.sort_by_key(|(name, _)| match *name {
@@ -130,8 +181,7 @@ fn add_fields(object: &Json, words: &mut Vec<u32>) {
     });
     for (name, value) in fields {
         match value {
-            // The arguments of a tool call are printed as JSON.
-            Json::Object(_) if name == "input" || name == "arguments" => {
+            Json::Object(_) if has_call_arguments(name) => {
                 add_text(&value.to_string(), words);
             }
             _ => add_content(value, words),
@@ -147,7 +197,8 @@ fn is_media(part: &Json) -> bool {
 
 /// Adds the words of a text. A word includes the white space before it, as a token does, because a
 /// changed space breaks a prefix too.
-fn add_text(text: &str, words: &mut Vec<u32>) {
+fn add_text(text: &str, words: &mut Words) {
+    words.separate();
     let mut start = 0;
     let mut kind = None;
     let mut length = 0;
@@ -155,7 +206,7 @@ fn add_text(text: &str, words: &mut Vec<u32>) {
         let next = char_kind(letter);
         let is_complete = kind == Some(CharKind::Word) || length == MAX_WORD_CHARS;
         if kind.is_some() && (next != kind || is_complete) {
-            words.push(hash(&text[start..position]) as u32);
+            words.push(&text[start..position]);
             start = position;
             length = 0;
         }
@@ -163,7 +214,7 @@ fn add_text(text: &str, words: &mut Vec<u32>) {
         length += usize::from(next.is_some());
     }
     if start < text.len() {
-        words.push(hash(&text[start..]) as u32);
+        words.push(&text[start..]);
     }
 }
 
