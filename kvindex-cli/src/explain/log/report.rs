@@ -106,7 +106,7 @@ pub(super) struct PromptQuote {
     #[serde(skip)]
     pub(super) request: usize,
     pub(super) tokens: Range<usize>,
-    /// `None` for token ids without an engine that decodes them.
+    /// `None` for token ids without an engine that decodes them, and for a small repeat.
     pub(super) text: Option<String>,
 }
 
@@ -344,17 +344,19 @@ impl Report {
 }
 
 impl TokenAccount {
-    /// Returns the quotes, whose texts the caller fills in.
-    pub(super) fn quotes(&mut self) -> impl Iterator<Item = &mut PromptQuote> {
-        let of_causes = self
-            .causes
-            .iter_mut()
-            .filter_map(|cause| cause.quote.as_mut());
-        of_causes.chain(
-            self.largest_unexplained
-                .as_mut()
-                .map(|example| &mut example.quote),
-        )
+    /// Returns the quotes that the report shows. The caller fills in their texts.
+    pub(super) fn quotes(&mut self) -> Vec<&mut PromptQuote> {
+        let is_shown = self.is_large(self.unexplained_tokens);
+        let mut quotes = Vec::new();
+        quotes.extend(
+            self.causes
+                .iter_mut()
+                .filter_map(|cause| cause.quote.as_mut()),
+        );
+        if is_shown && let Some(example) = &mut self.largest_unexplained {
+            quotes.push(&mut example.quote);
+        }
+        quotes
     }
 
     fn is_large(&self, tokens: usize) -> bool {
