@@ -28,7 +28,7 @@ use report::Detail;
 const NODE_CHECK: &str = "node";
 /// Name of the check that some engine can serve requests.
 const SERVING_CHECK: &str = "serving";
-/// Name of the node's comparison of queries with the engines' counters.
+/// Name of the check that engines store the queried prompts.
 const SELF_CHECK: &str = "self-check";
 /// Name of the check that a model's engines pull prefixes from each other.
 const PULLS_CHECK: &str = "pulls";

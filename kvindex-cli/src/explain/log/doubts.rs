@@ -59,7 +59,8 @@ fn changed_setting(earlier: &LoggedRequest, now: &LoggedRequest) -> Option<LogDo
     Some(changed_field("changed_setting", field, earlier, now))
 }
 
-/// Returns a doubt if an earlier message has changed, but its words have not.
+/// Returns a doubt if an earlier message has changed, but its words have not, for example because
+/// an id has.
 fn changed_id(earlier: &LoggedRequest, now: &LoggedRequest) -> Option<LogDoubt> {
     let changes = kvindex_engines::changes(&earlier.fields.parts, &now.fields.parts);
     let change = changes.last()?;

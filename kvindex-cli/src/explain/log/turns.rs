@@ -92,8 +92,8 @@ impl Dialogues {
     }
 }
 
-/// Tells the first turns from those whose previous turn was not found. Both may have answers, but
-/// only few-shot examples are in several such requests.
+/// Tells the first turns from those whose previous turn was not found. An answer counts as a
+/// few-shot example if different requests without a previous turn have it.
 pub(super) fn classify(
     requests: &[&ComparedRequest],
     previous_turns: &[Option<usize>],

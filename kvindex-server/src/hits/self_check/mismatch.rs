@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! missing prompts       further evidence                        verdict
-//! 90 %                  engines store other blocks              alarm
+//! 90 %                  engines store other blocks, or reports  alarm
 //! 10 % in two periods   reports say that they were served       alarm
 //! 10 % in two periods   requests miss a cache at another        warning that names both causes
 //!                       engine, or there is only one cache
@@ -25,10 +25,12 @@ const MIN_STEPS: usize = 6;
 const MIN_SAMPLES: u32 = 30;
 /// Share of missing prompts from which one period is enough for the alarm.
 const ALARM_SHARE: f64 = 0.9;
-/// Share from which two periods in a row count. Trouble at as many streams could cause that.
+/// Share from which two periods in a row count. There is no warning while this share of the streams
+/// has trouble, because that alone could cause it.
 const LASTING_SHARE: f64 = 0.1;
-/// Trouble at this share of the streams or less cannot hide [`ALARM_SHARE`] of the prompts.
-const MINORITY: f64 = 0.5;
+/// Share of streams with trouble from which there is no alarm either. Fewer do not get nearly all
+/// requests from a router that balances the load.
+const WIDE_TROUBLE_SHARE: f64 = 0.5;
 
 const OTHER_CAUSE: &str = "Either these requests were refused, cancelled or served elsewhere, or";
 const REMEDY: &str = "Compare the router's query with the engine's prompt: tokenizer and first token (BOS), chat \
@@ -88,7 +90,7 @@ pub(super) fn judge(
             sums.mismatched + sums.missing
         })
     };
-    let wide_trouble = last_trouble(|share| share > MINORITY);
+    let wide_trouble = last_trouble(|share| share >= WIDE_TROUBLE_SHARE);
     if let Some(period) = period_after(wide_trouble.map(|(step, _)| step))
         && period.share() >= ALARM_SHARE
         && period.has_other_stores()

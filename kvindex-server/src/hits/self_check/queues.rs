@@ -1,7 +1,7 @@
 //! Finds out since when requests may be waiting in an engine's queue. Their prompts are not missing.
 //!
 //! Metrics show only a queue's length. But if 40 requests wait at 09:00, they have all left
-//! the queue once the engine has counted 40 more. Whatever waits then has arrived after 09:00.
+//! the queue once its request counter has risen by 40. Whatever waits then has arrived after 09:00.
 
 use crate::hits::EngineCounters;
 
