@@ -26,10 +26,14 @@ def message(role, content):
     return {"role": role, "content": content}
 
 
-@pytest.fixture(scope="module")
-def engine(module_scope):
+def start_engine():
     flags = "--max-model-len", 4096, "--enable-log-requests"
     return Vllm(*flags, env={"VLLM_REQUEST_BODY_LOG_LEVEL": "INFO"}).wait_until_ready()
+
+
+@pytest.fixture(scope="module")
+def engine(module_scope):
+    return start_engine()
 
 
 @pytest.fixture
@@ -152,7 +156,9 @@ def check_conversion(name, address, log):
 
 
 @pytest.mark.needs(tools.SHELL)
-def test_the_log_of_vllm(engine):
+def test_the_log_of_vllm():
+    # The shared engine also logs the calls that decode a report's quotes, which have no prompt.
+    engine = start_engine()
     check_conversion("vllm", engine.address, engine.process.log)
     assert_the_tools_are_named(engine.process.log)
 
