@@ -118,7 +118,7 @@ impl Api {
         }
     }
 
-    /// Answers a batch of queries in one turn.
+    /// Answers a batch of queries. The concurrency limit treats the batch as one query.
     pub(super) async fn find_batch(
         &self,
         caller: &Caller,

@@ -101,6 +101,21 @@ async fn every_node_judges_the_checks_of_the_cluster() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_few_missing_prompts_are_counted_without_a_finding() {
+    let mut node = TestNode::start().await;
+    let _engine = add_engine(&mut node).await;
+    repeat(&node, 60, "/v1/match", &query(&tokens(100))).await;
+    query_and_report(&node, &tokens(201)[1..]).await;
+    node.push("a", 1, vec![stored(12)]).await;
+    wait::until("the missing prompt is counted", async || {
+        let count = hits(&node).await.models.remove(0).missing_prompts;
+        wait::satisfies(count, |count| count.contains("prompts of 1 of "))
+    })
+    .await;
+    until_causes(&node, &[]).await;
+}
+
 /// Queries prompts of a recording just before its engine stores them.
 async fn check_recorded_prompts(case: &str, is_hybrid: bool) {
     const STORED: &str =
