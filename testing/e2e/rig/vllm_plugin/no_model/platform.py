@@ -1,5 +1,6 @@
 """Tells vLLM which worker to use, and answers what the KV connectors ask of a platform."""
 
+import os
 from pathlib import Path
 
 from vllm.platforms.interface import Platform, PlatformEnum
@@ -14,6 +15,11 @@ class NoModelPlatform(Platform):
 
     @classmethod
     def check_and_update_config(cls, config):
+        if "NO_MODEL_LAYOUT" in os.environ:
+            from no_model import layouts
+
+            layouts.configure_server(config)
+            return
         has_weights = Path(config.model_config.model, "model.safetensors").exists()
         worker = "llama.LlamaWorker" if has_weights else "worker.NoModelWorker"
         config.parallel_config.worker_cls = f"no_model.{worker}"

@@ -1,0 +1,183 @@
+"""Judges the answers of a run. Every match must equal vLLM's own lookup, unless a row of `LIMITS` allows the error.
+
+docs/reference/limits.md lists the same cases for users.
+"""
+
+import collections
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from fuzzer.layouts import WINDOW_KINDS
+from fuzzer.scenario import Scenario
+
+TOO_SHORT = "too short"
+TOO_LONG = "too long"
+# A rare error affects at most this share of a run's matches, or else at most this share of its reused tokens.
+RARE_MATCHES = 0.05
+RARE_TOKENS = 0.02
+# The trust states in which a router believes a match. A stream is `pending` before its first batch.
+BELIEVED = ("live", "pending")
+
+
+@dataclass(frozen=True)
+class Limit:
+    name: str
+    applies: Callable[[Scenario], object]
+    direction: str
+    # The doubt that such a match must have, if any.
+    doubt: str | None = None
+    # Whether such matches must be rare.
+    rare: bool = False
+    # Whether the part of the match on the device must still be exact.
+    only_host: bool = False
+
+
+def has_small_windows(scenario):
+    return scenario.layout.small(*WINDOW_KINDS)
+
+
+def has_uneven_window(scenario):
+    """Returns true if a window with small blocks covers, say, one and a half full-attention blocks."""
+    full_block = scenario.layout.full_block
+    return any(
+        group.reach > full_block and group.reach % full_block
+        for group in has_small_windows(scenario)
+    )
+
+
+def has_partial_hits(scenario):
+    layout = scenario.layout
+    return layout.match_unit or layout.dcp > 1 and layout.of_kind("mamba")
+
+
+def has_host_chunks(scenario):
+    return scenario.host_size and scenario.host_chunk_blocks > 1
+
+
+def has_hybrid_host(scenario):
+    return scenario.host_size and len(scenario.layout.groups) > 1
+
+
+def has_device_resets(scenario):
+    return scenario.host_size and scenario.resets == "device"
+
+
+def has_keys_on_host(scenario):
+    return scenario.host_size and (scenario.salts or scenario.images)
+
+
+def has_drafter_on_host(scenario):
+    return scenario.host_size and scenario.layout.of_kind("drafter_window")
+
+
+def has_small_states_on_host(scenario):
+    return scenario.host_size and scenario.layout.small("mamba")
+
+
+def has_small_windows_on_host(scenario):
+    return scenario.host_size and has_small_windows(scenario)
+
+
+# The first row that fits a wrong match counts.
+# fmt: off
+LIMITS = [
+    Limit("no full attention", lambda s: not s.layout.full_block, TOO_SHORT, "unplaced_blocks"),
+    Limit("a window that ends inside a full-attention block", has_uneven_window, TOO_SHORT, "unplaced_blocks"),
+    Limit("hits that end inside a block", has_partial_hits, TOO_SHORT, "unplaced_blocks"),
+    Limit("chunked local attention", lambda s: s.layout.of_kind("chunked"), TOO_SHORT, "unknown_groups"),
+    Limit("a drafter's window", lambda s: s.layout.of_kind("drafter_window"), TOO_SHORT, "unknown_groups"),
+    # The doubt `repeated_reports` comes only once two such requests have been close together.
+    Limit("report mode `full`", lambda s: s.full_reports, TOO_LONG),
+    Limit("a reset that leaves the host", has_device_resets, TOO_SHORT, "silent_clear", only_host=True),
+    Limit("host chunks", has_host_chunks, TOO_SHORT, "guessed_chunk", only_host=True),
+    Limit("host chunks", has_host_chunks, TOO_LONG, rare=True, only_host=True),
+    Limit("salts and images on the host", has_keys_on_host, TOO_SHORT, "hidden_identity", rare=True, only_host=True),
+    Limit("a drafter's window on the host", has_drafter_on_host, TOO_LONG, only_host=True),
+    Limit("groups on different tiers", has_hybrid_host, TOO_LONG, rare=True, only_host=True),
+    Limit("small Mamba blocks on the host", has_small_states_on_host, TOO_SHORT, "unplaced_blocks", only_host=True),
+    Limit("small window blocks on the host", has_small_windows_on_host, TOO_SHORT, rare=True, only_host=True),
+    Limit("small window blocks", has_small_windows, TOO_LONG, rare=True),
+]
+# fmt: on
+
+
+@dataclass
+class Fault:
+    """One way in which a run has failed, with the answers that show it."""
+
+    kind: str
+    answers: list
+
+    def __str__(self):
+        return f"{len(self.answers)} {self.kind}"
+
+
+def faults(run):
+    """Returns the faults of a run; none if it has passed."""
+    limits = [limit for limit in LIMITS if limit.applies(run.scenario)]
+    by_kind = collections.defaultdict(list)
+    excused = collections.defaultdict(list)
+    for answer in run.answers:
+        for direction in wrong_directions(answer):
+            allowing = (limit for limit in limits if allows(limit, direction, answer))
+            if limit := next(allowing, None):
+                excused[limit].append(answer)
+            else:
+                by_kind[direction].append(answer)
+    for limit, answers in excused.items():
+        if limit.rare and not is_rare(answers, run):
+            by_kind[f"{limit.direction}, which is too many for {limit.name}"] = answers
+    by_kind |= trust_faults(run, limits)
+    return [Fault(kind, answers) for kind, answers in by_kind.items() if answers]
+
+
+def is_rare(wrong, run):
+    tokens = sum(max(abs(answer.excess), abs(answer.device_excess)) for answer in wrong)
+    reused = sum(answer.query.reused_tokens for answer in run.answers)
+    return (
+        len(wrong) <= RARE_MATCHES * len(run.answers) or tokens <= RARE_TOKENS * reused
+    )
+
+
+def wrong_directions(answer):
+    excesses = answer.excess, answer.device_excess
+    return sorted({direction_of(excess) for excess in excesses if excess})
+
+
+def direction_of(excess):
+    return TOO_LONG if excess > 0 else TOO_SHORT
+
+
+def allows(limit, direction, answer):
+    device_excess = answer.device_excess
+    is_wrong_on_device = device_excess and direction_of(device_excess) == direction
+    if limit.direction != direction or limit.only_host and is_wrong_on_device:
+        return False
+    # Doubts refer to the whole match, and not to its part on the device.
+    return limit.doubt is None or limit.doubt in answer.doubts or not answer.excess
+
+
+def trust_faults(run, limits):
+    """Checks that a stream raises an alarm if it is useless, and none if its blocks can be placed."""
+    answers = run.answers
+    on_device = [limit for limit in limits if not limit.only_host]
+    if any(limit.doubt == "unplaced_blocks" for limit in on_device):
+        reused = sum(answer.query.reused_tokens for answer in answers)
+        is_useless = reused > 0 and not any(answer.matched_tokens for answer in answers)
+        is_believed = all(answer.state in BELIEVED for answer in answers)
+        return {"always 0, and live": answers if is_useless and is_believed else []}
+    found = {"not live": [answer for answer in answers if answer.state not in BELIEVED]}
+    if has_small_windows(run.scenario) and not run.scenario.host_size:
+        found["with the doubt unplaced_blocks"] = [
+            answer for answer in answers if "unplaced_blocks" in answer.doubts
+        ]
+    return found
+
+
+def describe_failure(run, found):
+    """Returns the lines for a run with faults."""
+    scenario = run.scenario
+    return (
+        f"seed {scenario.seed} ({scenario.layout_name}): of {len(run.answers)} matches, {', '.join(map(str, found))}\n"
+        f"    to shrink it: testing/e2e/python -m fuzzer shrink {scenario.arguments}"
+    )
