@@ -12,7 +12,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [full, flaky, sim, faults, soak, routing, e2e, fuzz, peers, size, install, macos, advisories]
+        part: [full, flaky, sim, faults, soak, routing, e2e, exactness, fuzz, peers, size, install, macos, advisories]
     steps:
       - uses: actions/checkout@v4
         with:

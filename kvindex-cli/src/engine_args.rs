@@ -10,7 +10,7 @@ pub(crate) struct EngineArgs {
     /// events do not contain the kind; repeatable
     #[arg(long = "kv-group", value_name = "GROUP", value_parser = parse_group)]
     groups: Vec<v1::KvCacheGroup>,
-    /// Tiers that an AllBlocksCleared event clears: device or all_tiers [default: device]
+    /// Tiers that an AllBlocksCleared event clears: device, device_and_host or all_tiers [default: device_and_host]
     #[arg(long, value_name = "POLICY")]
     cleared: Option<v1::ClearPolicy>,
     /// Whether requests may use inputs that the events do not contain, such as SGLang's extra_key:

@@ -402,8 +402,8 @@ pub struct StoredChain {
     /// LoRA adapter name; `None` for the base model.
     pub lora: Option<Arc<str>>,
     /// Tokens per hash block, the unit that one local (content) hash covers. Equals the block size,
-    /// or in a hybrid model a common divisor of all groups' block sizes. 0 in the placeholder
-    /// events of offload tiers, which carry no tokens or block size.
+    /// or in a hybrid model a divisor of it. 0 in the placeholder events of offload tiers, which
+    /// carry no tokens or block size.
     pub block_size: u32,
     /// Hash blocks per block, usually 1.
     pub hashes_per_block: u32,
@@ -426,7 +426,8 @@ pub struct StoredChain {
     /// Local hashes of all hash blocks that the event's tokens cover: `hashes_per_block` per block
     /// if the event lists every block. There are more hashes if a hybrid model's group announced
     /// only some of the blocks, without stating their positions. Empty if the event does not show
-    /// which tokens belong to which block.
+    /// which tokens belong to which block, or if its blocks are smaller than the [stream's
+    /// unit](crate::StreamHasher).
     #[serde(with = "crate::columns")]
     pub local_hashes: Column<LocalBlockHash>,
     /// True if the engine has not announced the chain, and `kvindex-ingest` inferred it from the

@@ -119,6 +119,7 @@ mod durations;
 pub mod engine;
 mod event;
 pub mod hash;
+mod hash_unit;
 mod heap;
 pub mod ids;
 mod index;

@@ -69,8 +69,6 @@ pub struct IngestCounters {
     pub events_without_tokens: Counter,
     /// Events skipped because of a block hash of unknown width.
     pub skipped_hash_width: Counter,
-    /// Events skipped because their block size exceeds the limit.
-    pub skipped_block_size: Counter,
     /// Events skipped because a field has a wrong type or range.
     pub skipped_malformed: Counter,
     decode_errors: [Counter; DecodeErrorKind::VARIANTS.len()],
@@ -141,8 +139,6 @@ impl IngestCounters {
             .add(decoded.events_without_tokens.into());
         self.skipped_hash_width
             .add(decoded.skipped.hash_width.into());
-        self.skipped_block_size
-            .add(decoded.skipped.block_size.into());
         self.skipped_malformed.add(decoded.skipped.malformed.into());
     }
 }

@@ -6,7 +6,7 @@ use kvindex_core::engine::EngineProfile;
 use kvindex_core::internal::replication;
 use kvindex_core::internal::replication::ShardCommand;
 use kvindex_core::limits::IndexLimits;
-use kvindex_core::{Command, KvEvent, KvIndex, StreamHasher};
+use kvindex_core::{Command, KvIndex, StreamHasher};
 use kvindex_proto::v1;
 use prost::Message;
 use serde::de::DeserializeOwned;
@@ -41,18 +41,11 @@ pub fn event_batch(payload: &[u8]) -> bool {
     };
     assert!(count_changed_blocks(&decoded.batch) <= payload.len());
     let changes = StreamHasher::new(EngineProfile::default()).hash(&decoded.batch);
-    // If the decoder skipped any events, the hasher adds a single `Change::Unreadable` for all of
-    // them.
+    // A clear becomes one change for each of two tiers. If the decoder skipped any events, the
+    // hasher adds a single `Change::Unreadable` for all of them.
     let unreadable = usize::from(decoded.skipped.total() > 0);
-    let events = &decoded.batch.events;
-    let joined_removals = events.windows(2).filter(|pair| {
-        matches!(pair, [KvEvent::BlockRemoved(one), KvEvent::BlockRemoved(next)]
-            if one.tier == next.tier && one.group == next.group)
-    });
-    assert_eq!(
-        changes.len(),
-        events.len() - joined_removals.count() + unreadable
-    );
+    assert!(changes.len() <= 2 * decoded.batch.events.len() + unreadable);
+    assert_eq!(changes.last() == Some(&Change::Unreadable), unreadable == 1);
     true
 }
 

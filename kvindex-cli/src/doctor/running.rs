@@ -4,6 +4,7 @@
 use http::Response;
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{CallError, Client, Digests};
+use kvindex_ingest::TrustReason;
 use kvindex_net::HttpClient;
 use kvindex_server::node::NEVER_ANNOUNCED;
 use kvindex_server::preflight::Finding;
@@ -378,13 +379,21 @@ fn engine_commands(workers: &[v1::Worker]) -> Vec<Finding> {
 }
 
 fn lacks_earlier_blocks(trust: &v1::Trust) -> bool {
-    trust.reason == kvindex_ingest::TrustReason::Incomplete.to_string()
+    trust.reason == TrustReason::Incomplete.to_string()
+}
+
+/// Returns true if the index cannot use a stream's events. Its worker then has a problem with the
+/// remedy.
+fn has_unusable_events(trust: &v1::Trust) -> bool {
+    [TrustReason::RefusedBlocks, TrustReason::MostlyUnplaced]
+        .iter()
+        .any(|reason| trust.reason == reason.as_str())
 }
 
 fn waits_for_engine_to_connect(trust: &v1::Trust) -> bool {
     trust
         .reason
-        .contains(kvindex_ingest::TrustReason::EngineHasNotConnected.as_str())
+        .contains(TrustReason::EngineHasNotConnected.as_str())
 }
 
 /// Returns one note for all streams that lack earlier blocks. That is normal after a late join. A
@@ -437,7 +446,7 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 what,
                 "start the engine with KV events enabled, and with an endpoint such as tcp://*:5557, because vLLM binds only to `*`. Then let the node connect to it (NetworkPolicy, firewall, a container's port mapping). llm-d's simulator only connects, so register tcp://*:PORT for it",
             ),
-            TrustState::Partial if lacks_earlier_blocks(trust) => continue,
+            TrustState::Partial if lacks_earlier_blocks(trust) || has_unusable_events(trust) => continue,
             TrustState::Partial => Finding::warning("streams", what, "if this lasts, check the engine's event port and version, and the node's CPU"),
             TrustState::Suspect | TrustState::Unspecified => {
                 Finding::warning("streams", what, "check that the engine runs, and unregister it only if it is gone; a running engine still gets requests, but its matches may be inexact")

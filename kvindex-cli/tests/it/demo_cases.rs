@@ -67,7 +67,7 @@ fn cluster_gives_equal_answers_and_the_router_hits_more_than_round_robin() {
 
 /// Cases whose events leave some answers open, with the expected last line and the doubts that flag
 /// the differences. In all other cases all answers are equal.
-const OPEN: [(&str, &str, &[&str]); 22] = [
+const OPEN: [(&str, &str, &[&str]); 24] = [
     (
         "basic",
         "3878 of 3880 equal, 2 flagged as uncertain",
@@ -99,19 +99,29 @@ const OPEN: [(&str, &str, &[&str]); 22] = [
         &["hidden_identity, 2 answers"],
     ),
     (
+        "full-report",
+        "482 of 580 equal, 98 flagged as uncertain",
+        &["repeated_reports, 98 answers"],
+    ),
+    (
+        "hybrid-report",
+        "508 of 688 equal, 180 flagged as uncertain",
+        &["repeated_reports, 180 answers"],
+    ),
+    (
         "offload-cpu",
-        "454 of 468 equal, 14 flagged as uncertain",
-        &["silent_clear, 14 answers"],
+        "450 of 468 equal, 18 flagged as uncertain",
+        &["silent_clear, 18 answers"],
     ),
     (
         "offload-cpu-chunk4",
-        "454 of 468 equal, 14 flagged as uncertain",
-        &["silent_clear, 14 answers"],
+        "450 of 468 equal, 18 flagged as uncertain",
+        &["silent_clear, 18 answers"],
     ),
     (
         "offload-cpu-legacy",
-        "454 of 468 equal, 14 flagged as uncertain",
-        &["silent_clear, 14 answers"],
+        "450 of 468 equal, 18 flagged as uncertain",
+        &["silent_clear, 18 answers"],
     ),
     (
         "basic-v0.35.0",
@@ -130,23 +140,23 @@ const OPEN: [(&str, &str, &[&str]); 22] = [
     ),
     (
         "offload-cpu-legacy-chunk4-v0.35.0",
-        "454 of 468 equal, 14 flagged as uncertain",
-        &["silent_clear, 14 answers"],
+        "450 of 468 equal, 18 flagged as uncertain",
+        &["silent_clear, 18 answers"],
     ),
     (
         "offload-cpu-v0.35.0",
-        "454 of 468 equal, 14 flagged as uncertain",
-        &["silent_clear, 14 answers"],
+        "450 of 468 equal, 18 flagged as uncertain",
+        &["silent_clear, 18 answers"],
     ),
     (
         "offload-lookahead1-v0.35.0",
-        "454 of 468 equal, 14 flagged as uncertain",
-        &["silent_clear, 14 answers"],
+        "450 of 468 equal, 18 flagged as uncertain",
+        &["silent_clear, 18 answers"],
     ),
     (
         "offload-mamba-chunk2-v0.35.0",
-        "466 of 468 equal, 2 flagged as uncertain",
-        &["silent_clear, 2 answers"],
+        "467 of 468 equal, 1 flagged as uncertain",
+        &["silent_clear, 1 answers"],
     ),
     (
         "offload-mamba-v0.35.0",
@@ -155,13 +165,13 @@ const OPEN: [(&str, &str, &[&str]); 22] = [
     ),
     (
         "offload-swa-chunk2-v0.35.0",
-        "455 of 468 equal, 13 flagged as uncertain",
-        &["silent_clear, 13 answers"],
+        "454 of 468 equal, 14 flagged as uncertain",
+        &["silent_clear, 14 answers"],
     ),
     (
         "offload-swa-v0.35.0",
-        "455 of 468 equal, 13 flagged as uncertain",
-        &["silent_clear, 13 answers"],
+        "454 of 468 equal, 14 flagged as uncertain",
+        &["silent_clear, 14 answers"],
     ),
     (
         "sglang-v0.5.14",
@@ -317,19 +327,19 @@ fn json_output_lists_uncertain_answers() {
     assert_eq!(answer["host_by_hashes"]["answers"], 156);
     assert_eq!(
         (
-            &answer["host_by_hashes"]["too_high"],
+            &answer["host_by_hashes"]["too_low"],
             &answer["host_by_hashes"]["wrong"]
         ),
-        (&14.into(), &0.into())
+        (&18.into(), &0.into())
     );
     assert_eq!(
         (&answer["by_hashes"]["too_high"], &answer["undecidable"]),
-        (&0.into(), &14.into())
+        (&0.into(), &18.into())
     );
     let doubted = &answer["doubted"][0];
     assert_eq!(
         (&doubted["doubt"], &doubted["answers"]),
-        (&"silent_clear".into(), &14.into())
+        (&"silent_clear".into(), &18.into())
     );
     assert_eq!(
         doubted["first"][0]["doubts"],

@@ -7,7 +7,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use kubefake::{Access, Resource};
-use kvindex_testkit::engine::{EventSocket, ScriptedEngine};
+use kvindex_core::limits::MAX_BLOCK_SIZE;
+use kvindex_testkit::engine::{Event, EventSocket, ScriptedEngine};
 use kvindex_testkit::{ReservedPort, wait};
 use kvindex_testkit_node::{Finished, Signal, command_without_settings};
 
@@ -208,6 +209,35 @@ fn doctor_fails_while_no_engine_can_serve() {
     let Finished { out, .. } = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
     assert!(out.starts_with("FAILED   serving: no engine"), "{out}");
     assert!(out.lines().all(|line| line.len() <= 100), "{out}");
+}
+
+#[test]
+fn doctor_fails_and_names_the_layout_if_the_index_cannot_use_the_events() {
+    let too_large = Event::stored(&[1], &vec![7; MAX_BLOCK_SIZE as usize + 1]);
+    let hashes: Vec<u64> = (1..=100).collect();
+    let unplaced = Event::stored(&hashes, &[7; 1600]).after(999);
+    for (event, what) in [(too_large, "refused"), (unplaced, "no known position")] {
+        let node = KVINDEX.serve(&[]);
+        let events = EventSocket::start();
+        node.ok(&[
+            "register",
+            "a",
+            "--model",
+            "m",
+            "--endpoint",
+            &events.endpoint(),
+        ]);
+        events.wait_for_subscriber_blocking();
+        events.publish(&[event]);
+        let examination = wait::until_blocking("the doctor fails", || {
+            let examination = examined(&["--server", &node.url], as_is);
+            Some(examination).filter(|examination| examination.code != 0)
+        });
+        let finding = wrong(examination, "engines");
+        assert_contains(&finding, &[what, "KV-cache layout", "kvindex record"]);
+        assert!(!finding.contains("memory"), "{finding}");
+        assert_contains(&node.ok(&["workers"]), &["partial"]);
+    }
 }
 
 #[test]

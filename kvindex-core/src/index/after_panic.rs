@@ -49,9 +49,12 @@ pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) ->
     {
         let stream = &mut index.workers[stream_number];
         stream.stamp.coverage = Coverage::Incomplete;
+        stream.stamp.is_mostly_unplaced = false;
+        stream.stamp.has_refused_blocks = false;
         stream.missed_events = true;
         stream.has_recovered_blocks = false;
         stream.other_tiers = false;
+        stream.has_host_tier = false;
         stream.silent_clear = false;
         stream.report_mode = ReportModeDetector::default();
         if failed.and_then(|failed| failed.command.stream()) == Some(&stream.id) {

@@ -38,11 +38,13 @@ fn hash_stream(index: &Index, stream: &Stream) -> u64 {
         stamp,
         groups,
         other_tiers,
+        has_host_tier,
         silent_clear,
         missed_events,
         cleared_by_operator,
         has_recovered_blocks,
         panics,
+        report_mode,
         ..
     } = stream;
     let position = (
@@ -51,23 +53,23 @@ fn hash_stream(index: &Index, stream: &Stream) -> u64 {
         stamp.applied,
         stamp.coverage,
         stamp.payload_digest,
+        stamp.is_mostly_unplaced,
+        stamp.has_refused_blocks,
     );
     let state = checksum::hash_record(&(
         position,
         other_tiers,
+        has_host_tier,
         silent_clear,
         missed_events,
         cleared_by_operator,
         has_recovered_blocks,
         panics,
         groups,
+        report_mode,
     ));
     let owners = stream.owners.iter().map(|owner| hash_owner(index, owner));
-    checksum::hash_words(
-        [state, stream.report_mode.digest()]
-            .into_iter()
-            .chain(owners),
-    )
+    checksum::hash_words([state].into_iter().chain(owners))
 }
 
 fn hash_owner(

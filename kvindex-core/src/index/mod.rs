@@ -8,8 +8,8 @@
 //! 2. `workers/`: workers, their streams and owners, and the masks by which queries select them.
 //! 3. This file: `Index`, which combines the blocks, the workers and the journal of recent removals
 //!    (`journal.rs`).
-//! 4. Operations on an index: `apply/` (commands), `eviction/`, `snapshot/`, `digest.rs`,
-//!    `usage.rs` and `after_panic.rs`.
+//! 4. Operations on an index: `placement.rs`, `apply/` (commands), `eviction/`, `snapshot/`,
+//!    `digest.rs`, `usage.rs` and `after_panic.rs`.
 
 pub(crate) mod after_panic;
 pub(crate) mod apply;
@@ -21,6 +21,7 @@ pub(crate) mod eviction;
 pub(crate) mod journal;
 pub(crate) mod namespaces;
 pub(crate) mod outcome;
+mod placement;
 pub(crate) mod snapshot;
 pub(crate) mod usage;
 pub(crate) mod workers;

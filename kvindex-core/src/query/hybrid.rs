@@ -2,9 +2,10 @@
 //! vLLM's KV cache coordinator. Full attention needs every block, a sliding window the blocks in
 //! the window, and a Mamba group the state at the end. A block counts on whichever tier it is held.
 //!
-//! Lengths are measured in hash blocks. Their size, vLLM's `hash_block_size`, is a common divisor
-//! of the block sizes. A block counts as held at its last hash block. For example, with hash blocks
-//! of 16 tokens, a group's first block of 64 tokens is held at the fourth hash block.
+//! Lengths are measured in hash blocks, whose size is the stream's [hash unit](crate::hash_unit). A
+//! block counts as held at its last hash block. For example, with hash blocks of 16 tokens, a
+//! group's first block of 64 tokens is held at the fourth hash block. If a group's blocks are
+//! smaller than a hash block, the last one in each hash block stands for the others.
 //!
 //! # Example
 //!

@@ -52,9 +52,12 @@ fn check_command(index: &KvIndex, command: &Command) -> usize {
             0
         );
         let id = stream(worker.as_str());
-        let stamp = expected
-            .stream(&id)
-            .map(|stamp| stamp.with_coverage(Coverage::Incomplete));
+        let stamp = expected.stream(&id).map(|stamp| {
+            stamp
+                .with_coverage(Coverage::Incomplete)
+                .with_is_mostly_unplaced(false)
+                .with_has_refused_blocks(false)
+        });
         assert_eq!(found.stream(&id), stamp, "after {command:?}");
     }
     recovered.len()

@@ -103,6 +103,7 @@ impl OracleWorld {
             OracleStep::Clear { worker } => {
                 self.event(WORKERS[worker], KvEvent::AllBlocksCleared);
                 self.oracle.clear(WORKERS[worker], Some("device"));
+                self.oracle.clear(WORKERS[worker], Some("host"));
             }
             OracleStep::Restart { worker } => {
                 let worker = WORKERS[worker];

@@ -3,13 +3,15 @@
 
 use std::ops::Range;
 
-use kvindex_core::engine::GroupKind;
+use kvindex_core::command::Change;
+use kvindex_core::engine::{ClearPolicy, EngineProfile, GroupKind};
 use kvindex_core::hash::ExtraKey;
 use kvindex_core::ids::Group;
 use kvindex_core::limits::MAX_SALT_BYTES;
 use kvindex_core::query::{PromptItem, Tokens};
 use kvindex_core::{
-    BlockStored, Doubt, EngineBlockHash, KvEvent, Prompt, Query, Tier, WorkerMatch,
+    BlockStored, Doubt, EngineBlockHash, EventBatch, KvEvent, Prompt, Query, StreamHasher, Tier,
+    WorkerMatch,
 };
 
 use crate::rig::{BLOCK, MODEL, Rig, engine_hash, tokens};
@@ -231,21 +233,18 @@ fn salts_match_if_the_full_group_has_larger_blocks() {
 /// Otherwise many small events could each make the node hash one huge text.
 #[test]
 fn texts_that_are_too_long_for_a_salt_are_not_borrowed() {
-    for (bytes, is_placed) in [(MAX_SALT_BYTES, true), (MAX_SALT_BYTES + 1, false)] {
+    for (bytes, is_borrowed) in [(MAX_SALT_BYTES, true), (MAX_SALT_BYTES + 1, false)] {
         let request = Request {
             salt: Some("s".repeat(bytes).leak()),
             ..PLAIN
         };
-        let mut rig = Rig::new(&["a"]);
-        send(&mut rig, request.events([LARGE_FULL, WINDOW], 0..8));
-        let answer = PLAIN.ask(&rig, 8);
-        assert_eq!(
-            (
-                answer.matched_tokens,
-                answer.doubts.contains(Doubt::UnplacedBlocks)
-            ),
-            (0, !is_placed)
-        );
+        let batch = request.events([FULL, WINDOW], 0..8);
+        let batch = EventBatch::new(batch.into_iter().map(KvEvent::BlockStored).collect());
+        let changes = StreamHasher::new(EngineProfile::default()).hash(&batch);
+        let [Change::Stored(full), Change::Stored(window)] = &changes[..] else {
+            panic!("{changes:?}");
+        };
+        assert_eq!(window.local_hashes[0] == full.local_hashes[0], is_borrowed);
     }
 }
 
@@ -298,7 +297,8 @@ fn salted_blocks_match_after_they_were_offloaded() {
     let placeholders = events.iter().map(placeholder).collect();
     send(&mut rig, events);
     send(&mut rig, placeholders);
-    rig.send("a", vec![KvEvent::AllBlocksCleared]);
+    let device_only = EngineProfile::default().with_cleared(ClearPolicy::Device);
+    rig.send_as("a", vec![KvEvent::AllBlocksCleared], &device_only);
     assert_eq!(
         [SALTED, PLAIN].map(|request| request.matched_units(&rig, 8)),
         [8, 0]
@@ -306,16 +306,24 @@ fn salted_blocks_match_after_they_were_offloaded() {
 }
 
 #[test]
-fn image_in_a_large_full_block_gives_no_match_and_a_doubt() {
-    let request = Request {
-        image: Some(1),
-        ..PLAIN
-    };
-    let mut rig = Rig::new(&["a"]);
-    send(&mut rig, request.events([LARGE_FULL, WINDOW], 0..8));
-    assert_eq!(
-        [request, PLAIN].map(|request| request.matched_units(&rig, 8)),
-        [0, 0]
-    );
-    assert!(request.ask(&rig, 8).doubts.contains(Doubt::UnplacedBlocks));
+fn images_match_if_the_full_group_has_larger_blocks() {
+    for unit in 0..8 {
+        let request = Request {
+            image: Some(unit),
+            ..PLAIN
+        };
+        for groups in [
+            [LARGE_FULL, WINDOW],
+            [WINDOW, LARGE_FULL],
+            [MAMBA, LARGE_FULL],
+        ] {
+            let mut rig = Rig::new(&["a"]);
+            send(&mut rig, request.events(groups, 0..8));
+            assert_eq!(
+                [request, PLAIN].map(|request| request.matched_units(&rig, 8)),
+                [8, unit / 4 * 4],
+                "{unit} {groups:?}"
+            );
+        }
+    }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use kvindex_core::engine::{GroupKind, GroupSpec};
+use kvindex_core::engine::{ClearPolicy, GroupKind, GroupSpec};
 use kvindex_core::ids::Group;
 use kvindex_core::query::Doubts;
 use kvindex_core::{
@@ -33,6 +33,14 @@ struct GroupLayout {
     window: u32,
 }
 
+impl GroupLayout {
+    /// Returns the blocks that a window needs before the end of a hit.
+    fn window_blocks(self) -> usize {
+        let tokens = self.window.saturating_sub(1).max(1);
+        tokens.div_ceil(BLOCK * self.hashes_per_block as u32) as usize
+    }
+}
+
 /// How the host tier stores blocks of the first group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Host {
@@ -53,6 +61,7 @@ struct Layout {
     /// Whether each group's events are sent in a separate batch.
     apart: bool,
     host: Host,
+    cleared: ClearPolicy,
 }
 
 impl Layout {
@@ -75,6 +84,24 @@ impl Layout {
             .with_groups(if_registered((0..).zip(&self.groups).map(group).collect()))
             .with_offload_chunk(chunk.filter(|_| self.registered))
             .with_engine_version(Some("0.33.0".into()))
+            .with_cleared(self.cleared)
+    }
+
+    /// Returns the units per block of full attention, if a query by tokens sees only the blocks
+    /// that end with such a block. Otherwise returns 1.
+    fn visible_stride(&self) -> usize {
+        let full = self
+            .groups
+            .iter()
+            .filter(|group| group.kind == GroupKind::Full);
+        let stride = full.map(|group| group.hashes_per_block).min().unwrap_or(1);
+        let has_uneven_window = self.groups.iter().any(|group| {
+            let reach = group.window_blocks() * group.hashes_per_block;
+            group.kind == GroupKind::SlidingWindow
+                && reach > stride
+                && !reach.is_multiple_of(stride)
+        });
+        if has_uneven_window { 1 } else { stride }
     }
 }
 
@@ -148,14 +175,16 @@ fn layout() -> impl Strategy<Value = Layout> {
         (1usize..4).prop_map(Host::Ended),
         (2usize..4).prop_map(Host::Larger),
     ];
-    (groups, any::<bool>(), any::<bool>(), host).prop_map(|(groups, registered, apart, host)| {
-        Layout {
+    let cleared = prop::sample::select(vec![ClearPolicy::Device, ClearPolicy::DeviceAndHost]);
+    (groups, any::<bool>(), any::<bool>(), host, cleared).prop_map(
+        |(groups, registered, apart, host, cleared)| Layout {
             groups,
             registered,
             apart,
             host,
-        }
-    })
+            cleared,
+        },
+    )
 }
 
 fn kept() -> impl Strategy<Value = Kept> {
@@ -273,10 +302,7 @@ impl LayoutWorld {
             let ends: Vec<usize> = match group.kind {
                 GroupKind::Mamba => vec![end],
                 GroupKind::SlidingWindow => {
-                    let reach = ((group.window - 1).div_ceil(BLOCK * hashes_per_block as u32)
-                        as usize)
-                        .max(1)
-                        * hashes_per_block;
+                    let reach = group.window_blocks() * hashes_per_block;
                     let is_kept = |end: &usize| match kept {
                         Kept::All => true,
                         Kept::Last(unit) => *end > unit,
@@ -405,8 +431,12 @@ impl LayoutWorld {
                 }
             }
             LayoutStep::Clear => {
-                // The event does not clear the host tier.
-                self.rig.send(&self.worker, vec![KvEvent::AllBlocksCleared]);
+                let profile = self.layout.spec(&self.worker).profile();
+                self.rig
+                    .send_as(&self.worker, vec![KvEvent::AllBlocksCleared], &profile);
+                if self.layout.cleared == ClearPolicy::DeviceAndHost {
+                    self.host.clear();
+                }
                 self.device.iter_mut().for_each(CopiesByPath::clear);
             }
             LayoutStep::Snapshot => {
@@ -420,6 +450,11 @@ impl LayoutWorld {
 
     /// Returns the longest prefix that every group can serve, in units.
     fn reusable(&self, path: &[u8], tiers: ReadFrom) -> usize {
+        self.reusable_at_stride(path, tiers, 1)
+    }
+
+    /// Like [`Self::reusable`], but takes a block for held unless its end is a multiple of `stride`.
+    fn reusable_at_stride(&self, path: &[u8], tiers: ReadFrom, stride: usize) -> usize {
         let chunk = self.chunk();
         let holds = |group: usize, end: usize| {
             let on_host = || {
@@ -439,15 +474,13 @@ impl LayoutWorld {
                     let blocks = end / group.hashes_per_block;
                     let seen = match group.kind {
                         GroupKind::Mamba => return holds(number, *end),
-                        GroupKind::SlidingWindow => {
-                            let tokens = (group.window - 1).max(1);
-                            tokens.div_ceil(BLOCK * group.hashes_per_block as u32) as usize
-                        }
+                        GroupKind::SlidingWindow => group.window_blocks(),
                         _ => blocks,
                     };
                     end.is_multiple_of(group.hashes_per_block)
                         && (blocks.saturating_sub(seen) + 1..=blocks)
-                            .all(|block| holds(number, block * group.hashes_per_block))
+                            .map(|block| block * group.hashes_per_block)
+                            .all(|end| !end.is_multiple_of(stride) || holds(number, end))
                 })
         };
         (1..=path.len()).rev().find(serves).unwrap_or(0)
@@ -502,13 +535,18 @@ impl LayoutWorld {
             unreachable!()
         };
         let by_tokens = self.ask(Query::tokens(MODEL, &tokens).prompt, None);
-        for (way, (found, doubts)) in [("by engine hash", by_name), ("by tokens", by_tokens)] {
+        let stride = self.layout.visible_stride();
+        let most_by_tokens = self.reusable_at_stride(path, ReadFrom::BothTiers, stride);
+        for (way, (found, doubts), most) in [
+            ("by engine hash", by_name, expected),
+            ("by tokens", by_tokens, most_by_tokens),
+        ] {
             assert!(
-                found <= expected,
+                found <= most,
                 "{way} {found} instead of {expected} on {shown:?}"
             );
             let explained =
-                found == expected || doubts.iter().any(|doubt| doubt.may_be_too_short());
+                found >= expected || doubts.iter().any(|doubt| doubt.may_be_too_short());
             assert!(
                 explained,
                 "{way} {found} instead of {expected}, without a doubt, on {shown:?}"

@@ -39,5 +39,6 @@ mod rules;
 mod shards;
 mod shares;
 mod size_limit;
+mod small_blocks;
 mod stores;
 mod tiers;

@@ -62,7 +62,8 @@ fn smaller_hash_unit_marks_existing_chains_as_unplaced() {
     rig.send("a", vec![KvEvent::BlockStored(large(b"xy"))]);
     let group = Group(1);
     let kind = Some(GroupKind::SlidingWindow);
-    let sliding_window = Some(2 * BLOCK + 1);
+    // The window covers one and a half large blocks, so these cannot stay the unit.
+    let sliding_window = Some(3 * BLOCK + 1);
     let small = blocks(b"xy", 0)
         .with_group(group)
         .with_kind(kind)

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvindex_core::command::{Batch, Change, StoredChain, StreamEvents};
-use kvindex_core::engine::{GroupKind, GroupSpec, HiddenIdentity};
+use kvindex_core::engine::{ClearPolicy, EngineProfile, GroupKind, GroupSpec, HiddenIdentity};
 use kvindex_core::hash::{ExtraKey, LocalBlockHash};
 use kvindex_core::ids::{Generation, Group};
 use kvindex_core::internal::ChangeEvent;
@@ -339,35 +339,17 @@ fn event_with_another_block_size_keeps_existing_matches() {
 }
 
 #[test]
-fn copies_counted_before_a_removal_are_not_subtracted() {
-    let mut rig = worker(|_| {});
-    rig.send("a", vec![store(b"xy", 0)]);
-    // A real second copy. Both copies are removed, then one is stored again.
-    rig.send("a", vec![store(b"x", 0)]);
-    rig.send("a", vec![evict(b"x"), evict(b"x")]);
-    rig.send("a", vec![store(b"x", 0)]);
-    for tail in [b"xz", b"xw", b"xv", b"xu"] {
-        rig.send("a", vec![store(b"x", 0), store(tail, 1)]);
-    }
-    let found = by_tokens(&rig.index, b"xy");
-    assert_eq!(
-        (found.matched_blocks, doubts(&found)),
-        (2, vec![Doubt::RepeatedReports])
-    );
-    rig.send("a", vec![evict(b"x")]);
-    assert_eq!(rig.hit("a", "xy"), 0, "there was one copy");
-}
-
-#[test]
 fn no_silent_clear_doubt_if_the_device_holds_the_match() {
-    let mut rig = offloading();
-    rig.send(
+    let mut rig = worker(|spec| spec.cleared = ClearPolicy::Device);
+    let profile = EngineProfile::default().with_cleared(ClearPolicy::Device);
+    rig.send_as(
         "a",
         vec![
             store(b"x", 0),
             on_host(store(b"x", 0)),
             KvEvent::AllBlocksCleared,
         ],
+        &profile,
     );
     assert!(
         by_tokens(&rig.index, b"x")

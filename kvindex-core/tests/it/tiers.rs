@@ -1,7 +1,8 @@
 //! Offload tiers, and repeated announcements that are not new copies: ambiguities in the events,
 //! and the doubts that report them.
 
-use kvindex_core::engine::{ClearPolicy, EngineProfile, HiddenIdentity};
+use kvindex_core::engine::{ClearPolicy, EngineProfile, GroupKind, HiddenIdentity};
+use kvindex_core::ids::Group;
 use kvindex_core::{
     BlockStored, Command, Doubt, EngineKind, Filter, IndexLimits, KvEvent, KvIndex, Query, Tier,
     WorkerId, WorkerMatch, WorkerSpec,
@@ -138,7 +139,11 @@ fn only_complete_chunks_match() {
 
 #[test]
 fn clear_event_adds_doubt_about_offload_tiers() {
-    for (policy, left) in [(ClearPolicy::Device, 2), (ClearPolicy::AllTiers, 0)] {
+    for (policy, left) in [
+        (ClearPolicy::Device, 2),
+        (ClearPolicy::DeviceAndHost, 0),
+        (ClearPolicy::AllTiers, 0),
+    ] {
         let mut rig = worker(|spec| spec.cleared = policy);
         rig.send("a", vec![store(b"xy", 0), on_host(store(b"xy", 0))]);
         assert!(ask(&rig.index, b"xy")[0].doubts.is_empty());
@@ -170,6 +175,36 @@ fn clear_event_adds_doubt_about_offload_tiers() {
     }
 }
 
+#[test]
+fn default_clear_reaches_device_and_host_but_no_other_tier() {
+    let on = |tier: Tier| KvEvent::BlockStored(stored("a", b"xy", 0).with_tier(tier));
+    for tier in [Tier::Disk, Tier::External] {
+        let mut rig = worker(|_| {});
+        rig.send(
+            "a",
+            vec![on(Tier::Device), on(Tier::Host), on(tier.clone())],
+        );
+        rig.send("a", vec![KvEvent::AllBlocksCleared]);
+        let left = ["device", "host", tier.name()];
+        assert_eq!(
+            left.map(|name| on_tier(&rig, b"xy", name).matched_blocks),
+            [0, 0, 2]
+        );
+    }
+}
+
+#[test]
+fn default_clear_adds_no_doubt_to_device_matches_without_a_host_tier() {
+    let mut rig = worker(|_| {});
+    let in_store = KvEvent::BlockStored(stored("a", b"z", 0).with_tier(Tier::External));
+    rig.send(
+        "a",
+        vec![in_store, KvEvent::AllBlocksCleared, store(b"xy", 0)],
+    );
+    let has_doubt = |path: &[u8]| ask(&rig.index, path)[0].doubts.contains(Doubt::SilentClear);
+    assert_eq!([has_doubt(b"xy"), has_doubt(b"z")], [false, true]);
+}
+
 /// Sends the events of one request in report mode `full`: its hit is announced again, followed by
 /// its new blocks.
 fn reported(rig: &mut Rig, hit: &[u8], path: &[u8]) {
@@ -177,7 +212,7 @@ fn reported(rig: &mut Rig, hit: &[u8], path: &[u8]) {
 }
 
 #[test]
-fn repeated_hits_are_not_counted_as_copies() {
+fn repeated_hits_add_a_doubt_and_count_as_copies() {
     let mut rig = worker(|_| {});
     rig.send("a", vec![store(b"xy", 0)]);
     reported(&mut rig, b"xy", b"xyz");
@@ -195,17 +230,53 @@ fn repeated_hits_are_not_counted_as_copies() {
     );
     let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!(restored.internal().digest(), rig.index.internal().digest());
-    // Each block has one copy, so one removal is enough, also for copies counted before the mode
-    // was detected.
-    for path in [&b"xywv"[..], b"xyw", b"xyu", b"xyz", b"xy"] {
-        rig.send("a", vec![KvEvent::BlockRemoved(removed("a", path))]);
-    }
+    // The same events can announce real copies, so each needs its removal.
+    let evict = || KvEvent::BlockRemoved(removed("a", b"xy"));
+    rig.send("a", vec![evict(); 4]);
+    assert_eq!(ask(&rig.index, b"xy")[0].matched_blocks, 2);
+    rig.send("a", vec![evict()]);
     assert_eq!(ask(&rig.index, b"xy")[0].matched_blocks, 1);
     rig.send("a", vec![KvEvent::AllBlocksCleared]);
     assert!(
         ask(&rig.index, b"xy")[0].doubts.is_empty(),
         "a clear removes the doubt"
     );
+}
+
+/// A Mamba hybrid computes a document again if it has no state at its end. The next step continues
+/// the prompt, and may share the batch.
+#[test]
+fn recomputed_document_is_not_taken_for_a_reported_hit() {
+    let step = |path: &[u8], from: usize| {
+        let full = stored("a", path, from).with_carries_extra_keys(true);
+        let state = full.clone().with_block_hashes(vec![engine_hash("a", path)]);
+        [
+            full.with_kind(Some(GroupKind::Full)),
+            state.with_group(Group(1)).with_kind(Some(GroupKind::Mamba)),
+        ]
+        .map(KvEvent::BlockStored)
+    };
+    let mut rig = worker(|_| {});
+    for name in b'a'..b'h' {
+        let document = [name, b'x'];
+        let first_question = [name, b'x', b'1'];
+        let second_question = [name, b'x', b'2'];
+        rig.send("a", step(&first_question, 0).into());
+        rig.send(
+            "a",
+            [step(&document, 0), step(&second_question, 2)].concat(),
+        );
+        // The first question is evicted, with its copy of the document.
+        let evicted = [&first_question[..], &document, &document[..1]];
+        rig.send(
+            "a",
+            evicted
+                .map(|path| KvEvent::BlockRemoved(removed("a", path)))
+                .into(),
+        );
+        let found = &ask(&rig.index, &[name, b'x', b'3'])[0];
+        assert_eq!((found.matched_blocks, found.doubts.is_empty()), (2, true));
+    }
 }
 
 #[test]

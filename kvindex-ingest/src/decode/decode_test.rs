@@ -2,7 +2,7 @@
 //! panic.
 
 use kvindex_core::hash::ExtraKey;
-use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_BLOCKS_PER_EVENT, MAX_NAME_BYTES, MAX_SALT_BYTES};
+use kvindex_core::limits::{MAX_BLOCKS_PER_EVENT, MAX_NAME_BYTES, MAX_SALT_BYTES};
 use kvindex_core::{BlockStored, EngineBlockHash, KvEvent, Tier};
 use proptest::prelude::*;
 use rmp::encode::{
@@ -207,22 +207,19 @@ fn invalid_hash_skips_only_its_event() {
 }
 
 #[test]
-fn block_sizes_are_bounded() {
-    let at_limit = i64::from(MAX_BLOCK_SIZE);
+fn block_sizes_have_32_bits() {
+    let largest = i64::from(u32::MAX);
     assert_eq!(
-        only_stored(&between(stored(&[("block_size", Int(at_limit))]))).block_size,
-        MAX_BLOCK_SIZE
+        only_stored(&between(stored(&[("block_size", Int(largest))]))).block_size,
+        u32::MAX
     );
     assert_eq!(
         only_stored(&between(stored(&[("block_size", Nil)]))).block_size,
         0
     );
-    for size in [at_limit + 1, -1] {
+    for size in [largest + 1, -1] {
         let decoded = between(stored(&[("block_size", Int(size))]));
-        assert_eq!(
-            (decoded.skipped.block_size, decoded.skipped.total()),
-            (1, 1)
-        );
+        assert_eq!((decoded.skipped.malformed, decoded.skipped.total()), (1, 1));
     }
 }
 

@@ -121,8 +121,6 @@ pub enum DecodeError {
 pub(super) enum SkipReason {
     /// A block hash of unknown width.
     HashWidth,
-    /// A block size over the limit.
-    BlockSize,
     /// A field of a wrong kind or range.
     Malformed,
 }
@@ -133,10 +131,6 @@ impl DecodeError {
     pub(super) fn skip_reason(&self) -> Option<SkipReason> {
         match self {
             Self::HashWidth { .. } => Some(SkipReason::HashWidth),
-            Self::OutOfRange {
-                field: "block_size",
-                ..
-            } => Some(SkipReason::BlockSize),
             Self::WrongKind { .. }
             | Self::OutOfRange { .. }
             | Self::NotUtf8 { .. }

@@ -5,7 +5,7 @@
 use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::ExtraKey;
 use kvindex_core::ids::Group;
-use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_NAME_BYTES, MAX_SALT_BYTES};
+use kvindex_core::limits::{MAX_NAME_BYTES, MAX_SALT_BYTES};
 use kvindex_core::{BlockRemoved, BlockStored, EngineBlockHash, KvEvent, Tier};
 
 use super::error::DecodeError;
@@ -427,7 +427,8 @@ fn optional_int(
     }
 }
 
+/// Reads a block size. The index refuses one above its limit, and then reports that on every node.
 fn block_size(reader: &mut MsgpackReader<'_>) -> Result<u32, DecodeError> {
-    let size = optional_int(reader, "block_size", MAX_BLOCK_SIZE.into())?.unwrap_or(0);
+    let size = optional_int(reader, "block_size", u32::MAX.into())?.unwrap_or(0);
     Ok(u32::try_from(size).unwrap_or(0))
 }

@@ -69,8 +69,6 @@ pub struct DecodedBatch {
 pub struct SkippedEvents {
     /// A block hash of unknown width.
     pub hash_width: u32,
-    /// A block size over [`kvindex_core::limits::MAX_BLOCK_SIZE`].
-    pub block_size: u32,
     /// A field of a wrong kind or range.
     pub malformed: u32,
 }
@@ -79,13 +77,12 @@ impl SkippedEvents {
     /// Returns the total of all reasons.
     #[must_use]
     pub fn total(&self) -> u32 {
-        self.hash_width + self.block_size + self.malformed
+        self.hash_width + self.malformed
     }
 
     fn count(&mut self, reason: SkipReason) {
         match reason {
             SkipReason::HashWidth => self.hash_width += 1,
-            SkipReason::BlockSize => self.block_size += 1,
             SkipReason::Malformed => self.malformed += 1,
         }
     }

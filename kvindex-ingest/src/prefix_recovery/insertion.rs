@@ -3,7 +3,7 @@
 //! a sampled query's prompt.
 
 use kvindex_core::command::{Batch, Change, Changes, StoredChain};
-use kvindex_core::engine::GroupKind;
+use kvindex_core::engine::{GroupKind, GroupSpec};
 use kvindex_core::limits::MAX_BATCH_BYTES;
 use kvindex_core::{
     BatchSeq, EngineBlockHash, EngineKind, KvIndex, StreamHasher, StreamId, Tier, WorkerSpec,
@@ -75,7 +75,7 @@ impl Insertion<'_> {
         {
             return false;
         }
-        let groups = self.hasher.device_block_sizes();
+        let groups = self.hasher.device_groups();
         let registered = self
             .worker
             .groups
@@ -89,7 +89,9 @@ impl Insertion<'_> {
             Some(spec) => spec.block_size == tokens,
             None => groups.len() == 1 || child.engine_hashes.len() > 1,
         };
-        if !has_whole_blocks || !groups.contains(&(child.group, tokens)) {
+        let has_this_size =
+            |known: &GroupSpec| known.group == child.group && known.block_size == tokens;
+        if !has_whole_blocks || !groups.iter().any(has_this_size) {
             return false;
         }
         match registered.map(|spec| spec.kind).or(child.kind) {

@@ -366,9 +366,34 @@ fn reported_hits_are_detected_although_the_index_lacks_a_part_of_them() {
     for request in conversations {
         rig.apply([request.stored(0..2), request.stored(2..3)]);
     }
-    let system = Request::new("S");
-    rig.apply([system.removed(0)]);
-    assert_eq!(rig.matched(&system), 0);
+    let found = rig.find(&Request::new("S"), None).unwrap();
+    assert!(found.doubts.contains(Doubt::RepeatedReports));
+}
+
+#[test]
+fn prefix_is_recovered_if_full_attention_has_larger_blocks_than_the_engine_hashes() {
+    // The request computes the blocks from `start` on. A large block has two of the small ones.
+    let step = |request: &Request, start: usize| {
+        let end = request.tokens.len() / BLOCK;
+        let small = request.store(start..end);
+        let large_hashes = small.block_hashes.iter().skip(1).step_by(2).copied();
+        let large = small
+            .clone()
+            .with_block_hashes(large_hashes.collect())
+            .with_extra_keys(Vec::new())
+            .with_block_size(2 * BLOCK as u32);
+        [
+            in_group(small, 0, GroupKind::SlidingWindow),
+            in_group(large, 1, GroupKind::Full),
+        ]
+    };
+    let mut rig = Rig::new(vllm("0.36.0"));
+    rig.next_seq = 100;
+    rig.apply(step(&Request::new("??"), 0));
+    let request = Request::new("SSSSabcd");
+    assert!(rig.sample(&request));
+    assert_eq!(rig.apply(step(&request, 4)), 1);
+    assert_eq!(rig.matched(&request), 8);
 }
 
 #[test]

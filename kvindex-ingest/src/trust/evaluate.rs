@@ -26,6 +26,7 @@
 //! | a batch has waited for more than [`MAX_DELAY`] | `Suspect` |
 //! | node: a batch has waited as long in the log, or on another node | `Suspect` |
 //! | *behind*: the phase is `CatchingUp` or was so for the match, or a batch has waited for more than a second | `Partial`, until it is applied |
+//! | the index has refused blocks, or most blocks on the device have no position | `Partial` |
 //! | *incomplete*: coverage is `Incomplete` | `Partial`, usually until the engine restarts |
 //! | otherwise | `Live` |
 //!
@@ -170,6 +171,12 @@ fn state_and_reason(
     }
     if is_behind(status) || precedes_catching_up(stamp, status) {
         return (TrustState::Partial, Some(TrustReason::Behind));
+    }
+    if stamp.has_refused_blocks {
+        return (TrustState::Partial, Some(TrustReason::RefusedBlocks));
+    }
+    if stamp.is_mostly_unplaced {
+        return (TrustState::Partial, Some(TrustReason::MostlyUnplaced));
     }
     if stamp.coverage != Coverage::Complete {
         return (TrustState::Partial, Some(incomplete_reason(status)));

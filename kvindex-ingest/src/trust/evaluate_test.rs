@@ -68,6 +68,22 @@ fn reason_tells_a_stream_that_is_behind_from_an_incomplete_one() {
 }
 
 #[test]
+fn stream_with_unusable_events_is_partial_with_a_reason_of_its_own() {
+    let unplaced = stamp(Some(3), Complete).with_is_mostly_unplaced(true);
+    let refused = stamp(Some(3), Incomplete).with_has_refused_blocks(true);
+    for (stamp, reason) in [
+        (unplaced, TrustReason::MostlyUnplaced),
+        (refused, TrustReason::RefusedBlocks),
+    ] {
+        let trust = trust(&stamp, |_| ());
+        assert_eq!(
+            (trust.state, trust.reason),
+            (TrustState::Partial, Some(reason))
+        );
+    }
+}
+
+#[test]
 fn stream_with_delayed_batches_is_suspect_at_any_coverage() {
     for coverage in [Complete, Incomplete] {
         let stamp = stamp(Some(3), coverage);

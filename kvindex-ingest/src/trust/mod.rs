@@ -29,7 +29,7 @@ pub enum TrustState {
     Live,
     /// A match may be too long or too short, for example because the engine is disconnected.
     Suspect,
-    /// A match may be too short. This state has two cases, which [`Trust::reason`] distinguishes.
+    /// A match may be too short. This state has three cases, which [`Trust::reason`] distinguishes.
     ///
     /// A stream that is [behind](TrustReason::Behind) catches up by itself. Its matches may still
     /// include blocks that the engine removed in the last 3 s, just as a live stream's matches may
@@ -39,6 +39,10 @@ pub enum TrustState {
     /// evicted some of its blocks. Its matches are never too long, and a lost block returns only if
     /// the engine announces it again, or if it is [recovered](crate#engines-that-already-run) from
     /// a query.
+    ///
+    /// If the index [cannot place](TrustReason::MostlyUnplaced) or [has
+    /// refused](TrustReason::RefusedBlocks) a stream's blocks, treat its engine like one without
+    /// events.
     Partial,
     /// No batch has been applied yet, so every match is empty.
     Pending,

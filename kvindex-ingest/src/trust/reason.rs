@@ -60,6 +60,13 @@ pub enum TrustReason {
     /// Partial: both [`Incomplete`](Self::Incomplete) and [`HashesDiffer`](Self::HashesDiffer)
     /// apply.
     IncompleteAndHashesDiffer,
+    /// Partial: the index has refused blocks that exceed one of its [limits](kvindex_core::limits),
+    /// such as that on the block size.
+    RefusedBlocks,
+    /// Partial: most blocks on the device have no known position in a prompt, although no event was
+    /// missed. kvindex probably cannot follow the model's KV-cache layout. Queries by engine hashes
+    /// still find these blocks.
+    MostlyUnplaced,
     /// Live or partial: further data-parallel ranks publish on the stream's port, and are
     /// skipped.
     SeveralRanks,
@@ -125,6 +132,13 @@ impl TrustReason {
                 "earlier batches are unknown, or blocks were evicted or cleared, so blocks may be missing until the \
                  engine restarts; and the engine's hashes do not match its hash_profile: queries \
                  by hashes computed with it find nothing"
+            }
+            Self::RefusedBlocks => {
+                "blocks exceed a limit of the index, such as that on their size, so they match nothing"
+            }
+            Self::MostlyUnplaced => {
+                "most blocks have no known position in a prompt, so they match nothing; the model's KV-cache layout \
+                 may be unsupported"
             }
             Self::SeveralRanks => {
                 "several data-parallel ranks publish on this port, and this stream follows one of them: add a stream \

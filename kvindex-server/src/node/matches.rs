@@ -29,6 +29,8 @@ pub(crate) struct StreamCondition {
     pub(crate) state: TrustState,
     pub(crate) is_connected: bool,
     pub(crate) has_missed_events: bool,
+    /// Whether the index has refused blocks, or cannot place most of them.
+    pub(crate) has_unusable_events: bool,
     /// A counter that grows with each clear of the cache; 0 without missed events.
     pub(crate) clears: u64,
     pub(crate) generation: Generation,
@@ -102,6 +104,7 @@ impl Node {
                 state: health.trust(&stamp).state,
                 is_connected: health.is_connected(),
                 has_missed_events: false,
+                has_unusable_events: stamp.has_refused_blocks || stamp.is_mostly_unplaced,
                 clears: 0,
                 generation: stamp.generation,
                 block_size,

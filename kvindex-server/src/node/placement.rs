@@ -1,14 +1,11 @@
-//! Finds the streams whose blocks are mostly *unplaced*: the index does not know their position in
-//! a prompt. Such a stream matches almost nothing, although its events arrive.
+//! Finds the streams that match almost nothing, although their events arrive. The index has refused
+//! their blocks, or these are mostly *unplaced*: their position in a prompt is unknown.
 
-use kvindex_core::internal::TierPlacement;
-use kvindex_core::{EngineKind, StreamId, Tier, WorkerSpec};
+use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_NAMESPACES_PER_WORKER, MAX_OWNERS_PER_STREAM};
+use kvindex_core::state::StreamStamp;
+use kvindex_core::{Coverage, EngineKind, StreamId, Tier, WorkerSpec};
 
 use super::{EngineProblem, Node};
-
-/// Minimum number of blocks on a tier for the unplaced share to be meaningful. For example, a tier
-/// has fewer just after kvindex subscribes to an engine that is already running.
-const MIN_BLOCKS: usize = 64;
 
 const MISSED_EVENTS: &str = "the index has missed earlier events, so most blocks on the device have an unknown \
     prefix and match nothing";
@@ -24,15 +21,38 @@ const STATE_SEED: &str = "the engine's hash seed (PYTHONHASHSEED) is probably ra
     Register it with `kvindex register --replace --hash-algorithm NAME --hash-seed SEED`, or restart \
     the engine while kvindex follows it";
 const RESTART: &str = "restart the engine while kvindex follows it";
-const CHECK_DEVICE_EVENTS: &str = "if the index is at its memory cap, raise limits.max_index and restart the engine. \
-    Otherwise its events lack token ids or parents";
+const REPORT_LAYOUT: &str = "Report it in an issue of kvindex, with the model, the engine's version and flags, \
+    and a minute of its events from `kvindex record`, which contain prompts. Until then, routers treat this engine \
+    like one without events";
+const CHECK_MEMORY_CAP: &str =
+    "if the index is at its memory cap, raise limits.max_index and restart the engine";
 const CHECK_TIER_EVENTS: &str = "the connector's events probably lack token ids or parents, as in LMCache's in-process \
     mode; use its multi-process mode. Matches on the device are not affected";
 const RESTART_FOR_TIER: &str = "the index has missed earlier events, and recovers only prefixes on the device. Restart \
     the engine while kvindex follows it. If the warning stays, the connector's events lack token ids or parents";
 
-fn is_mostly_unplaced(placement: &TierPlacement) -> bool {
-    placement.blocks >= MIN_BLOCKS && 2 * placement.unplaced > placement.blocks
+fn refusal_problem() -> EngineProblem {
+    let remedy = format!(
+        "the model's KV-cache layout may be unsupported: a block may have {MAX_BLOCK_SIZE} tokens, and an engine \
+         {MAX_OWNERS_PER_STREAM} pairs of tier and KV-cache group and {MAX_NAMESPACES_PER_WORKER} adapters. {REPORT_LAYOUT}"
+    );
+    EngineProblem::error(
+        "the index has refused blocks that exceed its limits, so they match nothing",
+        remedy,
+    )
+}
+
+/// Returns the remedy for unplaced blocks on the device of a stream that has missed no event.
+fn layout_remedy(stamp: &StreamStamp) -> String {
+    let layout = format!(
+        "the model's KV-cache layout may be unsupported, or the events lack token ids or parents. {REPORT_LAYOUT}"
+    );
+    // Only a stream that has lost blocks can have lost their parents to the cap.
+    if stamp.coverage == Coverage::Complete {
+        layout
+    } else {
+        format!("{CHECK_MEMORY_CAP}. Otherwise {layout}")
+    }
 }
 
 fn recovery_remedy(worker: &WorkerSpec) -> String {
@@ -45,25 +65,29 @@ fn recovery_remedy(worker: &WorkerSpec) -> String {
 }
 
 impl Node {
-    /// Returns a problem for each tier of a stream on which most blocks have no known position. On
-    /// the device tier, the problem is an alarm once the model is queried. O(the stream's tiers and groups).
+    /// Returns a problem if the index has refused blocks of a stream, or else one for each tier on
+    /// which most blocks have no known position. After missed events, that of the device is an alarm
+    /// only once the model is queried. O(the stream's tiers and groups).
     pub(super) fn placement_problems(
         &self,
         worker: &WorkerSpec,
         stream: &StreamId,
     ) -> Vec<EngineProblem> {
+        let stamp = self.stream_stamp(stream).unwrap_or_default();
+        if stamp.has_refused_blocks {
+            return vec![refusal_problem()];
+        }
         let index = self.index.load();
         if index.internal().is_recovered_by_engine_hashes(stream) {
             // The stream's router queries by engine hashes, which need no positions.
             return Vec::new();
         }
-        let problem = |placement: TierPlacement| {
-            let tier = placement.tier.name();
+        let problem = |tier: Tier| {
             let message = format!(
                 "most blocks on the tier {tier} have no known position in a prompt, and match no query by tokens"
             );
             let has_missed_events = index.internal().worker_with_missed_events(stream).is_some();
-            if placement.tier != Tier::Device {
+            if tier != Tier::Device {
                 let remedy = if has_missed_events {
                     RESTART_FOR_TIER
                 } else {
@@ -71,7 +95,7 @@ impl Node {
                 };
                 EngineProblem::warning(message, remedy)
             } else if !has_missed_events {
-                EngineProblem::error(message, CHECK_DEVICE_EVENTS)
+                EngineProblem::error(message, layout_remedy(&stamp))
             } else if self
                 .prefix_recovery
                 .has_samples(&worker.tenant, &worker.model)
@@ -84,12 +108,12 @@ impl Node {
                 EngineProblem::warning(MISSED_EVENTS, QUERY_ONCE)
             }
         };
-        let tiers = index.internal().placement(stream).into_iter();
-        tiers.filter(is_mostly_unplaced).map(problem).collect()
+        let tiers = index.internal().mostly_unplaced_tiers(stream);
+        tiers.into_iter().map(problem).collect()
     }
 
-    /// Returns the streams of a model whose blocks on the device mostly have no position, each with
-    /// its problem.
+    /// Returns the streams of a model whose blocks were refused, or mostly have no position on the
+    /// device, each with its problem.
     pub(crate) fn unplaced_streams(
         &self,
         tenant: &str,

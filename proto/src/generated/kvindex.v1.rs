@@ -41,7 +41,7 @@ pub struct Prompt {
         schema(value_type = Vec<crate::hex64::Hex64>)
     )]
     pub sequence_hashes: ::prost::alloc::vec::Vec<u64>,
-    /// The engine's own block hashes, first to last. Requires `block_size`.
+    /// The engine's own block hashes, first to last. Requires `block_size`, here the tokens that each hash covers.
     #[prost(fixed64, repeated, tag = "8")]
     #[cfg_attr(
         feature = "server",
@@ -343,7 +343,8 @@ pub struct WorkerMatch {
     /// The data-parallel rank whose cache matched.
     #[prost(uint32, tag = "8")]
     pub dp_rank: u32,
-    /// Tokens per block. In hybrid models: tokens per block hash; the block size of each group is a multiple of it.
+    /// Tokens per block. In hybrid models: tokens per sequence hash, which is usually the block of full attention. In
+    /// answers to `engine_block_hashes`: the query's `block_size`.
     #[prost(uint32, tag = "9")]
     pub block_size: u32,
     /// Length of the longest cached prefix without a missing block, in blocks.
@@ -368,9 +369,9 @@ pub struct WorkerMatch {
         ::prost::alloc::string::String,
     >,
     /// Why the match is uncertain: `hidden_identity` (requests may carry cache keys that events do not contain: the match
-    /// may be too long), `repeated_reports` (cache hits are announced again like copies: too long or too short),
+    /// may be too long), `repeated_reports` (cache hits are announced again like copies: too long),
     /// `unknown_groups` and `unplaced_blocks` (too short),
-    /// `silent_clear` (tiers other than `device` may have been cleared: too long or too short there), `guessed_chunk` (a
+    /// `silent_clear` (a clear did not name its tiers: too long or too short beyond `device`), `guessed_chunk` (a
     /// tier seems to move several blocks at once: too short), `other_block_size` (the query's hashes cover another number
     /// of tokens than the engine's blocks: too short), `external_store` (a store that announces no removals may have
     /// dropped the blocks: too long), `assumed_full_attention` (missed blocks were recovered, and the events do not show
@@ -2241,7 +2242,7 @@ pub struct Worker {
     /// KV-cache groups as registered; empty if they are learned from the events.
     #[prost(message, repeated, tag = "30")]
     pub groups: ::prost::alloc::vec::Vec<KvCacheGroup>,
-    /// What the engine has cleared when it sends a `cleared` event: `device` or `all_tiers`.
+    /// What the engine has cleared when it sends a `cleared` event: `device`, `device_and_host` or `all_tiers`.
     #[prost(enumeration = "ClearPolicy", tag = "31")]
     #[cfg_attr(
         feature = "server",
@@ -2637,6 +2638,7 @@ pub enum ClearPolicy {
     Unspecified = 0,
     Device = 1,
     AllTiers = 2,
+    DeviceAndHost = 3,
 }
 impl ClearPolicy {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2648,6 +2650,7 @@ impl ClearPolicy {
             Self::Unspecified => "CLEAR_POLICY_UNSPECIFIED",
             Self::Device => "CLEAR_POLICY_DEVICE",
             Self::AllTiers => "CLEAR_POLICY_ALL_TIERS",
+            Self::DeviceAndHost => "CLEAR_POLICY_DEVICE_AND_HOST",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2656,6 +2659,7 @@ impl ClearPolicy {
             "CLEAR_POLICY_UNSPECIFIED" => Some(Self::Unspecified),
             "CLEAR_POLICY_DEVICE" => Some(Self::Device),
             "CLEAR_POLICY_ALL_TIERS" => Some(Self::AllTiers),
+            "CLEAR_POLICY_DEVICE_AND_HOST" => Some(Self::DeviceAndHost),
             _ => None,
         }
     }
@@ -4864,7 +4868,8 @@ pub struct RegisterRequest {
     /// Empty means: learned from the events.
     #[prost(message, repeated, tag = "30")]
     pub groups: ::prost::alloc::vec::Vec<KvCacheGroup>,
-    /// What the engine has cleared when it sends a `cleared` event: `device` (default) or `all_tiers`.
+    /// What the engine has cleared when it sends a `cleared` event: `device`, `device_and_host` (default) or
+    /// `all_tiers`.
     #[prost(enumeration = "ClearPolicy", tag = "31")]
     #[cfg_attr(
         feature = "server",

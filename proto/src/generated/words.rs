@@ -16,7 +16,7 @@ words!(WorkerOrigin, ["", "api", "configuration", "discovery"]);
 words!(GroupKind, ["", "full_attention", "sliding_window", "mamba", "drafter_window"]);
 words!(CopyPolicy, ["", "count", "set"]);
 words!(GapPolicy, ["", "purge", "keep_as_suspect"]);
-words!(ClearPolicy, ["", "device", "all_tiers"]);
+words!(ClearPolicy, ["", "device", "all_tiers", "device_and_host"]);
 words!(HiddenIdentity, ["", "possible", "unused"]);
 words!(HashCheck, ["", "unchecked", "matches", "differs"]);
 words!(KvConnector, ["", "nixl", "mooncake", "offloading", "sglang", "shared_store", "other"]);

@@ -58,7 +58,7 @@ mod tests {
         };
         assert_eq!(both(v1::Doubt::HiddenIdentity.into()), (true, false));
         assert_eq!(both(v1::Doubt::UnplacedBlocks.into()), (false, true));
-        assert_eq!(both(v1::Doubt::RepeatedReports.into()), (true, true));
+        assert_eq!(both(v1::Doubt::SilentClear.into()), (true, true));
         let unknown_value = 99;
         assert_eq!(both(unknown_value), (true, true));
         assert_eq!(ReportedDoubt(unknown_value).description(), "");

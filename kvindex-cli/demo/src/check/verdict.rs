@@ -32,7 +32,8 @@ fn allowed(mode: QueryMode, baseline: Option<Baseline>) -> Option<u64> {
     match mode {
         QueryMode::Tokens => line(baseline?.by_tokens),
         QueryMode::Hashes => line(baseline?.by_hash),
-        QueryMode::Host => baseline?.by_hash.map(|line| line.host_mismatches),
+        // By default, a clear reaches the host.
+        QueryMode::Host => baseline?.clearing_all.map(|line| line.host_mismatches),
     }
 }
 
@@ -167,7 +168,7 @@ mod tests {
         Some(Baseline {
             by_hash: line,
             by_tokens: line,
-            clearing_all: None,
+            clearing_all: line,
         })
     }
 

@@ -38,6 +38,9 @@ pub(crate) struct StreamRecord {
     has_recovered_blocks: bool,
     panics: u8,
     cleared_by_operator: bool,
+    has_host_tier: bool,
+    is_mostly_unplaced: bool,
+    has_refused_blocks: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -73,12 +76,15 @@ impl StreamRecord {
             owners,
             silent_clear: stream.silent_clear,
             groups: stream.groups.clone(),
-            reports: stream.report_mode.clone(),
+            reports: stream.report_mode,
             payload_digest: stream.stamp.payload_digest,
             missed: stream.missed_events,
             has_recovered_blocks: stream.has_recovered_blocks,
             panics: stream.panics,
             cleared_by_operator: stream.cleared_by_operator,
+            has_host_tier: stream.has_host_tier,
+            is_mostly_unplaced: stream.stamp.is_mostly_unplaced,
+            has_refused_blocks: stream.stamp.has_refused_blocks,
         }
     }
 
@@ -87,6 +93,7 @@ impl StreamRecord {
         self.owners.clear();
         self.coverage = Coverage::Incomplete;
         self.missed = true;
+        self.is_mostly_unplaced = false;
         self.has_recovered_blocks = false;
         self.silent_clear = false;
         self.reports = ReportModeDetector::default();
@@ -111,19 +118,22 @@ impl StreamRecord {
             .max(Some(self.applied_at_ms));
         let stream = &mut index.workers[stream_number];
         stream.other_tiers = self.other_tiers;
+        stream.has_host_tier = self.has_host_tier;
         stream.silent_clear = self.silent_clear;
         stream.missed_events = self.missed;
         stream.has_recovered_blocks = self.has_recovered_blocks;
         stream.panics = self.panics;
         stream.cleared_by_operator = self.cleared_by_operator;
         stream.groups = self.groups.clone();
-        stream.report_mode = self.reports.clone();
+        stream.report_mode = self.reports;
         stream.stamp = StreamStamp {
             generation: self.generation,
             applied: self.applied,
             applied_at_ms: self.applied_at_ms,
             coverage: self.coverage,
             payload_digest: self.payload_digest,
+            is_mostly_unplaced: self.is_mostly_unplaced,
+            has_refused_blocks: self.has_refused_blocks,
         };
         stream_number
     }

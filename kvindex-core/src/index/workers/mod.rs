@@ -301,6 +301,7 @@ impl Workers {
             selection: Selection::default(),
             incidents: VecDeque::new(),
             other_tiers: false,
+            has_host_tier: false,
             silent_clear: false,
             missed_events: false,
             cleared_by_operator: false,
@@ -345,6 +346,7 @@ impl Workers {
         let stream = &mut self[stream_number];
         let tier = tier.clone();
         stream.other_tiers |= tier != Tier::Device;
+        stream.has_host_tier |= tier == Tier::Host;
         let owner = Owner {
             number: owner_number,
             tier,

@@ -546,6 +546,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         groups: spec.groups.iter().map(group).collect(),
         cleared: match spec.cleared {
             kvindex_core::engine::ClearPolicy::Device => v1::ClearPolicy::Device,
+            kvindex_core::engine::ClearPolicy::DeviceAndHost => v1::ClearPolicy::DeviceAndHost,
             kvindex_core::engine::ClearPolicy::AllTiers => v1::ClearPolicy::AllTiers,
             _ => v1::ClearPolicy::Unspecified,
         }

@@ -136,6 +136,7 @@ fn clear_policy(number: i32) -> WrittenChoice<ClearPolicy> {
     match v1::ClearPolicy::try_from(number) {
         Ok(v1::ClearPolicy::Unspecified) => WrittenChoice::Unset,
         Ok(v1::ClearPolicy::Device) => WrittenChoice::Known(ClearPolicy::Device),
+        Ok(v1::ClearPolicy::DeviceAndHost) => WrittenChoice::Known(ClearPolicy::DeviceAndHost),
         Ok(v1::ClearPolicy::AllTiers) => WrittenChoice::Known(ClearPolicy::AllTiers),
         Err(_) => WrittenChoice::Unknown(number.to_string()),
     }

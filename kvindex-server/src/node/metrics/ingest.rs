@@ -173,7 +173,6 @@ pub(crate) fn registry(counters: &IngestCounters, streams: &[StreamGauges]) -> R
     );
     let skipped = [
         ("hash_width", counters.skipped_hash_width.get()),
-        ("block_size", counters.skipped_block_size.get()),
         ("malformed", counters.skipped_malformed.get()),
     ];
     registry.register(
@@ -190,7 +189,7 @@ pub(crate) fn registry(counters: &IngestCounters, streams: &[StreamGauges]) -> R
     unplaced.set(streams.iter().filter(|stream| stream.is_unplaced).count() as i64);
     registry.register(
         "unplaced_streams",
-        "Streams whose blocks on the device mostly have no known position in a prompt, and so match nothing",
+        "Streams whose blocks on the device were refused or mostly have no known position in a prompt, and so match nothing",
         unplaced,
     );
     let help = "Time to commit and apply one proposal of a stream's batches";

@@ -2,6 +2,7 @@
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::{
     BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId,
     WorkerId,
@@ -205,6 +206,22 @@ async fn cache_is_unseen_after_missed_events_and_its_matches_still_count() {
         after_restart.offer.unseen_caches.iter().count(),
         ENGINES - 1
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn cache_is_unseen_if_the_index_cannot_use_its_events() {
+    let hashes: Vec<_> = (100..200).map(EngineBlockHash).collect();
+    let without_tokens = BlockStored::new(hashes.clone(), Vec::new(), 4);
+    let too_large = BlockStored::new(hashes, Vec::new(), MAX_BLOCK_SIZE + 1);
+    for unusable in [without_tokens, too_large] {
+        let rig = EnginesRig::new();
+        rig.store_prompt(7, 1);
+        rig.store_prompt(8, 1);
+        rig.publish(7, 1, BatchSeq(1), KvEvent::BlockStored(unusable));
+        let unseen = rig.prepare(CandidateSource::Workers).offer.unseen_caches;
+        let is_unseen = |number: usize| unseen.contains(rig.fleet().engines()[number].id);
+        assert_eq!([is_unseen(7), is_unseen(8)], [true, false]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

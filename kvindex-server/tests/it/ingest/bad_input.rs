@@ -92,6 +92,7 @@ fn unusable_events_are_counted_and_the_others_applied() {
     rig.wait_live(0, 2);
     // The unreadable event may have been a removal, so the index is informed.
     let changes = [
+        Change::cleared(Some(kvindex_core::Tier::Host)),
         Change::cleared(Some(kvindex_core::Tier::Device)),
         Change::Unreadable,
     ];

@@ -29,21 +29,20 @@ pub(super) struct Pinned {
 /// documentation page. Every answer that differs must be marked.
 pub(super) fn check(case: &str, pinned: Pinned) {
     let bar = Baseline::for_case(case).unwrap();
-    for cleared in [ClearPolicy::Device, ClearPolicy::AllTiers] {
-        // For engines with one tier, both policies have the same result.
-        let line = match cleared {
-            ClearPolicy::Device => bar.by_hash,
-            ClearPolicy::AllTiers if bar.clearing_all.is_some() => bar.clearing_all,
-            ClearPolicy::AllTiers => continue,
-            _ => unreachable!("no case is replayed with {cleared:?}"),
-        };
-        for (view, row) in replay(
+    // The host is the only other tier in the recordings.
+    for (cleared, host_line) in [
+        (ClearPolicy::DeviceAndHost, bar.clearing_all),
+        (ClearPolicy::Device, bar.by_hash),
+    ] {
+        let rows = replay(
             case,
             Setting {
                 cleared,
                 ..Setting::default()
             },
-        ) {
+        );
+        let has_host = rows.len() > 1;
+        for (view, row) in rows {
             let name = row_name(case, view, cleared);
             println!("{name} by tokens: {}", row.tokens.text());
             println!(
@@ -52,14 +51,18 @@ pub(super) fn check(case: &str, pinned: Pinned) {
             );
             assert_eq!(row.wrong(), 0, "{name}: answers differ without a mark");
             match view {
-                View::Device => check_device(&name, &row, pinned, line, bar.by_tokens),
-                View::Host => check_host(&name, &row, line),
+                View::Device => check_device(&name, &row, pinned, bar.by_hash, bar.by_tokens),
+                View::Host => check_host(&name, &row, host_line),
                 View::Both => {}
             }
             // Clearing other tiers does not change the device's.
-            if (view, cleared) != (View::Device, ClearPolicy::AllTiers) {
+            if (view, cleared) != (View::Device, ClearPolicy::Device) {
                 page::check_row(&name, &row);
             }
+        }
+        // For engines with one tier, both policies have the same result.
+        if !has_host {
+            break;
         }
     }
 }
@@ -71,8 +74,8 @@ fn row_name(case: &str, view: View, cleared: ClearPolicy) -> String {
         View::Both => ", device and host",
     };
     let cleared = match cleared {
-        ClearPolicy::AllTiers => ", `cleared = \"all_tiers\"`",
-        ClearPolicy::Device => "",
+        ClearPolicy::Device => ", `cleared = \"device\"`",
+        ClearPolicy::DeviceAndHost => "",
         _ => unreachable!("no case is replayed with {cleared:?}"),
     };
     format!("{case}{view}{cleared}")
@@ -109,12 +112,13 @@ fn check_device(
 /// On the host tier, only a clear without a tier may cause a difference.
 fn check_host(name: &str, row: &Row, by_hash: Option<BaselineCounts>) {
     let score = row.hashes.as_ref().unwrap();
-    let line = by_hash.unwrap();
-    assert_eq!(score.answers as u64, line.answers, "{name}");
-    assert!(
-        score.differing() as u64 <= line.host_mismatches,
-        "{name}: worse than {line:?}"
-    );
+    if let Some(line) = by_hash {
+        assert_eq!(score.answers as u64, line.answers, "{name}");
+        assert!(
+            score.differing() as u64 <= line.host_mismatches,
+            "{name}: worse than {line:?}"
+        );
+    }
     let silent = score
         .doubts
         .get(Doubt::SilentClear.name())

@@ -62,13 +62,13 @@ cases! {
     synth_a: "synth-a" (0, 0) (0, 0);
     mixed_a: "mixed-a" (0, 0) (0, 0);
     hot_a: "hot-a" (0, 0) (0, 0);
-    full_report: "full-report" (0, 0) (0, 0);
+    full_report: "full-report" (49, 0) (49, 0);
     hybrid_swa: "hybrid-swa" (0, 0) (0, 0);
     hybrid_swa_v0_20_2: "hybrid-swa-v0.20.2" (0, 0) (0, 0);
     hybrid_dense: "hybrid-dense" (0, 0) (0, 0);
     hybrid_blocksize: "hybrid-blocksize" (0, 0) (0, 0);
     hybrid_mamba: "hybrid-mamba" (0, 0) (0, 0);
-    hybrid_report: "hybrid-report" (0, 0) (0, 0);
+    hybrid_report: "hybrid-report" (90, 0) (90, 0);
     lookahead1: "lookahead1" (0, 0) (0, 0);
     lookahead3: "lookahead3" (0, 0) (0, 0);
     offload_cpu: "offload-cpu" (0, 0) (0, 0);

@@ -116,8 +116,7 @@ pub(super) fn check_batch_division(case: &str) {
 /// Checks that no match exceeds both the engine's and a complete index's, after joining at random
 /// batches.
 pub(super) fn check_late_joins(case: &str) {
-    // These engines announce hits as stores. A late index counts them until it has detected that,
-    // as the limits say.
+    // These engines announce hits as stores. The index counts them as copies, as the limits say.
     if ["full-report", "hybrid-report"].contains(&case) {
         return;
     }
@@ -178,7 +177,7 @@ fn lacks_a_group(header: &Header, late: &Replayed) -> bool {
     let generation = late.index.stream(stream).unwrap_or_default().generation;
     let hasher = late.index.stream_hasher(stream, generation).unwrap();
     let groups = header.engines[0].groups.len();
-    groups > 1 && hasher.device_block_sizes().len() < groups
+    groups > 1 && hasher.device_groups().len() < groups
 }
 
 /// Hashes a checkpoint's queries with the first engine's recorded profile.

@@ -46,6 +46,7 @@ class ClearPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CLEAR_POLICY_UNSPECIFIED: _ClassVar[ClearPolicy]
     CLEAR_POLICY_DEVICE: _ClassVar[ClearPolicy]
     CLEAR_POLICY_ALL_TIERS: _ClassVar[ClearPolicy]
+    CLEAR_POLICY_DEVICE_AND_HOST: _ClassVar[ClearPolicy]
 
 class HiddenIdentity(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -91,6 +92,7 @@ GAP_POLICY_KEEP_AS_SUSPECT: GapPolicy
 CLEAR_POLICY_UNSPECIFIED: ClearPolicy
 CLEAR_POLICY_DEVICE: ClearPolicy
 CLEAR_POLICY_ALL_TIERS: ClearPolicy
+CLEAR_POLICY_DEVICE_AND_HOST: ClearPolicy
 HIDDEN_IDENTITY_UNSPECIFIED: HiddenIdentity
 HIDDEN_IDENTITY_POSSIBLE: HiddenIdentity
 HIDDEN_IDENTITY_UNUSED: HiddenIdentity
