@@ -55,7 +55,8 @@ pub struct WorkerMatch {
     pub worker: Arc<WorkerSpec>,
     /// Data-parallel rank of the stream.
     pub dp_rank: DpRank,
-    /// Tokens per block. In hybrid models, a common divisor of all groups' block sizes. 0 if the
+    /// Tokens per block, which is the unit for sequence hashes. In hybrid models, that is usually
+    /// the full-attention block, or else a common divisor of all groups' block sizes. 0 if the
     /// stream has not announced any block yet.
     pub block_size: u32,
     /// Length of the longest prefix that the stream holds without a gap, on all tiers together, in

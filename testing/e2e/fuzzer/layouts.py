@@ -53,7 +53,7 @@ class Layout:
     def largest_block(self):
         return max(self.full_block, *(group.block for group in self.groups))
 
-    def small(self, *kinds):
+    def small_groups(self, *kinds):
         """Returns the groups of these kinds whose blocks are smaller than those of full attention."""
         groups = self.of_kind(*kinds)
         return [group for group in groups if group.block < self.full_block]

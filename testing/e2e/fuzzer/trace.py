@@ -13,6 +13,8 @@ class Query:
     prompt: Prompt
     device_tokens: int
     reused_tokens: int
+    # The tokens from the device if it had every block that looks cached; see in_vllm/blind_spots.py.
+    apparent_tokens: int
 
 
 @dataclass

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from fuzzer.layouts import WINDOW_KINDS
+from fuzzer.player import Answer
 from fuzzer.scenario import Scenario
 
 TOO_SHORT = "too short"
@@ -30,10 +31,12 @@ class Limit:
     rare: bool = False
     # Whether the part of the match on the device must still be exact.
     only_host: bool = False
+    # A further condition on the scenario and the wrong answer.
+    only_if: Callable[[Scenario, Answer], bool] | None = None
 
 
 def has_small_windows(scenario):
-    return scenario.layout.small(*WINDOW_KINDS)
+    return bool(scenario.layout.small_groups(*WINDOW_KINDS))
 
 
 def has_uneven_window(scenario):
@@ -41,7 +44,7 @@ def has_uneven_window(scenario):
     full_block = scenario.layout.full_block
     return any(
         group.reach > full_block and group.reach % full_block
-        for group in has_small_windows(scenario)
+        for group in scenario.layout.small_groups(*WINDOW_KINDS)
     )
 
 
@@ -71,11 +74,23 @@ def has_drafter_on_host(scenario):
 
 
 def has_small_states_on_host(scenario):
-    return scenario.host_size and scenario.layout.small("mamba")
+    return scenario.host_size and scenario.layout.small_groups("mamba")
 
 
 def has_small_windows_on_host(scenario):
     return scenario.host_size and has_small_windows(scenario)
+
+
+def only_looks_cached(_scenario, answer):
+    """Returns true if the blocks of in_vllm/blind_spots.py explain an excess on the device."""
+    return (
+        answer.device_excess > 0
+        and answer.device_tokens <= answer.query.apparent_tokens
+    )
+
+
+def is_within_a_chunk(scenario, answer):
+    return answer.excess < scenario.host_chunk_blocks * scenario.layout.largest_block
 
 
 # The first row that fits a wrong match counts.
@@ -86,17 +101,18 @@ LIMITS = [
     Limit("hits that end inside a block", has_partial_hits, TOO_SHORT, "unplaced_blocks"),
     Limit("chunked local attention", lambda s: s.layout.of_kind("chunked"), TOO_SHORT, "unknown_groups"),
     Limit("a drafter's window", lambda s: s.layout.of_kind("drafter_window"), TOO_SHORT, "unknown_groups"),
-    # The doubt `repeated_reports` comes only once two such requests have been close together.
-    Limit("report mode `full`", lambda s: s.full_reports, TOO_LONG),
+    Limit("report mode `full`", lambda s: s.full_reports, TOO_LONG, "repeated_reports"),
+    # That doubt comes only once two such requests have been close together.
+    Limit("report mode `full`, before its doubt", lambda s: s.full_reports, TOO_LONG, only_if=only_looks_cached),
     Limit("a reset that leaves the host", has_device_resets, TOO_SHORT, "silent_clear", only_host=True),
     Limit("host chunks", has_host_chunks, TOO_SHORT, "guessed_chunk", only_host=True),
-    Limit("host chunks", has_host_chunks, TOO_LONG, rare=True, only_host=True),
+    Limit("host chunks", has_host_chunks, TOO_LONG, only_host=True, only_if=is_within_a_chunk),
     Limit("salts and images on the host", has_keys_on_host, TOO_SHORT, "hidden_identity", rare=True, only_host=True),
     Limit("a drafter's window on the host", has_drafter_on_host, TOO_LONG, only_host=True),
     Limit("groups on different tiers", has_hybrid_host, TOO_LONG, rare=True, only_host=True),
     Limit("small Mamba blocks on the host", has_small_states_on_host, TOO_SHORT, "unplaced_blocks", only_host=True),
     Limit("small window blocks on the host", has_small_windows_on_host, TOO_SHORT, rare=True, only_host=True),
-    Limit("small window blocks", has_small_windows, TOO_LONG, rare=True),
+    Limit("small window blocks", has_small_windows, TOO_LONG, only_if=only_looks_cached),
 ]
 # fmt: on
 
@@ -119,7 +135,11 @@ def faults(run):
     excused = collections.defaultdict(list)
     for answer in run.answers:
         for direction in wrong_directions(answer):
-            allowing = (limit for limit in limits if allows(limit, direction, answer))
+            allowing = (
+                limit
+                for limit in limits
+                if allows(limit, run.scenario, direction, answer)
+            )
             if limit := next(allowing, None):
                 excused[limit].append(answer)
             else:
@@ -148,10 +168,12 @@ def direction_of(excess):
     return TOO_LONG if excess > 0 else TOO_SHORT
 
 
-def allows(limit, direction, answer):
+def allows(limit, scenario, direction, answer):
     device_excess = answer.device_excess
     is_wrong_on_device = device_excess and direction_of(device_excess) == direction
     if limit.direction != direction or limit.only_host and is_wrong_on_device:
+        return False
+    if limit.only_if and not limit.only_if(scenario, answer):
         return False
     # Doubts refer to the whole match, and not to its part on the device.
     return limit.doubt is None or limit.doubt in answer.doubts or not answer.excess
@@ -165,7 +187,12 @@ def trust_faults(run, limits):
         reused = sum(answer.query.reused_tokens for answer in answers)
         is_useless = reused > 0 and not any(answer.matched_tokens for answer in answers)
         is_believed = all(answer.state in BELIEVED for answer in answers)
-        return {"always 0, and live": answers if is_useless and is_believed else []}
+        # A pure Mamba model keeps about one block of a prompt, and the alarm needs 64 blocks.
+        has_few_blocks = all(
+            group.kind == "mamba" for group in run.scenario.layout.groups
+        )
+        is_silent = is_useless and is_believed and not has_few_blocks
+        return {"always 0, and live": answers if is_silent else []}
     found = {"not live": [answer for answer in answers if answer.state not in BELIEVED]}
     if has_small_windows(run.scenario) and not run.scenario.host_size:
         found["with the doubt unplaced_blocks"] = [

@@ -24,6 +24,8 @@ from vllm.v1.engine import core
 from vllm.v1.outputs import DraftTokenIds, KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 
+from fuzzer.in_vllm.blind_spots import BlindSpots
+
 MAX_MODEL_LEN = 65_536
 # Blocks of at most this many tokens belong to short windows, which need no more than their steps in flight.
 TINY_BLOCK = 8
@@ -56,6 +58,9 @@ class Engine:
         scheduler.max_num_encoder_input_tokens = 1 << 20
         scheduler.encoder_cache_manager = EncoderCacheManager(cache_size=1 << 20)
         scheduler.kv_event_publisher.publish = self._publish
+        self._blind_spots = BlindSpots(
+            scheduler.kv_cache_manager, scenario.layout.full_block
+        )
         self._batches = []
         self._has_unannounced_reset = False
 
@@ -91,7 +96,8 @@ class Engine:
         return added
 
     def lookup(self, request):
-        """Returns the tokens that the scheduler would reuse now: from the device alone, and in all.
+        """Returns the tokens that the scheduler would reuse now: from the device alone, in all, and from the device if
+        it had every block that looks cached.
 
         Returns None while events are unpublished, or a copy to the host is under way.
         """
@@ -102,11 +108,14 @@ class Engine:
         mode = request.kv_cache_report_mode
         request.kv_cache_report_mode = "incremental"
         _, on_device, *_ = manager.get_computed_blocks(request)
-        total = on_device
+        apparent = total = on_device
+        if self._blind_spots.exist():
+            with self._blind_spots.added_to_cache(request):
+                _, apparent, *_ = manager.get_computed_blocks(request)
         if self._scheduler.connector:
             total = self._lookup_with_host(request, on_device)
         request.kv_cache_report_mode = mode
-        return None if total is None else (on_device, total)
+        return None if total is None else (on_device, total, apparent)
 
     def _lookup_with_host(self, request, on_device):
         """Combines the two tiers as `Scheduler.schedule` does."""
@@ -145,6 +154,8 @@ class Engine:
         """Clears the cache of an idle engine. vLLM announces that with its next step."""
         is_reset = self._scheduler.reset_prefix_cache(reset_connector=with_host)
         self._has_unannounced_reset |= is_reset
+        if is_reset:
+            self._blind_spots.forget_reports()
 
     def close(self):
         self._scheduler.shutdown()
