@@ -100,21 +100,30 @@ def report_served(node, worker_id, **request):
     node.call("/v1/report", {"reports": [{"request": request, "state": "ended"}]})
 
 
+def replay(model, *flags):
+    command = KVINDEX, "replay", RECORDINGS[model], "--linger", "3600s", *flags
+    processes.start(f"replay-{model}", *command)
+
+
 @pytest.fixture(scope="module")
 def fleet():
     """Three nodes with recorded engines, a simulated one and one that is unreachable, and with hot prefixes."""
     nodes = node, *_ = start_cluster()
-    for model, pace in [("chat", ["--rate", 5]), ("offload", [])]:
-        flags = [
-            "--register",
-            f"http://{node.address}",
-            "--model",
-            model,
-            "--linger",
-            "3600s",
-            *pace,
-        ]
-        processes.start(f"replay-{model}", KVINDEX, "replay", RECORDINGS[model], *flags)
+    replay(
+        "chat", "--register", f"http://{node.address}", "--model", "chat", "--rate", 5
+    )
+    port = next(processes.ports)
+    replay_port = next(processes.ports)
+    replay("offload", "--port", port, "--replay-port", replay_port)
+    offloading_worker = {
+        "worker_id": "off",
+        "model": "offload",
+        "endpoint": f"tcp://127.0.0.1:{port}",
+        "replay_endpoint": f"tcp://127.0.0.1:{replay_port}",
+        # The recording has a reset that leaves the host tier.
+        "cleared": "device",
+    }
+    node.call("/v1/workers", offloading_worker)
     node.call(
         "/v1/workers",
         {"worker_id": "not-there", "model": "chat", "endpoint": "tcp://127.0.0.1:9"},
