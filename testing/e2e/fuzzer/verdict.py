@@ -107,7 +107,7 @@ LIMITS = [
     Limit("a reset that leaves the host", has_device_resets, TOO_SHORT, "silent_clear", only_host=True),
     Limit("host chunks", has_host_chunks, TOO_SHORT, "guessed_chunk", only_host=True),
     Limit("host chunks", has_host_chunks, TOO_LONG, only_host=True, only_if=is_within_a_chunk),
-    Limit("salts and images on the host", has_keys_on_host, TOO_SHORT, "hidden_identity", rare=True, only_host=True),
+    Limit("salts and images on the host", has_keys_on_host, TOO_SHORT, rare=True, only_host=True),
     Limit("a drafter's window on the host", has_drafter_on_host, TOO_LONG, only_host=True),
     Limit("groups on different tiers", has_hybrid_host, TOO_LONG, rare=True, only_host=True),
     Limit("small Mamba blocks on the host", has_small_states_on_host, TOO_SHORT, "unplaced_blocks", only_host=True),
