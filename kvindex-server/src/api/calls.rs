@@ -69,7 +69,7 @@ impl Api {
         let block_size = {
             let validated = ValidatedQuery::from_match(&request, &self.limits, caller)?;
             self.node
-                .infer_block_size(&validated.with_model_name(&self.node).query())
+                .infer_block_size(&validated.resolve_model(&self.node).query())
         };
         if let Some((prompt, block_size)) = request.prompt.as_mut().zip(block_size) {
             prompt.block_size = block_size;
@@ -78,7 +78,7 @@ impl Api {
         let found = self.find(caller, request, arrived).await?;
         let longest = found.workers.first().map_or(0, |best| best.matched_tokens);
         let validated =
-            ValidatedQuery::from_match(request, &self.limits, caller)?.with_model_name(&self.node);
+            ValidatedQuery::from_match(request, &self.limits, caller)?.resolve_model(&self.node);
         self.node
             .offer_engine_hashes(&validated.query(), longest as usize);
         Ok(found)
@@ -186,7 +186,7 @@ impl Api {
         request: &'a v1::MatchRequest,
     ) -> Result<ChargedQuery<'a>, ApiError> {
         let validated =
-            ValidatedQuery::from_match(request, &self.limits, caller)?.with_model_name(&self.node);
+            ValidatedQuery::from_match(request, &self.limits, caller)?.resolve_model(&self.node);
         let in_index = {
             let mut query = validated.query();
             if validated.group_rollup {
@@ -272,8 +272,8 @@ impl Api {
         // Move off the runtime's threads, because explaining is slow: it searches the index's
         // journal of recent removals and all namespaces.
         caller.budget().continue_long().await;
-        let validated = ValidatedQuery::from_explain(request, &self.limits, caller)?
-            .with_model_name(&self.node);
+        let validated =
+            ValidatedQuery::from_explain(request, &self.limits, caller)?.resolve_model(&self.node);
         let in_index = self
             .node
             .cost(&validated.query(), PreparedQuery::for_explain)?;

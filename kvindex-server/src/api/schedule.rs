@@ -115,7 +115,7 @@ impl Api {
             validated: ValidatedSchedule::new(message, prompt, &self.limits)?,
             query: query
                 .transpose()?
-                .map(|query| query.with_model_name(&self.node)),
+                .map(|query| query.resolve_alias(&self.node)),
         };
         self.node
             .hits()

@@ -331,7 +331,15 @@ impl Node {
     /// worker's model, or an alias of several models.
     pub(crate) fn model_of_alias(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
         self.reports
-            .model_that_serves(tenant, name)
+            .model_of_alias(tenant, name)
+            .filter(|_| self.block_sizes(tenant, name).is_empty())
+    }
+
+    /// Resolves the name of a LoRA adapter to its base model. Returns `None` if `name` is also a
+    /// worker's model or an alias, or an adapter of several models.
+    pub(crate) fn model_of_adapter(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
+        self.reports
+            .model_of_adapter(tenant, name)
             .filter(|_| self.block_sizes(tenant, name).is_empty())
     }
 

@@ -1,5 +1,5 @@
-//! What the engines reported to this node, and the model aliases derived from it. Each node polls
-//! the engines itself, so none of this is replicated or saved.
+//! What the engines reported to this node, and the names of aliases and adapters derived from it.
+//! Each node polls the engines itself, so none of this is replicated or saved.
 
 use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_engines::{EngineDescription, ServedModels};
@@ -81,25 +81,73 @@ struct StoredReport {
 }
 
 impl StoredReport {
+    fn served(&self) -> impl Iterator<Item = &ServedModels> {
+        // A discovered engine that is not registered has no model yet, to which a name could lead.
+        self.report.models.iter().filter(|_| !self.model.is_empty())
+    }
+
     fn aliases(&self) -> impl Iterator<Item = &String> {
-        // A discovered engine that is not registered has no model yet, and therefore no aliases.
-        self.report
-            .models
-            .iter()
-            .filter(|_| !self.model.is_empty())
-            .flat_map(|models| &models.names)
-            .filter(|name| ***name != *self.model)
+        let names = self.served().flat_map(|models| &models.names);
+        names.filter(|name| ***name != *self.model)
+    }
+
+    fn adapters(&self) -> impl Iterator<Item = &String> {
+        self.served().flat_map(|models| &models.adapters)
     }
 }
 
-/// For each alias, the models of the workers that serve it, with the number of these workers.
-type Aliases = HashMap<String, BTreeMap<Arc<str>, usize>>;
+/// The models of the workers that serve a name, with the number of these workers.
+type ServingModels = BTreeMap<Arc<str>, usize>;
+
+/// The names that engines serve besides their worker's model, keyed by tenant and then by name.
+#[derive(Debug, Default)]
+struct OtherNames(HashMap<String, HashMap<String, ServingModels>>);
+
+impl OtherNames {
+    fn add<'a>(&mut self, worker: &StoredReport, names: impl Iterator<Item = &'a String>) {
+        for name in names {
+            let known = self.0.entry(worker.tenant.clone()).or_default();
+            let models = known.entry(name.clone()).or_default();
+            *models.entry(Arc::clone(&worker.model)).or_default() += 1;
+        }
+    }
+
+    fn remove<'a>(&mut self, worker: &StoredReport, names: impl Iterator<Item = &'a String>) {
+        let Some(known) = self.0.get_mut(&worker.tenant) else {
+            return;
+        };
+        for name in names {
+            let Some(models) = known.get_mut(name) else {
+                continue;
+            };
+            models
+                .entry(Arc::clone(&worker.model))
+                .and_modify(|workers| *workers -= 1);
+            models.retain(|_, workers| *workers > 0);
+            if models.is_empty() {
+                known.remove(name);
+            }
+        }
+        if known.is_empty() {
+            self.0.remove(&worker.tenant);
+        }
+    }
+
+    fn models(&self, tenant: &str, name: &str) -> Option<&ServingModels> {
+        self.0.get(tenant)?.get(name)
+    }
+
+    fn only_model(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
+        let models = self.models(tenant, name)?;
+        models.keys().next().filter(|_| models.len() == 1).cloned()
+    }
+}
 
 #[derive(Debug, Default)]
 struct ReportTable {
     workers: HashMap<WorkerId, StoredReport>,
-    /// Model aliases, keyed by tenant.
-    aliases: HashMap<String, Aliases>,
+    aliases: OtherNames,
+    adapters: OtherNames,
     candidates: Arc<BTreeMap<WorkerId, WorkerDefinition>>,
     /// Workers whose engine reported a version that the index does not support.
     unsupported: Arc<HashSet<WorkerId>>,
@@ -108,14 +156,8 @@ struct ReportTable {
 impl ReportTable {
     fn insert(&mut self, worker: WorkerId, stored: StoredReport) {
         self.remove(&worker);
-        for name in stored.aliases() {
-            let names = self.aliases.entry(stored.tenant.clone()).or_default();
-            *names
-                .entry(name.clone())
-                .or_default()
-                .entry(Arc::clone(&stored.model))
-                .or_default() += 1;
-        }
+        self.aliases.add(&stored, stored.aliases());
+        self.adapters.add(&stored, stored.adapters());
         if stored.report.is_of_unsupported_engine() {
             Arc::make_mut(&mut self.unsupported).insert(worker.clone());
         }
@@ -129,24 +171,8 @@ impl ReportTable {
         if self.unsupported.contains(worker) {
             Arc::make_mut(&mut self.unsupported).remove(worker);
         }
-        let Some(names) = self.aliases.get_mut(&stored.tenant) else {
-            return;
-        };
-        for name in stored.aliases() {
-            let Some(models) = names.get_mut(name) else {
-                continue;
-            };
-            models
-                .entry(Arc::clone(&stored.model))
-                .and_modify(|workers| *workers -= 1);
-            models.retain(|_, workers| *workers > 0);
-            if models.is_empty() {
-                names.remove(name);
-            }
-        }
-        if names.is_empty() {
-            self.aliases.remove(&stored.tenant);
-        }
+        self.aliases.remove(&stored, stored.aliases());
+        self.adapters.remove(&stored, stored.adapters());
     }
 }
 
@@ -224,14 +250,17 @@ impl EngineReports {
         self.0.write().remove(worker);
     }
 
-    /// Returns the model whose engines also serve `name`, if there is exactly one.
-    pub(super) fn model_that_serves(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
+    /// Returns the model whose engines also serve it as `name`, if there is exactly one.
+    pub(super) fn model_of_alias(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
+        self.0.read().aliases.only_model(tenant, name)
+    }
+
+    /// Returns the model whose engines have the adapter `name`, if there is exactly one, and if no
+    /// engine serves `name` as an alias.
+    pub(super) fn model_of_adapter(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
         let table = self.0.read();
-        let models = table
-            .aliases
-            .get(tenant)?
-            .get(name)
-            .filter(|models| models.len() == 1)?;
-        models.keys().next().cloned()
+        let model = table.adapters.only_model(tenant, name)?;
+        let is_alias = table.aliases.models(tenant, name).is_some();
+        (!is_alias).then_some(model)
     }
 }

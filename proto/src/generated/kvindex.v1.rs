@@ -8,7 +8,8 @@
 #[cfg_attr(feature = "server", serde(deny_unknown_fields))]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Prompt {
-    /// Model name, as registered by the workers. Required.
+    /// Model name, as registered by the workers, or an alias that their engines serve. Required. In `Match` and `Explain`,
+    /// it may also be a LoRA adapter that the engines of exactly one model list, if `lora_name` is absent.
     #[prost(string, tag = "1")]
     pub model: ::prost::alloc::string::String,
     /// Tenant; empty means `default`.

@@ -32,8 +32,10 @@ pub(crate) struct ValidatedQuery<'a> {
     prompt: &'a v1::Prompt,
     /// Tenant whose workers are matched.
     pub(crate) tenant: &'a str,
-    /// The resolved model name, if the prompt uses an alias.
+    /// The resolved model name, if the prompt names an alias or an adapter.
     model_name: Option<Arc<str>>,
+    /// The LoRA adapter: the prompt's `lora_name`, or its `model` if that names one.
+    adapter: Option<&'a str>,
     form: PromptForm<'a>,
     items: Vec<PromptItem<'a>>,
     candidates: Vec<&'a str>,
@@ -155,6 +157,7 @@ impl<'a> ValidatedQuery<'a> {
             prompt,
             tenant,
             model_name: None,
+            adapter: not_empty(prompt.lora_name.as_deref()),
             form,
             items,
             candidates: candidates.iter().map(String::as_str).collect(),
@@ -173,11 +176,27 @@ impl<'a> ValidatedQuery<'a> {
     }
 
     /// Resolves a model alias, so that the query matches that model's workers.
-    pub(crate) fn with_model_name(self, node: &Node) -> Self {
+    pub(crate) fn resolve_alias(self, node: &Node) -> Self {
         Self {
             model_name: node.model_of_alias(self.tenant, &self.prompt.model),
             ..self
         }
+    }
+
+    /// Resolves the prompt's model as an engine does: it may be an alias, or an adapter. Beside a
+    /// `lora_name`, it is never an adapter.
+    pub(crate) fn resolve_model(self, node: &Node) -> Self {
+        let name = self.prompt.model.as_str();
+        if self.adapter.is_none()
+            && let Some(base_model) = node.model_of_adapter(self.tenant, name)
+        {
+            return Self {
+                model_name: Some(base_model),
+                adapter: Some(name),
+                ..self
+            };
+        }
+        self.resolve_alias(node)
     }
 
     /// Returns the query for the index.
@@ -193,7 +212,7 @@ impl<'a> ValidatedQuery<'a> {
             prompt,
         )
         .with_tenant(self.tenant)
-        .with_lora(not_empty(self.prompt.lora_name.as_deref()))
+        .with_lora(self.adapter)
         .with_block_size((self.prompt.block_size > 0).then_some(self.prompt.block_size))
         .with_filter(
             Filter::default()

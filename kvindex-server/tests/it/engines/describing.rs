@@ -455,6 +455,88 @@ async fn alias_matches_unless_it_is_a_model_itself() {
     assert_eq!(blocks(&server.find(by_alias).await), [("b", 1)]);
 }
 
+/// Registers the worker `id` of `model`, whose engine also lists an alias and an adapter. It holds
+/// one block of the base model, and two of the adapter.
+async fn add_worker_with_adapter(
+    server: &mut TestNode,
+    id: &str,
+    [model, alias, adapter]: [&str; 3],
+) -> ScriptedEngine {
+    let engine = start_engine();
+    let models = json!({"data": [{"id": model}, {"id": alias}, {"id": adapter, "parent": model}]});
+    engine.answer("/v1/models", Json(models));
+    server
+        .register_as(v1::RegisterRequest {
+            model: model.into(),
+            address: Some(engine.address().to_string()),
+            ..worker(id)
+        })
+        .await;
+    let of_adapter = v1::PublishEvent {
+        lora_name: Some(adapter.into()),
+        block_hashes: vec![200, 201],
+        ..stored(2)
+    };
+    server.push(id, 0, vec![stored(1), of_adapter]).await;
+    wait_for_report(server, id, |report| report.models.is_some()).await;
+    engine
+}
+
+fn prompt_for(model: &str) -> v1::Prompt {
+    v1::Prompt {
+        model: model.into(),
+        ..prompt(tokens(32))
+    }
+}
+
+async fn is_unknown_model(server: &mut TestNode, prompt: v1::Prompt) -> bool {
+    let no_match = server.find(prompt).await.no_match;
+    no_match.is_some_and(|no_match| no_match.reason() == v1::NoMatchReason::UnknownModel)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn adapter_name_matches_the_adapter_of_its_only_base_model() {
+    let mut server = TestNode::start().await;
+    let _llama = add_worker_with_adapter(&mut server, "a", ["llama", "latest", "sql"]).await;
+    assert_eq!(blocks(&server.find(prompt_for("llama")).await), [("a", 1)]);
+    assert_eq!(blocks(&server.find(prompt_for("sql")).await), [("a", 2)]);
+
+    let with_lora = |model, adapter: &str| v1::Prompt {
+        lora_name: Some(adapter.into()),
+        ..prompt_for(model)
+    };
+    assert!(is_unknown_model(&mut server, with_lora("sql", "other")).await);
+    let other_tenant = v1::Prompt {
+        tenant: "other".into(),
+        ..prompt_for("sql")
+    };
+    assert!(is_unknown_model(&mut server, other_tenant).await);
+
+    let qwen = add_worker_with_adapter(&mut server, "b", ["qwen", "newest", "sql"]).await;
+    assert!(is_unknown_model(&mut server, prompt_for("sql")).await);
+    let explicit = server.find(with_lora("newest", "sql")).await;
+    assert_eq!(blocks(&explicit), [("b", 2)]);
+
+    qwen.answer("/v1/models", Json(json!({"data": [{"id": "qwen"}]})));
+    wait_for_report(&server, "b", |report| {
+        let models = report.models.as_ref();
+        models.is_some_and(|models| models.adapters.is_empty())
+    })
+    .await;
+    assert_eq!(blocks(&server.find(prompt_for("sql")).await), [("a", 2)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn models_and_aliases_take_precedence_over_adapters() {
+    for names in [["sql", "newest", "chat"], ["qwen", "sql", "chat"]] {
+        let mut server = TestNode::start().await;
+        let _llama = add_worker_with_adapter(&mut server, "a", ["llama", "latest", "sql"]).await;
+        let _other = add_worker_with_adapter(&mut server, "b", names).await;
+        let found = server.find(prompt_for("sql")).await;
+        assert_eq!(blocks(&found), [("b", 1)], "{names:?}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn old_sglang_is_refused_or_reported_with_the_oldest_supported_version() {
     let names_both_versions = |text: &str| {
