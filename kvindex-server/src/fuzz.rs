@@ -2,11 +2,11 @@
 //! returns true if the input was valid, so that a run can check that some inputs were.
 
 use kvindex_core::command::{Change, GapPolicy};
-use kvindex_core::engine::EngineProfile;
+use kvindex_core::engine::{EngineProfile, GroupKind};
 use kvindex_core::internal::replication;
 use kvindex_core::internal::replication::ShardCommand;
 use kvindex_core::limits::IndexLimits;
-use kvindex_core::{Command, KvIndex, StreamHasher};
+use kvindex_core::{Command, KvEvent, KvIndex, StreamHasher};
 use kvindex_proto::v1;
 use prost::Message;
 use serde::de::DeserializeOwned;
@@ -40,11 +40,28 @@ pub fn event_batch(payload: &[u8]) -> bool {
         return false;
     };
     assert!(count_changed_blocks(&decoded.batch) <= payload.len());
-    let changes = StreamHasher::new(EngineProfile::default()).hash(&decoded.batch);
+    let mut hasher = StreamHasher::new(EngineProfile::default());
+    let changes = hasher.hash(&decoded.batch);
     // A clear becomes one change for each of two tiers. If the decoder skipped any events, the
     // hasher adds a single `Change::Unreadable` for all of them.
     let unreadable = usize::from(decoded.skipped.total() > 0);
-    assert!(changes.len() <= 2 * decoded.batch.events.len() + unreadable);
+    let events = &decoded.batch.events;
+    let clears = events
+        .iter()
+        .filter(|event| matches!(event, KvEvent::AllBlocksCleared));
+    let joined_removals = events.windows(2).filter(|pair| {
+        matches!(pair, [KvEvent::BlockRemoved(one), KvEvent::BlockRemoved(next)]
+            if one.tier == next.tier && one.group == next.group)
+    });
+    let most = events.len() + clears.count() - joined_removals.count() + unreadable;
+    // The hasher may drop a partial full-attention block, but only in a stream with several groups.
+    let is_hybrid = hasher.device_groups().len() > 1;
+    let may_be_dropped = |event: &&KvEvent| {
+        is_hybrid
+            && matches!(event, KvEvent::BlockStored(stored) if stored.kind == Some(GroupKind::Full))
+    };
+    let droppable = events.iter().filter(may_be_dropped).count();
+    assert!((most - droppable..=most).contains(&changes.len()));
     assert_eq!(changes.last() == Some(&Change::Unreadable), unreadable == 1);
     true
 }
