@@ -286,36 +286,23 @@ struct Found {
     refused: u32,
 }
 
-/// Opens the child's log and compares it with the acknowledged writes.
+/// Opens the child's log and compares it with the acknowledged writes. Fails if the log is
+/// unreadable.
 async fn check(
     found: &mut Found,
     known: &mut BTreeMap<u16, Acknowledged>,
     folder: &Path,
     engine: BackendKind,
-) {
-    let backend = match open(engine, folder) {
-        Ok(backend) => backend,
-        Err(error) => {
-            println!("{engine}: {error}");
-            found.refused += 1;
-            return;
-        }
-    };
+) -> Result<(), Box<dyn std::error::Error>> {
+    let backend = open(engine, folder)?;
     for shard in (0..SHARDS).map(ShardId) {
         let known = known.entry(shard.0).or_default();
-        let stored = backend.shard(shard).await.unwrap();
+        let stored = backend.shard(shard).await?;
         let next = stored.last.map_or(0, |last| last + 1);
         found.lost += known.next.saturating_sub(next);
         if let Some((first, last)) = stored.first.zip(stored.last) {
             let first = first.max(purged(&stored));
-            let entries = match backend.read(shard, first, last, usize::MAX).await {
-                Ok(entries) => entries,
-                Err(error) => {
-                    println!("{engine}: {error}");
-                    found.refused += 1;
-                    return;
-                }
-            };
+            let entries = backend.read(shard, first, last, usize::MAX).await?;
             assert_eq!(
                 entries.len() as u64,
                 last - purged(&stored) + 1,
@@ -334,15 +321,29 @@ async fn check(
         // The next round continues the existing log.
         known.next = next;
     }
+    Ok(())
+}
+
+/// Returns how often a series may find its log unreadable.
+///
+/// About 2 % of torn writes leave sled unreadable, as docs/reference/consistency.md says. The limit
+/// is far above that rate, and still fails a sled that cannot recover from torn writes at all.
+fn tolerated_refusals(engine: BackendKind, fault: Fault, rounds: u32) -> u32 {
+    if (engine, fault) == (BackendKind::Sled, Fault::Torn) {
+        3 + rounds / 10
+    } else {
+        0
+    }
 }
 
 fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found {
-    let folder = kvindex_testkit::temp_dir();
+    let tolerated = tolerated_refusals(engine, fault, rounds);
+    let mut folder = kvindex_testkit::temp_dir();
     let runtime = Runtime::new().unwrap();
     let first_seed = kvindex_testkit::seed();
     let mut found = Found::default();
     let mut known = BTreeMap::new();
-    for round in 0..rounds + EXTRA_ROUNDS {
+    for round in 0..rounds + EXTRA_ROUNDS + tolerated {
         let before: u64 = known.values().map(|known: &Acknowledged| known.next).sum();
         // Each child numbers its votes from the log's length on.
         known.values_mut().for_each(|known| known.vote = 0);
@@ -364,14 +365,24 @@ fn rounds(engine: BackendKind, fault: Fault, rounds: u32, shim: &Path) -> Found 
         let acknowledged: u64 = known.values().map(|known| known.next).sum();
         found.rounds += u32::from(wrote);
         found.acknowledged += acknowledged.saturating_sub(before);
-        runtime.block_on(check(&mut found, &mut known, folder.path(), engine));
+        let checked = runtime.block_on(check(&mut found, &mut known, folder.path(), engine));
+        if let Err(error) = checked {
+            println!("{engine}: {error}");
+            found.refused += 1;
+            if found.refused > tolerated {
+                return found;
+            }
+            // Continue with an empty directory, as the operator would.
+            folder = kvindex_testkit::temp_dir();
+            known.clear();
+        }
         let conclusive = found.acknowledged > 0 && (fault != Fault::Control || found.lost > 0);
-        if found.refused > 0 || (found.rounds >= rounds && conclusive) {
+        if found.rounds >= rounds + found.refused && conclusive {
             break;
         }
     }
     assert!(
-        found.refused > 0 || found.rounds >= rounds,
+        found.rounds >= rounds + found.refused,
         "{engine}, {fault}: the shim saw no writes: {found:?}"
     );
     found
@@ -424,10 +435,11 @@ fn table(count: u32) {
         for fault in [Fault::Kill, Fault::Power, Fault::Torn] {
             let found = rounds(engine, fault, count, &shim);
             print_row(engine, fault, &found);
-            if found.lost + found.lost_votes + u64::from(found.refused) > 0
+            if found.lost + found.lost_votes > 0
+                || found.refused > tolerated_refusals(engine, fault, count)
                 || found.acknowledged == 0
             {
-                failed.push((engine, fault));
+                failed.push((engine, fault, found));
             }
         }
         let found = rounds(engine, Fault::Control, count, &shim);
